@@ -84,6 +84,7 @@ from raftcache.shard.split.split_copy import SplitContext
 from raftcache.shard.split.split_point import PERIOD_TICKS, SLOT_SAMPLES, SPLIT_POINTS, SplitPointFinder
 from raftcache.shard.split.splitter import Splitter
 from raftcache.shard.state.backups import BackupCopies
+from raftcache.shard.state.checkpoint_space import CheckpointSpace
 from raftcache.shard.state.checkpoints import Checkpointer
 from raftcache.shard.state.compaction import StateCompactor
 from raftcache.shard.state.flusher import Flusher
@@ -174,8 +175,16 @@ class Engine:
         )
         self.leader_transfers.is_sending = self.snapshots.is_sending
         self.compactor = StateCompactor(env, self.registry, self.lifecycle, self.leader_transfers)
+        self.checkpoint_space = CheckpointSpace(env, self.registry, self.lifecycle, self.ready_queue)
         self.checkpointer = Checkpointer(
-            env, self.registry, self.log, self.lifecycle, self.snapshots, self.compactor, self.flusher
+            env,
+            self.registry,
+            self.log,
+            self.lifecycle,
+            self.snapshots,
+            self.compactor,
+            self.flusher,
+            self.checkpoint_space,
         )
         self.space_limiter = SpaceLimiter(env, self.registry, self.wal, self.checkpointer, self.compactor, pacer)
         self.evictions = Evictor(
@@ -471,13 +480,13 @@ class Engine:
 
     def _has_work(self, replica: Replica) -> bool:
         """Returns whether another turn would let the replica apply entries, serve reads or start requests."""
+        can_read = replica.reads.can_serve() and replica.machine is not None and not replica.machine.mid_command
         if self._is_parked(replica):
-            can_read = replica.reads.can_serve() and replica.machine is not None and not replica.machine.mid_command
             return (
                 can_read or replica.reads.can_start_round() or (replica.writes.can_propose() and not self.log.syncing)
             )
         has_entries = bool(replica.unapplied) or replica.raft.log.can_apply()
-        return has_entries or replica.reads.can_serve() or replica.can_make_progress()
+        return has_entries or can_read or replica.can_make_progress()
 
     def _maybe_apply(self, replica: Replica, now_ns: int) -> bool:
         """Applies committed entries unless they must wait for the disk or a later turn. Returns whether it has begun."""
@@ -487,13 +496,19 @@ class Engine:
             not replica.unapplied and self.ready_queue.parked and self._unapplied_bytes >= UNAPPLIED_BYTES_MAX
         ):
             self._park(replica)
-        elif replica.unapplied and not self._apply_budget.spent():
+        elif replica.unapplied and not self._apply_budget.spent() and not self._pauses_for_checkpoint(replica):
             self._apply(replica, now_ns)
             return True
         return False
 
+    def _pauses_for_checkpoint(self, replica: Replica) -> bool:
+        machine = replica.machine
+        return machine is not None and machine.is_at_flush_point and self.checkpointer.maybe_pause(replica)
+
     def _is_parked(self, replica: Replica) -> bool:
-        return bool(self.ready_queue.parked) and replica.replica_id in self.ready_queue.parked
+        """Returns whether the replica applies nothing for now, because it waits for pages or for a checkpoint."""
+        parked = self.ready_queue.parked
+        return replica.space.awaits_checkpoint or (bool(parked) and replica.replica_id in parked)
 
     def _park(self, replica: Replica) -> None:
         """Lets the replica apply nothing until the pages that were requested so far are loaded."""
@@ -650,6 +665,7 @@ class Engine:
         every(1, self.log_repair.tick)
         every(1, self.log_refill.tick)
         self.lifecycle.start_timers()
+        every(1, self.checkpoint_space.tick)
         every(1, self.checkpointer.tick)
         every(1, self.compactor.tick)
         every(HOUSEKEEPING_TICKS, self.snapshots.forget_failures)

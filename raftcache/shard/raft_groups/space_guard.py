@@ -1,19 +1,23 @@
 """Watches this node's free disk space and memory, and decides what is refused while either is low.
 
     free disk     < storage.disk_free_bytes_min   writes are refused and leaderships move away; reads and votes go on
-                  < an eighth of that             memtables are not flushed, and the log accepts no client data at all
+                  < an eighth of that             the log accepts no client data, and a memtable is flushed only if it fits
     the log       is full                         as below the minimum; once its reserve is low, deletes are refused too
     free memory   < its reserve                   as below the minimum, until a quarter more is free (hysteresis)
                   < a quarter of that             the log accepts no client data, so that followers stop growing too
 
-The last eighth protects the live states: a failed flush would lose the replica's state.
+The last eighth is kept for checkpoints, which are the only way to free space.
 
-Deleting keys frees pages inside the databases, and seldom disk space. So while those pages make up for what is lacking,
-writes go on down to half of the minimum.
+Deleting keys frees pages inside the databases, and seldom disk space. So writes continue as long as the free pages make
+up for what the disk lacks. A shard can only use the pages of its own database, so each has its own *room*:
+
+    room = free disk space + free pages of its database - storage.disk_free_bytes_min
 """
 
 from contextlib import suppress
+from typing import Final
 
+from raftcache.ids import ShardId
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.log_writer import LogWriter
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
@@ -23,15 +27,57 @@ from raftcache.statemachine.idempotency.budget import IdempotencyBudget
 from raftcache.statemachine.tables.namespaces import UNLIMITED
 from raftcache.storage.state.store import StateLost
 
+RECORD_PAGE_BYTES: Final = 8 << 10
+"""Writing even a small record to a large database can take two new pages."""
+RECORD_COMMIT_BYTES: Final = 1 << 10
+"""A record's share of the branch pages and the free list, which each commit of about 24 records writes again."""
+AMPLE_BYTES: Final = 8 << 30
+"""With this much usable disk space any command fits, so the free pages of the databases need not be counted."""
+
 
 def is_disk_starved(env: Env) -> bool:
-    """Returns whether the disk is too full to flush a memtable safely."""
+    """Returns whether the free disk space is down to the part that is kept for checkpoints."""
     return env.disk_free() < env.settings.storage.disk_free_bytes_min // 8
 
 
 def usable_bytes(env: Env) -> int:
     """Returns the free disk space in bytes beyond `storage.disk_free_bytes_min`, or 0 if there is none."""
     return max(0, env.disk_free() - env.settings.storage.disk_free_bytes_min)
+
+
+def copied_page_bytes(replica: Replica, records: int) -> int:
+    """Returns the most bytes of existing pages that the replica's database copies in order to change so many records."""
+    return min(RECORD_PAGE_BYTES * records, replica.space.state_bytes) + RECORD_COMMIT_BYTES * records
+
+
+def flush_bytes_max(replica: Replica) -> int:
+    """Returns the most bytes of pages that it takes to write the replica's memtable. New pages may be half empty."""
+    if replica.machine is None:
+        return 0
+    write_back = replica.machine.write_back
+    return 2 * write_back.unstored_bytes + copied_page_bytes(replica, write_back.unstored_records)
+
+
+def flush_fits(env: Env, replica: Replica) -> bool:
+    """Returns whether the replica's whole memtable can be written, and the node could still start afterwards."""
+    spare = env.disk_free() - env.settings.storage.disk_free_bytes_min // 48  # A start may need a 64th for its log.
+    return spare > 0 and flush_bytes_max(replica) <= spare + _reusable_bytes(replica)
+
+
+def has_room_to_flush(env: Env, replica: Replica) -> bool:
+    """Returns whether the next slice of the replica's memtable may be written. A failed write would lose its state."""
+    return not is_disk_starved(env) or flush_fits(env, replica)
+
+
+def is_out_of_room(env: Env, room_bytes: int) -> bool:
+    """Returns whether a shard with this room must reject writes, even if the free pages of others keep its node open."""
+    return room_bytes < -(env.settings.storage.disk_free_bytes_min // 2)
+
+
+def _reusable_bytes(replica: Replica) -> int:
+    with suppress(StateLost):  # The replica meets the same error at its next step.
+        return replica.state.reusable_bytes()
+    return 0
 
 
 class SpaceGuard:
@@ -49,10 +95,22 @@ class SpaceGuard:
         self._replicas = registry.replicas
         self._log = log
         self._disk_starved = ""
+        self.reusable_bytes: dict[ShardId, int] = {}
+        """The free pages in the database of each shard. It is empty while the disk has ample space."""
+        self._shard_refusals: dict[ShardId, str] = {}
 
     def growth_refusal(self, replica: Replica) -> str:
         """Returns why the shard that `replica` leads refuses writes that add data, or "" if it accepts them."""
-        return self.write_refusal or replica.space.local_refusal or replica.space.quorum_refusal
+        refusal = self.write_refusal or replica.space.local_refusal or replica.space.quorum_refusal
+        return refusal or self._shard_refusals.get(replica.shard, "")
+
+    def spare_bytes(self) -> int:
+        """Returns the free disk space minus `storage.disk_free_bytes_min`, which is negative on a full disk."""
+        return self._env.disk_free() - self._env.settings.storage.disk_free_bytes_min
+
+    def room_bytes(self, shard: ShardId) -> int:
+        """Returns the room of a shard on this node."""
+        return self.spare_bytes() + self.reusable_bytes.get(shard, 0)
 
     def delete_refusal(self, replica: Replica) -> str:
         """Returns why the leader `replica` must refuse even deletes, or "" if it may propose them."""
@@ -70,7 +128,7 @@ class SpaceGuard:
         """Makes the node refuse writes as soon as its memory or disk space runs low. The periodic `check_disk` would
         come too late, because a fast client can use up the remaining space in a second.
         """
-        if not self.disk_low and self._env.disk_free() < self._env.settings.storage.disk_free_bytes_min:
+        if self.spare_bytes() < 0 and not self._disk_starved:
             self.check_disk()
         else:
             self.check_memory()
@@ -85,6 +143,7 @@ class SpaceGuard:
             "the log has no free space" if log.wal.full else ""
         )
         log.saves_space = not self._disk_starved and free < 2 * floor
+        self._count_free_pages(free - floor)
         if not low and free < floor and not self._can_reuse_pages(free):
             low = f"{free // MIB} MiB are free, less than storage.disk_free_bytes_min ({floor / MIB:.0f} MiB)"
         self.refuses_deletes = bool(low) and log.wal.is_low_on_space
@@ -111,14 +170,21 @@ class SpaceGuard:
         for replica in indexes:
             replica.writes.idempotency_budget = self._idempotency_budget
 
+    def _count_free_pages(self, spare_bytes: int) -> None:
+        """Renews `reusable_bytes`, and finds the shards that are out of room."""
+        replicas = self._replicas.values() if spare_bytes < AMPLE_BYTES else ()
+        self.reusable_bytes = {each.shard: _reusable_bytes(each) for each in replicas}
+        self._shard_refusals = {
+            shard: f"the disk of this node is full, and shard {shard} has no free pages: delete some of its keys"
+            for shard, reusable in self.reusable_bytes.items()
+            if is_out_of_room(self._env, spare_bytes + reusable)
+        }
+
     def _can_reuse_pages(self, free: int) -> bool:
         """Returns whether the databases have enough free pages for writes to go on with only `free` bytes of disk."""
-        floor, reusable = self._env.settings.storage.disk_free_bytes_min, 0
-        for replica in self._replicas.values():
-            with suppress(StateLost):  # The replica meets the same error at its next step.
-                reusable += replica.state.reusable_bytes()
-        # The margin is for the free pages that a database always has, because each checkpoint releases some.
-        return free >= floor // 2 and free + reusable >= floor + floor // 8
+        floor = self._env.settings.storage.disk_free_bytes_min
+        # The margin is for the few pages that even an idle database releases at each checkpoint.
+        return not self._disk_starved and free + sum(self.reusable_bytes.values()) >= floor + floor // 64
 
     def check_memory(self) -> None:
         """Measures the free memory, and starts or stops refusing writes."""

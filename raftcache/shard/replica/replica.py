@@ -376,8 +376,8 @@ class Replica:
             self._on_applied()
 
     def apply(self, now_ns: int, budget: WorkBudget) -> None:
-        """Applies queued entries until `budget` is spent or pages must be loaded. It always does at least one step,
-        which is an entry or a part of one.
+        """Applies queued entries until `budget` is spent, pages must be loaded or a requested flush point is reached.
+        It always does at least one step, which is an entry or a part of one.
 
         Raises: `Corruption` if an entry or a record is damaged; `StateLost` if the replica's state is gone.
         """
@@ -388,7 +388,7 @@ class Replica:
             if machine.waits_for_pages:
                 self._request_later_entries(machine)
                 break
-            if not self.unapplied or budget.spent():
+            if not self.unapplied or budget.spent() or machine.is_at_flush_point:
                 break
         self._has_applied_in_tick = True
         self.clock.on_applied(machine.clock_ms, now_ns)
@@ -412,7 +412,7 @@ class Replica:
         entry, before_bytes = self.unapplied[0], machine.table.work_bytes
         results: list[Result] = []
         spans = self.traces.start_apply(entry) if self.traces is not None else None
-        if machine.mid_entry:
+        if machine.is_paused:
             held_reads = machine.mid_command and self.reads.can_serve()
             results = machine.resume(self._step_bytes)
             if held_reads and not machine.mid_command:
@@ -460,7 +460,7 @@ class Replica:
         table.expired.clear()
 
     def pause_between_entries(self, pause: bool) -> None:
-        """Sets whether `apply` returns after each entry, so that a flush can begin. None can begin mid-entry."""
+        """Sets whether `apply` returns after each entry, so that a flush can begin."""
         self._pauses_between_entries = pause
 
     def call_when_applied(self, index: Index, function: Callable[[StateMachine], None]) -> None:

@@ -7,6 +7,7 @@ there.
 
 - `flusher`: writes memtables to LMDB in short slices, and watches how full each state is.
 - `checkpoints`: decides when to take a checkpoint, and compacts the log behind it.
+- `checkpoint_space`: pauses a replica before its next checkpoint would no longer fit on the disk.
 - `compaction`: replaces a database whose file is mostly unused by a compact copy.
 - `snapshots`: streams checkpoints to followers that need them, and installs received ones.
 - `snapshot_space`: finds room for a received snapshot, if need be by discarding the old state.

@@ -5,7 +5,7 @@ lets the database reuse the pages that the older one retained.
 
 Rules of this file:
 - a checkpoint is due after `log_bytes_per_checkpoint` of log, or when the old one retains an eighth of the state's
-  size. On a nearly full disk it is due sooner, while there is still space to flush the state. On a full disk it is due
+  size. On a nearly full disk it is due sooner (`checkpoint_space`). On a full disk it is due
   every few seconds, because the pages of deleted keys are reused only after one;
 - a node takes one checkpoint at a time, and never pauses between them: the retained pages would grow meanwhile;
 - a database is also synced between checkpoints, every few megabytes, because one large sync would stall the log;
@@ -28,8 +28,9 @@ from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
 from raftcache.shard.raft_groups.log_writer import LogWriter
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
-from raftcache.shard.raft_groups.space_guard import is_disk_starved
+from raftcache.shard.raft_groups.space_guard import flush_fits, has_room_to_flush
 from raftcache.shard.replica.replica import Replica
+from raftcache.shard.state.checkpoint_space import CheckpointSpace
 from raftcache.shard.state.compaction import StateCompactor
 from raftcache.shard.state.flusher import Flusher
 from raftcache.shard.state.headroom import RETAINED_DIVISOR
@@ -47,18 +48,6 @@ FULL_DISK_EVERY_TICKS = 50
 """The ticks (5 s) between two checkpoints of a replica that applies entries while its disk is full."""
 LOG_SEGMENTS_MIN = 3
 """Even on a full disk, the log may keep its current segment, the one before it and the spare."""
-FLUSH_BYTES_FACTOR = 32
-"""Flushing a memtable may grow the database's file by this many times the memtable's size. A small record takes 256
-bytes in memory, but writing it to a large database can take two new pages.
-"""
-FREE_SPACE_DIVISOR = 4
-"""The retained pages and unflushed writes of all replicas may take a quarter of the free disk space. The rest is
-reserved for the writes that arrive while checkpoints run.
-"""
-LOW_SPACE_BYTES_MIN = 4 << 20
-"""Low disk space triggers a checkpoint only once a replica's retained pages and unflushed writes reach this size. Below
-it a checkpoint gains little, because its own records take up to a tenth of this size.
-"""
 
 
 class Checkpointer:
@@ -73,6 +62,7 @@ class Checkpointer:
         snapshots: SnapshotTransfers,
         compactor: StateCompactor,
         flusher: Flusher,
+        space: CheckpointSpace,
     ) -> None:
         self._env = env
         self._settings = env.settings
@@ -85,6 +75,7 @@ class Checkpointer:
         self._snapshots = snapshots
         self._compactor = compactor
         self._flusher = flusher
+        self._space = space
         self._running: ReplicaId = NO_REPLICA
         """The replica that is taking a checkpoint, or `NO_REPLICA`."""
         self._syncing = False
@@ -135,15 +126,28 @@ class Checkpointer:
         """Makes the replica take a checkpoint as soon as possible, because its present one is damaged or holds space."""
         self._requested[replica.replica_id] = None
 
+    def maybe_pause(self, replica: Replica) -> bool:
+        """Returns whether a replica at a flush point must wait for a checkpoint before it applies more, and if so
+        schedules that checkpoint. Raises: `StateLost`.
+        """
+        can_checkpoint = self._may_begin(replica) and not self._flusher.is_out_of_space
+        pauses = self._space.maybe_pause(replica, can_checkpoint=can_checkpoint)
+        if pauses:
+            self._env.scheduler.call_soon(self._begin_next)
+        return pauses
+
     def close(self) -> None:
         """Takes a last checkpoint of each replica that has applied entries, so that the next start has none to replay.
 
-        It blocks until they are durable. A failure affects only that replica, which then replays its log.
+        It blocks until they are durable. A failure affects only that replica, which then replays its log. So does
+        a replica whose checkpoint might not fit on the disk.
         """
         self._closed = True
         for replica in self._replicas.values():
             machine = replica.machine
             if machine is None or replica.stopped or machine.mid_entry or not _applied_since_checkpoint(replica):
+                continue
+            if not flush_fits(self._env, replica):
                 continue
             with suppress(RaftCacheError, AssertionError):
                 replica.state.cancel_tasks()
@@ -157,15 +161,17 @@ class Checkpointer:
             self.begin(replica)
 
     def _most_urgent(self) -> Replica | None:
-        """Returns the replica that should take a checkpoint now, or None. First come replicas that need one to repair
-        damage or to send it to a follower, then the one that keeps the shared log over its target, then the most
+        """Returns the replica that should take a checkpoint now, or None. First come replicas that are paused for
+        one, then those that need one to repair damage or to send it to a follower, then
+        the one that keeps the shared log over its target, then the most
         overdue.
         """
         waiting = [self._replicas[key] for key in self._due | self._requested if key in self._replicas]
-        candidates = [each for each in dict.fromkeys([*self._registry.to_visit(), *waiting]) if self._may_begin(each)]
+        visited = [*self._space.paused, *self._registry.to_visit(), *waiting]
+        candidates = [each for each in dict.fromkeys(visited) if self._may_begin(each)]
         for replica in candidates:
             newest = _checkpoint_index(replica)
-            if replica.replica_id in self._requested:
+            if replica.space.awaits_checkpoint or replica.replica_id in self._requested:
                 return replica
             if replica.is_leader and replica.raft.checkpoint_wanted > newest:
                 # A follower needs a snapshot, and the checkpoint is older than the log that the follower has left.
@@ -176,40 +182,36 @@ class Checkpointer:
         oldest_owner = self._oldest_segment_owner()
         if oldest_owner is not None and self._may_begin(oldest_owner) and self._checkpoint_would_free_log(oldest_owner):
             return oldest_owner
-        space_bytes = self._env.disk_free() // (FREE_SPACE_DIVISOR * len(candidates)) if candidates else 0
-        urgency = {replica: self._urgency(replica, space_bytes) for replica in candidates}
+        urgency = {replica: self._urgency(replica) for replica in candidates}
         due = [replica for replica in candidates if urgency[replica] >= 1]
         self._due = {replica.replica_id: None for replica in due}
         return max(due, key=urgency.__getitem__, default=None)
 
-    def _urgency(self, replica: Replica, space_bytes: int) -> float:
+    def _urgency(self, replica: Replica) -> float:
         """Returns how urgently the replica needs a checkpoint, as the largest fraction of a limit that it has used. At
-        1 or more a checkpoint is due. `space_bytes` is the replica's share of the free disk space.
+        1 or more a checkpoint is due.
 
         To stagger the checkpoints of a group, the limits are scaled by 1, 7/8 or 6/8, depending on the replica's id.
         The three replicas of a group have consecutive ids.
         """
-        machine, settings = replica.machine, self._settings
-        assert machine is not None, f"replica {replica.replica_id} has no state"
+        settings = self._settings
         try:
             retained, state_bytes = replica.state.retained_bytes(), replica.space.state_bytes
+            for_space = self._space.urgency(replica)
         except Exception as error:  # noqa: BLE001 - the supervisor of replicas
             self._lifecycle.on_error(replica, error)
             return 0
-        flush_bytes = min(
-            FLUSH_BYTES_FACTOR * machine.write_back.unstored_bytes, state_bytes + 2 * machine.write_back.unstored_bytes
-        )
         return max(
             replica.checkpoint_log_bytes / min(settings.storage.log_bytes_per_checkpoint, self._log_share_bytes(2)),
             retained / max(settings.retained_bytes_min, state_bytes // RETAINED_DIVISOR),
-            (retained + flush_bytes) / max(LOW_SPACE_BYTES_MIN, space_bytes),
+            for_space,
             float(replica.state.wants_checkpoint()),
         ) / (1 - replica.replica_id % 3 / 8)
 
     def _may_begin(self, replica: Replica) -> bool:
-        """Returns whether the replica runs, has a state machine, and is not backing off after a failed checkpoint."""
+        """Returns whether the replica has a state, has room to flush it, and is not backing off after a failure."""
         due = self._not_before.get(replica.replica_id, 0) <= self._timers.now
-        return due and replica.machine is not None and not replica.stopped
+        return due and self._registry.has_state(replica) and has_room_to_flush(self._env, replica)
 
     def _log_limit_bytes(self) -> int:
         """Returns `log_bytes_max`, or the room that caches leave to the log if that is less."""
@@ -239,9 +241,7 @@ class Checkpointer:
     # --- Taking it ----------------------------------------------------------------------------------------------------
 
     def begin(self, replica: Replica) -> None:
-        """Begins a checkpoint of the replica by flushing its state, unless the disk is nearly full."""
-        if is_disk_starved(self._env):
-            return
+        """Begins a checkpoint of the replica by flushing its state."""
         self._set_running(replica.replica_id)
         self._flusher.flush(replica, partial(self._on_flushed, replica))
 
@@ -269,6 +269,7 @@ class Checkpointer:
     def _on_checkpoint(self, replica: Replica, error: RaftCacheError | None) -> None:
         """Handles the end of a checkpoint. It compacts the log on success, and schedules a retry after an `error`."""
         self._set_running(NO_REPLICA)
+        self._space.resume(replica)
         if isinstance(error, SyncFailed):
             self._lifecycle.on_error(replica, error)
         if self._closed or not self._registry.is_running(replica):
@@ -289,7 +290,7 @@ class Checkpointer:
             self._compactor.on_checkpoint(replica)
         except Exception as failure:  # noqa: BLE001 - the supervisor of replicas
             self._lifecycle.on_error(replica, failure)
-        if self._due.keys() - {replica.replica_id}:
+        if self._space.paused or self._due.keys() - {replica.replica_id}:
             self._env.scheduler.call_soon(self._begin_next)
 
     def _sync_next(self) -> None:

@@ -10,8 +10,8 @@ Rules of this file:
   and again would block the event loop for a second. Scattered removals, as by expiry and eviction, wait like puts. They
   cost a scan little, and written a thousand at a time each would cost a page of its own;
 - segments of idempotency keys are written early and alone, or they would push often written keys out of memory;
-- nothing is written while the disk is full: a commit would fail and destroy the state, and with it the replica's vote.
-  Little waits in memory then, because the log accepts no client data.
+- on a nearly full disk, a memtable is written only if all of it fits, because a failed commit would destroy the state.
+  `checkpoint_space` keeps memtables small enough for that.
 """
 
 from collections.abc import Callable
@@ -22,7 +22,7 @@ from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
 from raftcache.shard.raft_groups.ready_queue import ReadyQueue
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
-from raftcache.shard.raft_groups.space_guard import is_disk_starved
+from raftcache.shard.raft_groups.space_guard import has_room_to_flush
 from raftcache.shard.replica.replica import Replica
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.write_back import STORE_RECORDS
@@ -74,6 +74,11 @@ def _has_emptied_range(machine: StateMachine) -> bool:
     )
 
 
+def _may_begin_flush(replica: Replica, machine: StateMachine) -> bool:
+    """Returns whether a flush may begin now. It waits for the end of an entry, unless the entry waits for it."""
+    return not machine.is_paused or replica.space.awaits_checkpoint
+
+
 class Flusher:
     """Bounds the total memory of this node's memtables, and marks a replica as full when its LMDB map nearly is."""
 
@@ -106,6 +111,13 @@ class Flusher:
         flusher that has stopped, because it may be waiting for them.
         """
         return self._scheduled and self._backlog_bytes > self._backlog_bytes_max
+
+    @property
+    def is_out_of_space(self) -> bool:
+        """Whether all flushes wait, because the first queued memtable does not fit on the disk."""
+        for replica in self._storing.values():
+            return self._registry.has_state(replica) and not has_room_to_flush(self._env, replica)
+        return False
 
     def tick(self) -> None:
         """Checks the free space of each replica's state, and continues writing memtables."""
@@ -160,7 +172,8 @@ class Flusher:
         self._flush_callbacks.setdefault(replica.replica_id, []).append(then)
         machine = replica.machine
         if not machine.write_back.storing:
-            self._begin(replica, machine.write_back.begin_storing if machine.mid_entry else machine.begin_flush)
+            may_begin = _may_begin_flush(replica, machine)
+            self._begin(replica, machine.begin_flush if may_begin else machine.write_back.begin_storing)
 
     def close(self) -> None:
         """Stops writing slices, and forgets the callbacks. The caller then flushes each state machine in one piece."""
@@ -190,7 +203,7 @@ class Flusher:
 
     def _schedule_slice(self) -> None:
         """Schedules the next slice, unless one is scheduled already, nothing is queued, or the disk is nearly full."""
-        if not self._storing or is_disk_starved(self._env):
+        if not self._storing or self.is_out_of_space:
             # Forget the backlog: writing it later, all at once, would block the event loop.
             self._backlog_bytes = 0
         elif not self._scheduled:
@@ -200,7 +213,7 @@ class Flusher:
     def _store_slice(self) -> None:
         """Writes one slice of the first queued memtable to LMDB, or more if needed to keep up with new writes."""
         self._scheduled = False
-        if not self._storing or is_disk_starved(self._env):
+        if not self._storing or self.is_out_of_space:
             return
         replica = next(iter(self._storing.values()))
         machine = replica.machine
@@ -214,7 +227,7 @@ class Flusher:
                 if not machine.write_back.storing:
                     self._check_space(replica)
                     if replica.replica_id in self._flush_callbacks and machine.write_back.flushed is None:
-                        self._flush_between_entries(replica, machine)
+                        self._flush_or_requeue(replica, machine)
                     else:
                         self._end(replica)
             except Exception as error:  # noqa: BLE001 - the supervisor of replicas
@@ -242,18 +255,19 @@ class Flusher:
     def _waits_for_entry(self, replica: Replica) -> bool:
         """Returns whether a queued replica has nothing to write, and is parked in the middle of an entry."""
         machine = replica.machine
-        is_waiting = machine is not None and machine.mid_entry and not machine.write_back.storing
+        is_waiting = machine is not None and machine.is_paused and not machine.write_back.storing
         return is_waiting and replica.replica_id in self._ready_queue.parked and self._registry.is_running(replica)
 
-    def _flush_between_entries(self, replica: Replica, machine: StateMachine) -> None:
-        """Begins to flush the replica's memtable to LMDB. A flushed state must match exactly one log index, so a
-        replica that has only partly applied an entry goes to the end of the queue instead.
+    def _flush_or_requeue(self, replica: Replica, machine: StateMachine) -> None:
+        """Begins to flush the replica's memtable to LMDB. A replica that has to finish an entry first
+        goes to the end of the queue instead.
 
         While it waits, records may still be written back: from its own memtable if that has many adjacent tombstones,
         or else from the largest memtable if all together exceed the node's limit.
         """
-        replica.pause_between_entries(machine.mid_entry)
-        if not machine.mid_entry:
+        may_begin = _may_begin_flush(replica, machine)
+        replica.pause_between_entries(not may_begin)
+        if may_begin:
             machine.begin_flush()
             return
         self._storing[replica.replica_id] = self._storing.pop(replica.replica_id)

@@ -20,7 +20,7 @@ from raftcache.ids import CATALOG_SHARD, NodeId, ShardId
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.ready_queue import ReadyQueue
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
-from raftcache.shard.raft_groups.space_guard import is_disk_starved, usable_bytes
+from raftcache.shard.raft_groups.space_guard import flush_bytes_max, is_disk_starved, usable_bytes
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.replica.write_gates import PaceGate
 from raftcache.shard.rpc.messages import LIMIT_WRITES
@@ -35,8 +35,6 @@ PROGRESS_BYTES: Final = 1 << 20
 """A transfer has stalled if it has not read this much in `STALL_TICKS` (3 s), which is less than a request's timeout."""
 STALLED_BYTES_MAX: Final = 1 << 30
 """The most pages that writes may replace during one stall, however large the disk is. A file seldom shrinks again."""
-RECORD_PAGE_BYTES: Final = 8 << 10
-"""Writing even a small record to a large database can take two new pages."""
 ALLOWANCE_DIVISOR: Final = 32
 """The requests of one tick may have this fraction of an allowance: small ones take so many times their size in pages."""
 UNLIMITED_BYTES: Final = 16 << 20
@@ -198,7 +196,7 @@ class WritePacer:
     ) -> None:
         """Updates the allowance for the pages of one replica, and closes its stream if the room is nearly used up."""
         state, stream = paced.replica.state, paced.stream
-        written, unflushed = state.written_bytes() - paced.written_before, _unflushed_page_bytes(paced.replica)
+        written, unflushed = state.written_bytes() - paced.written_before, flush_bytes_max(paced.replica)
         # Pages that were deleted, or replaced before the transfer began, have taken none of its room.
         retained = min(written, state.state_copies.retained_by(stream))
         growth = min(disk_room, state.growth_bytes_max())
@@ -226,11 +224,3 @@ class WritePacer:
                 replica.writes.add_gate(gate)
                 if replica.writes.has_queued:
                     self._ready_queue.add(replica)
-
-
-def _unflushed_page_bytes(replica: Replica) -> int:
-    """Returns about how many bytes of pages it takes at most to flush the replica's memtable."""
-    if replica.machine is None:
-        return 0
-    write_back = replica.machine.write_back
-    return write_back.unstored_bytes + min(RECORD_PAGE_BYTES * write_back.unstored_records, replica.space.state_bytes)

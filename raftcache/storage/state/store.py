@@ -120,6 +120,8 @@ class StateStore:
         """The damage that verification has found in the checkpoint, or "". It stays until a snapshot is installed."""
         self._replaced_at_checkpoint = 0
         """The database's `replaced_bytes()` counter when the checkpoint was committed."""
+        self._allocated_at_checkpoint = 0
+        """The value of `allocated_bytes` when the last checkpoint began."""
         self._written_at_sync = 0
         """The value of `written_bytes` when the last sync of the database began."""
         self._checkpointing = self._swept = False
@@ -249,6 +251,7 @@ class StateStore:
         records = self._live.open(manifest.database_directory(self.directory), manifest.checkpoint.root)
         self._records, self._retained = records, self._live.retain_commit()
         self._replaced_at_checkpoint = self._live.replaced_bytes()
+        self._allocated_at_checkpoint = self.allocated_bytes()
         self._written_at_sync = self.written_bytes()
         self._remove_other_generations(manifest)
         return records
@@ -350,6 +353,10 @@ class StateStore:
     def allocated_bytes(self) -> int:
         """Returns the bytes of all pages of the open database, used or not. Raises: `StateLost`."""
         return self.space()[0] + self.unused_bytes()
+
+    def grown_bytes(self) -> int:
+        """Returns the disk space that going back to the checkpoint would free at least. Raises: `StateLost`."""
+        return self.allocated_bytes() - self._allocated_at_checkpoint
 
     def retained_bytes(self) -> int:
         """Returns the bytes of old pages that cannot be reused until the next checkpoint. Raises: `StateLost`."""
@@ -456,6 +463,7 @@ class StateStore:
         assert self._records is not None, f"{self.directory} has no open state"
         self._live.flush()
         self._written_at_sync, replaced_bytes = self.written_bytes(), self._live.replaced_bytes()
+        self._allocated_at_checkpoint = self.allocated_bytes()
         retained = self._live.retain_commit()
         checkpoint = Checkpoint.of(self._records, format=self._live.format, root=retained.root)
         return self._writer.next_manifest(generation, checkpoint), retained, replaced_bytes

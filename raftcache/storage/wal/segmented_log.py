@@ -376,7 +376,7 @@ class SegmentedLog:
                 self._disk,
                 self._directory,
                 self._number_max,
-                size=size or self._config.segment_bytes,
+                size=size or self._spare_bytes(),
                 cluster=self.cluster,
                 node=self._node,
                 write_zeros=self._sync_bytes_mean < LARGE_SYNC_BYTES,
@@ -386,6 +386,13 @@ class SegmentedLog:
         self.spares.append(segment)
         self.full = False
         self.stats.segments_created += 1
+
+    def _spare_bytes(self) -> int:
+        """Returns the size of the next spare. One that would barely fit is made smaller, so that half a segment stays
+        free for the checkpoint that lets the log shrink again. Raises: `OSError`.
+        """
+        size, free = self._config.segment_bytes, self._disk.free_bytes(self._directory)
+        return size // 2 if size <= free < size + size // 2 else size
 
     def _refuse(self, error: OSError) -> NoReturn:
         """Raises `StorageFull` if `error` means a full disk, and ends the process otherwise."""

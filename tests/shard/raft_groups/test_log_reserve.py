@@ -182,7 +182,8 @@ def test_state_is_not_stored_where_it_would_be_lost() -> None:
     nodes.ask(node, Delete(b"before"))
     nodes.tick(30)
     assert replica.machine.write_back.unstored_bytes
-    node.engine.checkpointer.begin(replica)
+    node.engine.checkpointer.request(replica)
+    nodes.tick()
     assert not node.engine.checkpointer.running
     node.disk_free = 1 << 40
     nodes.tick(30)

@@ -13,7 +13,7 @@ from raftcache.errors import RaftCacheError, StorageFull
 from raftcache.ids import CATALOG_SHARD, Index, NodeId, ReplicaId, ShardId, Term
 from raftcache.raft.messages import AppendEntriesReply, Configuration, InstallSnapshot, Message, SnapshotMeta
 from raftcache.shard.cache.space_limits import SpaceLimiter
-from raftcache.shard.state import checkpoints
+from raftcache.shard.state import checkpoint_space, checkpoints
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import WriteResult
 from raftcache.storage.state.commit_stream import SnapshotReader
@@ -134,7 +134,7 @@ def test_large_state_may_retain_an_eighth_of_its_size(begun: Begun, monkeypatch:
 
 def test_checkpoint_is_due_sooner_on_a_nearly_full_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     """Retained pages and unflushed writes never take more than a part of the free space, so a flush always fits."""
-    monkeypatch.setattr(checkpoints, "LOW_SPACE_BYTES_MIN", 1_000)
+    monkeypatch.setattr(checkpoint_space, "ROUND_BYTES", 2_000)
     nodes = InProcessCluster(1, disk_free_bytes_min=8_000)
     node = nodes.lead()
     overwrite(nodes, node, 60)

@@ -102,9 +102,9 @@ def test_compaction_may_use_the_reserve_of_the_disk() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("free_bytes", "resumes"), [(200_000, True), (150_000, False)])
+@pytest.mark.parametrize(("free_bytes", "resumes"), [(60_000, True), (30_000, False)])
 def test_deletes_make_room_for_writes_on_a_full_disk(free_bytes: int, resumes: bool) -> None:
-    """Writes resume in the pages of deleted keys although the disk stays as full, unless half of its reserve is gone."""
+    """Writes resume in the pages of deleted keys although the disk stays as full, unless the log has no space either."""
     nodes = InProcessCluster(1, settings=with_settings(SETTINGS, disk_free_bytes_min=320_000))
     node = nodes.lead()
     node.replica().state._live.profile = EngineProfile()  # type: ignore[attr-defined]

@@ -1,0 +1,140 @@
+"""Makes sure that every replica always has the disk space for its next checkpoint.
+
+LMDB copies each page that it changes, and the old page is released only by the next checkpoint. Deleting 100,000
+scattered keys therefore *takes* 400 MiB or more before it frees anything. If the disk fills first, the checkpoint cannot
+be written, and the space never comes back.
+
+So each replica has an *allowance* for the pages that it has replaced since its checkpoint, and for those that its
+memtable will take. A checkpoint is due at half of the allowance. When all of it is used, the replica stops applying until
+the checkpoint is complete, even in the middle of an entry. A large delete on a full disk thus runs in many short rounds,
+each of which reuses the pages of the previous one.
+
+This decision is local, and affects no replicated state. Rejecting such commands at the leader would be simpler, but it
+would not protect a follower with a smaller disk, and it would reject deletes just when they are needed most.
+
+Another program can still take the space that a memtable was counting on. The replica then continues in memory, so that
+reads are served. If that leaves it with data that would fit on the disk, it goes back to its checkpoint, and applies the
+log again in short rounds.
+"""
+
+from typing import Final
+
+from raftcache.feature_level import MID_ENTRY_CHECKPOINTS
+from raftcache.ids import Index, ReplicaId
+from raftcache.shard.env import Env
+from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
+from raftcache.shard.raft_groups.ready_queue import ReadyQueue
+from raftcache.shard.raft_groups.registry import ReplicaRegistry
+from raftcache.shard.raft_groups.space_guard import flush_bytes_max, has_room_to_flush, is_disk_starved
+from raftcache.shard.replica.replica import Replica
+from raftcache.storage.state.store import StateLost
+
+ROUND_BYTES: Final = 8 << 20
+"""The allowance on a full disk. Much less would gain little, because a checkpoint's own records take up to 400 KiB."""
+PAGE_BYTES_PER_WORK_BYTE: Final = 10
+"""The most by which `flush_bytes_max` rises for each byte of `KeyTable.work_bytes`."""
+REPLAY_EVERY_TICKS: Final = 50
+"""How often (5 s) the node looks for replicas that must go back to their checkpoints."""
+
+
+class CheckpointSpace:
+    """Keeps the replicas of this node within their allowances. `Checkpointer` takes the checkpoints that they wait for."""
+
+    def __init__(
+        self, env: Env, registry: ReplicaRegistry, lifecycle: ReplicaLifecycle, ready_queue: ReadyQueue
+    ) -> None:
+        self.paused: dict[Replica, None] = {}
+        """The replicas that apply nothing until they have taken a checkpoint, in the order in which they stopped."""
+        self._env = env
+        self._registry = registry
+        self._lifecycle = lifecycle
+        self._ready_queue = ready_queue
+        self._flush_bytes: dict[ReplicaId, int] = {}
+        """The last known `flush_bytes_max` of each replica."""
+        self._flush_bytes_total = 0
+        self._replays: dict[ReplicaId, tuple[Index, int]] = {}
+        """The checkpoint to which a replica last went back, and the free disk space that this gave it."""
+
+    def urgency(self, replica: Replica) -> float:
+        """Returns a number that reaches 1 when the replica needs a checkpoint for lack of space. Raises: `StateLost`."""
+        used, allowance = self._measure(replica)
+        return 2 * used / max(allowance, ROUND_BYTES)
+
+    def maybe_pause(self, replica: Replica, *, can_checkpoint: bool) -> bool:
+        """Pauses a replica that is at a flush point if it has used up its allowance, and returns whether it did.
+        Otherwise it requests the next flush point.
+
+        Raises: `StateLost`.
+        """
+        used, allowance = self._measure(replica)
+        if used > allowance and can_checkpoint:
+            self.paused[replica] = None
+            replica.space.awaits_checkpoint = True
+            return True
+        # Other replicas use the same free space in the meantime.
+        share = (allowance - used if used <= allowance else ROUND_BYTES) // max(1, len(self._registry.active))
+        self._request_flush_point(replica, 1 + share // PAGE_BYTES_PER_WORK_BYTE)
+        return False
+
+    def resume(self, replica: Replica) -> None:
+        """Ends the replica's pause, if it has one. It pauses again if it is still beyond its allowance."""
+        if replica in self.paused:
+            del self.paused[replica]
+            replica.space.awaits_checkpoint = False
+            if self._registry.is_running(replica):
+                self._ready_queue.add(replica)
+
+    def tick(self) -> None:
+        """Makes each active replica check its allowance again, because the free space may have changed."""
+        registry, is_starved = self._registry, is_disk_starved(self._env)
+        for replica in registry.active.values():
+            self._request_flush_point(replica, 0)
+        for replica in [each for each in self.paused if is_starved or not registry.has_state(each)]:
+            self.resume(replica)
+        if not self._env.timers.is_due(REPLAY_EVERY_TICKS):
+            return
+        running = [each for each in registry.replicas.values() if registry.has_state(each)]
+        self._flush_bytes = {each.replica_id: flush_bytes_max(each) for each in running}
+        self._flush_bytes_total = sum(self._flush_bytes.values())
+        self._replays = {key: each for key, each in self._replays.items() if key in registry.replicas}
+        for replica in running if is_starved and self._may_flush_mid_entry() else ():
+            try:
+                self._maybe_replay(replica)
+            except StateLost as error:
+                self._lifecycle.on_error(replica, error)
+
+    def _measure(self, replica: Replica) -> tuple[int, int]:
+        """Returns the bytes that the replica has used of its allowance, and the allowance. Raises: `StateLost`."""
+        retained, own = replica.state.retained_bytes(), flush_bytes_max(replica)
+        others = self._flush_bytes_total - self._flush_bytes.get(replica.replica_id, 0)
+        self._flush_bytes[replica.replica_id], self._flush_bytes_total = own, others + own
+        free, reusable = self._env.disk_free(), replica.state.reusable_bytes()
+        # A file keeps the size that it has once reached, so it grows into the reserve only for one short round.
+        outside_reserve = (free - self._env.settings.storage.disk_free_bytes_min - others) // 2
+        inside_reserve = min(ROUND_BYTES, free // (16 + 2 * len(self._registry.active)))
+        return retained + own, max(outside_reserve, inside_reserve, retained + reusable if reusable else 0)
+
+    def _may_flush_mid_entry(self) -> bool:
+        return self._registry.metadata.feature_level >= MID_ENTRY_CHECKPOINTS
+
+    def _request_flush_point(self, replica: Replica, work_bytes: int) -> None:
+        if replica.machine is not None:
+            replica.machine.request_flush_point(work_bytes, mid_entry=self._may_flush_mid_entry())
+
+    def _maybe_replay(self, replica: Replica) -> None:
+        """Restarts a replica from its checkpoint if it cannot flush, and short rounds would free enough space.
+
+        The replica serves nothing while it restarts. So a backup goes first, and a failed attempt is repeated only
+        with more space. Raises: `StateLost`.
+        """
+        state, machine, checkpoint = replica.state, replica.machine, replica.log.snapshot()
+        if machine is None or checkpoint is None or state.state_copies.streams or has_room_to_flush(self._env, replica):
+            return
+        free, reserve = self._env.disk_free(), self._env.settings.storage.disk_free_bytes_min
+        data_fits = free + state.allocated_bytes() - machine.namespaces.total_usage().record_bytes >= reserve
+        room = free + state.grown_bytes()
+        tried_index, tried_room = self._replays.get(replica.replica_id, (checkpoint.index, 0))
+        if data_fits and room >= reserve // 32 + (tried_room if tried_index == checkpoint.index else 0):
+            self._replays[replica.replica_id] = checkpoint.index, room
+            self._env.observer.event("state_replayed", shard=replica.shard, index=checkpoint.index)
+            self._lifecycle.restart(replica, "it applies its log again in smaller steps, because the disk is full")
