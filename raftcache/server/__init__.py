@@ -9,6 +9,7 @@
 - `node_files`: the node's copy of the cluster metadata on disk, and the opening of its log.
 - `loop`: the engine's scheduler and ticker on the asyncio event loop.
 - `quarantine_gc`: deletes quarantined data once the cluster has replaced it.
+- `reclaim`: frees disk space in the data directory if the disk is too full for a start.
 - `telemetry`: builds the node's logger, metrics, event journal and tracer.
 - `journal_file`: persists the event journal.
 - `metric_samples`: reads the gauges off the engine when Prometheus scrapes.

@@ -28,7 +28,7 @@ from raftcache.clock import NS_PER_MS, NS_PER_SECOND, NodeClock
 from raftcache.config.ports import advertised
 from raftcache.config.processes import HostedNode
 from raftcache.config.settings import Config
-from raftcache.errors import Corruption, RaftCacheError
+from raftcache.errors import Corruption, RaftCacheError, StorageFull
 from raftcache.gateway.grpc.server.health import HealthService
 from raftcache.gateway.grpc.services import SERVICES
 from raftcache.ids import NodeId, ReplicaId, ShardId
@@ -50,6 +50,7 @@ from raftcache.server.metric_samples import sample_node
 from raftcache.server.node_files import DiskNodeFiles, is_replaceable
 from raftcache.server.peer_handler import NodePeerHandler
 from raftcache.server.quarantine_gc import QuarantineGc
+from raftcache.server.reclaim import truncate_to_checkpoints
 from raftcache.server.settings import engine_settings, fit_to_memory, peer_settings, wal_config
 from raftcache.server.system import open_files, systemd
 from raftcache.server.system.bind import bind_listener
@@ -149,13 +150,17 @@ class NodeProcess:
 
     async def run(self) -> None:
         """Starts the node and serves until it is stopped. If its log is beyond repair, it starts over once as an empty
-        node.
+        node. If its disk is too full to start, it frees what it can and tries once more.
 
         Raises: `RaftCacheError` that says what to do, if the node cannot start.
         """
         try:
             await self._run()
         except _LogLost:
+            await self._run()
+        except StorageFull:
+            if self._opened or not truncate_to_checkpoints(self._disk, self._config.node.data_dir):
+                raise
             await self._run()
 
     async def _run(self) -> None:
