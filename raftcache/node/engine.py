@@ -86,8 +86,10 @@ from raftcache.shard.split.splitter import Splitter
 from raftcache.shard.state.backups import BackupCopies
 from raftcache.shard.state.checkpoint_space import CheckpointSpace
 from raftcache.shard.state.checkpoints import Checkpointer
+from raftcache.shard.state.commit_space import CommitSpace
 from raftcache.shard.state.compaction import StateCompactor
 from raftcache.shard.state.flusher import Flusher
+from raftcache.shard.state.repacking import Repacker
 from raftcache.shard.state.snapshots import SnapshotTransfers
 from raftcache.shard.state.write_pacer import WritePacer
 from raftcache.shard.watch.hub import WatchHub
@@ -186,6 +188,10 @@ class Engine:
             self.flusher,
             self.checkpoint_space,
         )
+        self.repacker = Repacker(
+            env, self.registry, self.lifecycle, self.space_guard, self.checkpoint_space, self.checkpointer
+        )
+        self.commit_space = CommitSpace(env, self.registry, self.leader_transfers.health_monitor)
         self.space_limiter = SpaceLimiter(env, self.registry, self.wal, self.checkpointer, self.compactor, pacer)
         self.evictions = Evictor(
             env,
@@ -307,6 +313,7 @@ class Engine:
         self.log.close()
         self.pending.close()
         self.flusher.close()
+        self.repacker.close()
         self.backups.close()
         self.scrub.close()
         self.controller.stop()
@@ -668,6 +675,7 @@ class Engine:
         every(1, self.checkpoint_space.tick)
         every(1, self.checkpointer.tick)
         every(1, self.compactor.tick)
+        every(1, self.repacker.tick)
         every(HOUSEKEEPING_TICKS, self.snapshots.forget_failures)
         every(1, self.consistency_check.tick)
         every(1, self.scrub.tick)

@@ -23,6 +23,7 @@ from raftcache.errors import (
 )
 from raftcache.ids import Index, ShardId, Slot
 from raftcache.node.engine import Engine
+from raftcache.shard.state.commit_space import CommitSize
 from raftcache.statemachine.collections.pager import ReadOnlyPages
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.collection_records import ID_BYTES, PAGES, id_of_root, page_prefix, page_record_key
@@ -365,6 +366,10 @@ class ReplicaReader:
         is_limited = namespace in namespaces.limited and namespace not in namespaces.evicting
         exceeds_quota = is_limited and namespaces.excess(namespace)[0] + size > 0
         return not (exceeds_quota or self._engine.space_guard.growth_refusal(self._replica))
+
+    def reserve_space(self, commit_id: bytes, size: CommitSize, *, grows: bool) -> None:
+        """See `CommitSpace.reserve`."""
+        self._engine.commit_space.reserve(self._replica, commit_id, size, grows=grows)
 
     def namespace_name(self, namespace: int) -> str:
         """Returns the name of `namespace`, or "" if the shard does not have it."""

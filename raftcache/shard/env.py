@@ -155,8 +155,10 @@ class Env:
     """Counts the ticks and runs the periodic work. The engine advances it."""
     activity: ActivityCounters = field(default_factory=ActivityCounters)
     """The hits, misses, evictions and expirations that this node has counted in each namespace."""
-    open_commits: set[bytes] = field(default_factory=set)
-    """The ids of the commits whose parts this node is logging. `PageGc` leaves those alone."""
+    open_commits: dict[bytes, int] = field(default_factory=dict)
+    """The commits whose parts this node is logging, by id, each with the disk space that applying it will take.
+    `PageGc` leaves their parts alone.
+    """
     field_expirers: list[Callable[[ShardId, int], None]] = field(default_factory=list)
     """Called at each tick with a shard that this node leads and its shard time, if fields of its hashes have expired."""
     cores: int = 1

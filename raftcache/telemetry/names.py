@@ -150,6 +150,10 @@ EVENTS: Mapping[str, tuple[EventLevel, str]] = {
         "A compact copy of a database could not be made; the old one stays.",
     ),
     "state_discarded": (EventLevel.WARNING, "An outdated or damaged state was deleted to make room for a snapshot."),
+    "state_repacked": (
+        EventLevel.INFO,
+        "The disk is nearly full, so a replica has moved its records closer together to free the space of deleted keys.",
+    ),
     "state_replayed": (
         EventLevel.WARNING,
         "A replica has no disk space for its recent changes, so it returns to its checkpoint and applies them in smaller steps.",

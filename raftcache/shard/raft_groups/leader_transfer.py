@@ -91,7 +91,7 @@ class LeaderTransfers:
         self._ready_queue = ready_queue
         self._latency = log.latency
         self._space_guard = space_guard
-        self._health_monitor = PeerHealthMonitor(env, registry, ready_queue, space_guard)
+        self.health_monitor = PeerHealthMonitor(env, registry, ready_queue, space_guard, log.wal)
         self._timers = env.timers
         self._disk_slow = False
         self._outpaced_ticks = 0
@@ -109,12 +109,12 @@ class LeaderTransfers:
 
     def full_nodes(self) -> set[NodeId]:
         """Returns the nodes, this one included, that last reported too little disk space or memory for writes."""
-        others = {node for node, there in self._health_monitor.peers.items() if not there.accepts_writes}
+        others = {node for node, there in self.health_monitor.peers.items() if not there.accepts_writes}
         return others | {self._registry.node} if self._space_guard.write_refusal else others
 
     def stuck_nodes(self) -> set[NodeId]:
         """Returns the nodes, this one included, that last reported a log latency of `STUCK_NS` or more."""
-        others = {node for node, there in self._health_monitor.peers.items() if there.latency.current_ns >= STUCK_NS}
+        others = {node for node, there in self.health_monitor.peers.items() if there.latency.current_ns >= STUCK_NS}
         return others | {self._registry.node} if self._latency.current_ns() >= STUCK_NS else others
 
     def _is_drained(self, node: NodeId | None) -> bool:
@@ -124,7 +124,7 @@ class LeaderTransfers:
 
     def start_timers(self) -> None:
         """Starts to poll the health of the other nodes, and to transfer leaderships by what they report."""
-        self._health_monitor.start_timers()
+        self.health_monitor.start_timers()
         self._timers.every(1, self._compare_latency)
         self._timers.every(1, self._report_disk_speed)
         self._timers.every(SHED_EVERY_TICKS, self._shed_leaderships)
@@ -146,7 +146,7 @@ class LeaderTransfers:
                     -attempts.get(peer, 0),
                     self._stays_in_group(replica, peer),
                     not self._is_drained(self._registry.node_of(peer)),
-                    not any(peer in there.replaying for there in self._health_monitor.peers.values()),
+                    not any(peer in there.replaying for there in self.health_monitor.peers.values()),
                     progress.match,
                     -peer,
                 )
@@ -304,7 +304,7 @@ class LeaderTransfers:
         here_ns, network = self._latency.steady_ns(), self._env.network
         outpaced = any(
             outpaces(there.latency, slow_ns=here_ns) and network.connected(node)
-            for node, there in self._health_monitor.peers.items()
+            for node, there in self.health_monitor.peers.items()
         )
         self._outpaced_ticks = self._outpaced_ticks + 1 if outpaced else 0
         self._latency.outpaced = self._outpaced_ticks >= OUTPACED_TICKS
@@ -328,7 +328,7 @@ class LeaderTransfers:
         if not (self._disk_slow or self._space_guard.write_refusal or drained):
             return
         others = [node for node in self._registry.metadata.nodes if node != self._registry.node]
-        if not any(self._is_better_node(self._health_monitor.peers.get(node, ASSUMED_HEALTH)) for node in others):
+        if not any(self._is_better_node(self.health_monitor.peers.get(node, ASSUMED_HEALTH)) for node in others):
             return
         offered: Counter[NodeId] = Counter()
         may_stay = self.accepts_leadership and self._latency.current_ns() < STUCK_NS
@@ -350,7 +350,7 @@ class LeaderTransfers:
         candidates = []
         for peer in replica.raft.progress:
             node = self._registry.node_of(peer)
-            if node is None or not self._is_better_node(self._health_monitor.peers.get(node, ASSUMED_HEALTH)):
+            if node is None or not self._is_better_node(self.health_monitor.peers.get(node, ASSUMED_HEALTH)):
                 continue
             if (
                 replica.raft.is_transfer_candidate(peer)
@@ -419,6 +419,8 @@ class LeaderTransfers:
             not space_guard.write_refusal,
             not space_guard.refuses_deletes,
             tuple(each.replica_id for each in self._registry.active.values() if each.is_replaying),
+            space_guard.spare_bytes(),
+            space_guard.reusable_bytes,
         )
 
 

@@ -12,19 +12,21 @@ when the full replica is too far behind to reach them.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError
 from raftcache.ids import NO_REPLICA, NodeId, ReplicaId
-from raftcache.raft.quorum import VoteResult, joint_vote
+from raftcache.raft.quorum import VoteResult, joint_index, joint_vote
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.ready_queue import ReadyQueue
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
-from raftcache.shard.raft_groups.space_guard import SpaceGuard
+from raftcache.shard.raft_groups.space_guard import SpaceGuard, is_out_of_room
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.rpc.messages import PEER_HEALTH, PeerHealth
+from raftcache.storage.wal.wal import Wal
 
 POLL_EVERY_TICKS = 10
 """The other nodes are polled once a second. A disk can fill within seconds, and a poll takes a few bytes."""
@@ -50,22 +52,40 @@ class StallProbe:
 class PeerHealthMonitor:
     """Polls the other nodes, and has each leader here refuse writes while no majority has space for them."""
 
-    def __init__(self, env: Env, registry: ReplicaRegistry, ready_queue: ReadyQueue, space_guard: SpaceGuard) -> None:
+    def __init__(
+        self, env: Env, registry: ReplicaRegistry, ready_queue: ReadyQueue, space_guard: SpaceGuard, wal: Wal
+    ) -> None:
+        self._env = env
+        self._wal = wal
+        self._written_at_poll = 0
         self._space_guard = space_guard
         self._probes: dict[ReplicaId, StallProbe] = {}
-        self._network = env.network
-        self._rpc = env.rpc
-        self._clock = env.clock
         self._registry = registry
         self._ready_queue = ready_queue
-        self._timers = env.timers
         self.peers: dict[NodeId, PeerHealth] = {}
         """Each other node's last reported health. Every node polls, so that a new leader knows it already."""
 
     def start_timers(self) -> None:
         """Starts to decide, once a second, whether each leader accepts writes, and to poll the other nodes."""
-        self._timers.every(POLL_EVERY_TICKS, self._check_leaders)
-        self._timers.every(POLL_EVERY_TICKS, self._poll_peers)
+        self._env.timers.every(POLL_EVERY_TICKS, self._check_leaders)
+        self._env.timers.every(1, self._maybe_poll_peers)
+
+    def room_bytes(self, replica: Replica) -> int:
+        """Returns the room that the leader's shard has on this node, and also on a majority of its voters."""
+        own, configuration = self._space_guard.room_bytes(replica.shard), replica.raft.configuration
+
+        def rooms(voters: Sequence[ReplicaId]) -> list[int]:
+            nodes = [
+                node for node in map(self._registry.node_of, voters) if node is not None and self._is_reachable(node)
+            ]
+            known = [min(own, self.peers.get(node, ASSUMED_HEALTH).room_bytes(replica.shard)) for node in nodes]
+            # A voter that is down adds nothing to a majority.
+            return known + [min(known, default=own)] * (len(voters) - len(known))
+
+        return joint_index(rooms(configuration.voters), rooms(configuration.voters_outgoing))
+
+    def _is_reachable(self, node: NodeId) -> bool:
+        return node == self._registry.node or self._env.network.connected(node)
 
     def _check_leaders(self) -> None:
         """Decides for each leader on this node whether it must refuse writes, going by the peers' last reports."""
@@ -78,23 +98,41 @@ class PeerHealthMonitor:
                 # Otherwise it would refuse writes for an old reason when it leads again.
                 replica.space.quorum_refusal, replica.space.refuses_deletes = "", False
 
-    def _poll_peers(self) -> None:
-        registry = self._registry
-        deadline_ns = self._clock.monotonic_ns() + POLL_TIMEOUT_NS
+    def _maybe_poll_peers(self) -> None:
+        """Polls once a second, and sooner while writes could use up the reserve of a nearly full node in that time."""
+        registry, written = self._registry, self._wal.stats.bytes - self._written_at_poll
+        spare = min([there.spare_bytes for there in self.peers.values()], default=ASSUMED_HEALTH.spare_bytes)
+        is_outrun = written > max(spare, self._env.settings.storage.disk_free_bytes_min // 4) // 8
+        if not (is_outrun or self._env.timers.is_due(POLL_EVERY_TICKS)):
+            return
+        self._written_at_poll += written
+        deadline_ns = self._env.clock.monotonic_ns() + POLL_TIMEOUT_NS
         for node in sorted(registry.metadata.nodes):
-            if node != registry.node and self._network.connected(node):
-                self._rpc.call(node, PEER_HEALTH, NO_REPLICA, partial(self._on_response, node), deadline_ns)
+            if node != registry.node and self._env.network.connected(node):
+                self._env.rpc.call(node, PEER_HEALTH, NO_REPLICA, partial(self._on_response, node), deadline_ns)
 
     def _on_response(self, node: NodeId, response: PeerHealth | RaftCacheError) -> None:
         """Stores the health that `node` has reported. After an error, its previous report stays in force."""
-        if not isinstance(response, RaftCacheError):
-            self.peers[node] = response
+        if isinstance(response, RaftCacheError):
+            return
+        self.peers[node] = response
+        if response.spare_bytes < 0:
+            for replica in list(self._registry.active.values()):
+                if replica.is_leader and not replica.space.quorum_refusal and self._full_nodes(replica):
+                    self._check_quorum_space(replica, None)
+
+    def _full_nodes(self, replica: Replica) -> list[NodeId]:
+        """Returns the nodes that accept no writes for the replica's shard, if it has no majority without them."""
+        full = [
+            node
+            for node, there in self.peers.items()
+            if not there.accepts_writes or is_out_of_room(self._env, there.room_bytes(replica.shard))
+        ]
+        return self._needed_for_quorum(replica, full)
 
     def _check_quorum_space(self, replica: Replica, probe: StallProbe | None) -> None:
         """Makes the leader refuse writes, or even deletes, for as long as no majority has space for them."""
-        full = self._needed_for_quorum(
-            replica, [node for node, there in self.peers.items() if not there.accepts_writes]
-        )
+        full = self._full_nodes(replica)
         begins = bool(full) and not replica.space.quorum_refusal
         listed = self._registry.metadata.nodes
         where = " and ".join(listed[node].name if node in listed else f"node {node}" for node in full)
@@ -118,7 +156,8 @@ class PeerHealthMonitor:
         because it may use a full log's reserve, and all entries before it are written with it.
         """
         raft = replica.raft
-        is_stalled, tried = raft.applied == probe.applied, probe.blank_index > raft.applied
+        # A large delete can take many seconds to apply, but then it is not waiting for log space.
+        is_stalled, tried = raft.applied == probe.applied and not replica.unapplied, probe.blank_index > raft.applied
         if anyway or (is_stalled and not tried):
             # An empty entry may use a full log's reserve, and takes all entries before it along.
             raft.propose_blank()
@@ -137,8 +176,7 @@ class PeerHealthMonitor:
         registry, configuration = self._registry, replica.raft.configuration
         nodes = {peer: registry.node_of(peer) for peer in (*configuration.voters, *configuration.voters_outgoing)}
         able = {
-            peer: node == registry.node or (node is not None and node not in unable and self._network.connected(node))
-            for peer, node in nodes.items()
+            peer: node is not None and node not in unable and self._is_reachable(node) for peer, node in nodes.items()
         }
         lost = joint_vote(configuration.voters, configuration.voters_outgoing, able) is VoteResult.LOST
         return sorted(node for node in unable if node in nodes.values()) if lost else []

@@ -16,7 +16,7 @@ from raftcache.shard.rpc.declaration import Rpc
 from raftcache.statemachine.idempotency.records import TOKEN_BYTES, IdempotencyToken
 from raftcache.statemachine.model.slots import SLOT_COUNT
 from raftcache.statemachine.tables.changes import ChangeKind
-from raftcache.statemachine.tables.namespaces import NamespaceTotals, QuotaAllocation
+from raftcache.statemachine.tables.namespaces import UNLIMITED, NamespaceTotals, QuotaAllocation
 
 # --- Routing ----------------------------------------------------------------------------------------------------------
 
@@ -93,6 +93,14 @@ class PeerHealth(Struct, frozen=True):
     """Whether the node has enough free space at least for deletes."""
     replaying: tuple[ReplicaId, ...] = ()
     """The node's replicas that are still applying their logs."""
+    spare_bytes: int = UNLIMITED
+    """The node's free disk space minus its reserve. Release 0.5.0 does not report it."""
+    reusable_bytes: dict[ShardId, int] = {}
+    """The free pages in the node's database of each shard, unless the disk has ample space."""
+
+    def room_bytes(self, shard: ShardId) -> int:
+        """Returns the shard's room on the node, as `space_guard` defines it."""
+        return self.spare_bytes + self.reusable_bytes.get(shard, 0)
 
 
 PEER_HEALTH: Final = Rpc(7, ReplicaId, PeerHealth, timeout_ms=2000)

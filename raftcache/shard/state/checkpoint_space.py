@@ -60,6 +60,11 @@ class CheckpointSpace:
         used, allowance = self._measure(replica)
         return 2 * used / max(allowance, ROUND_BYTES)
 
+    def is_used_up(self, replica: Replica) -> bool:
+        """Returns whether the replica has used all of its allowance. Raises: `StateLost`."""
+        used, allowance = self._measure(replica)
+        return used > allowance
+
     def maybe_pause(self, replica: Replica, *, can_checkpoint: bool) -> bool:
         """Pauses a replica that is at a flush point if it has used up its allowance, and returns whether it did.
         Otherwise it requests the next flush point.

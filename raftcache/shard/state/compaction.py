@@ -52,8 +52,14 @@ class StateCompactor:
     def on_checkpoint(self, replica: Replica) -> None:
         """Notes whether a replica that has just taken a checkpoint needs to be compacted. Raises: `StateLost`."""
         self._due.discard(replica.replica_id)
-        if replica is not self._replica and replica.state.needs_compaction():
+        if replica is not self._replica and (replica.state.needs_compaction() or self._relieves_full_disk(replica)):
             self._due.add(replica.replica_id)
+
+    def _relieves_full_disk(self, replica: Replica) -> bool:
+        """Returns whether the disk is full, and a copy that fits would free enough to help the log and other shards."""
+        free, reserve = self._env.disk_free(), self._env.settings.storage.disk_free_bytes_min
+        live, unused = replica.state.space()[0], replica.state.unused_bytes()
+        return 2 * live <= free < reserve and unused >= 2 * live + reserve // 8
 
     def request(self, replica: Replica) -> None:
         """Schedules one attempt to compact the replica's database, even if that frees no space."""

@@ -33,6 +33,7 @@ from typing import NoReturn
 import lmdb
 
 from raftcache.errors import Corruption
+from raftcache.statemachine.model.footprint import records_per_leaf
 from raftcache.statemachine.model.records import RecordAccess
 from raftcache.storage.fs.prefetch import Prefetcher
 from raftcache.storage.lmdb.chunks import (
@@ -403,6 +404,32 @@ class LmdbRecords:
         except lmdb.Error as error:
             self._fail("flush", error)
 
+    def repack(self, lo: bytes, hi: bytes, *, records_max: int, bytes_max: int) -> bytes:
+        """Does `StateEngine.repack`, by deleting and inserting the records that lie in leaves."""
+        self.flush()
+        transaction, before = self._transaction, self.live_bytes()
+        records: list[tuple[bytes, bytes]] = []
+        following = hi
+        try:
+            for key, value in islice(_scan(transaction, lo, hi), records_max):
+                following, bytes_max = key + b"\0", bytes_max - len(value)
+                if records_per_leaf(len(key), len(value)) > 1:
+                    records.append((key, value))
+                if bytes_max <= 0:
+                    break
+            if following <= lo or not all(transaction.delete(key) for key, _ in records):
+                raise _state_lost_error(self.directory, "repack", Corruption("the keys of a page are out of order"))
+            for key, value in _packing_order(records):
+                transaction.put(key, value)
+            if self.live_bytes() >= before:
+                transaction.abort()
+                self._transaction = self._environment.begin(write=True)
+        except lmdb.Error as error:
+            self._fail("repack", error)
+        self._free_runs = None
+        self.flush()
+        return following
+
     def retain_commit(self) -> LmdbRetainedCommit:
         """Keeps LMDB from reusing the pages of the last commit until the result is released.
 
@@ -566,6 +593,19 @@ def _keys(transaction: lmdb.Transaction[bytes], lo: bytes, hi: bytes, most: int)
         if not cursor.set_range(lo):
             return []
         return list(islice(takewhile(partial(gt, hi), cursor.iternext(keys=True, values=False)), most))
+
+
+def _packing_order(records: list[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
+    """Orders ascending records so that inserting them fills about three quarters of each leaf.
+
+    Ascending inserts in the middle of a tree leave its leaves half full. So every third record is inserted afterwards,
+    or every second one where a leaf holds only two.
+    """
+    first: list[tuple[bytes, bytes]] = []
+    last: list[tuple[bytes, bytes]] = []
+    for position, (key, value) in enumerate(records):
+        (last if position % min(3, records_per_leaf(len(key), len(value))) == 1 else first).append((key, value))
+    return first + last
 
 
 def _allocate_lock_file(directory: Path, readers: int) -> None:

@@ -85,6 +85,9 @@ class LmdbEngine:
         records = self._require_open()
         return records.used_bytes() - records.live_bytes()
 
+    def repack(self, lo: bytes, hi: bytes, *, records_max: int, bytes_max: int) -> bytes:
+        return self._require_open().repack(lo, hi, records_max=records_max, bytes_max=bytes_max)
+
     def is_fragmented(self) -> bool:
         """Returns whether the file wastes too much space: unused bytes >= 2 * live bytes + `waste_bytes_min`. The pages
         that checkpoints retain are far too few to cause that.

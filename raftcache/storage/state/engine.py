@@ -146,6 +146,14 @@ class StateEngine(Protocol):
         """Returns the bytes of the file's pages without records, retained or not. Raises: `StateLost`."""
         ...
 
+    def repack(self, lo: bytes, hi: bytes, *, records_max: int, bytes_max: int) -> bytes:
+        """Rewrites the first records in `[lo, hi)` unchanged if they then take fewer pages, and commits.
+
+        It reads `records_max` records, or up to the one that reaches `bytes_max`. It returns the key at which to
+        continue, which is `hi` at the end. Raises: `StateLost`.
+        """
+        ...
+
     def is_fragmented(self) -> bool:
         """Returns whether so much of the database's file is unused that it is worth replacing with a compact copy."""
         ...

@@ -108,7 +108,8 @@ class StateCopies:
 
     def begin_compact_copy(self, checkpoint: Checkpoint, reader: SnapshotReader, on_done: OnSnapshot) -> None:
         """Does `StateStore.begin_compact_copy`, and closes `reader`."""
-        reserve, rate = self._config.free_bytes_min // 4, self._config.copy_bytes_per_second
+        rate = self._config.copy_bytes_per_second
+        reserve = min(self._config.free_bytes_min // 4, self._disk.free_bytes(self._directory) // 2)
         try:
             draft = self._new_draft(reader.state_bytes, reserve)
         except (StorageFull, Unavailable) as error:

@@ -332,6 +332,10 @@ class StateStore:
         """Commits the writes to the replica's database, without a sync. Raises: `StateLost`."""
         self._live.flush()
 
+    def repack(self, lo: bytes, hi: bytes, *, records_max: int, bytes_max: int) -> bytes:
+        """Does `StateEngine.repack` on the open database."""
+        return self._live.repack(lo, hi, records_max=records_max, bytes_max=bytes_max)
+
     def space(self) -> tuple[int, int]:
         """Returns the bytes that the records take, and their limit or 0 for none. Raises: `StateLost`."""
         return self._live.space() if self._records is not None else (0, 0)
@@ -583,7 +587,8 @@ class StateStore:
         """Copies the checkpoint to a temporary file for `replace_by`, and verifies the copy, in the background.
 
         `on_done` receives an error or the copy, which it must use or discard. `Corruption` means that the checkpoint is
-        probably damaged. The copy may take three quarters of `StateConfig.free_bytes_min`, because it will free space.
+        probably damaged. Because it will free space, the copy may take three quarters of
+        `StateConfig.free_bytes_min`, or half of the free space if that is more.
 
         Raises: `StateLost`.
         """

@@ -5,6 +5,7 @@ from typing import Final
 
 from raftcache.config.settings import LimitsSection
 from raftcache.gateway.redis.execution.slot_view import BatchView, ViewEntry
+from raftcache.shard.state.commit_space import CommitSize
 from raftcache.statemachine.codec import encode_operation
 from raftcache.statemachine.model.ttl import TtlKind
 from raftcache.statemachine.operations import (
@@ -40,11 +41,13 @@ class CommitBuilder:
         """What has been added since the last part. `_records` and `_size` measure it."""
         self._records = 0
         self._size = REQUEST_OVERHEAD_BYTES
+        self._parts_size = CommitSize()
 
     def operations(self, replies: list[tuple[SessionStamp, bytes]]) -> Iterator[Operation | None]:
         """Yields each `CommitPart`, and last the commit with `replies`. It yields None where the caller may pause.
 
-        Raises: `BatchTooLarge` if one key, one page or the replies do not fit into a log entry.
+        Raises: `BatchTooLarge` if one key, one page or the replies do not fit into a log entry; `StorageFull` if the
+        commit does not fit on the disks.
         """
         view = self._view
         for key in view.written:  # On a full disk, already the first part must be refused.
@@ -117,7 +120,11 @@ class CommitBuilder:
         commit_id = part.commit_id if number else view.reader.new_collection_id()
         self._commit = OptimisticCommit(view.slot, [], [], [], view.namespace, b"", [], commit_id, number + 1)
         part.check(self._limits)
-        return (CommitPart if view.grows else DeleteOnlyPart)(view.slot, commit_id, number, encode_operation(part))
+        data = encode_operation(part)
+        self._parts_size.encoded_bytes += len(data)
+        self._parts_size.changed_records += len(part.pages) + len(part.changes)
+        view.reader.reserve_space(commit_id, self._parts_size, grows=view.grows)
+        return (CommitPart if view.grows else DeleteOnlyPart)(view.slot, commit_id, number, data)
 
     def _last_operation(self, replies: list[tuple[SessionStamp, bytes]]) -> OptimisticCommit:
         commit = self._commit

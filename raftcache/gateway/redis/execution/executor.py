@@ -325,12 +325,13 @@ class CallExecutor:
         self._requests.append(request)
 
     def _set_commit_id(self, batch: CallBatch, commit_id: bytes) -> None:
-        """Protects the parts of the batch's commit from `PageGc`, and leaves its earlier parts to that. b"" is none."""
+        """Lists the batch's commit in `Env.open_commits`, in place of its earlier one. b"" is none."""
         open_commits = self._node.env.open_commits
-        open_commits.discard(batch.commit_id)
+        if commit_id != batch.commit_id:
+            open_commits.pop(batch.commit_id, None)
         batch.commit_id = commit_id
         if commit_id:
-            open_commits.add(commit_id)
+            open_commits.setdefault(commit_id, 0)
 
     # --- Running ------------------------------------------------------------------------------------------------------
 
