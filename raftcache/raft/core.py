@@ -41,6 +41,7 @@ Caveats:
 """
 
 import random as random_module
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import assert_never
 
@@ -373,16 +374,16 @@ class Raft:
         """
         return self._quorum_position()
 
-    def log_needed_after(self) -> Index:
+    def log_needed_after(self, ignored: Sequence[ReplicaId] = ()) -> Index:
         """Returns the index after which responsive followers still need the leader's log, so that compaction can keep
-        that part.
+        that part. The followers in `ignored` do not count.
 
         A follower needs the entries after its match index, or after the snapshot that is on its way to it. If no
         follower lacks anything, the result is the last index.
         """
         needed = self.log.last_index
-        for progress in self.progress.values():
-            if progress.responsive:
+        for follower, progress in self.progress.items():
+            if progress.responsive and follower not in ignored:
                 needed = min(needed, max(progress.match, progress.pending_snapshot))
         return needed
 

@@ -421,6 +421,7 @@ class LeaderTransfers:
             tuple(each.replica_id for each in self._registry.active.values() if each.is_replaying),
             space_guard.spare_bytes(),
             space_guard.reusable_bytes,
+            space_guard.blocked_replicas(),
         )
 
 

@@ -81,6 +81,8 @@ class LogWriter:
         """The followers on this node that refuse new entries, because too many are still waiting to be written to disk.
         Their leaders resend the refused entries later.
         """
+        self.held_back: set[ReplicaId] = set()
+        """The replicas whose entries had to wait at the last write, because the log was full."""
         self.wal = wal
         self._settings = settings
         self._scheduler = env.scheduler
@@ -156,6 +158,7 @@ class LogWriter:
             self._run_disk_work(self._preallocate, _do_nothing, others=True)
             return
         group, self._batch = self._batch, []
+        self.held_back.clear()
         began_ns, wrote = self._clock.monotonic_ns(), False
         self.full_reason = self.full_reason or self.starved_reason
         if not self.full_reason:
@@ -280,6 +283,7 @@ class LogWriter:
                     passing.append((replica, now))
             else:
                 passing.append((replica, ready))
+        self.held_back |= behind
         self._batch = drop_superseded_acks(held) + self._batch
         return passing
 

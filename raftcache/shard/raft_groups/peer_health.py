@@ -91,7 +91,10 @@ class PeerHealthMonitor:
         """Decides for each leader on this node whether it must refuse writes, going by the peers' last reports."""
         registry = self._registry
         before, self._probes = self._probes, {}
+        blocked = {key: size for there in self.peers.values() for key, size in there.blocked.items()}
         for replica in registry.replicas.values():
+            followers = replica.raft.progress if replica.is_leader else ()
+            replica.space.blocked_followers = {key: blocked[key] for key in followers if key in blocked}
             if replica.is_leader:
                 self._check_quorum_space(replica, before.get(replica.replica_id))
             else:

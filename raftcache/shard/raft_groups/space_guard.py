@@ -17,7 +17,7 @@ up for what the disk lacks. A shard can only use the pages of its own database, 
 from contextlib import suppress
 from typing import Final
 
-from raftcache.ids import ShardId
+from raftcache.ids import ReplicaId, ShardId
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.log_writer import LogWriter
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
@@ -74,9 +74,9 @@ def is_out_of_room(env: Env, room_bytes: int) -> bool:
     return room_bytes < -(env.settings.storage.disk_free_bytes_min // 2)
 
 
-def _reusable_bytes(replica: Replica) -> int:
+def _reusable_bytes(replica: Replica, *, after_checkpoint: bool = False) -> int:
     with suppress(StateLost):  # The replica meets the same error at its next step.
-        return replica.state.reusable_bytes()
+        return replica.state.reusable_bytes(after_checkpoint=after_checkpoint)
     return 0
 
 
@@ -96,7 +96,7 @@ class SpaceGuard:
         self._log = log
         self._disk_starved = ""
         self.reusable_bytes: dict[ShardId, int] = {}
-        """The free pages in the database of each shard. It is empty while the disk has ample space."""
+        """The pages that are free in each shard's database after its next checkpoint. It is empty while the disk has ample space."""
         self._shard_refusals: dict[ShardId, str] = {}
 
     def growth_refusal(self, replica: Replica) -> str:
@@ -111,6 +111,13 @@ class SpaceGuard:
     def room_bytes(self, shard: ShardId) -> int:
         """Returns the room of a shard on this node."""
         return self.spare_bytes() + self.reusable_bytes.get(shard, 0)
+
+    def blocked_replicas(self) -> dict[ReplicaId, int]:
+        """Returns the replicas whose next entries the full disk does not accept. Each maps to the size of the largest
+        snapshot that could replace its database and leave the disk's reserve free.
+        """
+        blocked = self._log.held_back & self._replicas.keys() if self.disk_low else set()
+        return {key: self.spare_bytes() + self._replicas[key].state.file_bytes() for key in sorted(blocked)}
 
     def delete_refusal(self, replica: Replica) -> str:
         """Returns why the leader `replica` must refuse even deletes, or "" if it may propose them."""
@@ -173,7 +180,7 @@ class SpaceGuard:
     def _count_free_pages(self, spare_bytes: int) -> None:
         """Renews `reusable_bytes`, and finds the shards that are out of room."""
         replicas = self._replicas.values() if spare_bytes < AMPLE_BYTES else ()
-        self.reusable_bytes = {each.shard: _reusable_bytes(each) for each in replicas}
+        self.reusable_bytes = {each.shard: _reusable_bytes(each, after_checkpoint=True) for each in replicas}
         self._shard_refusals = {
             shard: f"the disk of this node is full, and shard {shard} has no free pages: delete some of its keys"
             for shard, reusable in self.reusable_bytes.items()

@@ -27,6 +27,8 @@ class ReplicaSpace:
     """Why writes that add data are refused because no majority has space for them, or "". `peer_health` sets it."""
     refuses_deletes: bool = False
     """Whether deletes are refused too, because no majority has space even for them. `peer_health` sets it."""
+    blocked_followers: dict[ReplicaId, int] = field(default_factory=dict)
+    """The followers whose disks accept no entries, as in `SpaceGuard.blocked_replicas`. `peer_health` sets it."""
 
 
 @dataclass(slots=True)

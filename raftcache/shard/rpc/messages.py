@@ -97,6 +97,8 @@ class PeerHealth(Struct, frozen=True):
     """The node's free disk space minus its reserve. Release 0.5.0 does not report it."""
     reusable_bytes: dict[ShardId, int] = {}
     """The free pages in the node's database of each shard, unless the disk has ample space."""
+    blocked: dict[ReplicaId, int] = {}
+    """The node's `SpaceGuard.blocked_replicas`."""
 
     def room_bytes(self, shard: ShardId) -> int:
         """Returns the shard's room on the node, as `space_guard` defines it."""

@@ -14,6 +14,8 @@ Rules of this file:
 - entries that a live follower still lacks stay too, and so do those after a snapshot that is being sent. Otherwise its
   receiver would need one snapshot after another while clients write. For this the log may grow to `CATCH_UP_LOG_FACTOR`
   times `log_bytes_max`, if the disk has space;
+- a follower with a full disk cannot reach the deletes that follow the entries it lacks. So these entries are dropped once
+  a snapshot would fit on its disk, or if they would fill the leader's disk too;
 - all replicas of a node share one log, and a single old entry keeps all segments after it. So each replica has its
   share of `log_bytes_max`. When the log is longer, or takes space of the disk's reserve, the replica that holds the
   oldest segment compacts all it can, then takes a checkpoint.
@@ -114,13 +116,19 @@ class Checkpointer:
             self._due |= {key: None for key, replica in self._replicas.items() if replica.state.wants_checkpoint()}
             self._requested = {key: None for key in self._requested if key in self._replicas}
             self._not_before = {key: tick for key, tick in self._not_before.items() if tick > self._timers.now}
-        if (
-            self._timers.is_due(FULL_DISK_EVERY_TICKS)
-            and self._env.disk_free() < self._settings.storage.disk_free_bytes_min
-        ):
-            self._requested |= {key: None for key, each in self._replicas.items() if _applied_since_checkpoint(each)}
+        if self._timers.is_due(FULL_DISK_EVERY_TICKS):
+            self._relieve_full_disks()
         self._begin_next()
         self._sync_next()
+
+    def _relieve_full_disks(self) -> None:
+        """Requests the checkpoints that give the space of deleted keys back to this node, or to a follower."""
+        is_full = self._env.disk_free() < self._settings.storage.disk_free_bytes_min
+        for replica in self._replicas.values():
+            if (is_full or replica.space.blocked_followers) and _applied_since_checkpoint(replica):
+                self.request(replica)
+            elif _followers_to_replace(replica):
+                self._compact(replica)
 
     def request(self, replica: Replica) -> None:
         """Makes the replica take a checkpoint as soon as possible, because its present one is damaged or holds space."""
@@ -330,7 +338,7 @@ class Checkpointer:
         if newest is None:
             return
         compact_to = min(newest.index, replica.log.last_index(), self._needed_after(replica))
-        if not self._log_exceeds(self._log_target_bytes()):
+        if not (self._log_exceeds(self._log_target_bytes()) or _followers_to_replace(replica)):
             trailing = min(self._settings.storage.trailing_log_bytes, self._log_share_bytes(4))
             compact_to = replica.log.index_keeping(trailing, upto=compact_to)
         if compact_to >= replica.log.first_index():
@@ -350,18 +358,25 @@ class Checkpointer:
         ):
             # Compact now, before the node has to refuse writes.
             return last
+        is_long = self._log_exceeds(self._log_target_bytes())
+        ignored = list(replica.space.blocked_followers) if is_long else _followers_to_replace(replica)
         return min(
             (
                 last,
                 *self._snapshots.indexes_being_sent(replica),
                 *self._compactor.indexes_needed(replica),
-                *([replica.raft.log_needed_after()] if replica.is_leader else []),
+                *([replica.raft.log_needed_after(ignored)] if replica.is_leader else []),
             )
         )
 
     def _checkpoint_would_free_log(self, replica: Replica) -> bool:
         """Returns whether a new checkpoint would allow more of the replica's log to be compacted."""
         return _applied_since_checkpoint(replica) and _checkpoint_index(replica) < self._needed_after(replica)
+
+
+def _followers_to_replace(replica: Replica) -> list[ReplicaId]:
+    """Returns the followers whose disks are full, and would no longer be if a snapshot replaced their state."""
+    return [key for key, size in replica.space.blocked_followers.items() if replica.space.state_bytes <= size]
 
 
 def _checkpoint_index(replica: Replica) -> Index:

@@ -366,16 +366,18 @@ class StateStore:
         """Returns the bytes of old pages that cannot be reused until the next checkpoint. Raises: `StateLost`."""
         return self._live.replaced_bytes() - self._replaced_at_checkpoint if self._records is not None else 0
 
-    def reusable_bytes(self) -> int:
+    def reusable_bytes(self, *, after_checkpoint: bool = False) -> int:
         """Returns about how many bytes the database can store in its free pages, without taking more disk space.
 
-        It is 0 while the database is being verified, because the verifier may still need the free pages.
+        With `after_checkpoint`, the pages that only the checkpoint retains count too. The result
+        is 0 while the database is being verified, because the verifier may still need the free pages.
 
         Raises: `StateLost`.
         """
         if self._records is None or self._tasks.readers:
             return 0
-        retained = max([self.retained_bytes(), *map(self.state_copies.retained_by, self.state_copies.streams)])
+        by_checkpoint = 0 if after_checkpoint else self.retained_bytes()
+        retained = max([by_checkpoint, *map(self.state_copies.retained_by, self.state_copies.streams)])
         return max(0, self._live.unused_bytes() - retained)
 
     def growth_bytes_max(self) -> int:
