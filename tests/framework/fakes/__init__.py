@@ -7,4 +7,5 @@
 - `page_cache`: pages that must be loaded before they are read.
 - `records`: a state machine's records in a dict.
 - `state`: a copy-on-write storage engine on the fake disk, for a `StateStore` without LMDB.
+- `btree`: a database for that engine that takes as much disk space as LMDB.
 """

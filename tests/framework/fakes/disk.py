@@ -166,7 +166,7 @@ class SimulatedFile:
     def pwrite(self, data: Buffer, offset: int) -> None:
         inode = self._live()
         self._disk.step("pwrite", self.path)
-        size_limit = self._disk.size_limit_of(inode)
+        size_limit = inode.size if offset + len(data) <= inode.size else self._disk.size_limit_of(inode)
         view = memoryview(data)[: max(0, size_limit - offset)] if offset + len(data) > size_limit else memoryview(data)
         if self._disk.journals:
             inode.journal.append(Written(offset, inode.read(len(view), offset), bytes(view), inode.syncs))
@@ -551,7 +551,7 @@ class SimulatedDisk:
 
     def used_bytes(self) -> int:
         """Returns the space that all files take, in whole pages."""
-        return sum(_pages(inode.size) for inode in self._files()) * PAGE_BYTES
+        return -sum([-inode.size // PAGE_BYTES for inode in self._visible.values() if inode is not None]) * PAGE_BYTES
 
     # --- Inside ---
 

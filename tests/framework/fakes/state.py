@@ -15,6 +15,8 @@ Rules of this file:
 - A commit costs time for its changed leaves and one branch, because every in-process test runs this code.
 - Manifests, snapshot files and all syncs are production code, on a disk that loses and tears what was not synced.
 
+`btree` has another layout of the file, whose sizes are those of LMDB.
+
 Caveat: reads never touch the file. Damage under a running replica shows only when the file is verified or copied,
 except for `PagedEngine.lose_write`.
 """
@@ -23,9 +25,10 @@ import marshal
 from collections import deque
 from collections.abc import Callable
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from random import Random
 from struct import Struct
+from typing import Any
 from zlib import crc32
 
 from raftcache.errors import Corruption, Unavailable
@@ -53,7 +56,7 @@ Extent = tuple[int, int, int]
 """The first page of a leaf or branch, the size of its content in bytes, and the CRC of that content."""
 Leaf = dict[bytes, bytes]
 
-_ROOT = Struct("<QQQI")
+ROOT = Struct("<QQQI")
 """The root of a commit: the commit's number, and the extent of its branch."""
 _MARSHAL_VERSION = 2
 """The last format of `marshal` whose bytes do not depend on reference counts."""
@@ -67,6 +70,8 @@ class EngineProfile:
     """Whether a checkpoint is verified at once when it is opened, and not in the background."""
     waste_bytes_min: int = 1 << 60
     """The unused bytes in the file from which the database asks to be replaced by a compact copy."""
+    waste_per_live_byte: int = 0
+    """By how much each live byte raises `waste_bytes_min`."""
     map_bytes_min: int = 1 << 60
     """The smallest size limit of the file. The database asks to grow when it has filled half of its limit."""
     closes_when_idle: bool = False
@@ -75,6 +80,8 @@ class EngineProfile:
     """Whether a verification in the background also builds the eviction orders."""
     has_spare_memory: bool = True
     """Whether a snapshot can be indexed while the state that it replaces is still open."""
+    database: "type[PagedDatabase]" = field(default_factory=lambda: PagedDatabase)
+    """The class that lays out the records in the file."""
 
 
 def simulated_state_store(
@@ -99,7 +106,7 @@ def simulated_state_store(
         directory,
         disk=disk,
         live=engine,
-        verifier=PagedVerifier(disk, quick=engine.profile.verifies_quickly),
+        verifier=PagedVerifier(disk, quick=engine.profile.verifies_quickly, database=engine.profile.database),
         background=background or InlineBackground(post),
         post=post,
         config=StateConfig(
@@ -118,11 +125,13 @@ def pages_of(extent: Extent) -> range:
 
 def extents_of(file: DiskFile, root: bytes) -> list[Extent]:
     """Returns the extents of the commit `root` in `file`: its branch, and then its leaves. Raises: `Corruption`."""
-    branch: Extent = _ROOT.unpack(root)[1:]
-    return [branch, *marshal.loads(_read(file, branch))]
+    branch: Extent = ROOT.unpack(root)[1:]
+    return [branch, *marshal.loads(read_extent(file, branch))]
 
 
-def read_commit(disk: Disk, path: str, root: bytes | None) -> tuple[bytes, MemoryRecords]:
+def read_commit(
+    disk: Disk, path: str, root: bytes | None, database: "type[PagedDatabase]"
+) -> tuple[bytes, MemoryRecords]:
     """Returns the root and all records of the commit `root` in the file at `path`, or of its last commit for None.
 
     Raises: `Corruption` if the commit is damaged or the file is missing; `OSError`.
@@ -130,14 +139,11 @@ def read_commit(disk: Disk, path: str, root: bytes | None) -> tuple[bytes, Memor
     if not disk.exists(path):
         raise Corruption("the file is missing")
     with closing(disk.open(path)) as file:
-        root = root or file.pread(_ROOT.size, 0).ljust(_ROOT.size, b"\0")
-        contents: Leaf = {}
-        for extent in extents_of(file, root)[1:]:
-            contents |= marshal.loads(_read(file, extent))
-    return root, MemoryRecords(contents)
+        root = root or file.pread(ROOT.size, 0).ljust(ROOT.size, b"\0")
+        return root, MemoryRecords(database.records_of(file, root))
 
 
-def _read(file: DiskFile, extent: Extent) -> bytes:
+def read_extent(file: DiskFile, extent: Extent) -> bytes:
     """Returns the content of `extent`. Raises: `Corruption` if the file holds something else there; `OSError`."""
     first, size, crc = extent
     content = file.pread(size, first * PAGE_BYTES)
@@ -146,14 +152,16 @@ def _read(file: DiskFile, extent: Extent) -> bytes:
     return content
 
 
-def _encode(value: Leaf | list[Extent]) -> bytes:
+def encode(value: Any) -> bytes:
+    """Returns the content of a leaf or a branch as bytes."""
     return marshal.dumps(value, _MARSHAL_VERSION)
 
 
 class PagedVerifier:
     """The `StateVerifier` for the files of a `PagedEngine`. It runs in the calling thread."""
 
-    def __init__(self, disk: Disk, *, quick: bool = True) -> None:
+    def __init__(self, disk: Disk, *, quick: bool = True, database: "type[PagedDatabase] | None" = None) -> None:
+        self._database = database or PagedDatabase
         self._disk = disk
         self._quick = quick
 
@@ -170,7 +178,7 @@ class PagedVerifier:
     ) -> Checkpoint:
         task.check()
         try:
-            root, records = read_commit(self._disk, path, root)
+            root, records = read_commit(self._disk, path, root, self._database)
         except OSError as error:
             raise Unavailable(f"{path} could not be verified: {error}") from error
         if indexes is not None:
@@ -188,7 +196,7 @@ class PagedEngine:
         self._disk = disk
         self.profile = profile
         self.page_cache: SimulatedPageCache | None = None
-        self._database: _Database | None = None
+        self._database: PagedDatabase | None = None
         self._map_bytes = 0
 
     def open(self, directory: str, root: bytes | None) -> Records:
@@ -196,7 +204,7 @@ class PagedEngine:
         path = f"{directory}/{DATA_FILE}"
         if root is not None and not self._disk.exists(path):
             raise StateLost(f"{directory} was opened, although its file is missing")
-        self._database = database = _Database(path, self._disk.open(path, create=True), self.before_write)
+        self._database = database = self.profile.database(path, self._disk.open(path, create=True), self.before_write)
         try:
             if root is not None:
                 database.restore(root)
@@ -241,7 +249,7 @@ class PagedEngine:
         return hi  # A leaf takes only the pages that its records need.
 
     def is_fragmented(self) -> bool:
-        return self.unused_bytes() >= self.profile.waste_bytes_min
+        return self.unused_bytes() >= self.profile.waste_bytes_min + self.profile.waste_per_live_byte * self.space()[0]
 
     def wants_to_close(self) -> bool:
         return self.profile.closes_when_idle and self._require_open().has_older_retain()
@@ -278,7 +286,7 @@ class PagedEngine:
         """
         return self._require_open().revert_leaf(draw)
 
-    def _require_open(self) -> "_Database":
+    def _require_open(self) -> "PagedDatabase":
         assert self._database is not None, "the database is closed"
         return self._database
 
@@ -286,7 +294,7 @@ class PagedEngine:
 class PagedRetainedCommit:
     """A `RetainedCommit` of a `PagedEngine`."""
 
-    def __init__(self, database: "_Database") -> None:
+    def __init__(self, database: "PagedDatabase") -> None:
         self.root = database.root
         self.commit = database.last_commit
         self._database = database
@@ -329,38 +337,34 @@ class PagedExport:
             self._file._disk.raise_fault("export", self._file.path)
         self._count += 1
         if self._count in (1, self.pieces):
-            leaves = [_read(self._file, extent) for extent in extents_of(self._file, self._commit.root)[1:]]
+            contents = self._commit._database.records_of(self._file, self._commit.root)
             if self._count == 1:
-                self._begin(leaves)
+                self._begin(MemoryRecords(contents))
         lo, hi = (len(self._stream) * count // self.pieces for count in (self._count - 1, self._count))
         verified = self._verified if self._count == self.pieces else None
         return ExportPiece(
             self._stream[lo:hi], self._commit.copy_bytes() // self.pieces, verified, self._count == self.pieces
         )
 
-    def _begin(self, leaves: list[bytes]) -> None:
-        records = MemoryRecords({key: value for leaf in leaves for key, value in marshal.loads(leaf).items()})
+    def _begin(self, records: MemoryRecords) -> None:
         if not self._unflushed:
             require_intact(records)
             self._verified = Checkpoint.of(records, format=FORMAT, root=self._commit.root)
         if self._backup_offset is not None:
             self._stream = b"".join(pack(records, self._unflushed))[self._backup_offset :]
-            return
-        parts, extents, first = [], [], 1
-        for leaf in leaves:
-            extents.append((first, len(leaf), crc32(leaf)))
-            parts.append(leaf.ljust(len(pages_of(extents[-1])) * PAGE_BYTES, b"\0"))
-            first = pages_of(extents[-1]).stop
-        branch = _encode(extents)
-        root = _ROOT.pack(1, first, len(branch), crc32(branch)).ljust(PAGE_BYTES, b"\0")
-        self._stream = b"".join([root, *parts, branch])
+        else:
+            self._stream = self._commit._database.compact_copy(self._file, self._commit.root)
 
     def close(self) -> None:
         pass
 
 
-class _Database:
+class PagedDatabase:
     """One open database of a `PagedEngine`: its records in memory, and the pages that hold their last commit."""
+
+    block_pages = 1
+    """Space is allocated in multiples of this many pages."""
+    extents_of = staticmethod(extents_of)
 
     def __init__(self, path: str, file: DiskFile, before_write: Callable[[str, range], None]) -> None:
         self.path = path
@@ -370,7 +374,7 @@ class _Database:
         self.last_commit = 0
         self.retained_commits: list[PagedRetainedCommit] = []
         """The retained commits, each as often as it is held."""
-        self.live_bytes = PAGE_BYTES
+        self.live_bytes = self.block_pages * PAGE_BYTES
         """The bytes of the pages that the last commit uses."""
         self.replaced_bytes = 0
         self._before_write = before_write
@@ -381,10 +385,31 @@ class _Database:
         """The last few contents that were written for each leaf, by its position."""
         self._extents: dict[int, Extent] = {}
         """The extent of each leaf that has records, by its position, and that of the branch under -1."""
-        self._taken = bytearray(b"\1")
+        self._taken = bytearray(b"\1" * self.block_pages)
         """One byte for each page of the file, which is 0 if the page may be overwritten."""
         self.replaced: deque[tuple[int, range]] = deque()
         """The pages that are not reusable yet, each with the number of the commit that replaced them."""
+
+    @staticmethod
+    def records_of(file: DiskFile, root: bytes) -> Leaf:
+        """Returns all records of the commit `root`. Raises: `Corruption`, `OSError`."""
+        contents: Leaf = {}
+        for extent in extents_of(file, root)[1:]:
+            contents |= marshal.loads(read_extent(file, extent))
+        return contents
+
+    @staticmethod
+    def compact_copy(file: DiskFile, root: bytes) -> bytes:
+        """Returns a file that holds only the commit `root`. Raises: `Corruption`, `OSError`."""
+        leaves = [read_extent(file, extent) for extent in extents_of(file, root)[1:]]
+        parts, extents, first = [], [], 1
+        for leaf in leaves:
+            extents.append((first, len(leaf), crc32(leaf)))
+            parts.append(leaf.ljust(len(pages_of(extents[-1])) * PAGE_BYTES, b"\0"))
+            first = pages_of(extents[-1]).stop
+        branch = encode(extents)
+        root = ROOT.pack(1, first, len(branch), crc32(branch)).ljust(PAGE_BYTES, b"\0")
+        return b"".join([root, *parts, branch])
 
     @property
     def file_bytes(self) -> int:
@@ -406,15 +431,12 @@ class _Database:
 
     def restore(self, root: bytes) -> None:
         """Loads the commit `root`, and discards all later ones. Raises: `Corruption`, `OSError`."""
-        self.root, self.last_commit = root, _ROOT.unpack(root)[0]
-        self._extents = dict(enumerate(extents_of(self.file, root), -1))
-        self._taken += bytes(max(pages_of(extent).stop for extent in self._extents.values()) - 1)
-        for position, extent in self._extents.items():
-            self._take(pages_of(extent))
-            if position >= 0:
-                self._leaves.append(marshal.loads(_read(self.file, extent)))
-                self._leaf_of |= dict.fromkeys(self._leaves[-1], position)
-        self.records = CachedRecords({key: value for leaf in self._leaves for key, value in leaf.items()})
+        self.root, self.last_commit = root, ROOT.unpack(root)[0]
+        extents, contents = self._load(root)
+        self._taken = self._taken.ljust(self._allocated(max(extents)).stop, b"\0")
+        for extent in extents:
+            self._take(self._allocated(extent))
+        self.records = CachedRecords(contents)
         self.file.pwrite(root, 0)
         if self.file.size() > self.file_bytes:
             self._before_write(self.path, range(len(self._taken), self.file.size() // PAGE_BYTES + 1))
@@ -422,17 +444,14 @@ class _Database:
 
     def commit(self) -> None:
         """Writes the changed leaves and a new branch to free pages, and the root to page 0. Raises: `OSError`."""
-        changed = dict.fromkeys(map(self._place, self.records.written_keys()))
+        changed = self.records.written_keys()
         if self.root and not changed:
             return
         oldest = self.oldest_retained()
         while self.replaced and self.replaced[0][0] <= oldest:
             pages = self.replaced.popleft()[1]
             self._taken[pages.start : pages.stop] = bytes(len(pages))
-        for position in changed:
-            self._replace(position, _encode(self._leaves[position]) if self._leaves[position] else b"")
-        self._replace(-1, _encode([extent for position, extent in self._extents.items() if position >= 0]))
-        root = _ROOT.pack(self.last_commit + 1, *self._extents[-1])
+        root = ROOT.pack(self.last_commit + 1, *self._write_changes(changed))
         self.file.pwrite(root, 0)
         self.root, self.last_commit = root, self.last_commit + 1
         self.records.flush()
@@ -456,6 +475,21 @@ class _Database:
         first, size, _ = self._extents[position]
         return first * PAGE_BYTES, content[:size]
 
+    def _load(self, root: bytes) -> tuple[list[Extent], Leaf]:
+        """Reads the layout of the commit `root` into memory, and returns its extents and its records."""
+        extents = extents_of(self.file, root)
+        self._extents = dict(enumerate(extents, -1))
+        self._leaves = [marshal.loads(read_extent(self.file, extent)) for extent in extents[1:]]
+        self._leaf_of = {key: position for position, leaf in enumerate(self._leaves) for key in leaf}
+        return extents, {key: value for leaf in self._leaves for key, value in leaf.items()}
+
+    def _write_changes(self, keys: list[bytes]) -> Extent:
+        """Replaces the pages that hold `keys`, and returns the extent of the new branch."""
+        for position in dict.fromkeys(map(self._place, keys)):
+            self._replace(position, encode(self._leaves[position]) if self._leaves[position] else b"")
+        self._replace(-1, encode([extent for position, extent in self._extents.items() if position >= 0]))
+        return self._extents[-1]
+
     def _place(self, key: bytes) -> int:
         """Brings the leaf of `key` up to date with the records in memory, and returns its position."""
         position, value = self._leaf_of.get(key), MemoryRecords.get(self.records, key)
@@ -473,17 +507,30 @@ class _Database:
     def _replace(self, position: int, content: bytes) -> None:
         """Writes `content`, unless it is empty, to the first free pages, in place of the extent at `position`."""
         if position in self._extents:
-            pages = pages_of(self._extents.pop(position))
-            self.replaced.append((self.last_commit + 1, pages))
-            self.replaced_bytes += len(pages) * PAGE_BYTES
-            self.live_bytes -= len(pages) * PAGE_BYTES
+            self._release(self._extents.pop(position))
         if content:
             self._versions.setdefault(position, deque(maxlen=3)).append(content)
-            first = self._taken.find(bytes(-(-len(content) // PAGE_BYTES)))
-            extent = self._extents[position] = (first if first > 0 else len(self._taken), len(content), crc32(content))
-            self._take(pages_of(extent))
-            self._before_write(self.path, pages_of(extent))
-            self.file.pwrite(content, extent[0] * PAGE_BYTES)
+            self._extents[position] = self._write(content)
+
+    def _write(self, content: bytes) -> Extent:
+        """Writes `content` to the first free pages, or to the end of the file. Raises: `OSError`."""
+        first = self._taken.find(bytes(-(-len(content) // PAGE_BYTES)), self._taken.find(0))
+        extent = (first if first > 0 else len(self._taken), len(content), crc32(content))
+        self._take(self._allocated(extent))
+        self._before_write(self.path, pages_of(extent))
+        self.file.pwrite(content, extent[0] * PAGE_BYTES)
+        return extent
+
+    def _release(self, extent: Extent) -> None:
+        """Records that the running commit no longer uses `extent`."""
+        pages = self._allocated(extent)
+        self.replaced.append((self.last_commit + 1, pages))
+        self.replaced_bytes += len(pages) * PAGE_BYTES
+        self.live_bytes -= len(pages) * PAGE_BYTES
+
+    def _allocated(self, extent: Extent) -> range:
+        pages = pages_of(extent)
+        return range(pages.start, pages.stop + -len(pages) % self.block_pages)
 
     def _take(self, pages: range) -> None:
         self._taken[pages.start : pages.stop] = b"\1" * len(pages)

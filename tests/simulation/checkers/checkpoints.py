@@ -28,7 +28,7 @@ from raftcache.storage.fs.disk import parent_of
 from raftcache.storage.fs.mirrored import unseal
 from raftcache.storage.state.engine import StateLost
 from raftcache.storage.state.manifest import DATA_FILE, MANIFEST_FILE, CheckpointManifest, manifest_paths, read_manifest
-from tests.framework.fakes.state import PagedEngine, PagedVerifier, extents_of, pages_of, read_commit
+from tests.framework.fakes.state import PagedEngine, PagedVerifier, pages_of, read_commit
 
 if TYPE_CHECKING:
     from tests.simulation.world.nodes import SimulatedNode
@@ -43,6 +43,7 @@ class CheckpointChecker:
         self.refusals_in_doubt: set[str] = set()
         """Those whose refusal the disk has failed to sync, so that a restart may find it or not."""
         self._node = node
+        self._database = node.world.plan.engine_profile().database
         self._manifests: dict[bytes, CheckpointManifest | None] = {}
         """Each content that a manifest file has had, decoded, or None if it is damaged."""
         self._pages: dict[tuple[str, bytes], frozenset[int]] = {}
@@ -70,7 +71,7 @@ class CheckpointChecker:
         if manifest is None or manifest.refused or self._was_damaged(directory):
             return
         self._node.world.checker.count("manifests checked")
-        checkpoint, verifier = manifest.checkpoint, PagedVerifier(disk.survivor())
+        checkpoint, verifier = manifest.checkpoint, PagedVerifier(disk.survivor(), database=self._database)
         try:
             checkpoint.check_same_state(
                 verifier.verify(manifest.data_path(directory), checkpoint.root, BackgroundTask())
@@ -144,7 +145,7 @@ class CheckpointChecker:
         assert isinstance(live, PagedEngine), "the simulator has no other engine"
         try:
             for root in (manifest.checkpoint.root, live.root()):
-                read_commit(disk, manifest.data_path(directory), root)
+                read_commit(disk, manifest.data_path(directory), root, self._database)
         except Corruption:
             return False
         return True
@@ -168,7 +169,9 @@ class CheckpointChecker:
         if (path, root) not in self._pages:
             self._pages[path, root] = frozenset()
             with suppress(Corruption, FileNotFoundError), closing(self._node.disk.survivor().open(path)) as file:
-                self._pages[path, root] = frozenset(page for each in extents_of(file, root) for page in pages_of(each))
+                self._pages[path, root] = frozenset(
+                    page for each in self._database.extents_of(file, root) for page in pages_of(each)
+                )
         return self._pages[path, root]
 
 
