@@ -14,7 +14,7 @@ PROBLEMS: Final = {
     "quorum_lost": "start the nodes that are down; if their disks are gone, see `raftcache help quorum-lost`",
     "no_leader": "an election takes seconds; if it lasts, `raftcache doctor` shows who cannot reach whom",
     "no_usable_state": "start its other nodes if they are down; otherwise restore a backup, or run `raftcache debug recover`; see `raftcache help corruption`",
-    "disk_full": "free disk space before you restart the node; deleting keys or an eviction policy also lets writes go on; see `raftcache help disk-full`",
+    "disk_full": "free some disk space, delete keys, or give a namespace an eviction policy; see `raftcache help disk-full`",
     "memory_full": "`raftcache namespace list` shows what uses the memory, and which caches lack an eviction policy; see `raftcache help troubleshooting`",
     "shard_full": "delete keys, let caches evict with `raftcache namespace set NAME --evict s3fifo`, or give its nodes more disk space or memory; see `raftcache help disk-full`",
     "disk_slow": "find what else uses the disk, or replace it; see `raftcache help slow-disk`",

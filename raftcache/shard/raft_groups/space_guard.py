@@ -1,7 +1,7 @@
 """Watches this node's free disk space and memory, and decides what is refused while either is low.
 
     free disk     < storage.disk_free_bytes_min   writes are refused and leaderships move away; reads and votes go on
-                  < an eighth of that             the log accepts no client data, and a memtable is flushed only if it fits
+                  < an eighth of that             the log accepts no client data, and memtables are flushed only while they fit
     the log       is full                         as below the minimum; once its reserve is low, deletes are refused too
     free memory   < its reserve                   as below the minimum, until a quarter more is free (hysteresis)
                   < a quarter of that             the log accepts no client data, so that followers stop growing too
@@ -60,18 +60,29 @@ def flush_bytes_max(replica: Replica) -> int:
 
 def flush_fits(env: Env, replica: Replica) -> bool:
     """Returns whether the replica's whole memtable can be written, and the node could still start afterwards."""
-    spare = env.disk_free() - env.settings.storage.disk_free_bytes_min // 48  # A start may need a 64th for its log.
-    return spare > 0 and flush_bytes_max(replica) <= spare + _reusable_bytes(replica)
+    return _pages_fit(env, replica, flush_bytes_max(replica))
 
 
 def has_room_to_flush(env: Env, replica: Replica) -> bool:
-    """Returns whether the next slice of the replica's memtable may be written. A failed write would lose its state."""
-    return not is_disk_starved(env) or flush_fits(env, replica)
+    """Returns whether the next slice of the replica's memtable may be written. A failed write would lose its state.
+
+    The rest of the memtable need not be sure to fit, because adjacent records take far less than `flush_bytes_max`.
+    """
+    if not is_disk_starved(env) or replica.machine is None:
+        return True
+    # One record may be the whole memtable. With default settings, the pages that a slice copies take less than 2 MiB.
+    slice_bytes = replica.machine.write_back.unstored_bytes + env.settings.storage.disk_free_bytes_min // 128
+    return _pages_fit(env, replica, slice_bytes)
 
 
 def is_out_of_room(env: Env, room_bytes: int) -> bool:
     """Returns whether a shard with this room must reject writes, even if the free pages of others keep its node open."""
     return room_bytes < -(env.settings.storage.disk_free_bytes_min // 2)
+
+
+def _pages_fit(env: Env, replica: Replica, size_bytes: int) -> bool:
+    spare = env.disk_free() - env.settings.storage.disk_free_bytes_min // 48  # A start may need a 64th for its log.
+    return spare > 0 and size_bytes <= spare + _reusable_bytes(replica)
 
 
 def _reusable_bytes(replica: Replica, *, after_checkpoint: bool = False) -> int:

@@ -10,8 +10,8 @@ Rules of this file:
   and again would block the event loop for a second. Scattered removals, as by expiry and eviction, wait like puts. They
   cost a scan little, and written a thousand at a time each would cost a page of its own;
 - segments of idempotency keys are written early and alone, or they would push often written keys out of memory;
-- on a nearly full disk, a memtable is written only if all of it fits, because a failed commit would destroy the state.
-  `checkpoint_space` keeps memtables small enough for that.
+- on a nearly full disk, writing stops before a slice that might not fit, because a failed commit would destroy the
+  state. `checkpoint_space` keeps memtables so small that this rarely happens.
 """
 
 from collections.abc import Callable
@@ -114,7 +114,7 @@ class Flusher:
 
     @property
     def is_out_of_space(self) -> bool:
-        """Whether all flushes wait, because the first queued memtable does not fit on the disk."""
+        """Whether all flushes wait, because the next slice might not fit on the disk."""
         for replica in self._storing.values():
             return self._registry.has_state(replica) and not has_room_to_flush(self._env, replica)
         return False

@@ -8,12 +8,15 @@ from pathlib import Path
 
 import grpc
 import pytest
+import redis
 
 from raftcache.config.quantities import MIB
 from raftcache.v1 import kv_pb2
 from tests.framework.processes.checked_writers import Writers, lost
 from tests.framework.processes.cluster import Cluster, Node, wait_until
 from tests.framework.processes.operator import operate
+from tests.framework.processes.ports import free_port
+from tests.framework.processes.redis_ports import port_of
 from tests.framework.resources import small_disk
 
 pytestmark = pytest.mark.long
@@ -138,3 +141,53 @@ def test_cluster_without_a_free_byte_is_saved(tmp_path: Path) -> None:
             leave_free(node, 0)
         wait_until(lambda: codes(cluster).count("disk_full") == 3, "all disks to be full")
         assert f"{len(written):,} keys" in operate(cluster, "backup", "save", str(tmp_path / "saved"))
+
+
+@contextmanager
+def one_redis_node(root: Path, disk_bytes: int) -> Iterator[tuple[Cluster, redis.Redis]]:
+    """Yields a single node with default settings on a small disk, and its client."""
+    cluster = Cluster(root, nodes=1, shards=1, settings={"listen.redis": f"127.0.0.1:{free_port()}"})
+    with ExitStack() as stack:
+        mount(stack, cluster.nodes[0], disk_bytes)
+        stack.callback(cluster.close)
+        cluster.start()
+        yield cluster, stack.enter_context(redis.Redis(port=port_of(cluster), retry=None, socket_timeout=300))
+
+
+def add_keys(client: redis.Redis, numbers: range) -> bool:
+    """Writes a value of 900 bytes for each number, and returns False as soon as the disk is full."""
+    with suppress(redis.OutOfMemoryError):
+        batches = (numbers[at : at + 1000] for at in range(0, len(numbers), 1000))
+        return all(client.mset({f"{number:08}": bytes(900) for number in batch}) for batch in batches)
+    return False
+
+
+def test_one_large_delete_of_scattered_keys_makes_room_on_a_full_disk(tmp_path: Path) -> None:
+    """It copies more pages than the disk has free, and empties none of them. An MSET that would not fit is rejected."""
+    with one_redis_node(tmp_path, 1024 * MIB) as (cluster, client):
+        assert add_keys(client, range(300_000))
+        assert 0 == cluster.nodes[0].stop()
+        cluster.restart(cluster.nodes[0])
+        client.connection_pool.disconnect()
+        leave_free(cluster.nodes[0], 200 * MIB)
+        scattered = [f"{number:08}" for number in range(0, 300_000, 2)]
+        assert len(scattered) == client.delete(*scattered)
+        wait_until(lambda: cluster.nodes[0].events("state_repacked"), "the repacking", 120)
+        wait_until(lambda: add_keys(client, range(300_000, 320_000)), "writes")
+        with pytest.raises(redis.OutOfMemoryError, match="smaller commands"):
+            client.mset({f"large {number}": bytes(100_000) for number in range(1000)})
+        assert (True, 170_001) == (client.set("probe", 1), client.dbsize())
+
+
+def test_a_node_starts_on_a_disk_that_its_own_pages_have_filled(tmp_path: Path) -> None:
+    """Release 0.5.0 wrote pages beyond its checkpoint until the disk was full."""
+    with one_redis_node(tmp_path, 400 * MIB) as (cluster, client):
+        node = cluster.nodes[0]
+        client.set("key", "value")
+        assert 0 == node.stop()
+        with max(node.data.rglob("data.mdb")).open("ab") as file:
+            os.posix_fallocate(file.fileno(), file.tell(), 50 * MIB)
+        leave_free(node, 0)
+        cluster.restart(node)
+        client.connection_pool.disconnect()
+        assert b"value" == client.get("key")

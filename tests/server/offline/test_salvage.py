@@ -18,7 +18,7 @@ from raftcache.raft.messages import EntryKind, LogEntry
 from raftcache.server.offline.partial_replay import replay
 from raftcache.server.offline.salvage import KeyLoss, salvage
 from raftcache.server.offline.stopped_node import StateFile, search_states
-from raftcache.statemachine.codec import encode_batch
+from raftcache.statemachine.codec import encode_batch, encode_operation
 from raftcache.statemachine.collections.collection import new_collection
 from raftcache.statemachine.collections.field_map import FieldMap
 from raftcache.statemachine.machine import StateMachine
@@ -34,6 +34,7 @@ from raftcache.statemachine.operations import (
     CloseShard,
     CollectGarbage,
     Command,
+    CommitPart,
     CompareAndSwap,
     Condition,
     ConditionKind,
@@ -45,6 +46,7 @@ from raftcache.statemachine.operations import (
     OpenSession,
     OpenShard,
     Operation,
+    OptimisticCommit,
     Put,
     PutMany,
     RevokeLease,
@@ -561,3 +563,42 @@ def test_damaged_child_is_filled_from_its_log(
         listed = ClusterMetadata(ClusterId(1), 5, shards={SHARD: ShardMetadata(SHARD, ALL_SLOTS, ())})
         saved, _ = child.recover(state, metadata=listed)
     assert (len(KEYS) - lost, ALL_SLOTS if opens else ()) == (len(saved), child.recovered.ranges)
+
+
+def checkpoint_inside_commit(replica: Replica) -> StateFile:
+    """Applies an increment and a commit of two keys as one entry, and returns the state with only the first key written."""
+    slot, commit_id, machine = slot_of(KEYS[0]), bytes(range(16)), replica.machine
+    replica.run(
+        CommitPart(slot, commit_id, 0, encode_operation(OptimisticCommit(slot, [], [Put(KEYS[0], b"new")], [])))
+    )
+    commit = OptimisticCommit(slot, [], [Put(KEYS[1], b"new")], [], commit_id=commit_id, part_count=1)
+    index, revision = Index(machine.applied_index + 1), machine.revision
+    data = encode_batch([Command(Increment(b"{0}n", 1), slot), Command(commit, slot)], proposed_ms=index)
+    machine.apply(index, TERM, data, 1)
+    while machine.revision < revision + 2:
+        machine.resume(1)
+    state = replica.checkpoint()
+    machine.resume(1 << 40)
+    replica.log.append(LogEntry(TERM, index, EntryKind.COMMANDS, data))
+    return state
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_damaged", [False, True])
+def test_a_checkpoint_inside_an_entry_repeats_none_of_its_commands(replica: Replica, is_damaged: bool) -> None:
+    """An intact state completes the commit, and a damaged one leaves out all its keys."""
+    state = checkpoint_inside_commit(replica)
+    if is_damaged:
+        overwrite(state, page_with(state, value(KEYS[100])), bytes(page_bytes(state)))
+    saved, _ = replica.recover(state)
+    assert (b"1", not is_damaged, not is_damaged) == (saved[b"{0}n"][0], KEYS[0] in saved, KEYS[1] in saved)
+
+
+@pytest.mark.slow
+def test_half_a_commit_without_its_entry_is_reported(replica: Replica, tmp_path: Path) -> None:
+    """The recovered state does not wait for that entry."""
+    state = checkpoint_inside_commit(replica)
+    with closing(LmdbRecords(tmp_path / "recovered", CONFIG)) as records:
+        salvaged = salvage(state, [], records, SHARD, ClusterMetadata(ClusterId(1), 0), [])
+        replay(records, salvaged, [], clock=None)
+        assert (True, False) == (salvaged.ends_mid_command, StateMachine(records, LimitsSection()).mid_entry)

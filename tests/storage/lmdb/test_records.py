@@ -294,3 +294,25 @@ def test_environments_fit_a_small_address_space(tmp_path: Path, config: LmdbConf
             records.put(b"key", b"value")
             records.flush()
             assert b"value" == records.get(b"key")
+
+
+@pytest.mark.parametrize("sizes", [(60,), (900,), (1400,), (40, 700, 200, 40, 90, 5000, 300)], ids=str)
+def test_repacking_frees_the_pages_of_scattered_deletes(records: LmdbRecords, sizes: tuple[int, ...]) -> None:
+    """The records stay as they are, and a range that is tight already is not written again."""
+
+    def leaves_after_repacking() -> int:
+        lo = b"a"
+        while lo < b"z":
+            lo = records.repack(lo, b"z", records_max=400, bytes_max=1 << 20)
+        return records._transaction.stat()["leaf_pages"]
+
+    contents = {b"key %05d" % number: bytes(sizes[number % len(sizes)]) for number in range(3000)}
+    for key, value in contents.items():
+        records.put(key, value)
+    assert records._transaction.stat()["leaf_pages"] >= (full := leaves_after_repacking())
+    for key in list(contents)[::2]:
+        records.delete(key)
+        del contents[key]
+    assert records._transaction.stat()["leaf_pages"] > 0.85 * full
+    assert leaves_after_repacking() < 0.8 * full
+    assert contents == dict(records.scan(b"", None))

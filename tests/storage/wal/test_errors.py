@@ -327,3 +327,12 @@ def test_the_default_handler_is_the_production_one(tmp_path: Path) -> None:
     wal = Wal.open(OsDisk(), f"{tmp_path}/log", SMALL, (CLUSTER, NODE))
     wal.close()
     assert inspect.signature(Wal.open).parameters["fatal"].default is exit_process
+
+
+def test_a_segment_never_takes_the_last_free_space() -> None:
+    """A checkpoint needs some of it, and the log cannot shrink without one."""
+    machine = simulated_machine(0, WalConfig(segment_bytes=1 << 17))
+    wal, disk = started(machine), disk_of(machine)
+    disk.capacity_bytes = disk.used_bytes() + (1 << 17)
+    wal.preallocate()
+    assert (False, 1 << 16) == (wal.wants_spare, disk.free_bytes(""))

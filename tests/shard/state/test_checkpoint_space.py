@@ -1,0 +1,244 @@
+"""No accepted command takes a node to where it cannot checkpoint, and a full node recovers once its data fits."""
+
+from functools import partial
+
+import pytest
+
+from raftcache.errors import StorageFull
+from raftcache.feature_level import BASE, NEWEST
+from raftcache.shard.request import Consistency, Request
+from raftcache.shard.settings import MIB
+from raftcache.shard.state.checkpoint_space import REPLAY_EVERY_TICKS
+from raftcache.shard.state.commit_space import CommitSize
+from raftcache.statemachine.codec import encode_operation
+from raftcache.statemachine.model.slots import slot_of
+from raftcache.statemachine.operations import (
+    Delete,
+    DeleteOnlyCommit,
+    DeleteOnlyPart,
+    OptimisticCommit,
+    Put,
+    Touch,
+    WriteResult,
+)
+from tests.framework.fakes.btree import TreeDatabase
+from tests.framework.fakes.state import EngineProfile, simulated_state_store
+from tests.framework.nodes import cluster
+from tests.framework.nodes.cluster import (
+    SETTINGS,
+    TIMEOUT_NS,
+    InProcessCluster,
+    InProcessNode,
+    PendingRequest,
+    administer,
+    paused,
+)
+from tests.framework.nodes.replica_state import checkpoint, machine_of
+from tests.framework.settings import with_settings
+
+RESERVE = MIB
+KEYS = [b"{k}%04d" % number for number in range(1000)]
+SCATTERED = KEYS[::2]
+"""One key of each leaf. Changing them all copies twice as many pages as the reserve has."""
+VALUE, SLOT, COMMIT_ID = bytes(1400), slot_of(b"k"), bytes(range(16))
+
+
+@pytest.fixture(autouse=True)
+def real_page_sizes(monkeypatch: pytest.MonkeyPatch) -> None:
+    profile = EngineProfile(database=TreeDatabase)
+    monkeypatch.setattr(cluster, "simulated_state_store", partial(simulated_state_store, profile=profile))
+
+
+def filled(count: int = 1, *, level: int = NEWEST, free_bytes: int = RESERVE * 5 // 4) -> InProcessCluster:
+    """Returns a cluster that stores `KEYS`, and has `free_bytes` left on each disk. Its first node leads."""
+    sizes = {"disk_free_bytes_min": RESERVE, "segment_bytes": RESERVE // 8, "trailing_log_bytes": RESERVE // 16}
+    settings = with_settings(SETTINGS, **sizes)
+    nodes = InProcessCluster(count, settings=settings, segment_bytes=RESERVE // 8, init=False)
+    nodes.init(1, feature_level=level)
+    nodes.make_leader(nodes[1])
+    for node in nodes:
+        node.engine.leader_transfers._declined_until = dict.fromkeys(nodes.nodes, 1 << 60)
+    for at in range(0, len(KEYS), 50):
+        nodes.ask(nodes[1], OptimisticCommit(SLOT, [], [Put(key, VALUE) for key in KEYS[at : at + 50]], []))
+    nodes.tick(2)
+    for node in nodes:
+        checkpoint(nodes, node)
+        node.disk_free = RESERVE + 1  # This makes it shorten its log.
+    nodes.tick(20)
+    for node in nodes:
+        leave_free(node, free_bytes)
+    nodes.tick(20)
+    return nodes
+
+
+def leave_free(node: InProcessNode, free_bytes: int) -> None:
+    node.disk.capacity_bytes = node.disk.used_bytes() + free_bytes
+    node.measure_disk_free = partial(node.disk.free_bytes, "")
+
+
+def delete_at_once(nodes: InProcessCluster, keys: list[bytes] = SCATTERED) -> PendingRequest:
+    """Deletes the keys in one commit with a part, as a large DEL does."""
+    part = DeleteOnlyPart(SLOT, COMMIT_ID, 0, encode_operation(OptimisticCommit(SLOT, [], [*map(Delete, keys)], [])))
+    request = Request(object(), part, SLOT, nodes[1].clock.monotonic_ns() + TIMEOUT_NS)
+    nodes[1].server.submit([request], PendingRequest(request))
+    return nodes.ask(nodes[1], DeleteOnlyCommit(SLOT, [], [], [], commit_id=COMMIT_ID, part_count=1))
+
+
+def is_writable(nodes: InProcessCluster) -> bool:
+    asked = nodes.put(nodes.lead(), b"probe")
+    return bool(asked.replies) and isinstance(asked.result, WriteResult)
+
+
+def has_half_a_commit(node: InProcessNode) -> bool:
+    """Returns whether the node's checkpoint includes some of the deletes of `SCATTERED`, but not all."""
+    return len(SCATTERED) + 100 < node.replica().state._manifest.checkpoint.record_count < len(KEYS) - 100
+
+
+@pytest.mark.parametrize("kind", ["one commit", pytest.param("many commands", marks=pytest.mark.slow)])
+def test_an_entry_may_copy_more_pages_than_the_disk_has(kind: str) -> None:
+    """It is applied in rounds that reuse each other's pages, and so leaves most of the reserve alone."""
+    nodes = filled()
+    node, before = nodes[1], machine_of(nodes[1]).applied_index
+    if kind == "one commit":
+        asked = [delete_at_once(nodes)]
+    else:
+        asked = [nodes.ask(node, Touch(key, 1 << 30), run=False) for key in SCATTERED]
+        nodes.run()
+    assert (before + 1, True) == (asked[-1].reply.index, all(each.result.succeeded for each in asked))
+    checkpoint(nodes, node)
+    assert node.disk.free_bytes("") > RESERVE // 2
+    assert is_writable(nodes)
+    assert not {"state_lost", "state_replayed"} & set(node.observer.names())
+
+
+@pytest.mark.slow
+def test_a_restart_inside_a_commit_serves_no_half_of_it() -> None:
+    """Even a stale read waits until the replica has completed the commit."""
+    nodes = filled(3)
+    node = nodes[3]
+    with paused(node, lambda: has_half_a_commit(node)):
+        delete_at_once(nodes)
+        nodes.tick(2)
+    node.crash()
+    nodes.isolate(node)
+    node.start()
+    assert machine_of(node).mid_command
+    read = nodes.get(node, SCATTERED[-1], consistency=Consistency.STALE)
+    nodes.heal()
+    nodes.until(lambda: bool(read.replies) and nodes.caught_up(), "the rest of the commit")
+    assert read.result.entry is None
+    assert 1 == len({machine_of(each).table_hashes() for each in nodes})
+
+
+@pytest.mark.slow
+def test_a_snapshot_from_inside_a_commit_is_completed_by_its_receiver() -> None:
+    """The leader gets more space halfway through, so that its checkpoint stays there."""
+    nodes = filled(3)
+    with paused(nodes[1], lambda: has_half_a_commit(nodes[1])):
+        delete_at_once(nodes)
+    for node in nodes:
+        leave_free(node, 1 << 30)
+    nodes.tick(2)
+    nodes[3].replica().state.refuse("a test")
+    nodes[3].crash()
+    nodes[3].start()
+    nodes.until(lambda: "snapshot_installed" in nodes[3].observer.names() and nodes.caught_up(), "the snapshot")
+    assert (True, len(SCATTERED)) == (has_half_a_commit(nodes[3]), machine_of(nodes[3]).key_count)
+
+
+@pytest.mark.slow
+def test_a_node_that_filled_up_at_the_first_level_recovers_at_the_second() -> None:
+    """That is the state in which 0.5.0 may have left it. Until then it serves reads, and can be stopped and started."""
+    nodes = filled(level=BASE)
+    node = nodes[1]
+    assert delete_at_once(nodes).result.succeeded
+    nodes.tick(2 * REPLAY_EVERY_TICKS)
+    free = node.disk.free_bytes("")
+    assert (False, True) == (is_writable(nodes), free < RESERVE // 8)
+    node.engine.close()
+    assert node.disk.free_bytes("") > free * 3 // 4, "a clean shutdown takes only the catalog's checkpoint"
+    node.kill()
+    node.start()
+    assert len(KEYS) == machine_of(node).key_count
+    nodes.tick(REPLAY_EVERY_TICKS)
+    assert (False, None) == (is_writable(nodes), nodes.get(node, SCATTERED[-1]).result.entry)
+    administer(nodes, node.administration.raise_feature_level())
+    nodes.until(lambda: is_writable(nodes), "writes")
+    assert (1, len(SCATTERED) + 1) == (len(node.observer.of("state_replayed")), machine_of(node).key_count)
+
+
+@pytest.mark.slow
+def test_deletes_free_a_disk_that_another_program_has_filled() -> None:
+    """The last eighth of the reserve is enough for the checkpoints, and for the copy that shrinks the file."""
+    nodes = filled(free_bytes=RESERVE // 9)
+    assert not is_writable(nodes)
+    for key in KEYS:
+        nodes.ask(nodes[1], Delete(key), run=False)
+    nodes.until(lambda: is_writable(nodes), "writes")
+    assert nodes[1].disk.free_bytes("") > RESERVE
+
+
+@pytest.mark.slow
+def test_a_full_follower_gets_a_snapshot_once_the_data_fits() -> None:
+    """Its log has no room for the write that comes before the deletes."""
+    nodes = filled(3, free_bytes=1 << 30)
+    full = nodes[3]
+    leave_free(full, RESERVE // 9)
+    nodes.tick(20)
+    assert is_writable(nodes)
+    nodes.tick(150)
+    assert nodes[1].replica().log.start_index <= full.replica().log.last_index(), "it may yet get more space"
+    delete_at_once(nodes, KEYS[100:])
+    nodes.until(lambda: nodes.caught_up() and not full.engine.space_guard.write_refusal, "a snapshot", 400)
+
+
+@pytest.mark.slow
+def test_a_full_follower_does_not_fill_its_leaders_disk_with_log() -> None:
+    """The writes add no data, but their entries are several times as large as the leader's free space."""
+    nodes = filled(3, free_bytes=2 * RESERVE)
+    leave_free(nodes[3], 0)
+    for _ in range(150):
+        assert isinstance(nodes.put(nodes[1], b"hot", bytes(20_000)).result, WriteResult)
+        nodes.tick()
+
+
+@pytest.mark.slow
+def test_a_fast_writer_leaves_the_reserve_of_smaller_followers() -> None:
+    """It writes their whole reserve between two of the usual polls."""
+    nodes = filled(3)
+    leave_free(nodes[1], 1 << 30)
+    for number in range(20):
+        asked = nodes.put(nodes[1], b"new %d" % number, bytes(RESERVE // 12))
+        nodes.tick()
+    assert isinstance(asked.result, StorageFull)
+    assert all(node.disk.free_bytes("") > RESERVE // 4 for node in nodes)
+
+
+@pytest.mark.slow
+def test_a_large_commit_needs_room_on_a_majority() -> None:
+    """Commits that are logged at the same time share the room, and a voter that is down has none."""
+    nodes = filled(3, free_bytes=10 * RESERVE)
+    leader = nodes[1]
+    leave_free(nodes[3], 2 * RESERVE)
+    nodes.tick(20)
+    reserve = partial(leader.engine.commit_space.reserve, leader.replica(), size=CommitSize(3 * RESERVE, 5000))
+    leader.server.env.open_commits[b"first"] = 0
+    reserve(b"first", grows=True)
+    reserve(b"first", grows=True)
+    with pytest.raises(StorageFull, match="smaller commands"):
+        reserve(b"second", grows=True)
+    leader.server.env.open_commits.clear()
+    nodes.away(nodes[2])
+    with pytest.raises(StorageFull):
+        reserve(b"second", grows=True)
+    reserve(b"second", grows=False)
+
+
+@pytest.mark.slow
+def test_a_large_delete_needs_room_for_its_pages_at_the_first_level() -> None:
+    """No replica can take a checkpoint inside it yet."""
+    leader = filled(level=BASE)[1]
+    reserve = partial(leader.engine.commit_space.reserve, leader.replica(), COMMIT_ID, grows=False)
+    reserve(CommitSize(1000, 20))
+    with pytest.raises(StorageFull):
+        reserve(CommitSize(25_000, len(SCATTERED)))
