@@ -95,6 +95,10 @@ class PeerHealthMonitor:
         for replica in registry.replicas.values():
             followers = replica.raft.progress if replica.is_leader else ()
             replica.space.blocked_followers = {key: blocked[key] for key in followers if key in blocked}
+            for follower in replica.space.blocked_followers:
+                if replica.raft.progress[follower].match < replica.log.start_index:
+                    # The entries that it was sent will not be acknowledged. Sending them again takes a snapshot.
+                    replica.raft.report_unreachable(follower)
             if replica.is_leader:
                 self._check_quorum_space(replica, before.get(replica.replica_id))
             else:

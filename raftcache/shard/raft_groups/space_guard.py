@@ -25,6 +25,7 @@ from raftcache.shard.replica.replica import Replica
 from raftcache.shard.settings import MIB
 from raftcache.statemachine.idempotency.budget import IdempotencyBudget
 from raftcache.statemachine.tables.namespaces import UNLIMITED
+from raftcache.statemachine.write_back import STORE_RECORDS
 from raftcache.storage.state.store import StateLost
 
 RECORD_PAGE_BYTES: Final = 8 << 10
@@ -70,9 +71,9 @@ def has_room_to_flush(env: Env, replica: Replica) -> bool:
     """
     if not is_disk_starved(env) or replica.machine is None:
         return True
-    # One record may be the whole memtable. With default settings, the pages that a slice copies take less than 2 MiB.
-    slice_bytes = replica.machine.write_back.unstored_bytes + env.settings.storage.disk_free_bytes_min // 128
-    return _pages_fit(env, replica, slice_bytes)
+    write_back = replica.machine.write_back
+    copied_bytes = copied_page_bytes(replica, min(write_back.unstored_records, STORE_RECORDS))
+    return _pages_fit(env, replica, copied_bytes + write_back.unstored_bytes)  # One record may have all these bytes.
 
 
 def is_out_of_room(env: Env, room_bytes: int) -> bool:

@@ -22,7 +22,7 @@ from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
 from raftcache.shard.raft_groups.ready_queue import ReadyQueue
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
-from raftcache.shard.raft_groups.space_guard import has_room_to_flush
+from raftcache.shard.raft_groups.space_guard import has_room_to_flush, is_disk_starved
 from raftcache.shard.replica.replica import Replica
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.write_back import STORE_RECORDS
@@ -238,6 +238,8 @@ class Flusher:
     def _write_back(self, replica: Replica, machine: StateMachine) -> bool:
         """Writes slices until the backlog or the turn's time is gone. Returns False if it must wait for pages."""
         budget = TimeBudget(self._env.clock)
+        if self._backlog_bytes and is_disk_starved(self._env):
+            self._backlog_bytes = 0  # Only one small slice is known to fit.
         while machine.write_back.storing:
             started_ns = self._env.clock.monotonic_ns()
             wanted = BACKLOG_RECORDS if self._backlog_bytes > BACKLOG_BYTES else STORE_RECORDS

@@ -20,6 +20,7 @@ from raftcache.raft.messages import SnapshotMeta
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
+from raftcache.shard.raft_groups.space_guard import usable_bytes
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.rpc.messages import STORED_DATA, StoredData
 
@@ -43,6 +44,16 @@ class SnapshotSpace:
         """Raises `StorageFull` unless `size` more bytes of snapshots fit on the disk."""
         if (lacking := size - self._room_bytes()) > 0:
             raise StorageFull(f"it needs {lacking // MIB + 1} MiB more of free disk space")
+
+    def drop_unwritten_entries(self, replica: Replica, meta: SnapshotMeta) -> None:
+        """Restarts a replica that has the entries up to a snapshot only in memory, because its disk is full. It has
+        acknowledged none of them, and would otherwise turn down the snapshot that frees its disk.
+
+        Raises: `StorageFull` if it has done so. The leader then offers the snapshot again.
+        """
+        if replica.log.last_index() < meta.index <= replica.raft.last_index and not usable_bytes(self._env):
+            self._lifecycle.restart(replica, "a snapshot replaces the entries that its full disk does not accept")
+            raise StorageFull("the replica is making room for it")
 
     def admit(self, replica: Replica, meta: SnapshotMeta, *, size: int, promised: int) -> None:
         """Raises `StorageFull` unless the snapshot fits beside the `promised` bytes that other transfers will still
