@@ -19,8 +19,8 @@ from raftcache.gateway.redis.execution.command_table import (
     RequiredRight,
     slots_of,
 )
-from raftcache.gateway.redis.execution.syntax import NO_ARGUMENTS, STRING, ArgumentReader, fixed, several
-from raftcache.gateway.redis.protocol.replies import CROSSSLOT, CommandError, refusal, verbatim
+from raftcache.gateway.redis.execution.syntax import NO_ARGUMENTS, STRING, ArgumentReader, fixed, optional, several
+from raftcache.gateway.redis.protocol.replies import CROSSSLOT, SYNTAX_ERROR, CommandError, keyword, refusal, verbatim
 from raftcache.gateway.redis.state.topology import TopologyNode, redis_node_id
 from raftcache.shard.request import Consistency
 from raftcache.statemachine.model.slots import SLOT_COUNT, slot_in, slot_of
@@ -47,8 +47,9 @@ def redirect(client: RedisClient, call: CommandCall) -> None:
     env, transaction, slot = client.env, client.transaction, slot_of(call.keys[0])
     topology, namespace = client.services.topology, client.services.databases.number_of(client.namespace)
     shard = env.gateway.routes.slot_owners()[slot if namespace is None else slot_in(namespace, call.keys[0])]
-    if client.consistency is Consistency.STALE and not call.command.writes and shard in topology.replica_shards:
-        return
+    if client.reads_at_replicas and not call.command.writes and shard in topology.replica_shards:
+        if client.consistency is Consistency.STALE or not topology.is_down():
+            return
     if transaction.queued or transaction.watched or env.leader_of(shard) == env.node_id:
         return
     leader = topology.leaders.get(shard)
@@ -163,9 +164,19 @@ def _my_shard_id(client: RedisClient, members: list[TopologyNode]) -> object:
     return next(((each.master or each).id for each in members if each.node == node), redis_node_id(node)).encode()
 
 
-def _set_consistency(client: RedisClient, consistency: Consistency) -> object:
-    """Runs READONLY or READWRITE, which set whether the client's reads may be stale."""
-    client.consistency = consistency
+def _readonly(client: RedisClient, option: bytes | None) -> object:
+    """Runs READONLY, after which a follower serves the client's reads instead of redirecting them.
+
+    Libraries send READONLY without being asked to, so the reads stay linearizable unless the option STALE is given.
+    """
+    if option not in (None, b"STALE"):
+        raise CommandError(SYNTAX_ERROR)
+    client.reads_at_replicas, client.consistency = True, Consistency.STALE if option else Consistency.LINEARIZABLE
+    return "OK"
+
+
+def _readwrite(client: RedisClient) -> object:
+    client.reads_at_replicas, client.consistency = False, Consistency.LINEARIZABLE
     return "OK"
 
 
@@ -189,16 +200,8 @@ COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
     _topology_command("cluster|myshardid", _my_shard_id, lists_slots=False),
     RedisCommand("cluster|myid", "stale", NO_ARGUMENTS, serve=_my_id, needs=RequiredRight.USER),
     RedisCommand("cluster|keyslot", "stale", STRING, serve=_key_slot, needs=RequiredRight.USER),
-    RedisCommand(
-        "readonly", _FAST, fixed(consistency=Consistency.STALE), serve=_set_consistency, needs=RequiredRight.USER
-    ),
-    RedisCommand(
-        "readwrite",
-        _FAST,
-        fixed(consistency=Consistency.LINEARIZABLE),
-        serve=_set_consistency,
-        needs=RequiredRight.USER,
-    ),
+    RedisCommand("readonly", _FAST, optional(keyword), serve=_readonly, needs=RequiredRight.USER),
+    RedisCommand("readwrite", _FAST, NO_ARGUMENTS, serve=_readwrite, needs=RequiredRight.USER),
     RedisCommand("asking", "fast", NO_ARGUMENTS, serve=lambda client: "OK", needs=RequiredRight.USER),
     *SLOT_COMMANDS,
 ]

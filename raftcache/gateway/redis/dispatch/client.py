@@ -139,6 +139,7 @@ class RedisClient(ClientState):
     def reset(self) -> None:
         """Restores the state of a new connection, as the command RESET does. That signs the client out."""
         self.protocol, self.name, self.database, self.namespace = 2, b"", 0, namespace_of_database(0)
+        self.reads_at_replicas = False
         self.consistency, self.transaction, self.flag_letters = Consistency.LINEARIZABLE, MultiState(), ""
         self.unsubscribe_all()
         self.stop_tracking()

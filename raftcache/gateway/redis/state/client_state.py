@@ -110,6 +110,8 @@ class ClientState:
         self.database = 0
         self.namespace: str = namespace_of_database(0)
         """The name of the namespace that stores the selected database."""
+        self.reads_at_replicas = False
+        """Whether the client has sent READONLY, so that a follower does not redirect its reads."""
         self.consistency = Consistency.LINEARIZABLE
         self.slots_known_at_ns: int = connection.opened_ns
         """The monotonic time as of which a cluster client's slot map is assumed to be current. If this node's slots

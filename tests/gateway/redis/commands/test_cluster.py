@@ -25,7 +25,7 @@ def test_clients_are_sent_to_the_leader() -> None:
     assert [b"OK", CROSSSLOT] == leader.pipeline("SET a 1", "MGET a b")
     assert CROSSSLOT == leader.pipeline("MULTI", "GET a", "GET b", "EXEC")[-1]
     assert [moved, b"OK", moved] == follower.pipeline("GET a", "READONLY", "SET a 2")
-    servers.until(lambda: follower.call("GET a") == b"1")
+    assert b"1" == follower.call("GET a")
     assert [b"OK", moved] == follower.pipeline("READWRITE", "GET a")
     assert 2 == follower.call("CLUSTER NODES").count(b"slave " + leader.call("CLUSTER MYID"))
     assert leader.call("CLUSTER MYID") == leader.call("CLUSTER MYSHARDID") == follower.call("CLUSTER MYSHARDID")

@@ -215,11 +215,24 @@ def test_a_turn_produces_a_bounded_amount_of_replies() -> None:
 
 
 @pytest.mark.slow
-def test_after_readonly_a_replica_serves_collections_without_its_leader() -> None:
+def test_readonly_alone_keeps_reads_linearizable() -> None:
+    """A follower serves them, and sends the client elsewhere once it is cut off."""
+    servers, follower, _ = at_follower()
+    wire, writer, *_ = opened(servers, follower, servers.nodes.lead())
+    wire.call("READONLY")
+    writer.call("HSET h f new")
+    assert [b"new", "ERR syntax error"] == wire.pipeline("HGET h f", "READONLY x")
+    servers.nodes.isolate(follower)
+    servers.until(servers.by_node[follower].services.topology.is_down)
+    assert wire.call("GET k").startswith("CLUSTERDOWN")
+
+
+@pytest.mark.slow
+def test_after_readonly_stale_a_replica_serves_collections_without_its_leader() -> None:
     """The reply is stale."""
     servers, follower, _ = at_follower()
     (wire,) = opened(servers, follower)
-    assert [b"old", b"OK"] == wire.pipeline("HGET h f", "READONLY")
+    assert [b"old", b"OK"] == wire.pipeline("HGET h f", "READONLY STALE")
     servers.nodes.isolate(follower)
     servers.connect(servers.nodes.lead()).call("HSET h f new")
     assert [b"old", b"v", None] == wire.pipeline("HGET h f", "GET k", "GET none")
@@ -228,11 +241,11 @@ def test_after_readonly_a_replica_serves_collections_without_its_leader() -> Non
 
 
 @pytest.mark.slow
-def test_after_readonly_a_transaction_under_watch_reads_the_current_state() -> None:
+def test_after_readonly_stale_a_transaction_under_watch_reads_the_current_state() -> None:
     """The follower has not heard that the last write is committed."""
     servers, follower, _ = at_follower()
     (wire,), writer = opened(servers, follower), servers.connect(servers.nodes.lead())
-    wire.call("READONLY")
+    wire.call("READONLY STALE")
     writer.call("HSET h f new")
     replies = wire.pipeline("HGET h f", "WATCH h", "HGET h f", "MULTI", "HLEN h", "EXEC")
     assert (b"old", b"new", [1]) == (replies[0], replies[2], replies[-1])
@@ -305,7 +318,7 @@ def test_a_stale_read_makes_no_other_read_of_its_turn_stale() -> None:
     """The follower has not heard that the last write is committed."""
     servers, follower, fresh = at_follower()
     (stale,) = opened(servers, follower)
-    stale.call("READONLY")
+    stale.call("READONLY STALE")
     servers.connect(servers.nodes.lead()).call("HSET h f new")
     for wire in (stale, fresh):
         wire.send("HGET h f")

@@ -153,11 +153,11 @@ def test_readonly_does_not_make_a_tracked_read_stale() -> None:
     servers = RedisServers()
     leader, node = servers.nodes.lead(), next(each for each in servers.nodes if not each.leads())
     _, plain, tracking = opened(servers, leader, node, node)
-    tracking.pipeline("READONLY", "CLIENT TRACKING ON", "GET k")
+    tracking.pipeline("READONLY STALE", "CLIENT TRACKING ON", "GET k")
     servers.nodes.isolate(node)
     servers.connect(leader).call("SET k new")
     tracking.send("GET k")
-    assert [b"OK", None] == plain.pipeline("READONLY", "GET k")
+    assert [b"OK", None] == plain.pipeline("READONLY STALE", "GET k")
     servers.nodes.heal()
     assert [b"new"] == tracking.replies(1)
 

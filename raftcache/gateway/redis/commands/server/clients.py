@@ -39,7 +39,6 @@ from raftcache.gateway.redis.protocol.replies import (
 from raftcache.gateway.redis.state.client_state import ClientState
 from raftcache.gateway.redis.state.pubsub.subscriptions import PATTERN, PLAIN, SHARDED
 from raftcache.gateway.redis.tracking.client import TrackingClient
-from raftcache.shard.request import Consistency
 
 _PRINTABLE: Final = bytes(range(0x21, 0x7F))
 
@@ -85,7 +84,7 @@ def _flags_of(client: ClientState, tracking: TrackingClient | None) -> str:
     flags = "b" if client.is_blocked() else "x" if client.transaction.open else "P" if client.subscriptions else ""
     if tracking is not None:
         flags += "t" + "R" * tracking.is_redirect_broken + "B" * tracking.options.bcast
-    flags += "r" * (client.consistency is Consistency.STALE) + "".join(sorted(client.flag_letters, reverse=True))
+    flags += "r" * client.reads_at_replicas + "".join(sorted(client.flag_letters, reverse=True))
     return flags or "N"
 
 
