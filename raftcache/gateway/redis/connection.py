@@ -446,6 +446,9 @@ class RedisConnection(ClientSocket):
         if not self._closed_ns:
             self._closed_ns = self.active_ns = now_ns
             self._quitting = True
+            # Nothing more is written while the socket lingers, so other clients must already see this one as gone.
+            self.client.services.connected.pop(self.client.id, None)
+            self.client.unsubscribe_all()
         if self._eof_received or now_ns - self.active_ns > LINGER_NS or not self._transport.can_write_eof():
             self._transport.close()
         else:

@@ -125,6 +125,19 @@ def test_a_resp2_subscriber_gets_redirected_invalidations() -> None:
     assert {b"flags=tR", b"redir=%d" % number} <= set(reader.call("CLIENT INFO").split())
 
 
+def test_a_receiver_is_gone_after_quit_although_its_socket_lingers() -> None:
+    """The tracking client is told, and neither REDIRECT, PUBLISH nor CLIENT LIST finds the receiver."""
+    servers = RedisServers(1)
+    receiver, reader, writer = (servers.connect(servers.nodes[1]) for _ in range(3))
+    receiver.can_write_eof, receiver.write_eof = lambda: True, lambda: None
+    number, _ = receiver.pipeline("CLIENT ID", "SUBSCRIBE __redis__:invalidate")
+    reader.pipeline("HELLO 3", f"CLIENT TRACKING ON REDIRECT {number}", "GET k")
+    receiver.call("QUIT")
+    asked = f"CLIENT TRACKING ON REDIRECT {number}", "PUBLISH __redis__:invalidate x", f"CLIENT LIST ID {number}"
+    assert [NO_SUCH_CLIENT, 0, b"", b"OK"] == writer.pipeline(*asked, "SET k 1")
+    assert ([[b"tracking-redir-broken", number]], False) == (reader.replies(1), receiver.closed)
+
+
 def test_a_user_learns_only_of_keys_that_it_may_read() -> None:
     """A change of its own rights drops its copies, and a change of other users does not."""
     servers = SecuredServers()
