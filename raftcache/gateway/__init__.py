@@ -12,6 +12,7 @@ Modules that both share:
 - `traffic`: counts the operations of gRPC clients, and remembers their slow calls.
 - `lease_access`: checks a user's rights on the keys and the lock of a lease.
 - `routes`: which shard owns a slot, and which node leads it.
+- `namespace_refresh`: asks the catalog before a namespace is reported as missing.
 - `fanout`: runs the calls that ask whole shards, such as scans.
 
 To add a protocol, write its connection as a `listener.ServedConnection`, which gives it limits, TLS and a graceful

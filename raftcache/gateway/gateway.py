@@ -12,6 +12,7 @@ from raftcache.auth.authorizer import Authorizer, standalone_authorizer
 from raftcache.auth.login import Login
 from raftcache.auth.permissions import PrefixSet
 from raftcache.auth.roles import Privilege
+from raftcache.catalog.namespaces import NamespaceList
 from raftcache.clock import NS_PER_MS, Clock, SystemClock
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import (
@@ -26,6 +27,7 @@ from raftcache.errors import (
     error_from_reason,
 )
 from raftcache.gateway.caller import NO_DEADLINE, Peer
+from raftcache.gateway.namespace_refresh import NamespaceRefresher
 from raftcache.gateway.reservations import MemoryPool
 from raftcache.gateway.routes import Routes
 from raftcache.ids import base_name, cut_name
@@ -84,6 +86,11 @@ def _unlimited_budget() -> SharedBudget:
     return SharedBudget(SystemClock(), lambda _: None, budget_ns=1 << 60)
 
 
+def _refresher_without_catalog() -> NamespaceRefresher:
+    """Returns a refresher that immediately confirms that a name is missing."""
+    return NamespaceRefresher(lambda done: done(NamespaceList(0, 0, {})))
+
+
 @dataclass(frozen=True, slots=True)
 class Gateway:
     """The state and the request checks that the gRPC services and the Redis server share.
@@ -113,6 +120,8 @@ class Gateway:
     """The node's metrics, for what happens inside batches and pipelines, which the gRPC server does not see."""
     on_event: Callable[..., None] | None = None
     """Records an event of `telemetry.names.EVENTS`, with its fields as keyword arguments."""
+    namespaces: NamespaceRefresher = field(default_factory=_refresher_without_catalog)
+    """Checks a `NamespaceNotFound` from `routes` before a client gets it."""
 
     def report_error(self, login: Login, command: str, namespace: str, error: RaftCacheError | bytes) -> None:
         """Records the event `call_too_large` if `error`, which a client is about to get, names a size limit.

@@ -103,7 +103,8 @@ class Routes(Protocol):
     def namespace(self, name: str) -> int:
         """Returns the number of the namespace `name`, or of the default one if `name` is empty.
 
-        Raises: `NamespaceNotFound`; `Unavailable` if this node has no cluster metadata yet.
+        Raises: `NamespaceNotFound`, which may be wrong until `NamespaceRefresher` has confirmed it; `Unavailable` if this
+        node has no cluster metadata yet.
         """
         ...
 

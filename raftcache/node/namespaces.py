@@ -21,6 +21,11 @@ class NamespaceUpdater:
         """Returns the list of namespaces from this node's copy of the cluster metadata, which may be out of date."""
         return self._node.require_engine().metadata.namespaces
 
+    def read(self, done: Callable[[NamespaceList | RaftCacheError], None]) -> None:
+        """Brings this node's list up to date, and then calls `done` with that list or the error."""
+        engine = self._node.require_engine()
+        engine.replicated_metadata.refresh(lambda error: done(error or engine.metadata.namespaces))
+
     def shard_slots(self) -> list[SlotRanges]:
         """Returns the slots of each shard, which `NamespaceList` needs to place a pinned namespace."""
         return self._node.require_engine().metadata.shard_slots()

@@ -24,12 +24,14 @@ from raftcache.gateway.grpc.server.health import HealthService
 from raftcache.gateway.grpc.server.http2_server import Http2GrpcServer
 from raftcache.gateway.grpc.services import build_handlers
 from raftcache.gateway.listener import ClientLimiter, ClientListener
+from raftcache.gateway.namespace_refresh import NamespaceRefresher
 from raftcache.gateway.redis.server import RedisServer
 from raftcache.gateway.redis.state.databases import DATABASE_NAMESPACES
 from raftcache.gateway.routes import MetadataRoutes
 from raftcache.gateway.traffic import OperationCounter
 from raftcache.net.tls import ClientPortTls
 from raftcache.node.admin.cluster import ClusterAdmin
+from raftcache.node.namespaces import NamespaceUpdater
 from raftcache.node.node import Node
 from raftcache.server.http.console.clients import CONSOLE_CLIENTS, report_clients
 from raftcache.server.system.bind import bind_listener
@@ -147,6 +149,7 @@ def build_listeners(
         budget=SharedBudget(clock, asyncio.get_running_loop().call_soon),
         metrics=telemetry.metrics,
         on_event=telemetry.observer.event,
+        namespaces=NamespaceRefresher(NamespaceUpdater(node).read),
     )
     clients = ClientLimiter(
         config,

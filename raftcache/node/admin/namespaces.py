@@ -184,12 +184,18 @@ class NamespaceAdmin:
         """Returns the settings and statistics of the namespace `name`. An empty `name` selects all namespaces whose
         names pass the filter `visible`.
 
-        Raises: `NamespaceNotFound` if this node's copy of the cluster metadata has no such namespace.
+        Raises: `NamespaceNotFound` if this node's copy of the cluster metadata has no such namespace; the catalog's
+        error if a shard knows a newer list, and that list cannot be read.
         """
-        listed = self._node.require_engine().metadata.namespaces
-        namespaces = [listed.named(name)] if name else [each for each in listed.by_name.values() if visible(each.name)]
+        engine = self._node.require_engine()
+        if name:
+            engine.metadata.namespaces.named(name)  # A missing name need not wait for the other nodes.
         usage = await self._collect_usage(leaders=False)
         reports = await _decode_reports(usage)
+        if any(report.allocation.epoch > engine.metadata.namespaces.epoch for report in reports):
+            await self._peers.read_metadata()
+        listed = engine.metadata.namespaces
+        namespaces = [listed.named(name)] if name else [each for each in listed.by_name.values() if visible(each.name)]
         described = []
         for namespace in namespaces:
             info = self._info(namespace, reports)

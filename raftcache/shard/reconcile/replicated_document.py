@@ -9,7 +9,7 @@ Rules of this file:
 - a change is stored (`document_store`) and sent as a patch. A patch applies only to the epoch before its own. A node
   that is further behind than the kept patches gets the whole document;
 - every two seconds each node pulls from a random node, in case it has missed a push, and from another if that fails;
-- a cached copy may be old. To get the current document, call `update` with a function that changes nothing.
+- a cached copy may be old. To get the current document, call `refresh` first.
 
 The cluster metadata is such a document. Another one needs a `DocumentKind` and a `DocumentCache`.
 """
@@ -231,6 +231,10 @@ class ReplicatedDocument(Generic[D]):
         self._submit_to([request], CallbackSink(lambda reply: on_result(reply.result)))
 
     # --- Reading it ---------------------------------------------------------------------------------------------------
+
+    def refresh(self, done: OnRead) -> None:
+        """Brings the cache up to date by a linearizable read, and then calls `done` with None or an error."""
+        self._refresh(self._submit, done, epoch_min=self._cache.newest.epoch)
 
     def _refresh(self, read: ReadCatalog, done: OnRead, *, epoch_min: int = 0) -> None:
         """Brings the cache up to the catalog's epoch, and then calls `done` with None or an error.

@@ -25,12 +25,14 @@ from raftcache.config.settings import Config, LimitsSection, RedisSection
 from raftcache.errors import OutcomeUnknown
 from raftcache.gateway.gateway import Gateway, GatewaySettings
 from raftcache.gateway.listener import ClientLimiter, ClientListener
+from raftcache.gateway.namespace_refresh import NamespaceRefresher
 from raftcache.gateway.redis.blocking import messages
 from raftcache.gateway.redis.connection import RedisConnection
 from raftcache.gateway.redis.protocol import rpcs
 from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
 from raftcache.gateway.redis.server import RedisServer
 from raftcache.ids import ShardId
+from raftcache.node.namespaces import NamespaceUpdater
 from raftcache.server.listeners import build_routes
 from raftcache.shard.rpc.declaration import Rpc
 from raftcache.shard.rpc.messages import FORWARD
@@ -169,7 +171,9 @@ class RedisServers:
             raise error
 
         gateway = Gateway(server, build_routes(server, ""), node.clock, self.limits, GatewaySettings(), self.authorizer)
-        gateway = replace(gateway, on_event=node.observer.event)
+        gateway = replace(
+            gateway, on_event=node.observer.event, namespaces=NamespaceRefresher(NamespaceUpdater(server).read)
+        )
         clients = ClientLimiter(
             Config(limits=LimitsSection(redis_call_bytes_max=self.limits.redis_call_bytes_max)),
             node.clock,

@@ -21,7 +21,7 @@ from google.protobuf.message_factory import GetMessageClass
 
 from raftcache.admin.v1 import admin_pb2, auth_pb2
 from raftcache.auth.roles import Privilege
-from raftcache.errors import InvalidRequest, RaftCacheError
+from raftcache.errors import InvalidRequest, NamespaceNotFound, RaftCacheError
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.grpc.admin.audit import CallAuditor, reporting_removal
 from raftcache.gateway.grpc.admin.auth import AuthService
@@ -38,6 +38,7 @@ from raftcache.gateway.grpc.server.parsing import parse
 from raftcache.gateway.grpc.server.status import error_status_of
 from raftcache.node.admin.auth.caller import AdminCaller
 from raftcache.node.admin.cluster import ClusterAdmin
+from raftcache.node.admin.peer_client import wait_for_callback
 
 SERVICE = "raftcache.admin.v1.AdminService"
 AUTH_SERVICE = "raftcache.admin.v1.AuthService"
@@ -123,7 +124,13 @@ class _AdminMethod:
             if not isinstance(self._rule.right, Privilege):
                 self._rule.right(caller, request)
             with self._auditor.recording(caller, request), reporting_removal(self._gateway, caller, request):
-                response = await (self._run(request, caller) if self._takes_caller else self._run(request))
+                arguments = (request, caller) if self._takes_caller else (request,)
+                try:
+                    response = await self._run(*arguments)
+                except NamespaceNotFound:
+                    # This node's list may be outdated. The error is definite, so the call can be repeated.
+                    await wait_for_callback(self._gateway.namespaces.refresh)
+                    response = await self._run(*arguments)
             return response.SerializeToString()
         finally:
             self._call_semaphore.release()

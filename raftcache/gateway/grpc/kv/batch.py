@@ -14,9 +14,11 @@ Rules of this file:
 
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
-from raftcache.errors import IdempotencyKeyReused, RaftCacheError
+from raftcache.catalog.namespaces import NamespaceList
+from raftcache.errors import IdempotencyKeyReused, NamespaceNotFound, RaftCacheError
 from raftcache.gateway.caller import Peer
 from raftcache.gateway.gateway import Gateway, failure_of, in_flight_limit_error, share_of
 from raftcache.gateway.grpc.idempotency import IdempotentBatch
@@ -125,12 +127,14 @@ class _StartedOperation:
 class _QueuedBatch:
     """A batch with the operations that still have to be parsed, checked and submitted."""
 
-    __slots__ = ("batch", "deadline_ns", "operations")
+    __slots__ = ("batch", "deadline_ns", "operations", "refreshed")
 
     def __init__(self, batch: Batch, operations: list[LazyOperation], deadline_ns: int) -> None:
         self.batch = batch
         self.operations = deque(operations)
         self.deadline_ns = deadline_ns
+        self.refreshed: NamespaceList | RaftCacheError | None = None
+        """The outcome of a refresh of the namespaces that began after the batch arrived, or None if there was none."""
 
 
 class BatchRunner:
@@ -146,7 +150,7 @@ class BatchRunner:
         self._stopped = False
         self._queued: deque[_QueuedBatch] = deque()
         self._deferred = False
-        """Whether this runner waits in the queue of the gateway's time budget, or for the check of its client's password."""
+        """Whether this runner waits for the gateway's time budget, a password check or a refresh of the namespaces."""
         self._request_bytes = 0
         """The bytes of this runner's operations that were checked and have no result yet."""
         self._refusals: list[Reply] = []
@@ -228,13 +232,9 @@ class BatchRunner:
 
     def _start_next_operation(self, queued: _QueuedBatch, complete: list[Batch]) -> None:
         """Parses and checks a batch's next operation, and passes it to the sequencer or stores its error."""
-        gateway, batch, item = self._gateway, queued.batch, queued.operations.popleft()
+        gateway, batch, item = self._gateway, queued.batch, queued.operations[0]
         requests, bytes_max = self._requests_share, gateway.limits.in_flight_bytes_max
-        if not queued.operations:
-            self._queued.popleft()
-            requests.add(-batch.request_bytes)
-        position = batch.operation_count - len(queued.operations) - 1
-        result = batch.response.results.add()
+        position = batch.operation_count - len(queued.operations)
         try:
             if not requests.allows(0, 2 * bytes_max):
                 raise in_flight_limit_error("operation", bytes_max)
@@ -245,17 +245,45 @@ class BatchRunner:
             request = gateway.build_request(self._peer, converter.method, decoded, queued.deadline_ns)
             if batch.idempotent is not None:
                 batch.idempotent.add(request, position)
-        except RaftCacheError as error:
-            if not self._maybe_fail_batch(batch, error):
-                self._fail(batch, result, error)
-                self._count_result(batch, complete)
+        except NamespaceNotFound as missing:
+            refreshed = queued.refreshed
+            if refreshed is None:
+                # The operation stays at the head of the queue, so that later ones cannot overtake it.
+                self._deferred = True
+                gateway.namespaces.refresh(partial(self._on_refreshed, len(self._queued)))
+            else:
+                self._reject_next(queued, refreshed if isinstance(refreshed, RaftCacheError) else missing, complete)
             return
+        except RaftCacheError as error:
+            self._reject_next(queued, error, complete)
+            return
+        result = self._take_next(queued)
         started = _StartedOperation(batch, position, result, request, converter.method, gateway.authorizer.generation)
         self._request_bytes += started.request_bytes
         requests.add(started.request_bytes)
         batch.is_read = batch.is_read and not request.operation.may_change()
         request.token = started
         self._sequencer.admit(request)
+
+    def _take_next(self, queued: _QueuedBatch) -> kv_pb2.OperationResult:
+        """Removes the batch's next operation from the queue, and returns the message for its result."""
+        queued.operations.popleft()
+        if not queued.operations:
+            self._queued.popleft()
+            self._requests_share.add(-queued.batch.request_bytes)
+        return queued.batch.response.results.add()
+
+    def _reject_next(self, queued: _QueuedBatch, error: RaftCacheError, complete: list[Batch]) -> None:
+        result = self._take_next(queued)
+        if not self._maybe_fail_batch(queued.batch, error):
+            self._fail(queued.batch, result, error)
+            self._count_result(queued.batch, complete)
+
+    def _on_refreshed(self, count: int, outcome: NamespaceList | RaftCacheError) -> None:
+        """Continues after a refresh, which is recent enough for the first `count` queued batches."""
+        for queued in list(self._queued)[:count]:
+            queued.refreshed = outcome
+        self._resume()
 
     def deliver(self, replies: list[Reply]) -> None:
         """Stores the node's replies as results, starts further operations, and reports the complete batches."""

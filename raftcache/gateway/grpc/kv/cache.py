@@ -70,6 +70,8 @@ class CacheStream:
         """The keys that the user could read when its rights were last checked."""
         self._unsent_sizes: deque[int] = deque()
         self._is_full = False
+        self._has_failed = False
+        """Whether a request was rejected, so that the stream is about to end with its error."""
         self._is_finished = False
         self._subscription = RightsSubscription(gateway.authorizer, call.peer.login, self._on_rights_changed)
 
@@ -81,7 +83,7 @@ class CacheStream:
         """Handles the client's requests. An invalid or unauthorized one ends the stream."""
         try:
             for data in messages:
-                if self._is_finished:
+                if self._is_finished or self._has_failed:
                     return
                 request = parse(cache_pb2.CacheRequest.FromString, data)
                 if self._client is None:
@@ -89,7 +91,8 @@ class CacheStream:
                 else:
                     self._on_request(self._client, request)
         except RaftCacheError as error:
-            self._finish(error)
+            self._has_failed = True
+            self._gateway.namespaces.confirm(error, self._finish)
 
     def _on_hello(self, hello: cache_pb2.CacheHello) -> None:
         """Registers the client that has sent the stream's first message. Raises: `RaftCacheError` if it is refused."""
@@ -182,7 +185,8 @@ class CacheStream:
             self._sink.resume()
 
     def half_close(self) -> None:
-        self._finish(None)
+        if not self._has_failed:
+            self._finish(None)
 
     def drain(self) -> None:
         self._finish(stopping_error())

@@ -85,6 +85,8 @@ class WatchStream:
         """The callback, if any, that ends the stream once the responses in `_deferred` are sent."""
         self._full = False
         """Whether the stream is paused. It pauses at `UNSENT_BYTES_MAX` unsent bytes, and resumes at half of that."""
+        self._rejected: set[int] = set()
+        """The ids of the watchers that could not be opened, and whose error is not sent yet."""
         self._half_closed = False
         self._finished = False
         self._refusal: RaftCacheError | None = None
@@ -112,7 +114,7 @@ class WatchStream:
     def half_close(self) -> None:
         """Notes that the client sends no more requests. The stream ends when its last watcher does."""
         self._half_closed = True
-        if not self._watchers:
+        if not (self._watchers or self._rejected):
             self._finish(None)
 
     def sent(self, count: int) -> None:
@@ -216,13 +218,14 @@ class WatchStream:
         stopped sending or has lost access.
         """
         self._watchers.pop(watch_id, None)
-        if not self._watchers and (self._half_closed or self._refusal is not None):
+        self._rejected.discard(watch_id)
+        if not (self._watchers or self._rejected) and (self._half_closed or self._refusal is not None):
             self._finish(self._refusal)
 
     def _on_request(self, request: watch_pb2.WatchRequest) -> None:
         """Handles one request. Raises: `InvalidRequest` if it has no action, or reuses a watch id."""
         if request.HasField("create"):
-            if request.watch_id in self._watchers:
+            if request.watch_id in self._watchers or request.watch_id in self._rejected:
                 raise InvalidRequest(f"watch_id {request.watch_id} is in use", metadata={"field": "watch_id"})
             self._create(request.watch_id, request.create)
         elif not (request.cancel or request.progress):
@@ -249,7 +252,8 @@ class WatchStream:
                 selection, sink, position=create.position, progress_ms=create.progress_ms, share=self._cursor_share()
             )
         except RaftCacheError as error:
-            sink.ended(error, "")
+            self._rejected.add(watch_id)
+            gateway.namespaces.confirm(error, lambda checked: sink.ended(checked, ""))
 
     def _cursor_share(self) -> Share:
         """Returns the user's share of the node's cursors. A stream without a user has a share of its own."""

@@ -66,7 +66,7 @@ class KeyBrowser:
         """
         granted = self._readable_ranges(login, namespace, prefix)
         ranges = [each for each in granted if (end := stored_range(*each)[1]) is None or cursor < end]
-        number = self._node.require_engine().metadata.namespaces.named(namespace).number
+        number = await self._number_of(namespace)
         keys: list[KeySummary] = []
         for _ in range(ROUNDS_MAX):
             if not ranges or len(keys) >= KEYS_MAX:
@@ -89,7 +89,7 @@ class KeyBrowser:
         key = stored_key[:PLAIN_KEY_BYTES_MAX]
         self._authorizer.require_key(login, _ACTION, namespace, key, reads=True, writes=False)
         engine = self._node.require_engine()
-        number = engine.metadata.namespaces.named(namespace).number
+        number = await self._number_of(namespace)
         shard = engine.owner(slot_in(number, stored_key))
         preview = await self._ask_leader(shard, CONSOLE_VALUE, PreviewRequest(shard, number, stored_key, offset))
         self._authorizer.require_key(login, _ACTION, namespace, key, reads=True, writes=False)
@@ -97,6 +97,14 @@ class KeyBrowser:
             return None
         part = {"value": preview.value, "elements": preview.elements, "offset": offset, "end": preview.end}
         return _key_document(preview.summary) | part
+
+    async def _number_of(self, namespace: str) -> int:
+        """Looks up a namespace, and asks the catalog if this node's list lacks it."""
+        metadata = self._node.require_engine().metadata
+        if namespace not in metadata.namespaces.by_name:
+            async with self._running:
+                metadata = await PeerClient(self._node).read_metadata()
+        return metadata.namespaces.named(namespace).number
 
     def _readable_ranges(self, login: Login, namespace: str, prefix: bytes) -> list[KeyRange]:
         """Returns the ranges of keys with `prefix` that the user may read, ascending. Raises: `PermissionDenied` if
