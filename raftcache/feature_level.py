@@ -32,6 +32,9 @@ BASE: Final = 1
 MID_ENTRY_CHECKPOINTS: Final = 2
 """A checkpoint, and so a snapshot, may include the first part of a log entry (`EntryProgress`)."""
 
+LARGE_BITMAPS: Final = 2
+"""A bitmap may exceed `limits.value_bytes_max`. Release 0.5.0 could neither change nor export such a key."""
+
 NEWEST: int = 2
 """The highest level that this release supports. It is not `Final`, so that compiled tests can make up another."""
 FIRST_RELEASES: Final = {1: "0.5.0", 2: "0.6.0"}

@@ -360,6 +360,10 @@ class ReplicaReader:
         """Returns the TTL that `namespace` gives to keys that are written without one, or 0 if it gives none."""
         return self._machine.namespaces.default_ttls_ms.get(namespace, 0)
 
+    def feature_level(self) -> int:
+        """Returns the cluster's feature level, as far as this node knows."""
+        return self._engine.feature_level
+
     def has_space(self, namespace: int, size: int) -> bool:
         """Returns whether the disks accept new data, and `size` more bytes fit into the quota of `namespace`."""
         namespaces = self._machine.namespaces

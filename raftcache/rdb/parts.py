@@ -16,10 +16,13 @@ STRING_OVERHEAD_BYTES = 32
 """The bytes that each string counts towards `PART_BYTES_MAX`, besides its length. This limits a part of several
 elements to 8,192 strings, which is half of the protobuf fields that a node accepts in one request.
 """
+BITMAP_ELEMENT_BYTES_MAX = 16 << 10
+"""The most bytes in an element of a bitmap: about one stored chunk, so that long runs of zeros are left out."""
 
 Element = list[bytes]
 """One element of a collection: a member of a set or a list, a sorted set's member and score, a stream entry's id with
 its fields and values, or a hash's field and value. A field with a TTL also has its Unix time of expiry in milliseconds.
+An element of a bitmap is an offset and the bytes there, as for SETRANGE.
 Numbers and ids are text, as in Redis' commands.
 """
 
@@ -67,7 +70,7 @@ class CollectionPart:
 
     key: bytes
     type: str
-    """One of `COLLECTION_TYPES`."""
+    """One of `COLLECTION_TYPES`, or `bitmap` for a long string."""
     elements: list[Element] = field(default_factory=list)
     number: int = 0
     """The position among the collection's parts, from 0."""
@@ -95,6 +98,22 @@ def into_parts(
     part.stream = read_state() if read_state else None
     if part.elements or part.stream:
         yield part
+
+
+def bitmap_parts(key: bytes, length: int, ranges: Iterable[tuple[int, bytes]]) -> Iterator[CollectionPart]:
+    """Yields a string of `length` bytes in parts. `ranges` has offsets and the bytes there; all other bytes are zero."""
+
+    def elements() -> Iterator[Element]:
+        # The first element sets the length, so that a destination which cannot hold the string says so early.
+        yield [b"%d" % (length - 1), b"\0"]
+        for offset, data in ranges:
+            for at in range(0, len(data), BITMAP_ELEMENT_BYTES_MAX):
+                piece = data[at : at + BITMAP_ELEMENT_BYTES_MAX]
+                if piece != bytes(len(piece)):
+                    rest = piece.lstrip(b"\0")
+                    yield [b"%d" % (offset + at + len(piece) - len(rest)), rest.rstrip(b"\0")]
+
+    return into_parts(key, "bitmap", elements())
 
 
 def split_id(entry_id: bytes) -> tuple[int, int]:

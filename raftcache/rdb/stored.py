@@ -12,9 +12,11 @@ from raftcache.rdb.parts import (
     GroupState,
     PendingState,
     StreamMetadata,
+    bitmap_parts,
     into_parts,
 )
 from raftcache.rdb.streams import GROUP_RECORD_BYTES, pack_id
+from raftcache.statemachine.collections.bitmap import Bitmap
 from raftcache.statemachine.collections.collection import Collection
 from raftcache.statemachine.collections.consumer_groups import PendingEntry, add_group, groups_of
 from raftcache.statemachine.collections.element_list import ElementList
@@ -33,6 +35,9 @@ def parts_of(
     """Yields `collection` in parts. It charges the consumer groups of a stream, which are all in its last part.
     `day_offset_ms` is as for `Hash.ttl`.
     """
+    if collection.value_type is ValueType.BITMAP:
+        bitmap = Bitmap(collection)
+        return bitmap_parts(key, bitmap.length, bitmap.stored_chunks())
     read_state = partial(_state_of, collection, charge) if collection.value_type is ValueType.STREAM else None
     elements = elements_of(collection, 0, collection.length(), day_offset_ms=day_offset_ms)
     return into_parts(key, collection.value_type.name.lower(), elements, read_state)

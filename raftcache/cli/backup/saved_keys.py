@@ -11,10 +11,11 @@ from dataclasses import dataclass
 from tempfile import TemporaryFile
 
 from raftcache.cli.toolkit.progress import TransferProgress
+from raftcache.config.settings import VALUE_BYTES_CEILING
 from raftcache.errors import Corruption
 from raftcache.rdb.parts import CollectionPart
 from raftcache.rdb.stored import parts_of
-from raftcache.statemachine.collections.bitmap import value_of_root
+from raftcache.statemachine.collections.bitmap import Bitmap
 from raftcache.statemachine.collections.collection import decode_collection
 from raftcache.statemachine.collections.pager import ReadOnlyPages
 from raftcache.statemachine.model.collection_records import (
@@ -69,9 +70,11 @@ def read_namespace(
         def read_page(number: int) -> bytes:
             return pages.get(page_record_key(prefix_of(entry), number))
 
-        if entry.value_type is ValueType.BITMAP:
-            return RestorableKey(entry.key, value_of_root(entry.root, read_page), at_ms, entry.sliding_ms)
         collection = decode_collection(entry.root, ReadOnlyPages(read_page), 0)
+        if entry.value_type is ValueType.BITMAP and entry.sliding_ms:
+            # Only the write of a plain value can restore a sliding TTL.
+            if (bitmap := Bitmap(collection)).length <= VALUE_BYTES_CEILING:
+                return RestorableKey(entry.key, bitmap.read(0, bitmap.length), at_ms, entry.sliding_ms)
         return RestorableKey(
             entry.key, parts_of(entry.key, collection, shard.head.day_offset_ms or None), at_ms, entry.sliding_ms
         )

@@ -21,6 +21,7 @@ from raftcache.rdb.parts import (
     PendingState,
     StreamMetadata,
     batch_elements,
+    bitmap_parts,
     bytes_of,
     into_parts,
     split_id,
@@ -29,6 +30,8 @@ from raftcache.rdb.parts import (
 FIRST_COUNT = 32
 COUNT_MAX = 256
 """The most elements that one command reads. It bounds the memory if large elements follow small ones."""
+RANGE_BYTES = 512 << 10
+"""The bytes of a bitmap that one command reads, which fit the lowest `limits.batch_reply_bytes_max`."""
 
 _SCANS = {"hash": b"HSCAN", "set": b"SSCAN", "zset": b"ZSCAN"}
 _START = b"0"
@@ -84,9 +87,24 @@ def read_parts(source: CollectionSource, key: bytes, type_name: str) -> Iterator
     """
     has_changed = source.watch(key)
     read_state = partial(_read_stream_state, source, key) if type_name == "stream" else None
-    for part in into_parts(key, type_name, _read_elements(source, key, type_name), read_state):
+    if type_name != "bitmap":
+        parts = into_parts(key, type_name, _read_elements(source, key, type_name), read_state)
+    elif length := _unless_gone(*source.read([[b"STRLEN", key]])):
+        parts = bitmap_parts(key, length, _read_ranges(source, key))
+    else:
+        return
+    for part in parts:
         part.changed = not part.more and has_changed()
         yield part
+
+
+def _read_ranges(source: CollectionSource, key: bytes) -> Iterator[tuple[int, bytes]]:
+    """Yields the offset and the bytes of those ranges of a bitmap that have a set bit. Raises: `UnreadableKey`."""
+    lo = 0
+    while (bit := _unless_gone(*source.read([[b"BITPOS", key, b"1", b"%d" % lo]]))) not in (None, -1):
+        lo = bit // 8
+        yield lo, _unless_gone(*source.read([[b"GETRANGE", key, b"%d" % lo, b"%d" % (lo + RANGE_BYTES - 1)]])) or b""
+        lo += RANGE_BYTES
 
 
 def _read_elements(source: CollectionSource, key: bytes, type_name: str) -> Iterator[Element]:

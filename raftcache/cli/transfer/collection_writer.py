@@ -260,7 +260,9 @@ def _vanished_error() -> PreconditionFailed:
 
 
 def _add_commands(key: bytes, type_name: str, elements: list[Element]) -> list[Command]:
-    """Returns the commands that add `elements` to the hash, set, list or sorted set under `key`."""
+    """Returns the commands that add `elements` to the collection under `key`, which is no stream."""
+    if type_name == "bitmap":
+        return [[b"SETRANGE", key, *element] for element in elements]
     step = -1 if type_name == "zset" else 1
     words = [word for element in elements for word in element[:2][::step]]
     times = [(each[0], min(int(each[2]), FIELD_EXPIRY_MS_MAX)) for each in elements if len(each) == 3]

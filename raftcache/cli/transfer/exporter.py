@@ -11,8 +11,9 @@ from raftcache.cli.transfer.lines import KeyLine
 from raftcache.cli.transfer.namespace_commands import Command, ErrorReply, NamespaceCommands
 from raftcache.client.model.results import Entry
 from raftcache.client.sync_client import Client
+from raftcache.config.settings import VALUE_BYTES_CEILING
 from raftcache.errors import InvalidRequest
-from raftcache.rdb.parts import COLLECTION_TYPES, CollectionPart
+from raftcache.rdb.parts import COLLECTION_TYPES, CollectionPart, bitmap_parts
 
 GROUP_KEYS = 64
 """The most keys that an export handles as one group. A single call reads the first elements of all collections in the
@@ -57,8 +58,6 @@ class Exporter:
                 elif entry.type == "string":
                     self.exported += 1
                     yield KeyLine(entry.key, entry.value, at_ms)
-                elif entry.type == "bitmap":
-                    yield from self._bitmap(entry.key, at_ms)
                 else:
                     for part in small[entry.key] if entry.key in small else self._parts(entry):
                         self.exported += not part.more
@@ -66,21 +65,23 @@ class Exporter:
                         part.changed = part.changed and (at_ms is None or at_ms > self._now_ms())
                         yield KeyLine(entry.key, part, at_ms)
 
-    def _bitmap(self, key: bytes, at_ms: int | None) -> Iterator[KeyLine]:
-        """Yields the line of a string that is too long for a scan, unless it has been deleted. Raises: `CliError`."""
-        (value,) = self.read([[b"GET", key]])
-        if isinstance(value, ErrorReply):
-            raise CliError(f"the string {printable(key[:80])} cannot be read: {value}")
-        if value is not None:
-            self.exported += 1
-            yield KeyLine(key, value, at_ms)
-
     def _parts(self, entry: Entry) -> Iterator[CollectionPart]:
         """Yields the collection of `entry` in parts. Raises: `CliError`."""
+        if entry.type == "bitmap" and (value := self._whole_string(entry.key)):
+            yield from bitmap_parts(entry.key, len(value), [(0, value)])
+            return
         try:
             yield from read_parts(self, entry.key, entry.type)
         except UnreadableKey as error:
             raise CliError(f"the {entry.type} {printable(entry.key[:80])} cannot be read: {error}") from error
+
+    def _whole_string(self, key: bytes) -> bytes | None:
+        """Returns a bitmap if one command can read it, because concurrent writes then cannot make it inconsistent."""
+        (length,) = self.read([[b"STRLEN", key]])
+        if isinstance(length, ErrorReply) or length > VALUE_BYTES_CEILING:
+            return None
+        (value,) = self.read([[b"GET", key]])
+        return value if isinstance(value, bytes) else None
 
     def read(self, commands: list[Command]) -> list[Any]:
         """Runs read-only commands. If they exceed a limit together, every reply is an `ErrorReply`."""

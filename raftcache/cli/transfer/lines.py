@@ -26,6 +26,7 @@ from raftcache.rdb.parts import (
     StreamMetadata,
 )
 
+_TYPES = (*COLLECTION_TYPES, "bitmap")
 _VALUE_FIELDS = {"key", "value", "expire_at_ms"}
 _PART_FIELDS = {"key", "type", "elements", "expire_at_ms", "part", "more", "changed"}
 _STREAM_FIELDS = {"last_id", "entries_added", "max_deleted_id", "groups"}
@@ -51,7 +52,11 @@ def encode_line(line: KeyLine) -> str:
 
 def _part_fields(part: CollectionPart) -> dict[str, Any]:
     """Returns the JSON fields for a part of a collection. UTF-8 elements become plain strings, to keep lines short."""
-    elements = [[_short_document(word) for word in element] for element in part.elements]
+    elements: list[list[Any]]
+    if part.type == "bitmap":  # As text, a zero byte would take six characters.
+        elements = [[int(offset), {"b64": base64.b64encode(data).decode()}] for offset, data in part.elements]
+    else:
+        elements = [[_short_document(word) for word in element] for element in part.elements]
     fields: dict[str, Any] = {
         "type": part.type,
         "elements": [word for (word,) in elements] if part.type in ("set", "list") else elements,
@@ -99,8 +104,8 @@ def parse_line(data: bytes) -> KeyLine:
 def _parse_part(key: bytes, fields: dict[str, Any]) -> CollectionPart:
     """Parses the JSON object of a line that holds a part of a collection. Raises: `ValueError`."""
     name, elements, number = fields["type"], fields["elements"], fields.get("part", 0)
-    if name not in COLLECTION_TYPES:
-        raise ValueError(f'"type" is one of {", ".join(COLLECTION_TYPES)}')
+    if name not in _TYPES:
+        raise ValueError(f'"type" is one of {", ".join(_TYPES)}')
     if unknown := fields.keys() - _PART_FIELDS - (_STREAM_FIELDS if name == "stream" else set()):
         raise ValueError(f'a {name} has no field "{min(unknown)}"')
     if not isinstance(elements, list) or not (elements or (name == "stream" and "last_id" in fields)):
@@ -153,11 +158,14 @@ def _parse_element(type_name: str, field: object) -> Element:
             return [_parse_bytes(name), _parse_bytes(value), b"%d" % int(at_ms)]
         case "zset", [member, str() | int() | float() as score] if not math.isnan(float(str(score))):
             return [_parse_bytes(member), repr(float(str(score))).encode()]
+        case "bitmap", [int(offset), data] if 0 <= offset < 1 << 63 and (parsed := _parse_bytes(data)):
+            return [b"%d" % offset, parsed]
         case "stream", [_, _, _, *rest] as entry if len(rest) % 2 == 0:
             return [_parse_bytes(word) for word in entry]
         case _:
             raise ValueError(
-                "elements are [FIELD, VALUE] or [FIELD, VALUE, EXPIRE_AT_MS] in a hash, [MEMBER, SCORE] in a zset, and [ID, FIELD, VALUE, ...] in a stream"
+                "elements are [FIELD, VALUE] or [FIELD, VALUE, EXPIRE_AT_MS] in a hash, [MEMBER, SCORE] in a zset, "
+                "[OFFSET, BYTES] in a bitmap, and [ID, FIELD, VALUE, ...] in a stream"
             )
 
 

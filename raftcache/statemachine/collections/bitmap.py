@@ -4,7 +4,7 @@ The string is cut into *chunks* of equal size. Each is an item whose key is its 
 absent chunk consists of zeros. `Collection.state` holds the length of the string and the size of its chunks.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from struct import Struct
 from typing import Final
 
@@ -13,6 +13,9 @@ from raftcache.statemachine.collections.pager import ReadOnlyPages
 
 CHUNK_BYTES_MAX: Final = 16_200
 """The size of a chunk whose record fills four pages of LMDB."""
+
+BITMAP_BYTES_MAX: Final = 512 << 20
+"""The longest bitmap has 2**32 bits, as in Redis."""
 
 _PRELOADED_CHUNKS: Final = 64
 _STATE: Final = Struct(">II")
@@ -53,6 +56,19 @@ class Bitmap:
                 parts[int.from_bytes(key, "big") - first] = chunks[at]
         parts[0], parts[-1] = parts[0][lo % size :], parts[-1][: (hi - 1) % size + 1]
         return b"".join(parts)
+
+    def skip_gap(self, offset: int) -> int:
+        """Returns the first position from `offset` on that lies in a stored chunk, or else the string's length."""
+        rank = self._tree.rank(_key_of(offset // self._chunk_bytes))
+        if rank == self._tree.count:
+            return self.length
+        return max(offset, int.from_bytes(self._tree.item_at(rank)[0], "big") * self._chunk_bytes)
+
+    def stored_chunks(self) -> Iterator[tuple[int, bytes]]:
+        """Yields the offset and the bytes of each stored chunk. The last one may be padded with zeros."""
+        for keys, chunks in self._tree.chunks(0, self._tree.count):
+            for at, key in enumerate(keys):
+                yield int.from_bytes(key, "big") * self._chunk_bytes, chunks[at]
 
     def write(self, offset: int, data: bytes) -> None:
         """Replaces the bytes from `offset` on. A shorter string is first padded with zeros, even if `data` is empty."""

@@ -10,6 +10,7 @@ import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import count
+from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
@@ -34,6 +35,7 @@ from raftcache.errors import (
     OutcomeUnknown,
 )
 from raftcache.gateway.grpc.kv.service import SERVICE
+from raftcache.rdb.encoding import encode_string
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.v1 import kv_pb2
 from tests.framework.processes.cluster import running, wait_until
@@ -179,6 +181,33 @@ def test_a_file_that_lacks_a_part_changes_no_key(space: Space) -> None:
         assert (1, [b"h", b"l"]) == (space.redis("LLEN l"), space.keys())
     space.cli("import", stdin=first + second + last)
     assert ([b"%d" % at for at in range(1200)], -1) == (space.redis("LRANGE l 0 -1"), space.redis("TTL l"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("way", ["export", "backup"])
+def test_long_bitmaps_are_copied_without_their_gaps(space: Space, tmp_path: Path, way: str) -> None:
+    """One has the greatest length, and GET can still read the other. Both take several parts, and end with zeros."""
+    lengths, data = {"long": 512 << 20, "short": 5 << 20}, bytes(range(256)) * 2400
+    for key, length in lengths.items():
+        space.commands.write([[b"SETRANGE", key.encode(), b"70000", data], [b"EXPIRE", key.encode(), b"9000"]])
+        space.redis(f"BITFIELD {key} SET u16 {8 * length - 16} 256")
+    saved = space.cli("export") if way == "export" else output_of(space.endpoints, "backup", "save", str(tmp_path))
+    space.cli("del", "long")
+    space.redis("SETBIT short 0 1")
+    space.cli(*(["import"] if way == "export" else ["backup", "restore", str(tmp_path), "--yes"]), stdin=saved)
+    for key, length in lengths.items():
+        assert (length, b"\1\0") == (space.redis(f"STRLEN {key}"), space.redis(f"GETRANGE {key} -2 -1"))
+        assert hash(data) == hash(space.redis(f"GETRANGE {key} 70000 {69_999 + len(data)}"))
+        assert (4 * len(data) + 1, 9000) == (space.redis(f"BITCOUNT {key}"), round(space.redis(f"TTL {key}"), -3))
+        assert space.redis(f"MEMORY USAGE {key}") < 2 * len(data)
+
+
+@pytest.mark.slow
+def test_a_long_string_of_redis_is_imported_as_a_bitmap(space: Space, tmp_path: Path) -> None:
+    """Redis stores a bitmap as a string."""
+    (tmp_path / "rdb").write_bytes(b"REDIS0004\0\1k" + encode_string(bytes(17 << 20) + b"\x80") + b"\xff")
+    assert "imported 1 key" in space.cli("import", str(tmp_path / "rdb"))
+    assert 17 << 23 == space.redis("BITPOS k 1")
 
 
 @pytest.mark.slow

@@ -23,6 +23,7 @@ from raftcache.auth.authorizer import Authorizer, standalone_authorizer
 from raftcache.auth.roles import Role
 from raftcache.config.settings import Config, LimitsSection, RedisSection
 from raftcache.errors import OutcomeUnknown
+from raftcache.feature_level import NEWEST
 from raftcache.gateway.gateway import Gateway, GatewaySettings
 from raftcache.gateway.listener import ClientLimiter, ClientListener
 from raftcache.gateway.namespace_refresh import NamespaceRefresher
@@ -138,6 +139,7 @@ class RedisServers:
         settings: RedisSection = LONG_DEADLINE,
         limits: LimitsSection = LIMITS,
         authorizer: Authorizer | None = None,
+        feature_level: int = NEWEST,
         **engine_settings: int,
     ) -> None:
         self.authorizer = authorizer or standalone_authorizer()
@@ -152,7 +154,7 @@ class RedisServers:
         for node in self.nodes:
             node.clock.jump_wall_ms(1_700_000_000_000)
             self.attach(node)
-        self.nodes.init(shards)
+        self.nodes.init(shards, feature_level=feature_level)
         for shard in range(shards):
             self.nodes.lead(ShardId(shard + 1))
         first = self.connect(self.nodes.lead())

@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.connect import open_client
 from raftcache.cli.toolkit.options import Target
-from raftcache.cli.toolkit.output import note, plural, show
+from raftcache.cli.toolkit.output import note, plural, printable, show
 from raftcache.cli.transfer.collection_writer import CollectionWriter, KeyTtl
 from raftcache.cli.transfer.databases import check_no_evictions, eviction_count, is_database, prepare_namespace
 from raftcache.cli.transfer.importer import ClusterClock
@@ -18,9 +18,10 @@ from raftcache.cli.transfer.namespace_commands import NamespaceCommands
 from raftcache.cli.transfer.value_writer import ValueWriter
 from raftcache.client.sync_client import Client
 from raftcache.clock import SystemClock
+from raftcache.config.settings import VALUE_BYTES_CEILING
 from raftcache.errors import InvalidRequest, PermissionDenied, RaftCacheError
 from raftcache.rdb.encoding import RdbError
-from raftcache.rdb.parts import CollectionPart
+from raftcache.rdb.parts import CollectionPart, bitmap_parts
 from raftcache.statemachine.model.ttl import TTL_MS_MAX
 
 
@@ -54,6 +55,10 @@ class NamespaceLoader:
             self.collections.write(content, ttl)
         elif not key:
             self._report.refuse(key, "the key is empty")
+        elif len(content) > VALUE_BYTES_CEILING:
+            note(f"the string {printable(key[:80])} is too long for GET: only GETRANGE and bit commands can read it")
+            for part in bitmap_parts(key, len(content), [(0, content)]):
+                self.collections.write(part, ttl)
         else:
             seconds = (left_ms or math.inf) / 1000
             self.values.write(key, content, ttl=datetime.fromtimestamp(at_ms / 1000, UTC) if at_ms else seconds)

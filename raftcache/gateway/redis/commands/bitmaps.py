@@ -5,11 +5,11 @@ Bit 0 is the highest bit of the first byte. Bits beyond the end of a value read 
 
 import operator
 from collections import Counter
+from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import reduce
 from typing import Final
 
-from raftcache.config.settings import LimitsSection
 from raftcache.gateway.redis.commands.strings import StringParts
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.execution.command_table import RedisCommand
@@ -26,11 +26,10 @@ from raftcache.gateway.redis.execution.syntax import (
     parse_keyword,
     several,
 )
-from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, keyword, refusal
-from raftcache.statemachine.collections.bitmap import CHUNK_BYTES_MAX
+from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, keyword
+from raftcache.statemachine.collections.bitmap import BITMAP_BYTES_MAX, CHUNK_BYTES_MAX
 
-OFFSET_MAX: Final = (1 << 32) - 1
-"""The highest bit offset that Redis accepts, which is the last bit of 512 MiB."""
+OFFSET_MAX: Final = 8 * BITMAP_BYTES_MAX - 1
 PIECE_BYTES: Final = 4 * CHUNK_BYTES_MAX
 """The most bytes that are converted to one integer. They fit into the CPU's cache."""
 FIELD_COST_BYTES: Final = 2048
@@ -71,24 +70,11 @@ def _parse_offset(argument: bytes, unit_bits: int = 1) -> int:
     return offset
 
 
-def _check_size(bits: int, limits: LimitsSection) -> None:
-    """Raises `InvalidRequest` if a bitmap of `bits` bits exceeds `limits.value_bytes_max`."""
-    if bits > 8 * limits.value_bytes_max:
-        raise refusal(
-            f"ERR bit offset is out of range: limits.value_bytes_max allows offsets below {8 * limits.value_bytes_max}"
-        )
-
-
 # --- Single bits ------------------------------------------------------------------------------------------------------
 
 
 def _getbit(view: SlotView, key: bytes, offset: int) -> object:
     return _read_bits(StringParts(view, view.look_up(key)), offset, 1)
-
-
-def _check_setbit(limits: LimitsSection, key: bytes, offset: int, bit: int) -> None:
-    """Raises `InvalidRequest` if SETBIT would make the value longer than the limit."""
-    _check_size(offset + 1, limits)
 
 
 def _setbit(view: SlotView, key: bytes, offset: int, bit: int) -> object:
@@ -123,12 +109,20 @@ def _bitcount(view: SlotView, key: bytes, options: ArgumentReader) -> object:
     if last < first < 0:
         return 0
     lo, hi = _bit_range(string, first, last, unit_bits)
-    return sum([_read_bits(string, at, width).bit_count() for at, width in _pieces(lo, hi)])
+    return sum(bits.bit_count() for _, _, bits in _pieces(string, lo, hi))
 
 
-def _pieces(lo: int, hi: int) -> list[tuple[int, int]]:
-    """Cuts the bits `[lo, hi)` into pieces of `PIECE_BYTES`, and returns the offset and width of each."""
-    return [(at, min(8 * PIECE_BYTES, hi - at)) for at in range(lo, hi, 8 * PIECE_BYTES)]
+def _pieces(string: StringParts, lo: int, hi: int) -> Iterator[tuple[int, int, int]]:
+    """Reads the bits `[lo, hi)` in pieces of `PIECE_BYTES`, and yields the offset, the width and the bits of each. After
+    a piece of zeros it skips the chunks that are not stored.
+    """
+    while lo < hi:
+        width = min(8 * PIECE_BYTES, hi - lo)
+        bits = _read_bits(string, lo, width)
+        yield lo, width, bits
+        lo += width
+        if not bits and lo < hi:
+            lo = max(lo, 8 * string.skip_gap(lo // 8))
 
 
 def _bitpos(view: SlotView, key: bytes, bit: int, options: ArgumentReader) -> object:
@@ -144,8 +138,8 @@ def _bitpos(view: SlotView, key: bytes, bit: int, options: ArgumentReader) -> ob
     if not string.exists:
         return -bit
     lo, hi = _bit_range(string, first, end, unit_bits)
-    for at, width in _pieces(lo, hi):
-        if found := _read_bits(string, at, width) ^ (0 if bit else (1 << width) - 1):
+    for at, width, bits in _pieces(string, lo, hi):
+        if found := bits ^ (0 if bit else (1 << width) - 1):
             return at + width - found.bit_length()
     return -1 if bit or has_end or lo == hi else hi
 
@@ -167,7 +161,8 @@ def _bitop(view: SlotView, operation: bytes, target: bytes, sources: list[bytes]
     operands.sort(key=lengths.__getitem__)
     result = StringParts(view, None)
     result.write(size, b"")
-    for lo in range(0, size, PIECE_BYTES):
+    lo = 0
+    while lo < size:
         operands = [key for key in operands if lengths[key] > lo]
         if not operands or (operation == b"AND" and len(operands) < len(strings)):
             break
@@ -178,6 +173,9 @@ def _bitop(view: SlotView, operation: bytes, target: bytes, sources: list[bytes]
         else:
             number = reduce(_BINARY_OPERATORS[operation], numbers)
         result.write(lo, number.to_bytes(length, "little"))
+        lo += length
+        if not number and operation != b"NOT":
+            lo = max(lo, min(strings[key].skip_gap(lo) for key in paced(operands)))
     result.save(target, b"set")
     return size
 
@@ -271,11 +269,6 @@ def _run_fields(view: SlotView, key: bytes, fields: list[_Field]) -> list[int | 
     return results
 
 
-def _check_bitfield(limits: LimitsSection, key: bytes, fields: list[_Field]) -> None:
-    """Raises `InvalidRequest` if BITFIELD would make the value longer than the limit."""
-    _check_size(_written_bits(fields), limits)
-
-
 def _bitfield_ro(view: SlotView, key: bytes, fields: list[_Field]) -> object:
     if _written_bits(fields):
         raise CommandError("ERR BITFIELD_RO only supports the GET subcommand")
@@ -288,10 +281,10 @@ _FIELDS: Final = several(0, _read_fields, more=True)
 
 COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
     RedisCommand("getbit", "readonly fast", KEY + _OFFSET, _getbit),
-    RedisCommand("setbit", "write denyoom", KEY + _OFFSET + _BIT, _setbit, check=_check_setbit),
+    RedisCommand("setbit", "write denyoom", KEY + _OFFSET + _BIT, _setbit),
     RedisCommand("bitcount", "readonly", KEY + OPTIONS, _bitcount),
     RedisCommand("bitpos", "readonly", KEY + INTEGER + OPTIONS, _bitpos),
     RedisCommand("bitop", "write denyoom", one(keyword) + KEY + KEYS, _bitop, access="w r"),
-    RedisCommand("bitfield", "write denyoom", KEY + _FIELDS, _run_fields, check=_check_bitfield),
+    RedisCommand("bitfield", "write denyoom", KEY + _FIELDS, _run_fields),
     RedisCommand("bitfield_ro", "readonly fast", KEY + _FIELDS, _bitfield_ro),
 ]

@@ -4,6 +4,7 @@ from functools import partial
 from typing import Final
 
 from raftcache.config.settings import LimitsSection
+from raftcache.feature_level import LARGE_BITMAPS
 from raftcache.gateway.redis.commands import fast_paths
 from raftcache.gateway.redis.commands.arguments import (
     GETEX_FLAGS,
@@ -18,6 +19,7 @@ from raftcache.gateway.redis.commands.arguments import (
 )
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.execution.command_table import MultiSlotRule, RedisCommand, RequiredRight
+from raftcache.gateway.redis.execution.limits import check_string_read
 from raftcache.gateway.redis.execution.pausing import paced, pausable_steps
 from raftcache.gateway.redis.execution.slot_view import DEFAULT_EXPIRY, SlotView, ViewEntry
 from raftcache.gateway.redis.execution.syntax import (
@@ -36,7 +38,7 @@ from raftcache.gateway.redis.execution.syntax import (
     wrong_arity,
 )
 from raftcache.gateway.redis.protocol.replies import OK, WRONGTYPE, CommandError, array, keyword, refusal
-from raftcache.statemachine.collections.bitmap import CHUNK_BYTES_MAX, Bitmap, chunk_bytes_for
+from raftcache.statemachine.collections.bitmap import BITMAP_BYTES_MAX, CHUNK_BYTES_MAX, Bitmap, chunk_bytes_for
 from raftcache.statemachine.model.limits import INTEGER_MAX, INTEGER_MIN, check_value
 from raftcache.statemachine.model.results import ValueType
 
@@ -64,17 +66,27 @@ class StringParts:
         return len(self._plain) if self._bitmap is None else self._bitmap.length
 
     def read(self, lo: int, hi: int) -> bytes:
-        """Returns those of the bytes `[lo, hi)` that the string has."""
+        """Returns those of the bytes `[lo, hi)` that the string has. Raises: `InvalidRequest` for too many."""
         hi = min(hi, self.length())
         if hi <= lo:
             return b""
+        check_string_read(hi - lo)
         self._view.meter.count_scan(hi - lo)
         return self._plain[lo:hi] if self._bitmap is None else self._bitmap.read(lo, hi)
+
+    def skip_gap(self, offset: int) -> int:
+        """Returns a position such that the string has only zeros between `offset` and there. It reads few of them."""
+        return offset if self._bitmap is None else self._bitmap.skip_gap(offset)
 
     def write(self, offset: int, data: bytes) -> None:
         """Writes `data` at `offset`, and fills a gap with zeros. Raises: `InvalidRequest` beyond the size limit."""
         view, plain, end = self._view, self._plain, offset + len(data)
-        _check_length(view.limits, end)
+        _check_length(end)
+        if end > max(view.limits.value_bytes_max, self.length()) and view.feature_level() < LARGE_BITMAPS:
+            raise refusal(
+                f"ERR string exceeds maximum allowed size (limits.value_bytes_max, {view.limits.value_bytes_max}) "
+                "until `raftcache cluster upgrade` has raised the feature level"
+            )
         view.meter.count_scan(len(data) + CHUNK_BYTES_MAX)
         if self._bitmap is None and max(end, len(plain)) > chunk_bytes_for(view.limits.collection_page_bytes):
             self._bitmap = Bitmap(view.new_collection(ValueType.BITMAP))
@@ -295,14 +307,15 @@ def _check_pairs(limits: LimitsSection, pairs: list[bytes]) -> None:
 
 
 def _check_setrange(limits: LimitsSection, key: bytes, offset: int, part: bytes) -> None:
-    """Raises `InvalidRequest` if SETRANGE would make the value longer than the limit."""
+    """Raises `InvalidRequest` if `part` exceeds the limit on values, or would end beyond the longest string."""
+    check_value(part, limits)
     if part and offset >= 0:
-        _check_length(limits, offset + len(part))
+        _check_length(offset + len(part))
 
 
-def _check_length(limits: LimitsSection, length: int) -> None:
-    if length > limits.value_bytes_max:
-        raise refusal(f"ERR string exceeds maximum allowed size (limits.value_bytes_max, {limits.value_bytes_max})")
+def _check_length(length: int) -> None:
+    if length > BITMAP_BYTES_MAX:
+        raise refusal("ERR string exceeds maximum allowed size (proto-max-bulk-len)")
 
 
 _ADDS: Final = "write denyoom fast"

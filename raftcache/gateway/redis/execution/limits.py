@@ -10,10 +10,11 @@ The limits of a call count keys and bytes, never time. So every leader refuses t
 from io import BytesIO
 from typing import Final
 
+from raftcache.config.settings import VALUE_BYTES_CEILING
 from raftcache.errors import BatchTooLarge, MemoryShort, OutcomeUnknown
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.redis.execution.pausing import AT_ONCE_MAX, pause
-from raftcache.gateway.redis.protocol.replies import EncodedReply, encode, encoded_bytes
+from raftcache.gateway.redis.protocol.replies import EncodedReply, encode, encoded_bytes, refusal
 from raftcache.gateway.reservations import Reservation
 
 WORK_UNIT_BYTES: Final = 8 << 10
@@ -180,6 +181,15 @@ def check_call_bytes(verb: str, size: int, bytes_max: int) -> None:
     if size > bytes_max:
         what = f"the command, transaction or script {verb} {size} bytes or more"
         raise BatchTooLarge.beyond("limits.redis_call_bytes_max", what, limit=bytes_max, actual=size)
+
+
+def check_string_read(size: int) -> None:
+    """Raises `InvalidRequest` if a command needs more bytes of a bitmap in one piece than any value may have."""
+    if size > VALUE_BYTES_CEILING:
+        raise refusal(
+            f"ERR the command needs {size} bytes of a string in one piece, which exceeds limits.value_bytes_max: "
+            "read it in parts with GETRANGE"
+        )
 
 
 def command_memory(arguments: list[bytes]) -> int:

@@ -25,7 +25,7 @@ from raftcache.config.settings import LimitsSection
 from raftcache.errors import CollectionChanged, KeysBusy, Unavailable
 from raftcache.gateway.redis.execution.collection_pages import CollectionPages
 from raftcache.gateway.redis.execution.leader_call import AbsenceTag, LeaderCall
-from raftcache.gateway.redis.execution.limits import KEY_BYTES, CostMeter
+from raftcache.gateway.redis.execution.limits import KEY_BYTES, CostMeter, check_string_read
 from raftcache.gateway.redis.execution.lookahead import Lookahead
 from raftcache.gateway.redis.protocol.keyspace_events import encode_event
 from raftcache.gateway.redis.protocol.replies import WRONGTYPE, CommandError
@@ -491,6 +491,7 @@ class SlotView:
         if item.value_type is not ValueType.BITMAP:
             return None
         bitmap = Bitmap(item.collection)
+        check_string_read(bitmap.length)
         self.meter.count_read(bitmap.length)
         return bitmap.read(0, bitmap.length)
 
@@ -530,6 +531,9 @@ class SlotView:
     def new_hash(self) -> Hash:
         """Returns an empty hash that belongs to no key until it is passed to `save`."""
         return Hash(self.new_collection(ValueType.HASH), self._batch.reader.shard_time_ms)
+
+    def feature_level(self) -> int:
+        return self._batch.reader.feature_level()
 
     def has_space(self, size: int) -> bool:
         """Returns whether the database and the disks have space for `size` more bytes. Only the commit decides."""

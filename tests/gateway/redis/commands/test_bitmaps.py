@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from raftcache.feature_level import BASE
 from raftcache.gateway.redis.commands import bitmaps
 from raftcache.ids import ShardId
 from raftcache.statemachine import scan
@@ -94,16 +95,31 @@ def test_large_bitmaps_are_read_in_pieces(redis: socket.socket) -> None:
 
 
 @pytest.mark.slow
-def test_a_bitmap_is_bounded_like_any_value() -> None:
+def test_a_bitmap_is_bounded_like_any_value_until_the_upgrade_is_finished() -> None:
     """The error names the setting, comes before anything of a transaction or script is written, and spares reads."""
-    wire, beyond = RedisServers().connect(), 8 << 20
+    wire, beyond = RedisServers(feature_level=BASE).connect(), 8 << 20
     for command in (f"SETBIT k {beyond} 0", f"BITFIELD k SET u8 0 1 SET u8 {beyond - 7} 1"):
-        assert f"limits.value_bytes_max allows offsets below {beyond}" in wire.call(command)
-        assert wire.pipeline("MULTI", "SET k 1", command, "EXEC")[-1].startswith("EXECABORT")
-    assert "offsets below" in wire.call(
+        assert "limits.value_bytes_max" in wire.call(command)
+        assert "feature level" in str(wire.pipeline("MULTI", "SET k 1", command, "EXEC")[-1])
+    assert "feature level" in wire.call(
         script(f"redis.call('set', 'k', 1) redis.pcall('setbit', 'k', {beyond}, 1)", "k")
     )
     assert [0, 0, [0]] == wire.pipeline("EXISTS k", f"GETBIT k {beyond}", f"BITFIELD k GET u8 {beyond}")
+
+
+def test_a_bitmap_may_be_as_long_as_in_redis() -> None:
+    """Its gaps cost neither work nor space. A command that needs it in one piece is rejected without effect."""
+    limits, last = replace(LIMITS, redis_call_work_max=1000), 2**32 - 1
+    servers = RedisServers(1, kind="pinned", limits=limits)
+    wire = servers.connect(servers.nodes[1])
+    assert [0, [0], 1] == wire.pipeline(f"SETBIT k {last} 1", f"BITFIELD k SET u2 {2**31} 3", "COPY k copy")
+    assert [3, 2**31, 0, b"\0\1"] == wire.pipeline("BITCOUNT copy", "BITPOS k 1", "BITPOS k 0", "GETRANGE k -2 -1")
+    assert [0, 512 << 20, 4] == wire.pipeline(f"SETBIT a {2**30} 1", "BITOP OR a a k", "BITCOUNT a")
+    for command in ("GET k", "MGET k a", "GETDEL k", "SET k 1 GET", "DUMP k", "GETRANGE k 0 16777216", "LCS k a"):
+        assert "in parts with GETRANGE" in wire.call(command), command
+    for command in ("APPEND k x", f"SETRANGE k {512 << 20} x", f"BITFIELD k SET u2 {last} 0"):
+        assert "exceeds maximum allowed size" in wire.call(command), command
+    assert (1, True) == (wire.call(f"GETBIT k {last}"), wire.call("MEMORY USAGE k") < 4 * CHUNK_BYTES_MAX)
 
 
 @pytest.mark.slow
