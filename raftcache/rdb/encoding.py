@@ -44,11 +44,21 @@ class RdbReader:
         self.charge = charge
         self.version = 0
         """The RDB version of the data, once it is known."""
+        self.fault = ""
+        """The first reason that `reject` has recorded since the reader of the file last cleared this field."""
         self._data = data
         self._at = 0
         self._file = file
         self._crc = 0
         """The checksum of the bytes before `_data`."""
+
+    def reject(self, reason: object) -> None:
+        """Reports that the current value is invalid, although its end can still be found. In a payload this raises
+        `RdbError`. In a file it only sets `fault`, and the caller continues, so that the following keys can be read.
+        """
+        if self._file is None:
+            raise RdbError(str(reason))
+        self.fault = self.fault or str(reason)
 
     def take(self, size: int) -> bytes:
         """Reads `size` bytes."""
@@ -89,7 +99,8 @@ class RdbReader:
         except ValueError:
             data = None
         if data is None or len(data) != size:
-            raise RdbError("a compressed string is damaged")
+            self.reject("a compressed string is damaged")
+            return b""
         return data
 
     def is_at_end(self) -> bool:

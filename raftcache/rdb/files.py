@@ -5,6 +5,7 @@
 
 import re
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import IO, Final
 
@@ -27,6 +28,10 @@ _END_MARK_BYTES: Final = 40
 _MODULE_ALPHABET: Final = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_"
 
 
+class InvalidRdbValue(RdbError):
+    """Raised by `FileKey.content` for a malformed value. The keys after it can still be read."""
+
+
 @dataclass(slots=True)
 class FileKey:
     """A key in an RDB file."""
@@ -35,7 +40,9 @@ class FileKey:
     key: bytes
     expire_at_ms: int | None
     content: bytes | Iterator[CollectionPart] | str
-    """A string, a collection that can be read until the next key is asked for, or the name of a module's type."""
+    """A string, a collection that can be read until the next key is asked for, or the name of a module's type.
+    A malformed value of any type is an iterator that raises `InvalidRdbValue`, possibly after some parts.
+    """
 
 
 def read_file(head: bytes, file: IO[bytes], on_library: Callable[[bytes], None]) -> Iterator[FileKey]:
@@ -58,11 +65,15 @@ def read_file(head: bytes, file: IO[bytes], on_library: Callable[[bytes], None])
             on_library(reader.string())
         elif not _skip_hint(reader, opcode):
             key = reader.string()
-            content = _skip_module(reader) if opcode == _MODULE_VALUE else read_value(reader, opcode, key)
+            content = _read_content(reader, opcode, key)
             yield FileKey(database, key, expire_at_ms, content)
-            for _ in content if isinstance(content, Iterator) else ():
-                pass
-            expire_at_ms = None
+            if isinstance(content, Iterator):
+                with suppress(InvalidRdbValue):
+                    for _ in content:
+                        pass
+            expire_at_ms, reader.fault = None, ""
+        if reader.fault:
+            raise RdbError(reader.fault)
     if reader.version >= _FIRST_VERSION_WITH_CHECKSUM:
         # With `rdbchecksum no` Redis writes zeros.
         if reader.checksum().to_bytes(8, "little") != (stated := reader.take(8)) and any(stated):
@@ -72,6 +83,31 @@ def read_file(head: bytes, file: IO[bytes], on_library: Callable[[bytes], None])
         rest += reader.take(1)
     if rest and not re.fullmatch(rb"[0-9a-f]{%d}" % _END_MARK_BYTES, rest):
         raise RdbError("more data follows the end")
+
+
+def _read_content(reader: RdbReader, rdb_type: int, key: bytes) -> bytes | Iterator[CollectionPart] | str:
+    """Returns `FileKey.content`. Raises: `RdbError` that names the key, if the value's end cannot be found."""
+    try:
+        content = _skip_module(reader) if rdb_type == _MODULE_VALUE else read_value(reader, rdb_type, key)
+    except RdbError as error:
+        raise _error_at(key, error) from error
+    if isinstance(content, bytes | str):
+        return _valid_parts(reader, key, iter(())) if reader.fault else content
+    return _valid_parts(reader, key, content)
+
+
+def _valid_parts(reader: RdbReader, key: bytes, parts: Iterator[CollectionPart]) -> Iterator[CollectionPart]:
+    """Reads all `parts`, but yields only those before the first fault. So a malformed value never has a last part."""
+    try:
+        yield from (part for part in parts if not reader.fault)
+    except RdbError as error:
+        raise _error_at(key, error) from error
+    if reader.fault:
+        raise InvalidRdbValue(reader.fault)
+
+
+def _error_at(key: bytes, error: RdbError) -> RdbError:
+    return RdbError(f"{error}, at the key {key[:80].decode(errors='replace')!r}")
 
 
 def _skip_hint(reader: RdbReader, opcode: int) -> bool:

@@ -6,13 +6,15 @@
     intset     width (4), count (4), integers
 
 Each reader takes the string from `outer`, and yields its items, integers as text. It trusts no header, and charges each
-item to `outer`.
+item to `outer`. If the string is malformed, it calls `outer.reject` and stops.
 """
 
 from collections.abc import Callable, Iterator
-from typing import Final
+from typing import Final, TypeVar
 
 from raftcache.rdb.encoding import RdbError, RdbReader
+
+_T = TypeVar("_T")
 
 _END: Final = 0xFF
 _LISTPACK_INTEGER_BYTES: Final = {0xF1: 2, 0xF2: 3, 0xF3: 4, 0xF4: 8}
@@ -41,7 +43,18 @@ def read_zipmap(outer: RdbReader) -> Iterator[bytes]:
 
 
 def read_intset(outer: RdbReader) -> Iterator[bytes]:
-    reader = RdbReader(outer.string())
+    return until_rejected(outer, _intset_items(outer, RdbReader(outer.string())))
+
+
+def until_rejected(outer: RdbReader, items: Iterator[_T]) -> Iterator[_T]:
+    """Yields `items`, which must not read from `outer`, and passes their `RdbError` to `outer.reject`."""
+    try:
+        yield from items
+    except RdbError as error:
+        outer.reject(error)
+
+
+def _intset_items(outer: RdbReader, reader: RdbReader) -> Iterator[bytes]:
     width, count = _unsigned(reader, 4), _unsigned(reader, 4)
     for _ in range(count if width in (2, 4, 8) else 0):
         outer.charge(width)
@@ -52,12 +65,16 @@ def read_intset(outer: RdbReader) -> Iterator[bytes]:
 
 def _read_items(outer: RdbReader, header_bytes: int, read_item: Callable[[RdbReader, int], bytes]) -> Iterator[bytes]:
     reader = RdbReader(outer.string())
-    reader.take(header_bytes)
-    while (first := reader.byte()) != _END:
-        outer.charge(0)
-        yield read_item(reader, first)
-    if not reader.is_at_end():
-        raise RdbError("a packed collection goes on after its end")
+
+    def items() -> Iterator[bytes]:
+        reader.take(header_bytes)
+        while (first := reader.byte()) != _END:
+            outer.charge(0)
+            yield read_item(reader, first)
+        if not reader.is_at_end():
+            raise RdbError("a packed collection goes on after its end")
+
+    return until_rejected(outer, items())
 
 
 def _listpack_item(reader: RdbReader, first: int) -> bytes:

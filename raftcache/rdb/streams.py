@@ -24,7 +24,7 @@ from raftcache.rdb.encoding import (
     encode_time,
     parse_number,
 )
-from raftcache.rdb.packed import encode_listpack, encode_listpack_item, read_listpack
+from raftcache.rdb.packed import encode_listpack, encode_listpack_item, read_listpack, until_rejected
 from raftcache.rdb.parts import (
     CollectionPart,
     ConsumerState,
@@ -54,7 +54,9 @@ GROUP_RECORD_BYTES: Final = 256
 
 
 class StreamDecoder:
-    """Reads one stream: first all its `entries`, and then its `state`. Both raise `RdbError`."""
+    """Reads one stream: first all its `entries`, and then its `state`. Both raise `RdbError`, or call
+    `RdbReader.reject`.
+    """
 
     def __init__(self, reader: RdbReader, rdb_type: int) -> None:
         self._reader = reader
@@ -65,11 +67,13 @@ class StreamDecoder:
     def entries(self) -> Iterator[Element]:
         """Yields the entries, whose ids must ascend."""
         for _ in range(self._reader.length()):
-            if len(node_id := self._reader.string()) != _ID.size:
-                raise RdbError("a node of a stream has no id")
-            for entry_id, fields in _read_node(read_listpack(self._reader), *_ID.unpack(node_id)):
+            node_id, items = self._reader.string(), read_listpack(self._reader)
+            if len(node_id) != _ID.size:
+                self._reader.reject("a node of a stream has no id")
+                continue
+            for entry_id, fields in until_rejected(self._reader, _read_node(items, *_ID.unpack(node_id))):
                 if entry_id <= self._top_id or not fields:
-                    raise RdbError("an entry of a stream is out of order, or has no fields")
+                    self._reader.reject("an entry of a stream is out of order, or has no fields")
                 self._length, self._top_id = self._length + 1, entry_id
                 yield [b"%d-%d" % entry_id, *fields]
 
@@ -82,12 +86,12 @@ class StreamDecoder:
             _, state.max_deleted_id, added = self._id(), self._id(), reader.length()
         highest_id = max(self._top_id, split_id(state.max_deleted_id or b"0-0"))
         if not self._length == length <= added < 1 << 63 or split_id(state.last_id) < highest_id:
-            raise RdbError("the counters of a stream contradict its entries")
+            reader.reject("the counters of a stream contradict its entries")
         state.entries_added, groups = added, dict[bytes, GroupState]()
         for _ in self._records():
             group = self._group()
             if groups.setdefault(group.name, group) is not group:
-                raise RdbError("a consumer group occurs twice")
+                reader.reject("a consumer group occurs twice")
         state.groups = list(groups.values())
         return state
 
@@ -98,13 +102,13 @@ class StreamDecoder:
         deliveries, top_id = list[tuple[bytes, int, int]](), b""
         for _ in self._records():
             if (entry_id := reader.take(_ID.size)) <= top_id:
-                raise RdbError("a pending entry is out of order")
+                reader.reject("a pending entry is out of order")
             deliveries.append((top_id := entry_id, self._time(), max(0, _signed(reader.length()))))
         consumers, owners, owned = dict[bytes, ConsumerState](), dict[bytes, bytes](), 0
         for _ in self._records():
             consumer, seen_ms = reader.string(), self._time()
             if consumer in consumers:
-                raise RdbError("a consumer occurs twice")
+                reader.reject("a consumer occurs twice")
             active_ms = self._time() if self._type == WITH_ACTIVITY else seen_ms
             consumers[consumer] = ConsumerState(consumer, seen_ms, active_ms)
             for _ in self._records():
@@ -115,7 +119,7 @@ class StreamDecoder:
             if entry_id in owners:
                 pending.append(PendingState(b"%d-%d" % _ID.unpack(entry_id), owners[entry_id], time_ms, count))
         if not len(pending) == len(deliveries) == owned:
-            raise RdbError("a pending entry does not have exactly one consumer")
+            reader.reject("a pending entry does not have exactly one consumer")
         return GroupState(name, last_id, entries_read, list(consumers.values()), pending)
 
     def _records(self) -> Iterator[None]:

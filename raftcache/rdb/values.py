@@ -52,20 +52,23 @@ def read_value(reader: RdbReader, rdb_type: int, key: bytes) -> bytes | Iterator
     if rdb_type not in _ENCODINGS or (rdb_type == _VALKEY_TIMED_HASH and reader.version != VALKEY_VERSION):
         raise RdbError(f"the type {rdb_type} of RDB version {reader.version} is unknown")
     type_name, width, read_items = _ENCODINGS[rdb_type]
-    return into_parts(key, type_name, _elements(type_name, width, read_items(reader)))
+    return into_parts(key, type_name, _elements(reader, type_name, width, read_items(reader)))
 
 
-def _elements(type_name: str, width: int, items: Iterator[bytes]) -> Iterator[Element]:
+def _elements(reader: RdbReader, type_name: str, width: int, items: Iterator[bytes]) -> Iterator[Element]:
     """Groups `items` into elements of `width` items each. A third item is a field's time of expiry, or 0."""
     for words in zip_longest(*[items] * width):
-        if words[-1] is None:
-            raise RdbError(f"the last element of a {type_name} is incomplete")
-        if type_name == "zset":
-            yield [words[0], _checked_score(words[1])]
-        elif width == 3 and (at_ms := parse_number(words[2])):
-            yield [*words[:2], b"%d" % max(1, min(at_ms, FIELD_EXPIRY_MS_MAX))]
-        else:
-            yield list(words[:2])
+        try:
+            if words[-1] is None:
+                raise RdbError(f"the last element of a {type_name} is incomplete")
+            if type_name == "zset":
+                yield [words[0], _checked_score(words[1])]
+            elif width == 3 and (at_ms := parse_number(words[2])):
+                yield [*words[:2], b"%d" % max(1, min(at_ms, FIELD_EXPIRY_MS_MAX))]
+            else:
+                yield list(words[:2])
+        except RdbError as error:
+            reader.reject(error)
 
 
 def _checked_score(text: bytes) -> bytes:

@@ -8,7 +8,7 @@ from io import BytesIO
 import pytest
 
 from raftcache.rdb.encoding import RdbError, RdbReader, encode_length, encode_string
-from raftcache.rdb.files import read_file
+from raftcache.rdb.files import InvalidRdbValue, read_file
 from raftcache.rdb.packed import encode_listpack, encode_listpack_item
 from raftcache.rdb.parts import CollectionPart
 from raftcache.rdb.values import read_value
@@ -95,6 +95,24 @@ def test_a_malformed_value_is_refused(name: str) -> None:
     """No collection may break the invariants that the commands rely on."""
     with pytest.raises(RdbError):
         parts_in(MALFORMED[name])
+
+
+def test_a_file_is_read_past_malformed_values() -> None:
+    """None of them yields a last part. Only an unknown type ends the file, with an error that names the key."""
+    values = MALFORMED | {
+        "a damaged string": b"\x00\xc3\x01\x09x",
+        "a damaged node": b"\x12\x02\x02\x01x\x02" + listpack(b"b"),
+        "a damaged node of a stream": b"\x0f\x02\x00\x00\x10" + bytes(16) + listpack(1) + bytes(4),
+    }
+    unknown = values.pop("Valkey's type in data of Redis")
+    data = b"".join(each[:1] + b"\x03bad" + each[1:] + b"\x00\x01k\x01v" for each in [*values.values(), unknown])
+    keys = read_file(b"REDIS0012", BytesIO(data), print)
+    for name in values:
+        with pytest.raises(InvalidRdbValue):
+            next(next(keys).content)
+        assert b"v" == next(keys).content, name
+    with pytest.raises(RdbError, match="is unknown, at the key 'bad'"):
+        next(keys)
 
 
 def test_a_file_is_read_past_modules_and_hints() -> None:

@@ -1,7 +1,7 @@
 """`raftcache export` and `raftcache import`: JSON lines in the format of `lines`, or else a `migration`."""
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from functools import partial
 from itertools import chain
 
@@ -24,6 +24,7 @@ from raftcache.cli.transfer.exporter import Exporter
 from raftcache.cli.transfer.importer import ClusterClock, Importer
 from raftcache.cli.transfer.lines import KeyLine, encode_line, parse_line
 from raftcache.cli.transfer.migration.rdb_import import import_rdb
+from raftcache.cli.transfer.migration.report import LOSSES_SHOWN
 from raftcache.cli.transfer.namespace_commands import NamespaceCommands
 from raftcache.clock import SystemClock
 from raftcache.rdb.files import HEADER
@@ -31,7 +32,6 @@ from raftcache.rdb.parts import CollectionPart
 
 LINE_BYTES_MAX = 256 << 20
 """The longest line that is read. It fits the largest element even if JSON escapes every byte as six characters."""
-CHANGED_SHOWN = 20
 _SCHEMES = ("redis://", "rediss://")
 _APPEND_ONLY_FILE = re.compile(rb"(\*|#TS:)\d+\r\n|file .+ seq \d+ type ")
 """The first line of an append-only file, or of its manifest."""
@@ -96,7 +96,8 @@ def import_keys(source: str, database: int | None, resume: str, yes: bool, targe
     which is created if it is missing. With /N or --database it copies only that database, and with --namespace by default only database 0.
     It asks for the password of USER, unless that is in REDISCLI_AUTH. A URL needs the extra `redis`.
 
-    Exit code 1: keys were evicted, or something could not be copied, such as a key of a module.
+    If a key cannot be copied, for example because it is malformed or belongs to a module, the import names it and continues.
+    The exit code is 0 only if nothing was left out or evicted.
 
     \b
     raftcache import keys.jsonl --namespace redis-0
@@ -137,14 +138,14 @@ def import_keys(source: str, database: int | None, resume: str, yes: bool, targe
 
 
 def _import_lines(lines: Iterable[bytes], target: Target, output: str, *, yes: bool) -> None:
-    """Runs an `Importer` on a file, and prints its counts. Raises: `CliError` for the first line or key that fails."""
-    changed = _ChangedCollections()
+    """Runs an `Importer` on a file, and prints its counts. Raises: `CliError`, also if a line or key was left out."""
+    changed, rejected = _ChangedCollections(), _RejectedLines()
     namespace = target.namespace or "default"
     with translate_errors(writes=True), open_client(target) as client, AdminClient(target) as admin:
         prepare_namespace(admin, namespace, yes=yes)
         evicted_before = eviction_count(target)
-        importer = Importer(client, NamespaceCommands(admin, target.namespace), ClusterClock(client))
-        importer.run(None if line.isspace() else changed.check(parse_line(line)) for line in lines)
+        importer = Importer(client, NamespaceCommands(admin, target.namespace), ClusterClock(client), rejected.add)
+        importer.run(changed.check(line) if isinstance(line, KeyLine) else line for line in _parse_lines(lines))
         if not is_database(namespace) and (importer.collections or (not target.namespace and has_databases(admin))):
             note("Redis clients see only the namespaces redis-N: for database 0, import with --namespace redis-0")
     imported, expired = importer.imported, importer.expired
@@ -152,7 +153,39 @@ def _import_lines(lines: Iterable[bytes], target: Target, output: str, *, yes: b
     document = {"imported": str(imported), "expired": str(expired), "namespace": namespace}
     show(output, "import", document, f"imported {plural(imported, 'key')} into namespace {namespace}{skipped}")
     check_no_evictions(target, evicted_before)
+    rejected.raise_if_any()
     changed.raise_if_any()
+
+
+def _parse_lines(lines: Iterable[bytes]) -> Iterator[KeyLine | Exception | None]:
+    """Yields the input of `Importer.run`. Raises: `CliError` if the first line shows that the file is of another kind."""
+    for number, line in enumerate(lines, 1):
+        try:
+            yield None if line.isspace() else parse_line(line)
+        except (ValueError, RecursionError) as error:
+            if number == 1 and b'"key"' not in line:
+                hint = "nothing is imported; FILE must be uncompressed JSON lines, or an RDB file"
+                raise CliError(f"line 1: {error}", hint=hint) from error
+            yield error
+
+
+class _RejectedLines:
+    """Counts the lines and keys that an import leaves out, and names the first few."""
+
+    def __init__(self) -> None:
+        self._count = 0
+        self._first: CliError | None = None
+
+    def add(self, error: CliError) -> None:
+        self._count, self._first = self._count + 1, self._first or error
+        if self._count <= LOSSES_SHOWN:
+            note(error.message)
+
+    def raise_if_any(self) -> None:
+        """Raises `CliError` with the exit code of the first rejection, if there was one."""
+        if (first := self._first) is not None:
+            message = f"{plural(self._count, 'item')} could not be imported; all others are"
+            raise CliError(message, code=first.code, hint=first.hint)
 
 
 class _ChangedCollections:
@@ -165,7 +198,7 @@ class _ChangedCollections:
         """Passes `line` through. If the line flags a changed collection, it counts that, and names the first few."""
         if isinstance(line.content, CollectionPart) and line.content.changed:
             self._count += 1
-            if self._count <= CHANGED_SHOWN:
+            if self._count <= LOSSES_SHOWN:
                 note(f"the {line.content.type} {printable(line.key[:80])} changed while it was exported")
         return line
 

@@ -2,7 +2,7 @@
 
 import math
 import uuid
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from datetime import UTC, datetime
 from functools import cache
 from typing import NoReturn
@@ -18,7 +18,7 @@ from raftcache.client.model.ops import get, put
 from raftcache.client.model.results import Entry
 from raftcache.client.sync_client import Client
 from raftcache.clock import NS_PER_MS, SystemClock
-from raftcache.errors import InvalidRequest, RaftCacheError
+from raftcache.errors import InvalidRequest, PermissionDenied, RaftCacheError
 from raftcache.rdb.parts import CollectionPart
 from raftcache.statemachine.model.ttl import TtlKind, check_ttl
 
@@ -56,18 +56,32 @@ class ClusterClock:
         return self._offset_ms + self._clock.monotonic_ns() // NS_PER_MS
 
 
+def _raise(error: CliError) -> NoReturn:
+    raise error
+
+
 class Importer:
     """Writes the lines of an export into a namespace, in batches. It overwrites existing keys, and skips expired ones.
 
     A line holds a key with either its plain value or one part of its collection.
     """
 
-    def __init__(self, client: Client, commands: NamespaceCommands, clock: ClusterClock) -> None:
+    def __init__(
+        self,
+        client: Client,
+        commands: NamespaceCommands,
+        clock: ClusterClock,
+        on_rejected: Callable[[CliError], None] = _raise,
+    ) -> None:
+        """`on_rejected` is told of each line or key that is invalid, too large or forbidden. That key stays unchanged,
+        and the import continues unless the callback raises the error.
+        """
         self.expired = 0
+        self._on_rejected = on_rejected
         self._clock = clock
         self._default_ttl_ms = cache(commands.default_ttl_ms)
-        self._collections = CollectionWriter(commands.write, _raise_refusal)
-        self._values = ValueWriter(client, self._raise_value_failure)
+        self._collections = CollectionWriter(commands.write, self._on_collection_failure)
+        self._values = ValueWriter(client, self._on_value_failure)
         self._recent: dict[bytes, tuple[int, int]] = {}
         """Maps each key read since the last flush to `(line number, bytes of its plain value)`, for error messages. A
         key that appears again forces a flush, so that its lines are written in order.
@@ -87,42 +101,40 @@ class Importer:
         """The number of collections among the keys that are written."""
         return self._collections.written
 
-    def run(self, lines: Iterable[KeyLine | None]) -> None:
-        """Imports `lines`, among which None stands for a blank line. Iterating may raise `ValueError` for a bad line.
+    def run(self, lines: Iterable[KeyLine | Exception | None]) -> None:
+        """Imports `lines`, among which None stands for a blank line, and an exception for a malformed one.
 
-        Raises: `CliError` that names the first line or key that fails; `RaftCacheError`.
+        Raises: `CliError` or `RaftCacheError` for a failure that is not about one key.
         """
-        done = 0
+        number = 0
         try:
-            for line in lines:
-                if line is not None:
-                    self._add(done + 1, line)
-                done += 1
-            if self._previous is not None:
-                raise ValueError(
-                    f"the rest of the {self._previous.type} {printable(self._previous.key[:80])} is missing"
-                )
-        except (ValueError, RecursionError, InvalidRequest) as error:
-            self._collections.abandon()
-            self._flush()
-            hint = (
-                "the keys before it are imported"
-                if done
-                else "nothing is imported; FILE must be uncompressed JSON lines, or an RDB file"
-            )
-            raise CliError(f"line {done + 1}: {error}", hint=hint) from error
+            for number, line in enumerate(lines, 1):
+                if isinstance(line, Exception):
+                    self._reject_line(number, line)
+                elif line is not None:
+                    try:
+                        self._add(number, line)
+                    except ValueError as error:
+                        self._reject_line(number, error)
+            self._check_order(number + 1, None)
         except KeyboardInterrupt:
             self._collections.abandon()
             raise
         self._flush()
 
+    def _reject_line(self, number: int, reason: object) -> None:
+        """Reports line `number`, and drops the unfinished collection, to which it may belong."""
+        previous, self._previous = self._previous, None
+        self._collections.abandon()
+        lost = f"; left out the {previous.type} {printable(previous.key[:80])}" if previous else ""
+        self._on_rejected(CliError(f"line {number}: {reason}{lost}"))
+
     def _add(self, number: int, line: KeyLine) -> None:
-        """Imports or buffers line `number`. Raises: `ValueError` or `InvalidRequest` if it is invalid."""
+        """Imports or buffers line `number`. Raises: `ValueError` if it is invalid."""
         content, at_ms = line.content, line.expire_at_ms
         part = content if isinstance(content, CollectionPart) else None
-        self._check_order(part)
-        if at_ms is not None:
-            check_ttl(at_ms, TtlKind.UNTIL)
+        self._check_order(number, part)
+        _check_line(line)
         if part is None or not part.number:
             if line.key in self._recent or len(self._recent) >= BATCH_KEYS_MAX:
                 self._flush()
@@ -139,38 +151,48 @@ class Importer:
         ttl = forever if at_ms is None else datetime.fromtimestamp(at_ms / 1000, UTC)
         self._values.write(line.key, content, ttl=ttl)
 
-    def _check_order(self, part: CollectionPart | None) -> None:
-        """Raises `ValueError` if a part of a collection is missing before `part`, which is None for a plain value."""
-        previous = self._previous
-        if previous is None:
-            if part is not None and part.number:
-                raise ValueError(f"the lines before part {part.number} of this {part.type} are missing")
-        elif part is None or (part.key, part.type, part.number) != (previous.key, previous.type, previous.number + 1):
+    def _check_order(self, number: int, part: CollectionPart | None) -> None:
+        """Rejects an unfinished collection that `part` does not continue. None stands for a plain value or the end.
+
+        Raises: `ValueError` if the parts before `part` are missing.
+        """
+        if (previous := self._previous) is not None:
+            if part is None or (part.key, part.type, part.number) != (previous.key, previous.type, previous.number + 1):
+                self._reject_line(number, f"part {previous.number + 1} is missing")
+        if self._previous is None and part is not None and part.number:
             raise ValueError(
-                f"part {previous.number + 1} of the {previous.type} {printable(previous.key[:80])} is missing"
+                f"a line before part {part.number} of the {part.type} {printable(part.key[:80])} is missing"
             )
         self._previous = part if part is not None and part.more else None
 
     def _flush(self) -> None:
-        """Sends the buffered plain values and small collections. Raises: `CliError` for the first that fails."""
+        """Sends the buffered plain values and small collections."""
         self._values.flush()
         self._collections.flush()
         self._recent.clear()
 
-    def _raise_value_failure(self, key: bytes, error: RaftCacheError) -> NoReturn:
-        """Raises the `CliError` for a failed plain value, after importing the collections of all earlier lines."""
-        self._collections.flush()
-        number, size = self._recent[key]
+    def _on_value_failure(self, key: bytes, error: RaftCacheError) -> None:
+        """Rejects a plain value. Raises: `CliError` if the cause is not the key, as when the namespace is full."""
+        (number, size), code = self._recent[key], to_cli_error(error, writes=True).code
         if isinstance(error, TOO_LARGE):
-            raise CliError(
-                f"line {number}: the value has {size} bytes, more than limits.value_bytes_max allows",
-                code=ExitCode.USAGE,
-                hint=f"{TOO_LARGE_HINT}\n{_PARTLY_IMPORTED}",
-            )
-        code = to_cli_error(error, writes=True).code
-        raise CliError(f"line {number}: {error.message}", code=code, hint=_PARTLY_IMPORTED)
+            message = f"line {number}: the value has {size} bytes, more than limits.value_bytes_max allows"
+            self._on_rejected(CliError(message, code=ExitCode.USAGE, hint=TOO_LARGE_HINT))
+        elif isinstance(error, InvalidRequest | PermissionDenied):
+            self._on_rejected(CliError(f"line {number}: {error.message}", code=code))
+        else:
+            self._collections.flush()
+            raise CliError(f"line {number}: {error.message}", code=code, hint=_PARTLY_IMPORTED)
+
+    def _on_collection_failure(self, key: bytes, error: RaftCacheError) -> None:
+        self._on_rejected(CliError(f"key {printable(key[:80])}: {error.message}", code=to_cli_error(error).code))
 
 
-def _raise_refusal(key: bytes, error: RaftCacheError) -> NoReturn:
-    hint = "that key is unchanged; some other lines are imported, and the import may be repeated"
-    raise CliError(f"key {printable(key[:80])}: {error.message}", code=to_cli_error(error).code, hint=hint) from error
+def _check_line(line: KeyLine) -> None:
+    """Raises `ValueError` if the line's key or expiry is invalid."""
+    if not line.key:
+        raise ValueError("the key is empty")
+    if line.expire_at_ms is not None:
+        try:
+            check_ttl(line.expire_at_ms, TtlKind.UNTIL)
+        except InvalidRequest as error:
+            raise ValueError(error.message) from error

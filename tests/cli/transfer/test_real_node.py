@@ -211,6 +211,26 @@ def test_a_long_string_of_redis_is_imported_as_a_bitmap(space: Space, tmp_path: 
 
 
 @pytest.mark.slow
+def test_bad_lines_are_named_and_stop_no_others(space: Space) -> None:
+    """A good line follows each bad one."""
+    bad = [
+        {"key": "h", "value": 1},
+        {"key": "", "value": ""},
+        {"key": "h", "value": "", "expire_at_ms": 60},
+        {"key": "h", "value": "", "expire_at_ms": 1 << 62},
+        {"key": "k" * 70_000, "value": ""},
+        {"key": "h", "type": "list", "elements": ["a"], "more": True},
+        {"key": "h", "type": "list", "elements": ["a"], "part": 1},
+        {"key": "h", "type": "stream", "elements": [["2-0", "a", "1"], ["1-0", "a", "1"]]},
+        {"key": "h", "type": "bitmap", "elements": [[1 << 30, "a"]]},
+    ]
+    lines = [json.dumps(line) for at, each in enumerate(bad) for line in (each, {"key": f"good{at}", "value": ""})]
+    said = space.cli("import", stdin="\n".join(lines), code=ExitCode.FAILURE)
+    assert len(bad) == len(re.findall(r"(line \d+|key h): ", said)), said
+    assert (b"value", len(bad) + 1) == (space.redis("HGET h field"), len(space.keys()))
+
+
+@pytest.mark.slow
 def test_lines_take_effect_in_order_and_get_the_default_ttl(space: Space) -> None:
     """A collection and a plain value of one key do not overtake each other, also across batches."""
     space.cli("namespace", "set", space.name, "--default-ttl", "1h")

@@ -16,7 +16,7 @@ from raftcache.cli.transfer.migration.libraries import copy_library
 from raftcache.cli.transfer.migration.loader import DatabaseImport, NamespaceLoader
 from raftcache.cli.transfer.migration.report import MigrationReport
 from raftcache.rdb.encoding import RdbError
-from raftcache.rdb.files import FileKey, read_file
+from raftcache.rdb.files import FileKey, InvalidRdbValue, read_file
 
 
 def import_rdb(head: bytes, file: IO[bytes], database: int | None, target: Target, output: str, *, yes: bool) -> None:
@@ -56,5 +56,9 @@ def _copy_key(saved: FileKey, loader: NamespaceLoader, report: MigrationReport) 
     elif isinstance(saved.content, bytes):
         loader.write(saved.key, saved.content, KeyTtl(at_ms=saved.expire_at_ms))
     else:
-        for part in saved.content:
-            loader.write(saved.key, part, KeyTtl(at_ms=saved.expire_at_ms))
+        try:
+            for part in saved.content:
+                loader.write(saved.key, part, KeyTtl(at_ms=saved.expire_at_ms))
+        except InvalidRdbValue as error:
+            loader.collections.abandon()
+            report.refuse(saved.key, f"its value is malformed: {error}")

@@ -109,6 +109,17 @@ def rdb_file(node: Node, expected: dict[bytes, object], *databases: int) -> byte
     return b"REDIS0012" + b"".join(bytes([0xFE, number]) + keys for number in databases) + b"\xff" + bytes(8)
 
 
+@pytest.mark.slow
+def test_a_malformed_key_of_a_file_is_named_and_stops_no_others(node: Node) -> None:
+    """A score in the middle of several parts is not a number. The key keeps its old value."""
+    call(node.port, 0, "SET", "bad", "kept")
+    members = b"".join(encode_string(b"%d" % at) + (b"\xfd" if at == 1200 else b"\x011") for at in range(2000))
+    data = b"REDIS0004\0\1a\1v\3\3bad" + encode_length(2000) + members + b"\1\1z\1\1v\xff"
+    said = node.run("import", stdin=data, code=ExitCode.FAILURE)
+    assert re.search(r"(?s)the key bad: .* not a number.*imported 2 keys.*1 item could not", said), said
+    assert (b"kept", 3) == (call(node.port, 0, "GET", "bad"), call(node.port, 0, "DBSIZE"))
+
+
 def test_a_file_is_imported_from_a_pipe_and_losses_are_named(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     """Database 16 has no namespace, so it must be imported alone. A file that is cut off fails."""
     expected = filled(node.port, 0, 5)
