@@ -7,6 +7,7 @@ Rules of this file:
 """
 
 import re
+from collections import Counter
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from itertools import pairwise
@@ -39,7 +40,7 @@ class RetentionPolicy(NamedTuple):
     def surplus(self, backups: list[Backup]) -> list[Backup]:
         """Returns those complete ones of `backups` that no rule keeps. Both lists begin with the newest."""
         complete = [each for each in backups if each.manifest.complete]
-        kept = {each.archive.name for each in _around_largest_loss(complete)}
+        kept = {each.archive.name for each in _around_largest_losses(complete)}
         for count, period_ms in zip(self, (1, _HOUR_MS, 24 * _HOUR_MS, 7 * 24 * _HOUR_MS), strict=True):
             newest: dict[int, str] = {}
             for archive, manifest in complete:
@@ -54,16 +55,17 @@ class RetentionPolicy(NamedTuple):
         return f"the --keep options delete {count} of {total} backups" if is_bulk else ""
 
 
-def _around_largest_loss(backups: list[Backup]) -> list[Backup]:
-    """Returns the last backup before the largest recent mass deletion, and the next one, which is its only evidence."""
-    largest, pair = 0, []
+def _around_largest_losses(backups: list[Backup]) -> list[Backup]:
+    """Returns the last backup before each namespace's largest recent mass deletion, and the next one, which is its only
+    evidence. Namespaces are not compared, because the routine flush of a large cache would hide the loss of a small one.
+    """
+    largest, pairs = Counter[str](), dict[str, tuple[Backup, Backup]]()
     for newer, older in pairwise(backups):
         if backups[0].manifest.started_ms - newer.manifest.started_ms < LOSS_KEPT_MS:
-            losses = newer.manifest.losses_since(older.manifest)
-            lost = sum(before - after for name, (before, after) in losses.items() if base_name(name) == name)
-            if lost > largest:
-                largest, pair = lost, [newer, older]
-    return pair
+            for name, (before, after) in newer.manifest.losses_since(older.manifest).items():
+                if base_name(name) == name and before - after > largest[name]:
+                    largest[name], pairs[name] = before - after, (newer, older)
+    return [each for pair in pairs.values() for each in pair]
 
 
 DEFAULT_RETENTION = RetentionPolicy(last=7, daily=7)

@@ -353,6 +353,15 @@ def test_the_last_backup_before_a_flush_is_kept_for_a_week() -> None:
     assert 4 not in hours_kept(RetentionPolicy(2), [*range(174)], keys)
 
 
+def test_the_flush_of_a_large_cache_does_not_hide_a_smaller_loss() -> None:
+    """The cache is flushed every ten hours, which keeps only one pair of backups."""
+
+    def keys(hour: int) -> dict[str, int]:
+        return {"cache": 9000 * bool(hour % 10), "orders": 50 * (hour < 5)}
+
+    assert [35, 30, 29, 5, 4] == hours_kept(RetentionPolicy(1), [*range(36)], keys)
+
+
 def test_a_save_whose_backup_is_deleted_says_so_and_leaves_nothing(tmp_path: Path) -> None:
     """A newer save with --keep deletes the unfinished backups."""
     archive, shard = BackupArchive(str(tmp_path), "slow"), Shard()
