@@ -671,6 +671,7 @@ class GetLoadResponse(_message.Message):
     NODES_FIELD_NUMBER: _builtins.int
     NAMESPACES_FIELD_NUMBER: _builtins.int
     SHARD_REQUESTS_PER_SECOND_FIELD_NUMBER: _builtins.int
+    REPLICA_ROOMS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeRates]:
         """The nodes that have reported."""
@@ -683,20 +684,55 @@ class GetLoadResponse(_message.Message):
     def shard_requests_per_second(self) -> _containers.ScalarMap[_builtins.int, _builtins.float]:
         """The requests per second of each shard that got any, by its id."""
 
+    @_builtins.property
+    def replica_rooms(self) -> _containers.RepeatedCompositeFieldContainer[Global___ReplicaRoom]:
+        """The parts of each node's `disk_room_bytes` that only one shard can use."""
+
     def __init__(
         self,
         *,
         nodes: _abc.Iterable[Global___NodeRates] | None = ...,
         namespaces: _abc.Iterable[Global___NamespaceRates] | None = ...,
         shard_requests_per_second: _abc.Mapping[_builtins.int, _builtins.float] | None = ...,
+        replica_rooms: _abc.Iterable[Global___ReplicaRoom] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["namespaces", b"namespaces", "nodes", b"nodes", "shard_requests_per_second", b"shard_requests_per_second"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["namespaces", b"namespaces", "nodes", b"nodes", "replica_rooms", b"replica_rooms", "shard_requests_per_second", b"shard_requests_per_second"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GetLoadResponse: _TypeAlias = GetLoadResponse  # noqa: Y015
+
+@_typing.final
+class ReplicaRoom(_message.Message):
+    """The space that deleted and flushed keys have left in the file of one replica."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_FIELD_NUMBER: _builtins.int
+    SHARD_FIELD_NUMBER: _builtins.int
+    ROOM_BYTES_FIELD_NUMBER: _builtins.int
+    node: _builtins.int
+    """The id of the replica's node."""
+    shard: _builtins.int
+    """The id of its shard."""
+    room_bytes: _builtins.int
+    """An estimate of the bytes of new keys that fit without making the file grow."""
+    def __init__(
+        self,
+        *,
+        node: _builtins.int = ...,
+        shard: _builtins.int = ...,
+        room_bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node", b"node", "room_bytes", b"room_bytes", "shard", b"shard"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReplicaRoom: _TypeAlias = ReplicaRoom  # noqa: Y015
 
 @_typing.final
 class NodeRates(_message.Message):

@@ -9,6 +9,7 @@
 - `selection`: chooses a backup by its name or time.
 - `restore`: verifies a backup and writes its keys into a new cluster.
 - `namespace_restore`: restores namespaces of a backup into a cluster that is in use.
+- `restore_space`: estimates whether restored namespaces fit on the disks.
 - `saved_keys`: reads the keys and collections of one namespace out of a backup.
 - `recover`: `raftcache debug recover`, which builds a backup from the data directories of stopped nodes.
 """

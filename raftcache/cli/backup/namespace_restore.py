@@ -23,13 +23,14 @@ from raftcache.admin.v1 import admin_pb2
 from raftcache.catalog.namespaces import check_name
 from raftcache.cli import losses
 from raftcache.cli.backup.restore import THREADS, change_namespace, complete_manifest, saved_settings
+from raftcache.cli.backup.restore_space import RestoreDestination, check_room
 from raftcache.cli.backup.saved_keys import RestorableKey, read_namespace
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.connect import open_client
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.failures import to_cli_error
 from raftcache.cli.toolkit.options import Target, confirm
-from raftcache.cli.toolkit.output import as_document, format_bytes, note, plural, printable
+from raftcache.cli.toolkit.output import as_document, note, plural, printable
 from raftcache.cli.toolkit.progress import TransferProgress
 from raftcache.cli.transfer.collection_writer import CollectionWriter, KeyTtl
 from raftcache.cli.transfer.importer import ClusterClock
@@ -40,7 +41,7 @@ from raftcache.client.model.errors import AmbiguousResult, DeadlineExceeded
 from raftcache.client.sync_client import Client
 from raftcache.errors import NamespaceNotFound, OutcomeUnknown, PermissionDenied, RaftCacheError, Unavailable
 from raftcache.ids import REPLACED_MARK, RESTORING_MARK, base_name
-from raftcache.statemachine.model.slots import SLOT_COUNT, is_pinned, pinned_slot
+from raftcache.statemachine.model.slots import is_pinned, pinned_slot
 from raftcache.statemachine.tables.namespaces import Namespace
 from raftcache.storage.backup.archive import BackupArchive
 
@@ -101,7 +102,7 @@ class NamespaceRestorer:
             existing = _existing(admin)
             _check_rights(self._target, planned)
             if check_space:
-                self._check_space(admin, wanted)
+                self._check_space(admin, [self._destination(saved, name, existing) for name, saved in planned.items()])
         named = {name for name in (*existing, *(counts or ())) if any(fnmatchcase(name, each) for each in patterns)}
         if skipped := sorted(named - {each.name for each in wanted}):
             note(f"skipping {', '.join(skipped)}: without saved keys, or left by a restore or a conversion")
@@ -114,27 +115,23 @@ class NamespaceRestorer:
         self._confirm([existing[name] for name in planned if name in existing])
         return planned
 
-    def _check_space(self, admin: AdminClient, wanted: list[Namespace]) -> None:
+    def _destination(self, saved: Namespace, name: str, existing: dict[str, admin_pb2.Namespace]) -> RestoreDestination:
+        """Places a pinned namespace where its lost keys were, because only that shard can reuse their space."""
+        slot: int | None
+        if name in existing:
+            pinned, slot = existing[name].HasField("pinned_slot"), existing[name].pinned_slot
+        else:
+            pinned, slot = is_pinned(saved.number), pinned_slot(saved.number) if name == saved.name else None
+        return RestoreDestination(self.manifest.used_bytes(saved), pinned, slot if pinned else None)
+
+    def _check_space(self, admin: AdminClient, destinations: list[RestoreDestination]) -> None:
         """Refuses a restore that would fill a disk, because clients would get errors and caches would be evicted."""
         try:
             cluster, load = admin.with_retries(admin.cluster), admin.call_with_retries(admin_pb2.GetLoadRequest())
         except PermissionDenied:
             note("the nodes' disk space is not checked, because that needs the right to monitor")
             return
-        room = {each.node: each.disk_room_bytes for each in load.nodes}
-        for node in cluster.nodes:
-            own = [shard for shard in cluster.shards if any(each.node == node.node for each in shard.replicas)]
-            share = sum(span.hi - span.lo for shard in own for span in shard.ranges) / SLOT_COUNT
-            sizes = [(self.manifest.used_bytes(each), is_pinned(each.number)) for each in wanted]
-            # A pinned namespace may be placed on any shard.
-            needed = int(max(share * sum(size for size, _ in sizes), *(size * pinned for size, pinned in sizes)))
-            if share and needed > room.get(node.node, needed):
-                raise CliError(
-                    f"the restore needs about {format_bytes(needed)} on {node.name}, which has room for "
-                    f"{format_bytes(room[node.node])}; nothing was changed",
-                    code=ExitCode.PRECONDITION,
-                    hint="add disk space, or drop what you do not need; --force tries it, and may evict caches",
-                )
+        check_room(destinations, cluster, load)
 
     def restore(self, saved: Namespace, name: str) -> RestoredNamespace:
         """Gives the namespace `name` the keys of `saved`, and no others."""
@@ -142,9 +139,9 @@ class NamespaceRestorer:
             with AdminClient(self._target) as admin, ExitStack() as cleanup:
                 existing = _existing(admin)
                 settings = existing[name].settings if name in existing else saved_settings(saved)
-                pinned = settings.kind == admin_pb2.NAMESPACE_KIND_PINNED
+                _, pinned, slot = self._destination(saved, name, existing)
                 temporary = create_temporary_namespace(
-                    admin, name, mark=RESTORING_MARK, pinned=pinned, existing=list(existing)
+                    admin, name, mark=RESTORING_MARK, pinned=pinned, existing=list(existing), slot=slot
                 )
                 cleanup.callback(drop_temporary_namespace, admin, temporary)
                 try:

@@ -12,14 +12,17 @@ from raftcache.cli.toolkit.output import note
 from raftcache.errors import RaftCacheError
 
 
-def create_temporary_namespace(admin: AdminClient, name: str, *, mark: str, pinned: bool, existing: list[str]) -> str:
-    """Creates a namespace without limits, and returns its name, which is `name` + `mark` + a random suffix.
+def create_temporary_namespace(
+    admin: AdminClient, name: str, *, mark: str, pinned: bool, existing: list[str], slot: int | None = None
+) -> str:
+    """Creates a namespace without limits, and returns its name, which is `name` + `mark` + a random suffix. Without
+    `slot`, the cluster chooses that of a pinned one.
 
     It prints a note for each `existing` name that contains `mark`, because a killed command may have left it behind.
     """
     for other in (each for each in existing if mark in each):
         note(f"{other} belongs to another command; if that has ended: raftcache namespace drop {other} --yes")
-    request = admin_pb2.CreateNamespaceRequest(name=name + mark + secrets.token_hex(4))
+    request = admin_pb2.CreateNamespaceRequest(name=name + mark + secrets.token_hex(4), pinned_slot=slot)
     request.settings.kind = admin_pb2.NAMESPACE_KIND_PINNED if pinned else admin_pb2.NAMESPACE_KIND_SHARDED
     admin.call_with_retries(request)
     return request.name

@@ -72,7 +72,7 @@ class DiagnosticsAdmin:
         load = ClusterLoad({}, defaultdict(float), {name: defaultdict(float) for name in names.values()})
         for node, window in (await self._peers.call_all(metadata.nodes, NODE_LOAD, False)).items():
             if window.figures:
-                load.nodes[node] = window.figures
+                load.nodes[node], load.room_in_files[node] = window.figures, window.room_in_files
             for shard, rate in window.shards:
                 load.shards[shard] += rate
             for namespace, what, rate in window.namespaces:

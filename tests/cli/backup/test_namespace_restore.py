@@ -253,11 +253,23 @@ def test_the_last_step_of_a_restore_can_be_repeated(cluster: Cluster, monkeypatc
 
 
 @pytest.mark.slow
+def test_a_pinned_namespace_is_restored_into_its_own_shard(cluster: Cluster) -> None:
+    """That is where a flush has left free pages."""
+    admin, request = cluster.admin(cluster.nodes[0]), admin_pb2.ListNamespacesRequest(name="staying")
+    command(cluster, "namespace", "create", "staying", "--pinned")
+    slot = admin.ListNamespaces(request).namespaces[0].pinned_slot
+    restore(cluster, "hot", "staying")
+    assert slot == admin.ListNamespaces(request).namespaces[0].pinned_slot
+
+
+@pytest.mark.slow
 def test_a_restore_that_would_fill_a_disk_needs_force(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """--yes is not enough, because scripts give it."""
     manifest = BackupArchive(str(cluster.root / "backups"), "one").manifest()
     assert all(manifest.used_bytes(each) > 10_000 for each in manifest.namespaces)
-    wait_until(lambda: cluster.admin(cluster.nodes[0]).GetLoad(admin_pb2.GetLoadRequest()).nodes, "a load report")
+    wait_until(
+        lambda: cluster.admin(cluster.nodes[0]).GetLoad(admin_pb2.GetLoadRequest()).replica_rooms, "a load report"
+    )
     monkeypatch.setattr(BackupManifest, "used_bytes", lambda *_: 1 << 55)
     words = ("backup", "restore", cluster.root / "backups", "--namespace=hot", "--into=huge", "--yes")
     assert "has room for" in command(cluster, *words, code=ExitCode.PRECONDITION).output

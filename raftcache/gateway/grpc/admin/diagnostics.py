@@ -59,6 +59,9 @@ class DiagnosticsService:
                 | {name: int(figures[name] or 0) for name in ("connections", "disk_room_bytes")}
             )
             response.nodes.add(**{name: known[name] for name in admin_pb2.NodeRates.DESCRIPTOR.fields_by_name})
+        for node, rooms in load.room_in_files.items():
+            for shard, size in rooms:
+                response.replica_rooms.add(node=node, shard=shard, room_bytes=size)
         for name, rates in load.namespaces.items():
             message = response.namespaces.add(name=name)
             for what, rate in rates.items():

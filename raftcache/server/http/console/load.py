@@ -25,7 +25,7 @@ from raftcache.node.status import disk_used_bytes
 from raftcache.server.http.console.cluster import Document
 from raftcache.server.http.console.text import abbreviated
 from raftcache.shard.routing.hot_keys import KeySampler, NamespacedKey
-from raftcache.shard.state.headroom import key_room_bytes
+from raftcache.shard.state.headroom import key_room_bytes, room_in_files
 from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX
 from raftcache.statemachine.model.slots import SLOT_COUNT, slot_in
 from raftcache.telemetry.metrics import Metrics
@@ -125,6 +125,7 @@ class LoadRecorder:
             | {"cpu_cores": round((cpu_ns - self._cpu_ns) / (now_ns - self._began_ns), 3)},
             shards=self._shard_rates(seconds),
             namespaces=[(*counted, rate) for counted, rate in self._activity.latest_rates().items()],
+            room_in_files=room_in_files(engine.registry) if engine else [],
             hot_keys=[(namespace, key, count / seconds) for (namespace, key), count in hot.items()],
         )
         self._began_ns, self._cpu_ns = now_ns, cpu_ns

@@ -1,0 +1,53 @@
+"""Estimates whether the namespaces of a backup fit on the disks of a cluster that is in use.
+
+Deleted and flushed keys leave free pages in their shard's file, and only new keys of the same shard can use them. So a
+node's room depends on the shards to which the restored keys go.
+"""
+
+from typing import NamedTuple
+
+from raftcache.admin.v1 import admin_pb2
+from raftcache.cli.toolkit.exits import CliError, ExitCode
+from raftcache.cli.toolkit.output import format_bytes
+from raftcache.statemachine.model.slots import SLOT_COUNT
+
+
+class RestoreDestination(NamedTuple):
+    """Where the keys of one saved namespace go."""
+
+    size_bytes: int
+    pinned: bool
+    slot: int | None
+    """The slot of a pinned namespace, or None if the cluster chooses it."""
+
+    def bytes_in(self, shard: admin_pb2.Shard, *, is_chosen: bool) -> int:
+        """Returns the bytes that `shard` gets. `is_chosen` says whether the cluster would choose a slot in it."""
+        if not self.pinned:
+            return self.size_bytes * sum(span.hi - span.lo for span in shard.ranges) // SLOT_COUNT
+        is_here = is_chosen if self.slot is None else any(span.lo <= self.slot < span.hi for span in shard.ranges)
+        return self.size_bytes if is_here else 0
+
+
+def check_room(
+    destinations: list[RestoreDestination], cluster: admin_pb2.GetClusterResponse, load: admin_pb2.GetLoadResponse
+) -> None:
+    """Raises `CliError` if a node that has reported its load may lack room, whichever shard the cluster chooses."""
+    rooms = {each.node: each.disk_room_bytes for each in load.nodes}
+    for node in (each for each in cluster.nodes if each.node in rooms):
+        own = [
+            shard for shard in cluster.shards if shard.ranges and node.node in (each.node for each in shard.replicas)
+        ]
+        in_files = {each.shard: each.room_bytes for each in load.replica_rooms if each.node == node.node}
+        chosen = min((shard.shard for shard in own), key=lambda shard: in_files.get(shard, 0), default=None)
+        needed, room = 0, rooms[node.node]
+        for shard in own:
+            size = sum(each.bytes_in(shard, is_chosen=shard.shard == chosen) for each in destinations)
+            left_in_file = max(0, in_files.get(shard.shard, 0) - size)
+            needed, room = needed + size, max(0, room - left_in_file)
+        if needed > room:
+            raise CliError(
+                f"the restore needs about {format_bytes(needed)} on {node.name}, which has room for "
+                f"{format_bytes(room)}; nothing was changed",
+                code=ExitCode.PRECONDITION,
+                hint="add disk space, or drop what you do not need; --force tries it, and may evict caches",
+            )
