@@ -202,6 +202,14 @@ def test_long_bitmaps_are_copied_without_their_gaps(space: Space, tmp_path: Path
         assert space.redis(f"MEMORY USAGE {key}") < 2 * len(data)
 
 
+@pytest.mark.long
+def test_a_conversion_copies_a_long_bitmap(space: Space) -> None:
+    """GET cannot read it."""
+    space.redis(f"SETBIT k {2**32 - 1} 1")
+    space.cli("namespace", "convert", space.name, "--pinned", "--ignore-retries")
+    assert 2**32 - 1 == space.redis("BITPOS k 1")
+
+
 @pytest.mark.slow
 def test_a_long_string_of_redis_is_imported_as_a_bitmap(space: Space, tmp_path: Path) -> None:
     """Redis stores a bitmap as a string."""
