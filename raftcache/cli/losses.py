@@ -80,15 +80,19 @@ def _possible_eviction(namespace: admin_pb2.Namespace, settings: admin_pb2.Names
 def _eviction(
     namespace: admin_pb2.Namespace, settings: admin_pb2.NamespaceSettings, *, added_keys: int, added_bytes: int
 ) -> str:
-    """Returns a warning that says how many stored keys `namespace` would evict under `settings` once the new keys are
-    added, or "" if none. It assumes that all keys have the same size.
+    """Returns a warning that says how much `namespace` would evict under `settings` once the new keys are
+    added, or "" if none. The amount is in the unit of the exceeded limit, because keys may differ widely in size.
     """
-    usage = (namespace.keys, added_keys, settings.keys_max), (namespace.used_bytes, added_bytes, settings.bytes_max)
-    share = min(1, max(((used + added - limit) / used for used, added, limit in usage if used and limit), default=0))
-    if share <= 0 or not _reach(settings):
+    keys = min(namespace.keys, namespace.keys + added_keys - settings.keys_max) if settings.keys_max else 0
+    size = (
+        min(namespace.used_bytes, namespace.used_bytes + added_bytes - settings.bytes_max) if settings.bytes_max else 0
+    )
+    excesses = [(keys / namespace.keys, plural(keys, "key"))] if keys > 0 else []
+    excesses += [(size / namespace.used_bytes, format_bytes(size))] if size > 0 else []
+    if not excesses or not _reach(settings):
         return ""
-    keys = plural(max(1, round(share * namespace.keys)), "key")
-    amount = f"{'about' if _reach(settings) == _ANY_KEY and not added_keys else 'up to'} {keys} ({share:.0%})"
+    share, excess = max(excesses)
+    amount = f"{'about' if _reach(settings) == _ANY_KEY and not added_keys else 'up to'} {excess} ({share:.0%})"
     return f"this evicts {amount} of namespace {namespace.name}, which holds {_content(namespace)}"
 
 

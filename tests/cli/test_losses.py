@@ -37,7 +37,7 @@ def changes(admin: FakeAdmin) -> int:
     ("command", "loss"),
     [
         ("namespace drop pages", "1,000 keys in 4MiB"),
-        ("namespace set pages --max-bytes 1M", "about 750 keys (75%)"),
+        ("namespace set pages --max-bytes 1M", "about 3MiB (75%)"),
         ("namespace set pages --max-keys 4", "about 996 keys"),
         (
             "cluster set replicas 1",
