@@ -30,8 +30,8 @@ from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.tables.meta import META_KEYS, AppliedState, ShardUsage, SlotOwnership, StoredConfiguration
 from raftcache.statemachine.tables.sessions import SessionTable
 from raftcache.statemachine.tables.state_hash import StateHash
-from raftcache.statemachine.tables.state_indexes import STEP_RECORDS
-from raftcache.statemachine.tables.usage import NamespaceUsage
+from raftcache.statemachine.tables.state_indexes import STEP_RECORDS, IndexStep
+from raftcache.statemachine.tables.usage import NamespaceUsage, breakdown_of
 
 PROBLEMS_MAX = 100
 """The most problems in one verification report. More would not help, because the first already causes a rebuild."""
@@ -40,7 +40,7 @@ PROBLEMS_SHOWN = 3
 STEP_SEGMENTS = 16
 """The number of segments of idempotency keys that one step indexes. That takes about a millisecond."""
 
-IndexRecords = Callable[[list[tuple[bytes, bytes]]], None]
+IndexRecords = Callable[[IndexStep], None]
 """A callback that receives the verified records of all keys in steps, as `StateIndexes.add` takes them."""
 
 
@@ -125,6 +125,8 @@ def verify(records: Records, index: IndexRecords | None = None) -> VerificationR
             found.add(error.message)
     keys.flush()
     segments.flush()
+    if index is not None:
+        index(breakdown_of(usage))
     found.record_count = actual.record_count()
     found.state_hash = actual.total()
     try:
@@ -159,9 +161,9 @@ def _compare(
             f"the shard has {found.record_count} records and hash {found.state_hash:032x}; {state.record_count} and "
             f"{state.state_hash:032x} were stored"
         )
-    inventory = ShardUsage.load(records)
-    if inventory.usage != usage:
-        found.add(f"the namespaces hold {usage}, and {inventory.usage} was stored")
+    stored_counts, counts = ShardUsage.load(records).counts, ShardUsage.of(0, usage).counts
+    if stored_counts != counts:
+        found.add(f"the namespaces hold (keys, bytes, keys with a TTL) {counts}, and {stored_counts} was stored")
     if revision_max > state.revision:
         found.add(f"a record has revision {revision_max}, and the shard's is {state.revision}")
     sessions = SessionTable.load(records, ownership.shard, state.session_number)

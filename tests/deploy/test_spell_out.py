@@ -81,6 +81,12 @@ def test_erased_field_types_are_restored() -> None:
 def kept(instance: object, names: Iterable[str]) -> dict[str, object]:
     """Its fields; of what cannot be compared, the types."""
     found = {name: getattr(instance, name) for name in names}
+    # A dataclass in a field may be spelled out too, and is then of another class.
+    found |= {
+        name: repr(value)
+        for name, value in found.items()
+        if hasattr(value, "__dataclass_fields__") and is_comparable(value)
+    }
     return {name: value if is_comparable(value) else type(value) for name, value in found.items()}
 
 

@@ -933,8 +933,8 @@ def rewritten_victim_evicted(patch: Patches) -> None:
 
 @_bug("a cache evicts for as long as a node reports a shortage", "a heap that does not shrink", "short memory")
 def eviction_until_space_is_free(patch: Patches) -> None:
-    def limits_of(self: SpaceLimiter, shard: ShardId, namespace: int) -> tuple[int, int]:
-        return (0, 0) if self.causes(namespace) else original(self, shard, namespace)
+    def limits_of(self: SpaceLimiter, shard: ShardId, namespace: int, protected: tuple[int, int]) -> tuple[int, int]:
+        return (0, 0) if self.causes(namespace) else original(self, shard, namespace, protected)
 
     original = patch.set(SpaceLimiter, "limits_of", limits_of)
 

@@ -7,6 +7,7 @@ expired once an entry with its expiry time is applied.
 - `expiry`: proposes the removal of expired keys, and the renewal of sliding TTLs.
 - `clock_sync`: a new leader polls the voters' clocks before it continues the shard time.
 - `eviction`: proposes victims for namespaces that exceed their quota or their space limit.
+- `key_memory`: the memory that the keys of a namespace take.
 - `space_limits`: finds how much of each evicting namespace fits on the nodes. `space_budgets` has its arithmetic.
 - `eviction_warmup`: fills a new eviction order, from another replica or from the stored records.
 - `read_gossip`: tells the other replicas which keys were read, so that reads count as use without a log entry.

@@ -32,7 +32,7 @@ from raftcache.shard.replica.replica import Replica
 from raftcache.shard.routing.internal_proposals import InternalProposals
 from raftcache.statemachine.operations import Evict, Result
 from raftcache.statemachine.tables.keys import KeyTable
-from raftcache.statemachine.tables.namespaces import UNLIMITED, Eviction
+from raftcache.statemachine.tables.namespaces import NO_SPACE_LIMIT, UNLIMITED, Eviction
 
 SLACK_KEYS: Final = 4096
 """A shard's writes stall when a namespace has grown this many keys beyond the shard's share of its quota."""
@@ -63,8 +63,10 @@ class EvictionProgress:
     """The state of eviction for one namespace of one shard, during one term of its leader."""
 
     term: Term
-    space_limits: tuple[int, int]
-    """The most `(bytes, keys)` that fit on the shard's nodes, as of the last tick."""
+    space_limits: tuple[int, int] = NO_SPACE_LIMIT
+    """The most `(bytes, keys)` that fit on the shard's nodes. It is renewed at each tick, and when `protected` changes."""
+    protected: tuple[int, int] = (-1, -1)
+    """The `(bytes, keys)` that the namespace could not evict when `space_limits` was computed."""
     base_keys: int = UNLIMITED
     """Eviction has fallen behind if the number of keys grows more than `SLACK_KEYS` above this baseline. It equals the
     share or, while the share is exceeded, the lowest number of keys seen in that time.
@@ -145,10 +147,11 @@ class Evictor:
             for namespace in machine.namespaces.evicting:
                 progress = self._progress.get((replica, namespace))
                 if progress is None or progress.term != replica.raft.term:
-                    space = self._limiter.limits_of(replica.shard, namespace)
-                    progress = self._progress[replica, namespace] = EvictionProgress(replica.raft.term, space)
-                elif at_once:
-                    progress.space_limits = self._limiter.limits_of(replica.shard, namespace)
+                    progress = self._progress[replica, namespace] = EvictionProgress(replica.raft.term)
+                protected = machine.namespaces.protected(namespace)
+                if at_once or protected != progress.protected:
+                    progress.protected = protected
+                    progress.space_limits = self._limiter.limits_of(replica.shard, namespace, protected)
                 behind |= self._maybe_evict(replica, machine.table, namespace, progress, at_once=at_once)
         if replica.writes.evictions_only != behind:
             replica.writes.set_evictions_only(behind)
@@ -170,8 +173,8 @@ class Evictor:
             return False
         grown_keys, grown_bytes = used.keys - progress.base_keys, used.record_bytes - progress.base_bytes
         behind = not exhausted and (grown_keys > SLACK_KEYS or grown_bytes > SLACK_BYTES or progress.lacked_victims)
-        capacity = namespaces.capacity(namespace, progress.space_limits)
-        excess = max(0, used.keys - capacity)
+        capacity, evictable = namespaces.capacity(namespace, progress.space_limits), namespaces.evictable(namespace)
+        excess = max(0, evictable.keys - capacity)
         can_share_entry = replica.writes.has_queued and excess >= min(VICTIMS_MIN, capacity // 100)
         due = at_once or (not progress.failed and (behind or progress.evict_again or can_share_entry))
         if progress.awaits_caches and not at_once:
@@ -179,7 +182,8 @@ class Evictor:
         if progress.in_flight or not due:
             return behind
 
-        mean_bytes, needed = 1 + used.record_bytes // max(1, used.keys), excess
+        # Averages only size the batch. `KeyTable.evict` counts the real bytes, and stops when the namespace fits.
+        mean_bytes, needed = 1 + evictable.record_bytes // max(1, evictable.keys), excess
         if 0 < 4 * (victim_bytes := namespaces.demand[namespace].victim_bytes) < mean_bytes:
             # One huge collection can raise the mean far above the size of the keys that are evicted.
             mean_bytes, needed = victim_bytes, max(excess, (used.record_bytes - bytes_max) // victim_bytes)

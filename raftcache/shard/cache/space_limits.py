@@ -16,6 +16,7 @@ from typing import Final
 
 from raftcache.errors import RaftCacheError
 from raftcache.ids import CATALOG_SHARD, NodeId, ShardId
+from raftcache.shard.cache.key_memory import KEY_BYTES, KeyMemory
 from raftcache.shard.cache.space_budgets import CacheHolding, DelayedBudget, PageOverhead, disk_budget, divide_budget
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
@@ -31,6 +32,7 @@ from raftcache.statemachine.model.collection_records import PAGES
 from raftcache.statemachine.model.slots import is_pinned, pinned_slot
 from raftcache.statemachine.tables.keys import KeyTable
 from raftcache.statemachine.tables.namespaces import UNLIMITED, Eviction
+from raftcache.statemachine.tables.usage import KeyTotals
 from raftcache.storage.state.store import StateLost
 from raftcache.storage.wal.wal import Wal
 
@@ -42,8 +44,6 @@ COMPACTION_BYTES_PER_TICK: Final = 3 * MIB
 """A compaction is expected to take 20 s for its checkpoint and its waits, and to copy and verify 30 MiB a second."""
 PROCESS_BYTES: Final = 64 * MIB
 """The memory of a node without keys and buffers."""
-KEY_BYTES: Final = 40
-"""The memory of a key without a TTL or an eviction policy (`benchmarks/features/key_memory.py`)."""
 
 
 @dataclass(slots=True)
@@ -58,8 +58,8 @@ class _MeasuredState:
     page_bytes: int
     file_bytes: int
     reusable_bytes: int
-    evictable_keys: dict[int, int]
-    """The number of keys that may be evicted, by cache."""
+    evictable: dict[int, KeyTotals]
+    """The keys that may be evicted, by cache."""
 
 
 class SpaceLimiter:
@@ -95,14 +95,19 @@ class SpaceLimiter:
         """Returns this node's limits, or None if it has not computed them yet."""
         return self._reports.get(self._registry.node)
 
-    def limits_of(self, shard: ShardId, namespace: int) -> tuple[int, int]:
-        """Returns the most `(bytes, keys)` of a namespace that fit on all nodes of `shard`."""
+    def limits_of(self, shard: ShardId, namespace: int, protected: tuple[int, int] = (0, 0)) -> tuple[int, int]:
+        """Returns the most `(bytes, keys)` of a namespace that fit on all nodes of `shard`.
+
+        `protected` is what the namespace cannot evict now. Its growth since a report is added to that report's limit.
+        Otherwise a fast-growing list would displace all evictable keys before the next report could reserve their minimum.
+        """
         size = keys = UNLIMITED
-        listed = self._registry.metadata.shards.get(shard)
+        listed, holding = self._registry.metadata.shards.get(shard), (shard, namespace)
         for placed in () if listed is None else listed.replicas:
             if (report := self._reports.get(placed.node)) is not None:
-                size = min(size, report.bytes_max.get((shard, namespace), UNLIMITED))
-                keys = min(keys, report.keys_max.get((shard, namespace), UNLIMITED))
+                reported = report.protected.get(holding, protected)
+                size = min(size, report.bytes_max.get(holding, UNLIMITED) + max(0, protected[0] - reported[0]))
+                keys = min(keys, report.keys_max.get(holding, UNLIMITED) + max(0, protected[1] - reported[1]))
         return size, keys
 
     def causes(self, namespace: int) -> list[str]:
@@ -159,6 +164,8 @@ class SpaceLimiter:
         report = self._reports[self._registry.node] = SpaceReport(sum([each.used_bytes for each in states.values()]))
         self._limit_disk(report, states, file_bytes=lasting, temporary_bytes=total - lasting)
         self._limit_memory(report, states)
+        for shard, number in report.bytes_max | report.keys_max:
+            report.protected[shard, number] = states[shard].table.namespaces.protected(number)
         for namespace in self._registry.metadata.namespaces.by_name.values():
             for resource in report.reached.get(namespace.number, ()):
                 if (namespace.name, resource) not in self._announced:
@@ -178,7 +185,7 @@ class SpaceLimiter:
         size -= sum([namespaces.usage(number).record_bytes for number in namespaces.dropped_with_keys()])
         caches = [each for each in namespaces.evicting if not is_pinned(each) or table.owned[pinned_slot(each)]]
         slots = sum([hi - lo for lo, hi in replica.machine.ranges])
-        evictable = {number: table.evictable_keys(number) for number in caches}
+        evictable = {number: namespaces.evictable(number) for number in caches}
         return _MeasuredState(replica, table, slots, max(0, size), pages, file_bytes, reusable, evictable)
 
     def _limit_disk(
@@ -209,7 +216,7 @@ class SpaceLimiter:
             if storage.shard_bytes_max:
                 # Writes stop at 90 %, where records in the memtable count twice.
                 _limit_bytes(report, "storage.shard_bytes_max", storage.shard_bytes_max * 7 // 10, {shard: state})
-            if state.evictable_keys and spare < space // 3:
+            if state.evictable and spare < space // 3:
                 self._maybe_shrink_file(state, states)
 
     def _maybe_shrink_file(self, state: _MeasuredState, states: dict[ShardId, _MeasuredState]) -> None:
@@ -249,11 +256,12 @@ class SpaceLimiter:
         page cache. They get less, down to a quarter of that, if the free memory nears its reserve.
         """
         env, reserve = self._env, self._env.settings.memory_reserve_bytes
+        memory = {shard: KeyMemory(state.table) for shard, state in states.items()}
         used = sum(
             [
-                usage.keys * _memory_per_key(state.table, number)
-                for state in states.values()
-                for number, usage in state.table.usage.items()
+                memory[shard].total(number)
+                for shard, state in states.items()
+                for number in state.table.usage
                 if number != PAGES and not state.table.namespaces.is_dropped(number)
             ]
         )
@@ -266,15 +274,16 @@ class SpaceLimiter:
         if budget - used > MEMORY_MARGIN_BYTES:
             return
         holdings = [
-            CacheHolding(shard, state.slots, number, keys * _memory_per_key(state.table, number))
+            CacheHolding(shard, state.slots, number, memory[shard].evictable(number))
             for shard, state in states.items()
-            for number, keys in state.evictable_keys.items()
+            for number in state.evictable
         ]
         for (shard, number), growth in divide_budget(budget, holdings, used=used).items():
-            table = states[shard].table
-            keys = table.namespaces.usage(number).keys
-            limit = report.keys_max[shard, number] = keys + growth // _memory_per_key(table, number)
-            _note_if_reached(report, number, "memory", evictable=table.evictable_keys(number), growth=limit - keys)
+            keys = states[shard].evictable[number].keys
+            added = growth * max(1, keys) // max(KEY_BYTES, memory[shard].evictable(number))
+            # One key always fits, so that no key is evicted to make room for itself.
+            report.keys_max[shard, number] = states[shard].table.namespaces.protected(number)[1] + max(1, keys + added)
+            _note_if_reached(report, number, "memory", evictable=keys, growth=added)
 
 
 def _limit_bytes(report: SpaceReport, resource: str, budget: int, states: dict[ShardId, _MeasuredState]) -> None:
@@ -283,13 +292,14 @@ def _limit_bytes(report: SpaceReport, resource: str, budget: int, states: dict[S
     if budget - used > DISK_MARGIN_BYTES:
         return
     for shard, state in states.items():
-        for number in state.evictable_keys:
-            size = state.table.evictable_bytes(number)
-            holdings.append(CacheHolding(shard, state.slots, number, size))
+        for number, evictable in state.evictable.items():
+            holdings.append(CacheHolding(shard, state.slots, number, evictable.record_bytes))
     for (shard, number), growth in divide_budget(budget, holdings, used=used).items():
         size = states[shard].table.namespaces.usage(number).record_bytes
         report.bytes_max[shard, number] = min(size + growth, report.bytes_max.get((shard, number), UNLIMITED))
-        _note_if_reached(report, number, resource, evictable=states[shard].table.evictable_bytes(number), growth=growth)
+        _note_if_reached(
+            report, number, resource, evictable=states[shard].evictable[number].record_bytes, growth=growth
+        )
 
 
 def _note_if_reached(report: SpaceReport, namespace: int, resource: str, *, evictable: int, growth: int) -> None:
@@ -304,22 +314,13 @@ def _serves_slots(replica: Replica) -> bool:
 
 
 def _file_bytes_without_quota(state: _MeasuredState) -> int:
-    """Returns the part of the file that belongs to caches without a byte quota. Only they leave room for a copy."""
-    shares = state.table.namespaces.shares
-    sizes = {number: state.table.namespaces.usage(number).record_bytes for number in shares}
-    unlimited = sum([sizes[number] for number in state.evictable_keys if shares[number].bytes_max == UNLIMITED])
-    return state.file_bytes * unlimited // max(1, sum(sizes.values()))
+    """Returns the part of the file that caches without a byte quota may evict. Only they leave room for a copy."""
+    namespaces = state.table.namespaces
+    unlimited = [of for number, of in state.evictable.items() if namespaces.shares[number].bytes_max == UNLIMITED]
+    return (
+        state.file_bytes * sum([of.record_bytes for of in unlimited]) // max(1, namespaces.total_usage().record_bytes)
+    )
 
 
 def _is_mostly_cache(state: _MeasuredState) -> bool:
-    return 2 * sum(map(state.table.evictable_bytes, state.evictable_keys)) > state.used_bytes
-
-
-def _memory_per_key(table: KeyTable, namespace: int) -> int:
-    """Estimates the mean bytes of memory that a key of the namespace takes, once its eviction order is complete."""
-    used, policy = table.namespaces.usage(namespace), table.eviction_policies.get(namespace)
-    for_ttls = table.expiries.of(namespace).memory_bytes() // used.keys if used.expiring else 0
-    if for_pages := KEY_BYTES * table.namespaces.usage(PAGES).keys * used.record_bytes:
-        # The pages of collections are counted only for the whole shard, so its namespaces share them by size.
-        for_pages //= used.keys * sum([each.record_bytes for number, each in table.usage.items() if number != PAGES])
-    return KEY_BYTES + for_ttls + for_pages + (0 if policy is None else policy.queues.memory_per_key())
+    return 2 * sum([each.record_bytes for each in state.evictable.values()]) > state.used_bytes

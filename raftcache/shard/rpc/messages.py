@@ -239,6 +239,8 @@ class SpaceReport(Struct):
     keys_max: dict[tuple[ShardId, int], U64] = {}
     reached: dict[int, list[str]] = {}
     """The resources whose limit a namespace has reached, by its number."""
+    protected: dict[tuple[ShardId, int], tuple[U64, U64]] = {}
+    """The `(bytes, keys)` within each limit that could not be evicted at the time of the report. Release 0.5 sends none."""
 
 
 SPACE_LIMITS: Final = Rpc(151, None, SpaceReport | None, timeout_ms=1000)

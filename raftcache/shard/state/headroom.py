@@ -35,10 +35,7 @@ def lacking_headroom(env: Env, registry: ReplicaRegistry) -> tuple[int, str]:
             continue
         table, size = replica.machine.namespaces, replica.space.state_bytes
         used = {each.number: table.usage(each.number).record_bytes for each in metadata.namespaces.by_name.values()}
-        total, cached = (
-            sum(used.values()),
-            sum(map(replica.machine.table.evictable_bytes, used.keys() & table.evicting)),
-        )
+        total, cached = sum(used.values()), sum([table.evictable(number).record_bytes for number in used])
         share = cached / total if total else float(bool(table.evicting))
         evictable, has_cache = size * share, has_cache or share > 0
         with suppress(StateLost):  # The replica meets the same error at its next step.

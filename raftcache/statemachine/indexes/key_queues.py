@@ -13,7 +13,7 @@ from array import array
 from collections.abc import Iterator
 from typing import Final
 
-from raftcache.statemachine.indexes.packed_keys import SEPARATOR, escape, packed_bytes, unescape, untracked
+from raftcache.statemachine.indexes.packed_keys import SEPARATOR, escape, unescape, untracked
 
 NO_HANDLE: Final = 0
 """The handle that stands for a key that is in no queue."""
@@ -57,11 +57,6 @@ class KeyQueues:
         """Links each used handle to the next handle in its bucket, and each free handle to the next free handle."""
         self._free = NO_HANDLE
         """The first of the handles that were discarded and can be used again."""
-
-    def memory_per_key(self) -> int:
-        """Estimates the mean bytes of memory that a key takes. Unused handles do not count."""
-        key_bytes = packed_bytes(self._pages) - len(self._pages) * len(_EMPTY_PAGE)
-        return HANDLE_BYTES + key_bytes // max(1, self.count)
 
     def handle_of(self, key: bytes) -> int:
         """Returns the handle of `key`, or `NO_HANDLE` if the key is in no queue."""

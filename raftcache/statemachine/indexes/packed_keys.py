@@ -27,11 +27,5 @@ def escape(key: bytes) -> bytes:
     return key.replace(b"\xfe", b"\xfe\x00").replace(SEPARATOR, b"\xfe\x01")
 
 
-def packed_bytes(blocks: list[bytes]) -> int:
-    """Estimates the total length of `blocks` from at most 512 of them. There must be at least one."""
-    sample = blocks[:: 1 + len(blocks) // 512]
-    return sum(map(len, sample)) * len(blocks) // len(sample)
-
-
 def unescape(escaped: bytes) -> bytes:
     return escaped.replace(b"\xfe\x01", SEPARATOR).replace(b"\xfe\x00", b"\xfe")

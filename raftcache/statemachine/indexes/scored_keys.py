@@ -9,7 +9,7 @@ from bisect import bisect_right
 from collections.abc import Iterator
 from typing import Final
 
-from raftcache.statemachine.indexes.packed_keys import SEPARATOR, escape, packed_bytes, unescape, untracked
+from raftcache.statemachine.indexes.packed_keys import SEPARATOR, escape, unescape, untracked
 
 SCORE_BYTES: Final = 8
 BLOCK_BYTES_MAX: Final = 4096
@@ -31,10 +31,6 @@ class ScoredKeySet:
         """
         self._score_min = 0
         """No key in the set has a lower score than this. So a search for lower scores can end without reading a block."""
-
-    def memory_bytes(self) -> int:
-        """Estimates the memory that the set takes."""
-        return packed_bytes(self._blocks)
 
     def has(self, score: int, key: bytes) -> bool:
         item = _item(score, key)

@@ -78,8 +78,7 @@ def root_head_of(record: bytes | None) -> bytes:
 
 def last_page_number_of(root: bytes) -> int:
     """Returns the highest page number that a collection has ever used, or 0. `root` may be just its `ROOT_HEAD`."""
-    number: int = ROOT_HEAD.unpack_from(root)[3]
-    return number
+    return int.from_bytes(root[ROOT_HEAD_BYTES - _NUMBER_BYTES : ROOT_HEAD_BYTES], "big")
 
 
 def field_times_of_root(root: bytes) -> FieldTimes | None:

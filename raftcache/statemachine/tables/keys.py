@@ -94,7 +94,6 @@ from raftcache.statemachine.model.ttl import FOREVER, FieldTimes, Lifetime
 from raftcache.statemachine.tables.changes import ChangeKind, ChangeList
 from raftcache.statemachine.tables.lease_terms import LEASE_TERMS
 from raftcache.statemachine.tables.namespace_table import NamespaceTable
-from raftcache.statemachine.tables.namespaces import Eviction
 from raftcache.statemachine.tables.state_hash import StateHash
 from raftcache.statemachine.tables.state_indexes import StateIndexes
 from raftcache.statemachine.tables.usage import NamespaceUsage
@@ -151,6 +150,8 @@ class KeyTable:
         """
         self.usage = usage
         """The keys and bytes that each namespace holds, by namespace number."""
+        for number in usage.keys() & indexes.usage.keys():
+            usage[number].set_breakdown(indexes.usage[number])
         self.namespaces = NamespaceTable(usage)
         self.namespaces.load(records.stored)
         self.idempotency = IdempotencyTable(records, indexes.idempotency, self._on_segment_written)
@@ -405,18 +406,6 @@ class KeyTable:
             if not in_log:
                 self.hits.setdefault(namespace, []).append(key)
 
-    def evictable_keys(self, namespace: int) -> int:
-        """Estimates how many keys of a namespace its policy may evict. It must have a policy."""
-        used, policy = self.namespaces.usage(namespace), self.eviction_policies.get(namespace)
-        if self.namespaces.evicting[namespace] is Eviction.TTL:
-            return used.expiring
-        return policy.queues.count if policy is not None and policy.complete else used.keys
-
-    def evictable_bytes(self, namespace: int) -> int:
-        """Estimates the size of the `evictable_keys`, as if all keys were equally large."""
-        used = self.namespaces.usage(namespace)
-        return used.record_bytes * self.evictable_keys(namespace) // max(1, used.keys)
-
     def evict(self, keys: list[bytes], namespace: int, chosen_at: Revision, space: tuple[int, int]) -> None:
         """Evicts the stored `keys` in order, at one revision, until the namespace fits its `NamespaceTable.limits`.
 
@@ -424,7 +413,7 @@ class KeyTable:
         It stops after `MAINTENANCE_RECORD_BYTES_MAX` bytes of records.
         """
         prefix, revision = data_prefix(namespace), Revision(self.revision + 1)
-        needs_ttl = self.namespaces.evicting[namespace] is Eviction.TTL
+        needs_ttl = namespace in self.namespaces.volatile
         share, used = self.namespaces.shares[namespace], self.namespaces.usage(namespace)
         bytes_max, keys_max = self.namespaces.limits(namespace, space)
         read_bytes = 0
@@ -687,26 +676,25 @@ class KeyTable:
             added = 1
         else:
             slot_hash.subtract(old)
-            used.record_bytes -= record_footprint(len(key), old)
             if old[1]:
                 old_expiry_ms, old_lease, old_times = expiry_of(old), lease_of(old), field_times_of(old)
                 if old[1] & COLLECTION and not self.is_filling:
                     self._maybe_release_pages(slot, old, new)
+            used.count(len(key), old, -1, old_expiry_ms, old_lease)
         if new is None:
             self.fingerprints.remove(record_key)
             added = -1
             self._count_removal(kind, namespace)
         else:
             slot_hash.add(new)
-            used.record_bytes += record_footprint(len(key), new)
             if new[1]:
                 new_expiry_ms, new_lease, new_times = expiry_of(new), lease_of(new), field_times_of(new)
+            used.count(len(key), new, 1, new_expiry_ms, new_lease)
         if self.split_copy_tracker is not None:
             self.split_copy_tracker.on_changed(record_key, 0 if new is None else len(new), old is None)
         self.records.set(record_key, new, old)
         self.work_bytes += RECORD_WORK_BYTES if new is None else RECORD_WORK_BYTES + len(new)
         if added:
-            used.keys += added
             if added > 0 and is_pinned(namespace) and (stats := self.namespaces.stats.get(namespace)) is not None:
                 stats.creations += 1
             if namespace in self.slot_indexes:
@@ -762,9 +750,7 @@ class KeyTable:
         if new_ms:
             order.add(new_ms, key)
         if not (old_ms and new_ms):
-            added = 1 if new_ms else -1
-            self.usage[namespace].expiring += added
-            self.expiring += added
+            self.expiring += 1 if new_ms else -1
 
     # --- Collections --------------------------------------------------------------------------------------------------
 

@@ -20,7 +20,6 @@ from struct import Struct
 from typing import Final
 
 from raftcache.errors import NamespaceChanged, QuotaExceeded, Unavailable
-from raftcache.statemachine.model.collection_records import PAGES
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, FIRST_NAMED_NAMESPACE
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.model.results import Failure
@@ -37,7 +36,7 @@ from raftcache.statemachine.tables.namespaces import (
     QuotaAllocation,
     QuotaShare,
 )
-from raftcache.statemachine.tables.usage import NamespaceUsage
+from raftcache.statemachine.tables.usage import KeyTotals, NamespaceUsage
 
 CREATIONS_TAG_BYTES: Final = 8
 """The number of leading bytes of `NamespaceTable.key_set_tag_of` that change only when a key is created."""
@@ -96,6 +95,8 @@ class NamespaceTable:
         """The numbers of the namespaces that have a quota."""
         self.evicting: dict[int, Eviction] = {}
         """The eviction policy of each namespace that has one, by number."""
+        self.volatile: set[int] = set()
+        """The numbers of the namespaces that evict only keys with a TTL."""
         self.adopt(FIRST_ALLOCATION)
 
     def adopt(self, allocation: QuotaAllocation) -> None:
@@ -115,12 +116,27 @@ class NamespaceTable:
         self._usable_since = {each.number: each.renamed_epoch for each in listed if not each.suspended_epoch}
         self.limited = {number for number, of in self.shares.items() if min(of.bytes_max, of.keys_max) < UNLIMITED}
         self.evicting = {each.number: each.eviction for each in listed if each.eviction is not Eviction.NONE}
+        self.volatile = {each.number for each in listed if each.eviction.is_volatile}
 
     # --- Usage --------------------------------------------------------------------------------------------------------
 
     def usage(self, number: int) -> NamespaceUsage:
         """Returns the keys and bytes that this shard holds of the namespace `number`."""
         return self._usage.get(number) or NamespaceUsage()
+
+    def evictable(self, number: int) -> KeyTotals:
+        """Returns the totals of the keys that the namespace's policy may evict."""
+        if number not in self.evicting:
+            return KeyTotals()
+        used = self.usage(number)
+        return used.volatile if number in self.volatile else used.volatile.plus(used.permanent)
+
+    def protected(self, number: int) -> tuple[int, int]:
+        """Returns the `(bytes, keys)` that the namespace's policy may not evict. It must have a policy."""
+        used = self.usage(number)
+        if number in self.volatile:
+            return used.record_bytes - used.volatile.record_bytes, used.keys - used.volatile.keys
+        return used.leased.record_bytes, used.leased.keys
 
     def total_usage(self) -> NamespaceUsage:
         """Returns the keys and bytes of all namespaces together, without leases, locks and what was flushed or dropped."""
@@ -146,13 +162,11 @@ class NamespaceTable:
     def keys_within(self, number: int, bytes_max: int) -> int:
         """Estimates how many keys of the namespace `number` fit into `bytes_max` bytes of records, but at least 1.
 
-        It subtracts the size of collection pages, because removing a key reads none of them. That size is known only
-        for the whole shard, so the estimate is too high if another namespace has many pages.
+        Collections with pages do not count, because removing a key reads none of its pages. The result is based on an
+        average, so use it only to size a batch whose work is also limited by the bytes that it really reads.
         """
         used = self.usage(number)
-        # A page counts for up to a half more in its collection's quota than as a record.
-        own_bytes = used.record_bytes - 3 * self.usage(PAGES).record_bytes // 2
-        return max(1, bytes_max * used.keys // max(1, own_bytes))
+        return max(1, bytes_max * used.keys // max(1, used.record_bytes - used.paged_bytes()))
 
     def excess(self, number: int) -> tuple[int, int]:
         """Returns the `(bytes, keys)` by which an existing namespace exceeds its quota share; negative if it has room."""
@@ -170,12 +184,14 @@ class NamespaceTable:
         return min(share.bytes_max, space[0]), min(share.keys_max, space[1])
 
     def capacity(self, number: int, space: tuple[int, int] = NO_SPACE_LIMIT) -> int:
-        """Returns how many keys of the namespace's mean size fit into its `limits`.
+        """Returns how many evictable keys of their mean size fit into the `limits`, beside the protected keys.
 
-        The result is below the current key count exactly if the namespace exceeds them.
+        The result is below the current number of evictable keys exactly if the namespace exceeds its limits.
         """
-        (bytes_max, keys_max), used = self.limits(number, space), self.usage(number)
-        return min(keys_max, bytes_max * max(1, used.keys) // max(1, used.record_bytes))
+        (bytes_max, keys_max), (protected_bytes, protected_keys) = self.limits(number, space), self.protected(number)
+        evictable = self.evictable(number)
+        by_size = (bytes_max - protected_bytes) * max(1, evictable.keys) // max(1, evictable.record_bytes)
+        return min(keys_max - protected_keys, by_size)
 
     def is_dropped(self, number: int) -> bool:
         """Returns whether the namespace once existed and has been dropped."""

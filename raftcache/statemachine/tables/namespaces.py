@@ -34,6 +34,11 @@ class Eviction(IntEnum):
     S3FIFO = 2
     TTL = 3
 
+    @property
+    def is_volatile(self) -> bool:
+        """Whether the policy evicts only keys with a TTL."""
+        return self is Eviction.TTL
+
 
 @dataclass(slots=True, frozen=True)
 class Namespace:

@@ -31,9 +31,13 @@ from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.tables.meta import AppliedState
 from raftcache.statemachine.tables.namespace_table import NamespaceTable
 from raftcache.statemachine.tables.namespaces import Eviction
+from raftcache.statemachine.tables.usage import UsageBreakdown, breakdown_of, count_usage
 
 STEP_RECORDS: Final = 4 * BLOCK_KEYS
 """The number of records that one step indexes. That takes 0.2 ms, or 3 ms with TTLs and an eviction order."""
+
+IndexStep = list[tuple[bytes, bytes]] | UsageBreakdown
+"""The next `(record key, record)` of one table in key order, or after the last record the totals of all keys."""
 
 
 class StateIndexes:
@@ -57,6 +61,7 @@ class StateIndexes:
         self.expiries = ExpiryIndex()
         self.idempotency = IdempotencyIndex()
         self.eviction_policies: dict[int, EvictionPolicy] = {}
+        self.usage: UsageBreakdown = {}
         self._is_wanted = is_wanted
         self._has_memory = has_memory
         self._record_count = self._revision = 0
@@ -72,6 +77,7 @@ class StateIndexes:
         for key, segment in records.scan(TABLE_IDEMPOTENCY, table_end(TABLE_IDEMPOTENCY)):
             unseal(key, segment)
             indexes.add([(key, segment)])
+        indexes.add(breakdown_of(count_usage(records)))
         return indexes
 
     @property
@@ -92,8 +98,14 @@ class StateIndexes:
     def on_preloaded(self, percent: int) -> None:
         self.preloaded_percent = percent
 
-    def add(self, records: list[tuple[bytes, bytes]]) -> None:
-        """Indexes the next `(record key, record)` of one table, in key order. The records need no values or bodies."""
+    def add(self, step: IndexStep) -> None:
+        """Indexes the next step of the verification. The records need no values or bodies."""
+        if isinstance(step, dict):
+            self.usage = step
+        else:
+            self._add_records(step)
+
+    def _add_records(self, records: list[tuple[bytes, bytes]]) -> None:
         if self.abandoned or not self._is_wanted():
             self.abandon()
             return

@@ -12,6 +12,7 @@ from contextlib import closing, suppress
 
 from raftcache.errors import Corruption
 from raftcache.formats import JsonFormat
+from raftcache.statemachine.tables.usage import UsageBreakdown
 from raftcache.statemachine.verification import require_intact
 from raftcache.storage.fs.child_process import open_channel
 from raftcache.storage.fs.page_cache import REQUEST_BYTES
@@ -20,9 +21,11 @@ from raftcache.storage.lmdb.pages import CommitReader
 
 INTACT = b"intact\n"
 DAMAGED = b"damaged: "
-VerifierStep = int | list[tuple[bytes, bytes]]
-"""The percentage of the file that is preloaded into the page cache, or the next verified records."""
-STEP: JsonFormat[VerifierStep] = JsonFormat("a step of a verification", VerifierStep, ChildProcessError)
+VerifierStep = int | list[tuple[bytes, bytes]] | UsageBreakdown
+"""The percentage of the file that is preloaded into the page cache, the next verified records, or their totals."""
+STEP: JsonFormat[VerifierStep] = JsonFormat(
+    "a step of a verification", VerifierStep, ChildProcessError, sort_keys=False
+)
 
 
 def verdict_on(

@@ -19,7 +19,7 @@ from raftcache.statemachine.collections.collection import new_collection
 from raftcache.statemachine.collections.field_map import FieldMap
 from raftcache.statemachine.model.results import ValueType
 from raftcache.statemachine.model.slots import pinned_slot
-from raftcache.statemachine.operations import Put, WriteResult
+from raftcache.statemachine.operations import Put, PutMany, WriteResult
 from raftcache.statemachine.tables.namespaces import Eviction
 from raftcache.storage.state.incoming_snapshot import IncomingSnapshotFile
 from tests.framework.nodes.cluster import SETTINGS, SHARD, InProcessCluster, InProcessNode, administer
@@ -113,6 +113,15 @@ class SmallNodes:
         return administer(self.nodes, self.admin.describe(name))[0].limited_by
 
 
+def cache_with_sessions(cluster: SmallNodes, sessions: int) -> int:
+    """Creates the namespace `cache` with the policy `ttl` and small keys that have a TTL, and returns its number."""
+    cluster.create("cache", Eviction.TTL)
+    number = cluster.small.engine.metadata.namespaces.named("cache").number
+    keys = [b"s%d" % each for each in range(sessions)]
+    cluster.nodes.ask(cluster.small, PutMany(keys, keys, 1 << 30, number), shard=SHARD)
+    return number
+
+
 def file_bytes(node: InProcessNode) -> int:
     return sum(each.state.allocated_bytes() for each in node.engine.replicas.values())
 
@@ -144,6 +153,37 @@ def test_a_cache_with_nothing_to_evict_is_not_said_to_evict(limit: dict[str, int
     assert (160, []) == (cluster.write("cache", 160), cluster.causes("cache"))
     cluster.write("cache", 20, ttl_ms=1 << 30)
     assert cluster.causes("cache")
+
+
+def test_large_keys_without_a_ttl_do_not_displace_small_sessions() -> None:
+    """The sessions take less than a cache's minimum, so they stay, even while the other keys outgrow the last report."""
+    cluster = SmallNodes()
+    cache_with_sessions(cluster, 300)
+    assert 300 + 152 == cluster.write("cache", 152, per_tick=4)
+
+
+@pytest.mark.slow
+def test_large_keys_with_a_ttl_give_way_to_another_namespace() -> None:
+    """They are few among many small keys, but take most of the space, so they must not count as average keys."""
+    cluster = SmallNodes()
+    number, keys = cache_with_sessions(cluster, 1), [b"%d" % each for each in range(1000)]
+    cluster.nodes.ask(cluster.small, PutMany(keys, keys, 0, number), shard=SHARD)
+    cluster.create("kept", Eviction.NONE)
+    for key in range(10):
+        cluster.nodes.ask(cluster.small, Put(b"large%d" % key, bytes(40_000), ttl_ms=1 << 30, namespace=number))
+        cluster.tick(5)
+    cluster.write("kept", 70)
+    assert 1003 < cluster.keys("cache") < 1008
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+def test_the_memory_of_large_collections_is_not_charged_to_sessions() -> None:
+    """The pages of hashes without a TTL exceed the budget, and the sessions fit into a cache's minimum."""
+    cluster = SmallNodes(memory_bytes_max=EngineSettings().memory_reserve_bytes + PROCESS_BYTES + 20_000)
+    cluster.disk_bytes *= 100
+    cache_with_sessions(cluster, 10)
+    assert 35 == cluster.write_hashes("cache", 25, fields=80)
 
 
 @pytest.mark.slow

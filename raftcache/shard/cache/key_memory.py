@@ -1,0 +1,54 @@
+"""Computes the memory that the indexes of a replica take for its keys, from the counters in `NamespaceUsage`.
+
+The heap cannot be measured per namespace, so each index is charged a measured constant per key, plus the key's length
+if it holds the key (`benchmarks/features/key_memory.py`).
+"""
+
+from typing import Final
+
+from raftcache.statemachine.indexes.key_queues import HANDLE_BYTES
+from raftcache.statemachine.indexes.scored_keys import SCORE_BYTES
+from raftcache.statemachine.model.collection_records import PAGES
+from raftcache.statemachine.tables.keys import KeyTable
+from raftcache.statemachine.tables.namespaces import Eviction
+from raftcache.statemachine.tables.usage import KeyTotals
+
+KEY_BYTES: Final = 40
+"""The memory of a page of a collection, or of a key without a TTL or an eviction policy."""
+EXPIRY_BYTES: Final = SCORE_BYTES + 1
+"""The memory of a key in the expiry index, beyond its length."""
+
+
+class KeyMemory:
+    """The bytes of memory that a replica's keys take at one moment, assuming that its eviction orders are complete."""
+
+    def __init__(self, table: KeyTable) -> None:
+        self._namespaces = table.namespaces
+        self._pages = table.namespaces.usage(PAGES)
+        # Pages that await garbage collection must not be charged to the remaining collections.
+        self._paged_bytes = max(1, self._pages.record_bytes, sum([each.paged_bytes() for each in table.usage.values()]))
+
+    def total(self, namespace: int) -> int:
+        """Returns the memory of all keys of a namespace. Each leased key is charged as if it also had a TTL."""
+        used = self._namespaces.usage(namespace)
+        expiring = used.volatile.plus(used.leased)
+        return self._of_records(expiring.plus(used.permanent)) + _of_expiries(expiring) + self._of_order(namespace)
+
+    def evictable(self, namespace: int) -> int:
+        """Returns the memory of the keys that the namespace's policy may evict."""
+        expiring, evictable = self._namespaces.usage(namespace).volatile, self._namespaces.evictable(namespace)
+        return self._of_records(evictable) + _of_expiries(expiring) + self._of_order(namespace)
+
+    def _of_records(self, totals: KeyTotals) -> int:
+        # A page does not name its namespace, so the collections that have pages share them by size.
+        return KEY_BYTES * (totals.keys + self._pages.keys * totals.paged_bytes // self._paged_bytes)
+
+    def _of_order(self, namespace: int) -> int:
+        if self._namespaces.evicting.get(namespace) is Eviction.TTL:
+            return 0
+        evictable = self._namespaces.evictable(namespace)
+        return HANDLE_BYTES * evictable.keys + evictable.key_bytes
+
+
+def _of_expiries(totals: KeyTotals) -> int:
+    return EXPIRY_BYTES * totals.keys + totals.key_bytes
