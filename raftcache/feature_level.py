@@ -35,6 +35,9 @@ MID_ENTRY_CHECKPOINTS: Final = 2
 LARGE_BITMAPS: Final = 2
 """A bitmap may exceed `limits.value_bytes_max`. Release 0.5.0 could neither change nor export such a key."""
 
+WRITE_LIMITS: Final = 2
+"""A cache rejects a write that it would have to evict immediately (`SetWriteLimit`)."""
+
 NEWEST: int = 2
 """The highest level that this release supports. It is not `Final`, so that compiled tests can make up another."""
 FIRST_RELEASES: Final = {1: "0.5.0", 2: "0.6.0"}

@@ -367,8 +367,7 @@ class ReplicaReader:
     def has_space(self, namespace: int, size: int) -> bool:
         """Returns whether the disks accept new data, and `size` more bytes fit into the quota of `namespace`."""
         namespaces = self._machine.namespaces
-        is_limited = namespace in namespaces.limited and namespace not in namespaces.evicting
-        exceeds_quota = is_limited and namespaces.excess(namespace)[0] + size > 0
+        exceeds_quota = namespace in namespaces.limited and size > namespaces.room(namespace)[0]
         return not (exceeds_quota or self._engine.space_guard.growth_refusal(self._replica))
 
     def reserve_space(self, commit_id: bytes, size: CommitSize, *, grows: bool) -> None:

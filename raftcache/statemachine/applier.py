@@ -403,7 +403,8 @@ class EntryApplier:
             for at in range(lo, hi):
                 if at and table.work_bytes >= self.pause_at:
                     yield
-                over_quota = namespace_refusal or table.over_quota({keys[at]: values[at]}, namespace)
+                lifetimes = {keys[at]: table.fixed_lifetime(puts.ttl_ms, namespace)}
+                over_quota = namespace_refusal or table.over_quota({keys[at]: values[at]}, lifetimes, namespace)
                 if over_quota is None and owned[slots[at]]:
                     yield from self._put_all(puts, slots, at, at + 1)
                 else:

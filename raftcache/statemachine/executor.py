@@ -48,6 +48,7 @@ from raftcache.statemachine.operations import (
     SessionResult,
     SetCachedSlots,
     SetNamespaces,
+    SetWriteLimit,
     SplitOperation,
     Transaction,
     WriteResult,
@@ -125,6 +126,9 @@ class OperationExecutor:
                 return CloseSessionResult(keys.revision, closed)
             case SetNamespaces():
                 return InternalResult(keys.revision, operation.execute(keys.namespaces))
+            case SetWriteLimit():
+                operation.execute(keys.namespaces)
+                return InternalResult(keys.revision)
             case SetCachedSlots():
                 self._ownership.cached_slots = operation.bitmap
                 self._ownership.delegation_ms = operation.delegation_ms if operation.bitmap else 0
@@ -156,7 +160,7 @@ class OperationExecutor:
         """
         state = WriteSet(self._keys, operation.namespace)
         result = operation.evaluate(state)
-        if refusal := self._keys.over_quota(state.writes, operation.namespace, state.collections):
+        if refusal := self._keys.over_quota(state.writes, state.lifetimes, operation.namespace, state.collections):
             return refusal
         result.revision = state.revision_after
         state.commit()

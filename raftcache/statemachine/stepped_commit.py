@@ -25,6 +25,7 @@ from raftcache.statemachine.model.results import CommitResult, Failure
 from raftcache.statemachine.operations import Delete, KeyOperation, OptimisticCommit, Put, Touch
 from raftcache.statemachine.operations.operation import LOOKUPS_AT_ONCE
 from raftcache.statemachine.tables.keys import RECORD_WORK_BYTES, KeyTable, record_keys_of
+from raftcache.statemachine.tables.namespace_table import QuotaCharge
 from raftcache.statemachine.tables.write_set import WriteSet
 
 STEP_VALUE_BYTES: Final = 4 << 20
@@ -55,8 +56,7 @@ class SteppedCommit:
         """The first step that the current pass has not run yet."""
         self._table = table
         self._commit = commit
-        self._added_bytes = 0
-        self._added_keys = 0
+        self._charge = QuotaCharge()
 
     def steps(self) -> Iterator[list[bytes]]:
         """Yields before each step, with the keys of the records that it will read if the store is cold."""
@@ -79,7 +79,7 @@ class SteppedCommit:
         except (InvalidRequest, Unavailable) as refusal:
             self.result = Failure(refusal.reason, refusal.message)
             return
-        if failure := table.quota_refusal(namespace, added_bytes=self._added_bytes, added_keys=self._added_keys):
+        if failure := table.quota_refusal(namespace, self._charge):
             self.result = failure
             return
         self.is_writing, self.next_step = True, FIRST_STEP
@@ -140,11 +140,11 @@ class SteppedCommit:
         if self.is_writing:
             state.commit()
         elif step.namespace in self._table.namespaces.limited:
-            added = self._table.added_to_quota(state.writes, step.namespace, state.collections)
-            if isinstance(added, Failure):
-                raise _Refused(added)
-            self._added_bytes += added[0]
-            self._added_keys += added[1]
+            failure = self._table.add_charge(
+                self._charge, state.writes, state.lifetimes, step.namespace, state.collections
+            )
+            if failure is not None:
+                raise _Refused(failure)
 
 
 def read_part(table: KeyTable, commit: OptimisticCommit, number: int) -> OptimisticCommit:

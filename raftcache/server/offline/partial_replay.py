@@ -262,7 +262,8 @@ class _PartialReplay:
             return True
         namespaces = self._machine.namespaces
         for number in {namespace_of(key) for key in written} & namespaces.limited:
-            if number not in namespaces.evicting or number in self._exhausted:
+            # Whether the replicas have refused the write may depend on keys that are lost.
+            if number not in namespaces.evicting or number in self._exhausted or number in namespaces.write_limits:
                 return False
         return _is_plain_put(operation) or (_depends_only_on_its_key(operation) and self._is_known(written[0]))
 

@@ -11,6 +11,7 @@ Rules of this file:
   entries;
 - victims that clients have in their caches are recalled and left for later. If there are no others, writes go on, and
   beyond the slack all copies of the namespace end. So it overshoots by the writes of at most one delegation;
+- a write that would be its own victim is rejected when it is applied, by the write limit that the leader keeps current;
 - nothing is proposed while the log has no free space.
 """
 
@@ -19,6 +20,7 @@ from functools import partial
 from typing import Final
 
 from raftcache.errors import RaftCacheError
+from raftcache.feature_level import WRITE_LIMITS
 from raftcache.ids import Term
 from raftcache.shard.cache.eviction_warmup import EvictionWarmup
 from raftcache.shard.cache.space_limits import SpaceLimiter
@@ -30,7 +32,7 @@ from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.raft_groups.space_guard import SpaceGuard
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.routing.internal_proposals import InternalProposals
-from raftcache.statemachine.operations import Evict, Result
+from raftcache.statemachine.operations import Evict, Result, SetWriteLimit
 from raftcache.statemachine.tables.keys import KeyTable
 from raftcache.statemachine.tables.namespaces import NO_SPACE_LIMIT, UNLIMITED, Eviction
 
@@ -74,6 +76,7 @@ class EvictionProgress:
     base_bytes: int = UNLIMITED
     """Like `base_keys`, but in bytes."""
     in_flight: bool = False
+    is_setting_write_limit: bool = False
     failed: bool = False
     """Whether the last `Evict` failed. The next one then waits for a tick, to avoid a busy loop."""
     evict_again: bool = False
@@ -152,11 +155,33 @@ class Evictor:
                 if at_once or protected != progress.protected:
                     progress.protected = protected
                     progress.space_limits = self._limiter.limits_of(replica.shard, namespace, protected)
+                    self._maybe_set_write_limit(replica, machine.table, namespace, progress)
                 behind |= self._maybe_evict(replica, machine.table, namespace, progress, at_once=at_once)
         if replica.writes.evictions_only != behind:
             replica.writes.set_evictions_only(behind)
             self.stalls += behind
             self._ready_queue.add(replica)
+
+    def _maybe_set_write_limit(
+        self, replica: Replica, table: KeyTable, namespace: int, progress: EvictionProgress
+    ) -> None:
+        """Keeps the write limit between 3/4 and all of the space for evictable keys. The range saves log entries."""
+        if progress.is_setting_write_limit or self._registry.metadata.feature_level < WRITE_LIMITS:
+            return
+        room = wanted = UNLIMITED
+        if progress.space_limits[0] < UNLIMITED:
+            room = max(0, progress.space_limits[0] - progress.protected[0])
+            wanted = room - room // 8
+        if room - room // 4 <= table.namespaces.write_limits.get(namespace, -1) <= room or self._space.delete_refusal(
+            replica
+        ):
+            return
+
+        def on_done(_: Result | RaftCacheError) -> None:
+            progress.is_setting_write_limit = False
+
+        progress.is_setting_write_limit = True
+        self._proposals.propose(replica.shard, SetWriteLimit(namespace, wanted), on_done)
 
     def _maybe_evict(
         self, replica: Replica, table: KeyTable, namespace: int, progress: EvictionProgress, *, at_once: bool

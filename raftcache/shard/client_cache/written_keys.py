@@ -33,6 +33,7 @@ from raftcache.statemachine.operations import (
     RevokeLease,
     SetCachedSlots,
     SetNamespaces,
+    SetWriteLimit,
     Transaction,
 )
 
@@ -62,7 +63,7 @@ _HARMLESS: Final[frozenset[type[Operation]]] = frozenset(
     [
         # These change no key of a client.
         *(OpenSession, CloseSession, SetCachedSlots, CollectGarbage, AbortSplit, GrantLease, KeepAlive, Lock),
-        *(CommitPart, DeleteOnlyPart),
+        *(CommitPart, DeleteOnlyPart, SetWriteLimit),
         # A copy ends before its key expires, and a renewal only postpones the expiry.
         *(Expire, Renew),
         # There are no copies of leased keys, in dropped namespaces, or in a shard that has not opened.

@@ -27,7 +27,7 @@ from raftcache.shard.replica.shard_clock import ShardClock
 from raftcache.shard.request import Request
 from raftcache.shard.timers import Timers
 from raftcache.statemachine.indexes.split_copy_tracker import SplitCopyTracker
-from raftcache.statemachine.operations import Evict, SplitOperation
+from raftcache.statemachine.operations import Evict, SetWriteLimit, SplitOperation
 
 PACE_TICKS: Final = 5
 """For how long a `PaceGate` keeps a limit that is not renewed, as when the node that has set it is down."""
@@ -78,7 +78,7 @@ class ClockGate(WriteGate):
 
 
 class EvictionGate(WriteGate):
-    """Blocks writes while eviction is lagging. Evictions and the commands of a split still pass."""
+    """Blocks writes while eviction is lagging. Evictions, write limits and the commands of a split still pass."""
 
     def __init__(self) -> None:
         self.behind = False
@@ -88,7 +88,7 @@ class EvictionGate(WriteGate):
         return self.behind
 
     def blocks(self, request: Request) -> bool:
-        return type(request.operation) is not Evict and not isinstance(request.operation, SplitOperation)
+        return not isinstance(request.operation, (Evict, SetWriteLimit, SplitOperation))
 
 
 class SplitGate(WriteGate):

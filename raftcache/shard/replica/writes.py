@@ -53,6 +53,7 @@ from raftcache.statemachine.operations import (
     PutManyResult,
     Result,
     SessionStamp,
+    SetWriteLimit,
     SplitOperation,
 )
 from raftcache.statemachine.tables.namespaces import ANY_EPOCH
@@ -169,7 +170,7 @@ class PendingWrites:
     # --- From the queue to the log ------------------------------------------------------------------------------------
 
     def enqueue(self, request: Request) -> None:
-        """Queues a write. The commands of a split go first, and then evictions."""
+        """Queues a write. The commands of a split go first, and then evictions and write limits."""
         self._postponed.on_queued(request)
         ahead = self._types_ahead_of(request)
         if ahead is None:
@@ -182,7 +183,7 @@ class PendingWrites:
         operation = request.operation
         if isinstance(operation, SplitOperation):
             return ()
-        return (SplitOperation,) if type(operation) is Evict else None
+        return (SplitOperation,) if type(operation) is Evict or type(operation) is SetWriteLimit else None
 
     def _insert_behind(self, request: Request, urgent: tuple[type[Operation], ...]) -> None:
         """Queues `request` behind the `urgent` operations at the front of the queue, and ahead of all other writes."""

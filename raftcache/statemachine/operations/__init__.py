@@ -45,7 +45,7 @@ from raftcache.statemachine.model.results import (
 from raftcache.statemachine.model.ttl import TtlKind
 from raftcache.statemachine.operations.conditions import Comparison, Condition, ConditionKind
 from raftcache.statemachine.operations.internal.cached_slots import SetCachedSlots
-from raftcache.statemachine.operations.internal.eviction import Evict
+from raftcache.statemachine.operations.internal.eviction import Evict, SetWriteLimit
 from raftcache.statemachine.operations.internal.expiry import Expire, Renew
 from raftcache.statemachine.operations.internal.garbage import CollectGarbage
 from raftcache.statemachine.operations.internal.maintenance import MaintenanceOperation
@@ -164,6 +164,7 @@ __all__ = [
     "SessionStamp",
     "SetCachedSlots",
     "SetNamespaces",
+    "SetWriteLimit",
     "SplitOperation",
     "TimeToLive",
     "Touch",
@@ -200,6 +201,7 @@ OPERATION_BY_TAG: Final[dict[int, type[Operation]]] = {
     35: SetNamespaces,
     36: Purge,
     40: Evict,
+    44: SetWriteLimit,
     45: DeleteMany,
     46: PickKey,
     59: Restore,

@@ -93,7 +93,7 @@ from raftcache.statemachine.model.slots import SLOT_COUNT, SlotRanges, is_pinned
 from raftcache.statemachine.model.ttl import FOREVER, FieldTimes, Lifetime
 from raftcache.statemachine.tables.changes import ChangeKind, ChangeList
 from raftcache.statemachine.tables.lease_terms import LEASE_TERMS
-from raftcache.statemachine.tables.namespace_table import NamespaceTable
+from raftcache.statemachine.tables.namespace_table import NamespaceTable, QuotaCharge
 from raftcache.statemachine.tables.state_hash import StateHash
 from raftcache.statemachine.tables.state_indexes import StateIndexes
 from raftcache.statemachine.tables.usage import NamespaceUsage
@@ -338,7 +338,11 @@ class KeyTable:
     # --- Quotas -------------------------------------------------------------------------------------------------------
 
     def over_quota(
-        self, writes: dict[bytes, bytes | None], namespace: int, collections: set[bytes] | None = None
+        self,
+        writes: dict[bytes, bytes | None],
+        lifetimes: dict[bytes, Lifetime],
+        namespace: int,
+        collections: set[bytes] | None = None,
     ) -> Failure | None:
         """Returns a quota `Failure` if the namespace cannot take all `writes` together, and None if it can.
 
@@ -347,40 +351,51 @@ class KeyTable:
         """
         if namespace not in self.namespaces.limited:
             return None
-        added = self.added_to_quota(writes, namespace, collections)
-        if isinstance(added, Failure):
-            return added
-        return self.quota_refusal(namespace, added_bytes=added[0], added_keys=added[1])
+        charge = QuotaCharge()
+        return self.add_charge(charge, writes, lifetimes, namespace, collections) or self.quota_refusal(
+            namespace, charge
+        )
 
-    def added_to_quota(
-        self, writes: dict[bytes, bytes | None], namespace: int, collections: set[bytes] | None
-    ) -> tuple[int, int] | Failure:
-        """Returns the bytes and the keys that `writes` add, or a `Failure` if one key alone exceeds the quota."""
-        prefix, added_bytes, added_keys = data_prefix(namespace), 0, 0
+    def add_charge(
+        self,
+        charge: QuotaCharge,
+        writes: dict[bytes, bytes | None],
+        lifetimes: dict[bytes, Lifetime],
+        namespace: int,
+        collections: set[bytes] | None,
+    ) -> Failure | None:
+        """Adds what `writes` need to `charge`. Returns a `Failure` if one key alone exceeds the quota."""
+        prefix, namespaces = data_prefix(namespace), self.namespaces
         for key, value in writes.items():
             record_key = prefix + stored_key(key)
             old = self._verified_record(record_key)
             if old is None:
                 self.fingerprints.check_absent(record_key)
             before = 0 if old is None else record_footprint(len(key), old)
-            if value is None:
-                after = 0
-            elif collections and key in collections:
-                after = collection_footprint(len(key), value)
-            else:
-                after = footprint(len(key), len(value))
-            if after > max(before, self.namespaces.shares[namespace].namespace.bytes_max):
-                return self.namespaces.refuse(namespace, added_bytes=after, added_keys=0, now_ms=self.clock_ms)
-            added_bytes += after - before
-            added_keys += int(old is None) - int(value is None)
-        return added_bytes, added_keys
+            after = 0
+            if value is not None:
+                is_root = collections is not None and key in collections
+                after = collection_footprint(len(key), value) if is_root else footprint(len(key), len(value))
+                lifetime, times = lifetimes[key], field_times_of_root(value) if is_root else None
+                expiry_ms = lifetime.expiry_ms or (0 if times is None else times.last_ms)
+                if namespaces.may_evict(namespace, expiry_ms=expiry_ms, lease=lifetime.lease):
+                    charge.evictable_bytes += after
+                    charge.sets_evictable_value |= not is_root
+            if after > max(before, namespaces.shares[namespace].namespace.bytes_max):
+                return namespaces.refuse(namespace, QuotaCharge(after), self.clock_ms)
+            charge.added_bytes += after - before
+            charge.added_keys += int(old is None) - int(value is None)
+            if old is not None and namespaces.may_evict(namespace, expiry_ms=expiry_of(old), lease=lease_of(old)):
+                charge.replaced_bytes += before
+                charge.replaced_keys += 1
+        return None
 
-    def quota_refusal(self, namespace: int, *, added_bytes: int, added_keys: int) -> Failure | None:
-        """Returns a `Failure` if the namespace has a quota, and that does not allow so many more bytes and keys."""
+    def quota_refusal(self, namespace: int, charge: QuotaCharge) -> Failure | None:
+        """Returns a `Failure` if the namespace has a limit that does not allow a write with this `charge`."""
         table = self.namespaces
-        if namespace not in table.limited or table.admit(namespace, added_bytes=added_bytes, added_keys=added_keys):
+        if namespace not in table.limited or table.admit(namespace, charge):
             return None
-        return table.refuse(namespace, added_bytes=added_bytes, added_keys=added_keys, now_ms=self.clock_ms)
+        return table.refuse(namespace, charge, self.clock_ms)
 
     def has_quota_for_all(self, keys: list[bytes], values: list[bytes], namespace: int) -> bool:
         """Returns whether the namespace exists and has quota for these puts even if all are new. It reads no record."""
@@ -389,7 +404,7 @@ class KeyTable:
         size = 0
         for position, key in enumerate(keys):
             size += footprint(len(key), len(values[position]))
-        return self.namespaces.admit(namespace, added_bytes=size, added_keys=len(keys))
+        return self.namespaces.admit(namespace, QuotaCharge(size, len(keys), size))
 
     # --- Eviction -----------------------------------------------------------------------------------------------------
 
@@ -409,11 +424,10 @@ class KeyTable:
     def evict(self, keys: list[bytes], namespace: int, chosen_at: Revision, space: tuple[int, int]) -> None:
         """Evicts the stored `keys` in order, at one revision, until the namespace fits its `NamespaceTable.limits`.
 
-        It skips a key that was written after the revision `chosen_at`, has a lease, or has no TTL under the TTL policy.
+        It skips a key that was written after the revision `chosen_at`, or that the policy may not evict.
         It stops after `MAINTENANCE_RECORD_BYTES_MAX` bytes of records.
         """
         prefix, revision = data_prefix(namespace), Revision(self.revision + 1)
-        needs_ttl = namespace in self.namespaces.volatile
         share, used = self.namespaces.shares[namespace], self.namespaces.usage(namespace)
         bytes_max, keys_max = self.namespaces.limits(namespace, space)
         read_bytes = 0
@@ -428,7 +442,9 @@ class KeyTable:
                 continue
             read_bytes += len(old)
             expiry_ms = expiry_of(old)
-            if _unpack_head(old)[3] <= chosen_at and not lease_of(old) and (expiry_ms or not needs_ttl):
+            if _unpack_head(old)[3] <= chosen_at and self.namespaces.may_evict(
+                namespace, expiry_ms=expiry_ms, lease=lease_of(old)
+            ):
                 self.revision = revision
                 kind = ChangeKind.EXPIRED if 0 < expiry_ms <= self.clock_ms else ChangeKind.EVICTED
                 self._replace(kind, namespace, key, record_key, slot_in(namespace, key), old, None)

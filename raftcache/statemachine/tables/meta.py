@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import Annotated, Any, Final, Self
 
-from msgspec import UNSET, Meta, UnsetType
+from msgspec import UNSET, Meta, Struct, UnsetType
 from xxhash import xxh3_64_digest
 
 from raftcache.config.settings import LimitsSection
@@ -50,7 +50,7 @@ _SlotBound = Annotated[int, Meta(ge=0, le=SLOT_COUNT)]
 
 
 class MetaRecord:
-    """A dataclass that is stored as one record, under its key in `_STORED_AS`. The names of its fields are stored too."""
+    """A class that is stored as one record, under its key in `_STORED_AS`. The names of its fields are stored too."""
 
     __slots__ = ()
 
@@ -240,13 +240,14 @@ class ShardUsage(MetaRecord):
         return sum([used.keys for namespace, used in self.usage.items() if namespace in PAGE_NAMESPACES])
 
 
-@dataclass(slots=True)
-class ShardNamespaces(MetaRecord):
+class ShardNamespaces(Struct, MetaRecord, omit_defaults=True):
     """The stored record of a shard's namespaces."""
 
     allocation: QuotaAllocation
     stats: dict[U32, NamespaceStats]
     """The counters by namespace number. A namespace whose counters are all 0 is left out."""
+    write_limits: dict[U32, U64] = {}
+    """See `SetWriteLimit`. Below feature level 2 it is empty, and therefore not stored."""
 
 
 def hash_metadata(records: Records) -> bytes:

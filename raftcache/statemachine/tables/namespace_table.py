@@ -9,8 +9,9 @@ Rules of this file:
 - A request names its namespace by number, and states the epoch of the list in which its node has looked that up. It is
   refused if the namespace was renamed since, so no node needs to have heard of a rename.
 - Without eviction, a write is refused if it adds bytes or keys beyond the shard's share. With eviction, a write is
-  refused only if the whole namespace could not hold it, and the leader evicts the excess. If the leader finds nothing
-  to evict, the first rule applies.
+  refused if it would not fit even after all other evictable keys are gone. Otherwise the leader evicts the excess.
+- Until a namespace has a write limit (`SetWriteLimit`), the rule of release 0.5 applies: a write is refused only if it
+  exceeds the whole quota, or after the leader has found nothing to evict.
 - The internal namespaces, between `DEFAULT_NAMESPACE` and `FIRST_NAMED_NAMESPACE`, have neither settings nor quotas.
 """
 
@@ -73,6 +74,33 @@ class QuotaDemand:
         self.wanted_bytes, self.wanted_keys, self.wanted_ms = max(0, size), max(0, keys), now_ms
 
 
+class QuotaCharge:
+    """What one atomic write needs from the limits of its namespace."""
+
+    def __init__(self, added_bytes: int = 0, added_keys: int = 0, evictable_bytes: int = 0) -> None:
+        self.added_bytes = added_bytes
+        self.added_keys = added_keys
+        self.evictable_bytes = evictable_bytes
+        """The new size of those written keys that the policy may evict."""
+        self.replaced_bytes = 0
+        """The old size of the evictable keys that it overwrites or deletes. They cannot be evicted to make room for it."""
+        self.replaced_keys = 0
+        self.sets_evictable_value = False
+        """Whether it stores a plain value that may be evicted. Such a value must fit even if the write adds nothing,
+        whereas a collection may always shrink.
+        """
+
+    def exceeds_bytes(self, room: int) -> bool:
+        """Returns whether it does not fit into the `room` that the protected keys leave, which may be negative."""
+        return (self.added_bytes > 0 or self.sets_evictable_value) and self.added_bytes + self.replaced_bytes > room
+
+    def exceeds_keys(self, room: int) -> bool:
+        return (self.added_keys > 0 or self.sets_evictable_value) and self.added_keys + self.replaced_keys > room
+
+    def exceeds_write_limit(self, bytes_max: int) -> bool:
+        return self.evictable_bytes > bytes_max and self.exceeds_bytes(bytes_max)
+
+
 class NamespaceTable:
     """The namespaces of one shard, with their quota shares, usage and statistics. It decides which writes fit."""
 
@@ -92,7 +120,9 @@ class NamespaceTable:
         self.names: dict[int, str] = {}
         """The name of each namespace, by number. It is replaced by another object when a name changes."""
         self.limited: set[int] = set()
-        """The numbers of the namespaces that have a quota."""
+        """The numbers of the namespaces that have a quota or a finite write limit."""
+        self.write_limits: dict[int, int] = {}
+        """The last `SetWriteLimit.bytes_max` of each namespace with an eviction policy, by number."""
         self.evicting: dict[int, Eviction] = {}
         """The eviction policy of each namespace that has one, by number."""
         self.volatile: set[int] = set()
@@ -114,15 +144,25 @@ class NamespaceTable:
         listed = [share.namespace for share in allocation.shares]
         self.default_ttls_ms = {each.number: each.default_ttl_ms for each in listed}
         self._usable_since = {each.number: each.renamed_epoch for each in listed if not each.suspended_epoch}
-        self.limited = {number for number, of in self.shares.items() if min(of.bytes_max, of.keys_max) < UNLIMITED}
         self.evicting = {each.number: each.eviction for each in listed if each.eviction is not Eviction.NONE}
         self.volatile = {each.number for each in listed if each.eviction.is_volatile}
+        self.set_write_limits(self.write_limits)
+
+    def set_write_limits(self, limits: dict[int, int]) -> None:
+        """Replaces the write limits. Those of namespaces without an eviction policy are dropped."""
+        self.write_limits = {number: limits[number] for number in self.evicting if number in limits}
+        self.limited = {number for number, of in self.shares.items() if min(of.bytes_max, of.keys_max) < UNLIMITED}
+        self.limited |= {number for number, bytes_max in self.write_limits.items() if bytes_max < UNLIMITED}
 
     # --- Usage --------------------------------------------------------------------------------------------------------
 
     def usage(self, number: int) -> NamespaceUsage:
         """Returns the keys and bytes that this shard holds of the namespace `number`."""
         return self._usage.get(number) or NamespaceUsage()
+
+    def may_evict(self, number: int, *, expiry_ms: int, lease: int) -> bool:
+        """Returns whether the namespace's policy may evict a key with this expiry and lease, where 0 means none."""
+        return not lease and number in self.evicting and (expiry_ms != 0 or number not in self.volatile)
 
     def evictable(self, number: int) -> KeyTotals:
         """Returns the totals of the keys that the namespace's policy may evict."""
@@ -132,8 +172,10 @@ class NamespaceTable:
         return used.volatile if number in self.volatile else used.volatile.plus(used.permanent)
 
     def protected(self, number: int) -> tuple[int, int]:
-        """Returns the `(bytes, keys)` that the namespace's policy may not evict. It must have a policy."""
+        """Returns the `(bytes, keys)` that the namespace's policy may not evict."""
         used = self.usage(number)
+        if number not in self.evicting:
+            return used.record_bytes, used.keys
         if number in self.volatile:
             return used.record_bytes - used.volatile.record_bytes, used.keys - used.volatile.keys
         return used.leased.record_bytes, used.leased.keys
@@ -219,11 +261,25 @@ class NamespaceTable:
             return _OUTDATED if self.is_dropped(number) else _NOT_ARRIVED
         return _OUTDATED if epoch < share.namespace.renamed_epoch else _SUSPENDED
 
-    def admit(self, number: int, *, added_bytes: int, added_keys: int) -> bool:
-        """Returns whether a write may add this many bytes and keys to an existing namespace.
+    def room(self, number: int) -> tuple[int, int]:
+        """Returns the `(bytes, keys)` of the quota share that the protected keys leave. They may be negative."""
+        share, (size, keys) = self.shares[number], self.protected(number)
+        return share.bytes_max - size, share.keys_max - keys
+
+    def admit(self, number: int, charge: QuotaCharge) -> bool:
+        """Returns whether an existing namespace accepts a write with this `charge`.
 
         The shard stops asking for more quota once a write fits that is at least as large as its `QuotaDemand`.
         """
+        if (write_limit := self.write_limits.get(number)) is not None:
+            room_bytes, room_keys = self.room(number)
+            if (
+                charge.exceeds_write_limit(write_limit)
+                or charge.exceeds_bytes(room_bytes)
+                or charge.exceeds_keys(room_keys)
+            ):
+                return False
+        added_bytes, added_keys = charge.added_bytes, charge.added_keys
         excess_bytes, excess_keys = self.excess(number)
         if added_bytes <= max(0, -excess_bytes) and added_keys <= max(0, -excess_keys):
             demand = self.demand[number]
@@ -234,10 +290,16 @@ class NamespaceTable:
         evicts = namespace.eviction is not Eviction.NONE and not (stats.exhausted and self.is_over_share(number))
         return evicts and added_bytes <= namespace.bytes_max
 
-    def refuse(self, number: int, *, added_bytes: int, added_keys: int, now_ms: int) -> Failure:
+    def refuse(self, number: int, charge: QuotaCharge, now_ms: int) -> Failure:
         """Returns the `Failure` for a write that exceeds the shard's share, and records its demand for quota."""
         share, used = self.shares[number], self.usage(number)
-        name = share.namespace.name
+        name, added_bytes, added_keys = share.namespace.name, charge.added_bytes, charge.added_keys
+        if charge.exceeds_write_limit(write_limit := self.write_limits.get(number, UNLIMITED)):
+            return Failure(
+                QuotaExceeded.reason,
+                f"after this write, its keys would take {charge.evictable_bytes} bytes, but the nodes of this shard have space "
+                f"for only {write_limit} evictable bytes of namespace {name}. Delete keys that cannot be evicted, or add disk space",
+            )
         if added_bytes > share.namespace.bytes_max:
             return Failure(
                 QuotaExceeded.reason,
@@ -246,6 +308,8 @@ class NamespaceTable:
                 f"bytes: `raftcache namespace set {name} --max-bytes SIZE` raises the limit",
             )
         self.demand[number].record_demand(size=added_bytes, keys=added_keys, now_ms=now_ms)
+        if number in self.write_limits:
+            return self._no_room_failure(number, charge)
         unit, limit, own, held = "bytes", share.namespace.bytes_max, share.bytes_max, used.record_bytes
         if added_keys > 0 and used.keys + added_keys > share.keys_max:
             unit, limit, own, held = "keys", share.namespace.keys_max, share.keys_max, used.keys
@@ -268,6 +332,19 @@ class NamespaceTable:
             f"with a higher --max-{unit} or with --evict s3fifo",
         )
 
+    def _no_room_failure(self, number: int, charge: QuotaCharge) -> Failure:
+        share, (size, keys) = self.shares[number], self.protected(number)
+        unit, limit, own, held = "bytes", share.namespace.bytes_max, share.bytes_max, size
+        if charge.exceeds_keys(share.keys_max - keys):
+            unit, limit, own, held = "keys", share.namespace.keys_max, share.keys_max, keys
+        which = "with a lease or without a TTL" if number in self.volatile else "with a lease"
+        retry = "" if own == limit else ". If other shards can spare quota, it moves here: try again in a second"
+        return Failure(
+            QuotaExceeded.reason,
+            f"namespace {share.namespace.name} is limited to {limit} {unit}, and eviction cannot make room for this write: "
+            f"this shard may hold {own}, and keys {which} take {held}. Delete keys, or raise --max-{unit}{retry}",
+        )
+
     # --- `M namespaces` -----------------------------------------------------------------------------------------------
 
     def store(self, records: Records) -> None:
@@ -275,13 +352,13 @@ class NamespaceTable:
         look for the record on a page that may be cold.
         """
         stats = {number: of for number, of in self.stats.items() if of != NamespaceStats()}
-        ShardNamespaces(self.allocation, stats).store(records)
+        ShardNamespaces(self.allocation, stats, self.write_limits).store(records)
 
     def load(self, records: Records) -> None:
         """Loads the namespaces that `store` wrote to `records`, if any. Raises: `Corruption`, `UnsupportedVersion`."""
         if records.get(NAMESPACES_KEY) is not None:
             stored = ShardNamespaces.load(records)
-            self.shares, self.stats = {}, stored.stats
+            self.shares, self.stats, self.write_limits = {}, stored.stats, stored.write_limits
             self.adopt(stored.allocation)
 
 

@@ -47,7 +47,7 @@ class WriteSet:
         """The key and the new content of each page of a collection that is written."""
         self._freed: list[tuple[bytes, list[int]]] = []
         """The `page_prefix` of each collection that frees pages, with their ascending numbers."""
-        self._lifetimes: dict[bytes, Lifetime] = {}
+        self.lifetimes: dict[bytes, Lifetime] = {}
         """The new lifetime of each key that is written, or that only gets another TTL."""
         self._stored: dict[bytes, KeyEntry | None] = {}
         """The stored entry of each key that the command has read; None if the key is absent or expired."""
@@ -75,7 +75,7 @@ class WriteSet:
                 self._count_value_bytes(entry.value)  # An expired value was read too.
                 entry = self._keys.if_alive(entry)
             self._stored[key] = entry
-        lifetime = self._lifetimes.get(key)
+        lifetime = self.lifetimes.get(key)
         if lifetime is None:
             return entry
         if key not in self.writes:
@@ -140,7 +140,7 @@ class WriteSet:
         assert key not in self.writes, f"a command writes {key[:80]!r} twice"
         self._count_value_bytes(value or b"")
         self.writes[key] = value
-        self._lifetimes[key] = lifetime
+        self.lifetimes[key] = lifetime
 
     def annotate(self, key: bytes, note: bytes) -> None:
         """Gives the change of `key` a `Change.note`."""
@@ -151,7 +151,7 @@ class WriteSet:
     def annotate_all(self, notes: dict[bytes, bytes]) -> None:
         """Sets the notes of all keys. One that has no change counts as created and deleted, which takes a revision."""
         self._notes = notes
-        self.touches = self.touches or not notes.keys() <= self._lifetimes.keys()
+        self.touches = self.touches or not notes.keys() <= self.lifetimes.keys()
 
     def put_collection(self, key: bytes, root: bytes, lifetime: Lifetime, freed: list[int]) -> None:
         """Buffers a write that makes `key` hold the collection with the encoded `root`, which no longer uses the pages
@@ -177,9 +177,9 @@ class WriteSet:
         Raises: `BatchTooLarge` if the values that the command has read and written exceed the limit.
         """
         entry = self._stored.get(key)
-        if entry is not None and key not in self._lifetimes:
+        if entry is not None and key not in self.lifetimes:
             self._count_value_bytes(entry.value)  # Its record is written anew.
-        self._lifetimes[key] = lifetime
+        self.lifetimes[key] = lifetime
 
     def touch(self, key: bytes) -> None:
         """Marks the new lifetime of `key` as a client's change, as opposed to a renewal."""
@@ -198,7 +198,7 @@ class WriteSet:
     def commit(self) -> None:
         """Applies the writes at one revision. Raises: `InvalidRequest`, without effect, if a key's lease is full."""
         self._check_leases()
-        writes, lifetimes = self.writes, self._lifetimes
+        writes, lifetimes = self.writes, self.lifetimes
         self._keys.notes = self._notes
         if self._keys.eviction_policies:
             for key, entry in self._stored.items():
@@ -240,7 +240,7 @@ class WriteSet:
     def _check_leases(self) -> None:
         """Checks that each lease that gains keys can hold them. Raises: `InvalidRequest`."""
         joining: dict[int, list[LeasedKey]] = {}
-        for key, lifetime in self._lifetimes.items():
+        for key, lifetime in self.lifetimes.items():
             if lifetime.lease and ((entry := self._stored.get(key)) is None or entry.lease != lifetime.lease):
                 joining.setdefault(lifetime.lease, []).append((self._namespace, key))
         for lease, keys in joining.items():

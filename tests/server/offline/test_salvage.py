@@ -52,6 +52,7 @@ from raftcache.statemachine.operations import (
     RevokeLease,
     SessionStamp,
     SetNamespaces,
+    SetWriteLimit,
     Transaction,
     TtlKind,
 )
@@ -485,6 +486,18 @@ def test_write_that_was_refused_because_nothing_could_be_evicted_does_not_appear
     state = replica.checkpoint()
     flip_in(state, b"<fills it>")
     replica.run(Evict(TERM, [], 16), Put(b"refused", b"1", namespace=16))
+    assert [data_prefix(16) + b"refused"] == replica.recover(state)[1].keys
+
+
+def test_a_write_for_which_eviction_had_no_room_is_not_replayed(replica: Replica) -> None:
+    """It would fit only because the key that filled the quota is lost."""
+    share = QuotaShare(Namespace(16, "cache", keys_max=1, eviction=Eviction.TTL), keys_max=1)
+    shares = (*FIRST_ALLOCATION.shares, share)
+    replica.run(SetNamespaces(replace(FIRST_ALLOCATION, stamp=(1, 1), next_number=17, shares=shares)))
+    replica.run(SetWriteLimit(16, 1 << 30), Put(b"first", b"<fills it>", namespace=16))
+    state = replica.checkpoint()
+    flip_in(state, b"<fills it>")
+    replica.run(Put(b"refused", b"1", namespace=16))
     assert [data_prefix(16) + b"refused"] == replica.recover(state)[1].keys
 
 

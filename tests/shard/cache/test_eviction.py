@@ -4,6 +4,7 @@ import pytest
 
 from benchmarks.features.hit_ratios import POINTS_MAX, measure
 from raftcache.errors import QuotaExceeded
+from raftcache.feature_level import BASE
 from raftcache.shard.cache import eviction, eviction_warmup
 from raftcache.shard.cache.read_gossip import KEYS_PER_MESSAGE, MESSAGES_IN_FLIGHT_MAX, SAMPLE_KEYS_PER_TICK
 from raftcache.shard.rpc.messages import EVICTION_ORDER, GOSSIP_READS
@@ -172,8 +173,9 @@ def test_expired_keys_go_before_others() -> None:
 
 def test_ttl_evicts_what_expires_first_and_refuses_when_nothing_does() -> None:
     """The `ttl` policy evicts the key that expires first, and refuses writes only while no key has a TTL."""
-    cache = Cache(InProcessCluster(3), "ttl", keys_max=2)
-    nodes, keys = cache.nodes, [b"never", b"late", b"soon"]
+    nodes = InProcessCluster(3, init=False)
+    nodes.init(1, feature_level=BASE)  # `test_write_limits` has the later rule.
+    cache, keys = Cache(nodes, "ttl", keys_max=2), [b"never", b"late", b"soon"]
     for key, ttl_ms in zip(keys, (0, 900_000, 600_000), strict=True):
         cache.put([key], ttl_ms=ttl_ms)
     nodes.tick()

@@ -11,6 +11,7 @@ import pytest
 import redis
 
 from raftcache.catalog.namespaces import NamespaceChange
+from raftcache.errors import QuotaExceeded
 from raftcache.shard.cache import space_budgets
 from raftcache.shard.cache.space_limits import PROCESS_BYTES
 from raftcache.shard.settings import MIB, EngineSettings
@@ -184,6 +185,19 @@ def test_the_memory_of_large_collections_is_not_charged_to_sessions() -> None:
     cluster.disk_bytes *= 100
     cache_with_sessions(cluster, 10)
     assert 35 == cluster.write_hashes("cache", 25, fields=80)
+
+
+def test_a_value_that_exceeds_the_space_of_its_cache_is_rejected() -> None:
+    """It would displace all sessions and then be evicted itself. It is accepted without a TTL, or on a larger disk."""
+    cluster = SmallNodes()
+    number = cache_with_sessions(cluster, 10)
+    cluster.write("cache", 132, per_tick=4)
+    put = Put(b"large", bytes(90_000), ttl_ms=1 << 31, namespace=number)
+    assert isinstance(cluster.nodes.ask(cluster.small, put).result, QuotaExceeded)
+    assert isinstance(cluster.nodes.ask(cluster.small, replace(put, key=b"kept", ttl_ms=0)).result, WriteResult)
+    cluster.disk_bytes *= 2
+    assert 143 == cluster.keys("cache")
+    assert isinstance(cluster.nodes.ask(cluster.small, put).result, WriteResult)
 
 
 @pytest.mark.slow

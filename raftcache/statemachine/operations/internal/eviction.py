@@ -2,16 +2,22 @@
 
 A write to a namespace with an eviction policy is applied even beyond the share. The leader then names victims in an
 `Evict`. Every replica checks each victim again, and stops when the namespace fits. `indexes/eviction_policy.py` has the
-order of victims.
+order of victims. `SetWriteLimit` makes a shard reject the writes that would be their own victims.
 """
 
 from dataclasses import dataclass
 
+from raftcache.config.settings import LimitsSection
+from raftcache.feature_level import WRITE_LIMITS
 from raftcache.formats import U32, U64
-from raftcache.ids import Revision, Term
+from raftcache.ids import Revision, Slot, Term
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
+from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations.internal.maintenance import MaintenanceOperation
+from raftcache.statemachine.operations.internal.system import SystemOperation
+from raftcache.statemachine.operations.operation import check_internal
 from raftcache.statemachine.tables.keys import KeyTable
+from raftcache.statemachine.tables.namespace_table import NamespaceTable
 from raftcache.statemachine.tables.namespaces import NO_SPACE_LIMIT
 
 
@@ -37,3 +43,26 @@ class Evict(MaintenanceOperation):
         if self.namespace in namespaces.evicting:
             table.evict(self.keys, self.namespace, self.chosen_at, self.space)
             namespaces.stats[self.namespace].exhausted = not self.keys and namespaces.is_over_share(self.namespace)
+
+
+@dataclass(slots=True)
+class SetWriteLimit(SystemOperation):
+    """Sets the most evictable bytes that one write may store in a namespace with a policy. The leader derives the limit
+    from the space on the shard's nodes, and logs it so that all replicas reject the same writes.
+
+    Once a namespace has a limit, even `UNLIMITED`, it also rejects writes that do not fit into its quota share after all
+    other evictable keys are gone. Release 0.5 accepts those, so the rule must begin at a position in the log.
+    """
+
+    namespace: U32
+    bytes_max: U64
+
+    def feature_level(self) -> int:
+        return WRITE_LIMITS
+
+    def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
+        check_internal(self, internal=internal)
+        return SHARD_WIDE
+
+    def execute(self, namespaces: NamespaceTable) -> None:
+        namespaces.set_write_limits(namespaces.write_limits | {self.namespace: self.bytes_max})
