@@ -37,6 +37,8 @@ LARGE_BITMAPS: Final = 2
 
 WRITE_LIMITS: Final = 2
 """A cache rejects a write that it would have to evict immediately (`SetWriteLimit`)."""
+VOLATILE_POLICIES: Final = 2
+"""The eviction policies `volatile-lru` and `volatile-s3fifo`."""
 
 NEWEST: int = 2
 """The highest level that this release supports. It is not `Final`, so that compiled tests can make up another."""

@@ -11,7 +11,13 @@ from raftcache.cli.toolkit.output import format_bytes, plural
 from raftcache.ids import CATALOG_SHARD
 from raftcache.labels import LABELS
 
-_EVICTION_REACH = {admin_pb2.EVICTION_UNSPECIFIED: 0, admin_pb2.EVICTION_NONE: 0, admin_pb2.EVICTION_TTL: 1}
+_EVICTION_REACH = {
+    admin_pb2.EVICTION_UNSPECIFIED: 0,
+    admin_pb2.EVICTION_NONE: 0,
+    admin_pb2.EVICTION_TTL: 1,
+    admin_pb2.EVICTION_VOLATILE_LRU: 1,
+    admin_pb2.EVICTION_VOLATILE_S3FIFO: 1,
+}
 """Ranks policies by what they may evict: 0 for nothing, 1 for keys with a TTL, and `_ANY_KEY` if unlisted."""
 _ANY_KEY = 2
 

@@ -75,6 +75,10 @@ EVENTS: Mapping[str, tuple[EventLevel, str]] = {
         EventLevel.WARNING,
         "A shard's state nears storage.shard_bytes_max: it refuses writes, but not deletes.",
     ),
+    "eviction_policy_substituted": (
+        EventLevel.WARNING,
+        "The requested `policy` needs feature level 2, so the namespace evicts by `ttl`. Set it again after `raftcache cluster upgrade`.",
+    ),
     "space_limit_reached": (
         EventLevel.INFO,
         "A namespace with an eviction policy has filled its part of this node's `resource`, and evicts keys for new ones.",

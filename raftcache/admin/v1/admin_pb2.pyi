@@ -134,6 +134,10 @@ class _EvictionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Eviction.Val
     """Remove the keys that expire soonest."""
     EVICTION_S3FIFO: _Eviction.ValueType  # 5
     """Remove the keys that were not used again, new ones first (S3-FIFO). It is the best choice for most caches."""
+    EVICTION_VOLATILE_LRU: _Eviction.ValueType  # 6
+    """Like `EVICTION_LRU`, but remove only keys with a TTL. Below feature level 2, the namespace gets `EVICTION_TTL` instead."""
+    EVICTION_VOLATILE_S3FIFO: _Eviction.ValueType  # 7
+    """Like `EVICTION_S3FIFO`, but remove only keys with a TTL. Below feature level 2, the namespace gets `EVICTION_TTL` instead."""
 
 class Eviction(_Eviction, metaclass=_EvictionEnumTypeWrapper):
     """What a namespace does at its limit."""
@@ -148,6 +152,10 @@ EVICTION_TTL: Eviction.ValueType  # 4
 """Remove the keys that expire soonest."""
 EVICTION_S3FIFO: Eviction.ValueType  # 5
 """Remove the keys that were not used again, new ones first (S3-FIFO). It is the best choice for most caches."""
+EVICTION_VOLATILE_LRU: Eviction.ValueType  # 6
+"""Like `EVICTION_LRU`, but remove only keys with a TTL. Below feature level 2, the namespace gets `EVICTION_TTL` instead."""
+EVICTION_VOLATILE_S3FIFO: Eviction.ValueType  # 7
+"""Like `EVICTION_S3FIFO`, but remove only keys with a TTL. Below feature level 2, the namespace gets `EVICTION_TTL` instead."""
 Global___Eviction: _TypeAlias = Eviction  # noqa: Y015
 
 class _NamespaceKind:

@@ -62,9 +62,9 @@ def _settings_options(function: Callable[..., None]) -> Callable[..., None]:
     @click.option("--max-keys", type=_or_none(parse_uint64), metavar="N|none", help="Key quota over all shards.")
     @click.option(
         "--evict",
-        type=click.Choice([NONE, "s3fifo", "lru", "ttl"]),
+        type=click.Choice([NONE, "s3fifo", "lru", "ttl", "volatile-s3fifo", "volatile-lru"]),
         help="At a limit, or when disk or memory runs short: refuse writes, or remove the keys not used again "
-        "(recommended), used least recently, or expiring soonest.",
+        "(recommended), used least recently, or expiring soonest. ttl and the volatile policies remove only keys with a TTL.",
     )
     @click.option(
         "--default-ttl",
@@ -78,7 +78,7 @@ def _settings_options(function: Callable[..., None]) -> Callable[..., None]:
     ) -> None:
         settings = admin_pb2.NamespaceSettings(bytes_max=max_bytes, keys_max=max_keys, default_ttl_ms=default_ttl)
         if evict is not None:
-            settings.eviction = admin_pb2.Eviction.Value(f"EVICTION_{evict.upper()}")
+            settings.eviction = admin_pb2.Eviction.Value(f"EVICTION_{evict.upper().replace('-', '_')}")
         function(settings=settings, **options)
 
     return run
@@ -249,7 +249,7 @@ def _namespace_document(found: admin_pb2.Namespace) -> dict[str, Any]:
         found.settings,
         default_ttl_ms=found.settings.default_ttl_ms or None,
         kind="pinned" if found.HasField("pinned_slot") else "sharded",
-        eviction=admin_pb2.Eviction.Name(found.settings.eviction).removeprefix("EVICTION_").lower(),
+        eviction=admin_pb2.Eviction.Name(found.settings.eviction).removeprefix("EVICTION_").lower().replace("_", "-"),
     )
     hidden = COUNTS if found.statistics_hidden else ()
     return as_document(found, nullable=hidden, omit=("settings", "version", "number")) | settings

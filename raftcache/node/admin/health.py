@@ -291,7 +291,7 @@ def _pinned_findings(metadata: ClusterMetadata, info: ClusterInfo, statuses: Nod
     if not pinned:
         return
     # A cache that can evict any key is meant to use the space, and does not outgrow it.
-    names = {each.number: each.name for each in pinned if each.eviction in (Eviction.NONE, Eviction.TTL)}
+    names = {each.number: each.name for each in pinned if each.eviction is Eviction.NONE or each.eviction.is_volatile}
     for node, status in statuses.items():
         yield from _pinned_space_findings(names, node, metadata.display_name(node), status)
     for shard in info.shards:

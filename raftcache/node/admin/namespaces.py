@@ -24,6 +24,7 @@ from raftcache.ids import ShardId
 from raftcache.node.admin.model import NamespaceInfo, ShareInfo
 from raftcache.node.admin.peer_client import POLL_SECONDS, PeerClient, wait_for_callback
 from raftcache.node.namespace_sync import ADOPTION_TIMEOUT_NS
+from raftcache.node.namespaces import NamespaceUpdater
 from raftcache.node.node import Node
 from raftcache.shard.cache.namespace_usage import ReplicaUsageReport, newest_by_shard, read_reports
 from raftcache.shard.rpc.messages import NAMESPACE_USAGE, NamespaceUsageReport, SuspendedPart
@@ -40,6 +41,7 @@ class NamespaceAdmin:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._peers = PeerClient(node)
+        self._updater = NamespaceUpdater(node)
 
     async def create(
         self, name: str, settings: NamespaceChange, slot: int | None = None, *, pinned_by_default: bool = False
@@ -61,7 +63,8 @@ class NamespaceAdmin:
 
         def with_new(old: NamespaceList) -> NamespaceList:
             by_default = settings.pinned is None and name not in old.by_name
-            return old.with_new(name, replace(settings, pinned=pinned_by_default) if by_default else settings, shards)
+            change = self._updater.supported(name, settings)
+            return old.with_new(name, replace(change, pinned=pinned_by_default) if by_default else change, shards)
 
         listed = await self._update(with_new)
         number = listed.named(name).number
@@ -69,7 +72,7 @@ class NamespaceAdmin:
             raise PreconditionFailed(f"namespace {name} exists, and is pinned to another slot")
         where = f", pinned to shard {min(self._shards_of(number))}" if is_pinned(number) else ""
         return await self._wait_until_propagated(
-            listed, name, f"namespace {name} is created{where}{_no_quota_note(listed.named(name))}"
+            listed, name, f"namespace {name} is created{where}{_policy_note(listed.named(name), settings)}"
         )
 
     async def change(self, name: str, change: NamespaceChange, before_loss: Callable[[], None] = lambda: None) -> str:
@@ -80,7 +83,7 @@ class NamespaceAdmin:
         """
 
         def checked(old: NamespaceList) -> NamespaceList:
-            new = old.with_changed(name, change)
+            new = old.with_changed(name, self._updater.supported(name, change))
             if _may_lose_keys(old=old.named(name), new=new.named(name)):
                 before_loss()
             return new
@@ -94,7 +97,7 @@ class NamespaceAdmin:
             outcome = "refuses writes that add to it" if namespace.eviction is Eviction.NONE else "evicts the excess"
             excess = f"; with {keys} keys of {size} bytes it is over its limit, and {outcome}"
         return await self._wait_until_propagated(
-            listed, name, f"namespace {name} is changed{excess}{_no_quota_note(namespace)}"
+            listed, name, f"namespace {name} is changed{excess}{_policy_note(namespace, change)}"
         )
 
     async def drop(self, name: str) -> str:
@@ -310,11 +313,16 @@ def _check_unused(namespace: Namespace, version: str, parts: list[SuspendedPart]
         raise PreconditionFailed(f"locks of {namespace.name} are in use, and would get a second holder: {advice}")
 
 
-def _no_quota_note(namespace: Namespace) -> str:
-    """Returns a note to append to a message if `namespace` has an eviction policy and no limit, or else ""."""
+def _policy_note(namespace: Namespace, requested: NamespaceChange) -> str:
+    """Returns a note to append to a message if `namespace` got another policy than requested, or has one but no limit."""
+    if requested.eviction is not None and requested.eviction is not namespace.eviction:
+        return (
+            f"; it evicts by {namespace.eviction.label}, because {requested.eviction.label} needs a higher feature level: "
+            "set the policy again after `raftcache cluster upgrade`"
+        )
     if namespace.eviction is Eviction.NONE or namespace.is_limited():
         return ""
-    keys = "only keys with a TTL" if namespace.eviction is Eviction.TTL else "keys"
+    keys = "only keys with a TTL" if namespace.eviction.is_volatile else "keys"
     return f"; it has no limit, and evicts {keys} when disk or memory runs short"
 
 

@@ -256,7 +256,7 @@ def _choose_victims(table: KeyTable, namespace: int, most: int, *, urgent: bool)
         return table.expiries.evictable(namespace, UNLIMITED, most), True
     keys = table.expiries.evictable(namespace, table.clock_ms, most)
     policy = table.eviction_policies.get(namespace)
-    if policy is None:
+    if policy is None or policy.is_volatile != (namespace in table.namespaces.volatile):  # The next tick replaces it.
         return keys, False
     most -= len(keys)
     if not (policy.complete or urgent):

@@ -36,7 +36,7 @@ from raftcache.statemachine.indexes.eviction_policy import AGES, EvictionPolicy,
 from raftcache.statemachine.indexes.key_queues import NO_HANDLE
 from raftcache.statemachine.indexes.memtable import require_cached
 from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, data_prefix, decode_record
-from raftcache.statemachine.tables.keys import KeyTable
+from raftcache.statemachine.tables.keys import KeyTable, is_tracked_by
 from raftcache.statemachine.tables.namespaces import Eviction
 
 STEP_KEYS: Final = 256
@@ -51,6 +51,8 @@ EXPORT_IDLE_NS: Final = 30_000 * NS_PER_MS
 _POLICY_CLASSES: Final[dict[Eviction, type[EvictionPolicy]]] = {
     Eviction.LRU: EvictionPolicy,
     Eviction.S3FIFO: S3FifoPolicy,
+    Eviction.VOLATILE_LRU: EvictionPolicy,
+    Eviction.VOLATILE_S3FIFO: S3FifoPolicy,
 }
 
 
@@ -121,21 +123,24 @@ class EvictionWarmup:
             if eviction in _POLICY_CLASSES
         }
         for number, policy in list(policies.items()):
-            if number not in wanted or type(policy) not in (wanted[number], LoadedKeys):
+            has_same_keys = number in wanted and policy.is_volatile == (number in namespaces.volatile)
+            if not has_same_keys or type(policy) not in (wanted[number], LoadedKeys):
                 del policies[number]
         is_caught_up = replica.is_clock_synced or replica.staleness.caught_up_ns is not None
         for number, kind in wanted.items():
             present = policies.get(number)
             if type(present) is not kind and is_caught_up and replica.is_open:
-                policies[number] = kind(None if present is None else present.queues)
+                policies[number] = kind(
+                    None if present is None else present.queues, is_volatile=number in namespaces.volatile
+                )
                 self._begin(replica, table, number)
 
     # --- Warming up ---------------------------------------------------------------------------------------------------
 
     def _begin(self, replica: Replica, table: KeyTable, namespace: int) -> None:
-        """Starts to warm up a new order, from the leader's order if possible. An empty namespace needs no warm-up."""
+        """Starts to warm up a new order, from the leader's order if possible. Without evictable keys it needs none."""
         policy = table.eviction_policies[namespace]
-        policy.complete = not table.namespaces.usage(namespace).keys
+        policy.complete = not table.namespaces.evictable(namespace).keys
         if not policy.complete:
             sources = sorted(peers_of(replica, self._registry), key=lambda peer: peer[0] != replica.raft.leader)
             sources += self._parent_replicas(replica)
@@ -150,7 +155,7 @@ class EvictionWarmup:
         """Returns whether the warm-up must wait for evictions before it adds more keys."""
         queues, env = task.policy.queues, self._env
         return (
-            queues.count < task.table.namespaces.usage(task.namespace).keys
+            queues.count < task.table.namespaces.evictable(task.namespace).keys
             and sum(queues.lengths[:AGES]) >= READY_VICTIMS
             and env.memory_free() < env.settings.memory_reserve_bytes * 3 // 2
         )
@@ -252,7 +257,7 @@ class EvictionWarmup:
 
 def _add_received(task: WarmupTask) -> None:
     """Adds a batch of the keys received from another replica to the eviction order, skipping those that are not stored
-    here or have a lease. Raises: `NotCached`, `Corruption`, `StateLost`.
+    here or may not be evicted. Raises: `NotCached`, `Corruption`, `StateLost`.
     """
     policy, size = task.policy, 0
     most = len(task.received)
@@ -269,7 +274,7 @@ def _add_received(task: WarmupTask) -> None:
                 policy.add_from_peer(key, score)
             continue
         entry = task.table.get_by_stored_key(key, task.namespace)
-        if entry is not None and not entry.lease:
+        if entry is not None and is_tracked_by(policy, entry):
             size += len(entry.key) + len(entry.value)
             policy.add_from_peer(key, score)
 
@@ -279,7 +284,10 @@ def _add_stored(task: WarmupTask) -> None:
     Raises: `NotCached`, `Corruption`, `StateLost`.
     """
     policy, namespace, size = task.policy, task.namespace, 0
-    if not policy.is_loaded and policy.queues.count < task.table.namespaces.usage(namespace).keys:
+    used = task.table.namespaces.usage(namespace)
+    if not policy.is_loaded and policy.queues.count < used.volatile.keys + (
+        0 if policy.is_volatile else used.permanent.keys
+    ):
         lo, hi = data_prefix(namespace) + task.next_key, data_prefix(namespace + 1)
         require_cached(task.table.records.request_range(lo, hi, STEP_KEYS + 1, 2 * STEP_BYTES))
         records = task.table.records.scan(lo, hi)
@@ -289,6 +297,6 @@ def _add_stored(task: WarmupTask) -> None:
                 task.next_key = key
                 return
             size += len(record)
-            if not entry.lease:
+            if is_tracked_by(policy, entry):
                 policy.add_by_age(key, max(0, task.revision - entry.mod_revision))
     policy.complete = True

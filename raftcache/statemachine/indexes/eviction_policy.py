@@ -53,9 +53,11 @@ _QUEUE_SHIFT: Final = 2
 class EvictionPolicy:
     """The order in which to evict the keys of one namespace. This base class is LRU."""
 
-    def __init__(self, loaded: KeyQueues | None = None) -> None:
+    def __init__(self, loaded: KeyQueues | None = None, *, is_volatile: bool = False) -> None:
         """`loaded` are the queues of the namespace's `LoadedKeys`, if it has any."""
         self.queues = loaded or KeyQueues(MAIN + 1)
+        self.is_volatile = is_volatile
+        """Whether the policy tracks only keys with a TTL."""
         self.is_loaded = loaded is not None
         """Whether the policy has tracked every key from its start, so that a backfill only improves their order."""
         self.complete = False
@@ -64,6 +66,10 @@ class EvictionPolicy:
         """A budget that keeps evictions from outrunning the backfill. Each backfilled key adds 1. Until the backfill is
         complete, the leader subtracts `LEARNED_PER_VICTIM` for each key that it evicts, unless the eviction is urgent.
         """
+
+    def tracks(self, *, expiry_ms: int, lease: int) -> bool:
+        """Returns whether a key with this expiry and lease belongs in the order, where 0 means none."""
+        return not lease and (expiry_ms != 0 or not self.is_volatile)
 
     def on_write(self, key: bytes) -> None:
         """Records a use of `key`, and starts to track the key if it is new."""
@@ -146,8 +152,8 @@ class S3FifoPolicy(EvictionPolicy):
     rate is the same or higher.
     """
 
-    def __init__(self, loaded: KeyQueues | None = None) -> None:
-        super().__init__(loaded)
+    def __init__(self, loaded: KeyQueues | None = None, *, is_volatile: bool = False) -> None:
+        super().__init__(loaded, is_volatile=is_volatile)
         self._ghosts = GhostQueue()
         """The keys that were lately evicted from the small queue, as many as the main queue holds when it is full."""
         self._moves_left = MOVES_SAVED_MAX

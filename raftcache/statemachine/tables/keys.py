@@ -25,6 +25,7 @@ from raftcache.ids import Revision, Slot
 from raftcache.statemachine.idempotency.index import IdempotencyIndex
 from raftcache.statemachine.idempotency.table import IdempotencyTable
 from raftcache.statemachine.indexes.checksums import RecordChecksums
+from raftcache.statemachine.indexes.eviction_policy import EvictionPolicy
 from raftcache.statemachine.indexes.expiry import ExpiryIndex
 from raftcache.statemachine.indexes.fingerprints import BLOCK_KEYS_MAX, Fingerprints
 from raftcache.statemachine.indexes.memtable import Memtable
@@ -119,6 +120,17 @@ def record_keys_of(keys: list[bytes], namespace: int) -> list[bytes]:
     """Returns the record key of each of `keys`, which are as clients name them."""
     prefix = data_prefix(namespace)
     return [prefix + stored_key(key) for key in keys]
+
+
+def is_tracked_by(policy: EvictionPolicy, entry: KeyEntry) -> bool:
+    """Returns whether the key belongs in this eviction order."""
+    return policy.tracks(expiry_ms=entry.expiry_ms or _last_field_expiry(entry.root), lease=entry.lease)
+
+
+def _last_field_expiry(root: bytes) -> int:
+    """Returns the shard time at which a hash ends because all its fields have expired, or 0. `root` may be empty."""
+    times = field_times_of_root(root) if root else None
+    return times.shard_time_of(times.last_ms) if times is not None and times.last_ms else 0
 
 
 class KeyTable:
@@ -376,8 +388,8 @@ class KeyTable:
             if value is not None:
                 is_root = collections is not None and key in collections
                 after = collection_footprint(len(key), value) if is_root else footprint(len(key), len(value))
-                lifetime, times = lifetimes[key], field_times_of_root(value) if is_root else None
-                expiry_ms = lifetime.expiry_ms or (0 if times is None else times.last_ms)
+                lifetime = lifetimes[key]
+                expiry_ms = lifetime.expiry_ms or _last_field_expiry(value if is_root else b"")
                 if namespaces.may_evict(namespace, expiry_ms=expiry_ms, lease=lifetime.lease):
                     charge.evictable_bytes += after
                     charge.sets_evictable_value |= not is_root
@@ -415,7 +427,7 @@ class KeyTable:
         `hits`, to be sent to the other replicas.
         """
         policy = self.eviction_policies.get(namespace)
-        if policy is not None and not entry.lease:
+        if policy is not None and is_tracked_by(policy, entry):
             key = stored_key(entry.key)
             policy.on_write(key)
             if not in_log:
@@ -726,7 +738,7 @@ class KeyTable:
         if self.eviction_policies and (policy := self.eviction_policies.get(namespace)) is not None:
             if kind is ChangeKind.EVICTED:
                 policy.on_evicted(key)
-            elif new is None or new_lease:
+            elif new is None or not policy.tracks(expiry_ms=new_expiry_ms, lease=new_lease):
                 policy.discard(key)
             else:
                 policy.on_write(key)

@@ -9,6 +9,7 @@ from typing import Annotated, Final
 
 from msgspec import Meta, Struct
 
+from raftcache.feature_level import VOLATILE_POLICIES
 from raftcache.formats import U32, U64, Format, Packed
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, FIRST_NAMED_NAMESPACE
 
@@ -33,11 +34,22 @@ class Eviction(IntEnum):
     LRU = 1
     S3FIFO = 2
     TTL = 3
+    VOLATILE_LRU = 4
+    VOLATILE_S3FIFO = 5
+
+    @property
+    def label(self) -> str:
+        """The policy's name on the command line."""
+        return self.name.lower().replace("_", "-")
 
     @property
     def is_volatile(self) -> bool:
         """Whether the policy evicts only keys with a TTL."""
-        return self is Eviction.TTL
+        return self in (Eviction.TTL, Eviction.VOLATILE_LRU, Eviction.VOLATILE_S3FIFO)
+
+    def at_level(self, feature_level: int) -> "Eviction":
+        """Returns this policy or, if it is too new for `feature_level`, the one that evicts among the same keys."""
+        return Eviction.TTL if self.is_volatile and feature_level < VOLATILE_POLICIES else self
 
 
 @dataclass(slots=True, frozen=True)

@@ -93,7 +93,7 @@ class StateIndexes:
         self.checksums = RecordChecksums(state.record_count)
         for namespace, eviction in namespaces.evicting.items():
             if eviction is not Eviction.TTL:
-                self.eviction_policies[namespace] = LoadedKeys()
+                self.eviction_policies[namespace] = LoadedKeys(is_volatile=eviction.is_volatile)
 
     def on_preloaded(self, percent: int) -> None:
         self.preloaded_percent = percent
@@ -142,5 +142,6 @@ class StateIndexes:
                 self.expiries.leased[namespace, key] = expiry_ms
         if (times := field_times_of(record)) is not None:
             self.expiries.update_hash(namespace, key, old=None, new=times)
-        if not lease and (policy := self.eviction_policies.get(namespace)) is not None:
+        policy = self.eviction_policies.get(namespace)
+        if policy is not None and policy.tracks(expiry_ms=expiry_ms, lease=lease):
             policy.add_by_age(key, max(0, self._revision - mod_revision_of(record)))

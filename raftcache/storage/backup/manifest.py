@@ -9,15 +9,18 @@ from typing import Annotated, TypeVar
 import msgspec
 
 from raftcache.errors import Corruption, UnsupportedVersion
+from raftcache.feature_level import BASE
 from raftcache.statemachine.model.slots import SLOT_COUNT, is_pinned, pinned_slot
 from raftcache.statemachine.tables.namespaces import Namespace
 from raftcache.storage.backup.stream import BackupShardHeader
 
-FORMAT = 5
+FORMAT = 6
 """The format version of a backup, which covers its manifest, its shard streams and its users. Version 2 added the
-users, version 3 collections, long keys and pinned namespaces, version 4 the data types and functions of Redis 7.4, and
-version 5 encryption.
+users, version 3 collections, long keys and pinned namespaces, version 4 the data types and functions of Redis 7.4,
+version 5 encryption, and version 6 the volatile eviction policies.
 """
+BASE_FORMAT = 5
+"""The version of a backup that needs nothing newer, so that release 0.5 can still restore it."""
 FORMAT_WITHOUT_USERS = 1
 """The format version of release 0.3.0, which had no access control. Only such backups may lack the file of users."""
 RECOVERED = 0
@@ -181,7 +184,9 @@ class BackupManifest:
 
     def encode(self) -> bytes:
         """Returns the content of the backup's `manifest.json`, with its format version and a SHA-256 checksum."""
-        return encode_fields(asdict(self))
+        policies = {each.eviction for shard in self.shards.values() for each in shard.head.namespaces}
+        is_base = all(each.at_level(BASE) is each for each in policies)
+        return encode_fields(asdict(self), BASE_FORMAT if is_base else FORMAT)
 
     @staticmethod
     def decode(data: bytes, *, path: str) -> "BackupManifest":
@@ -205,9 +210,9 @@ class BackupManifest:
         return manifest
 
 
-def encode_fields(fields: dict[str, object]) -> bytes:
+def encode_fields(fields: dict[str, object], version: int = BASE_FORMAT) -> bytes:
     """Returns `fields` as JSON, with the format version and a checksum."""
-    fields = fields | {"format": FORMAT}
+    fields = fields | {"format": version}
     return json.dumps(fields | {"sha256": _digest(fields)}, indent=1).encode()
 
 

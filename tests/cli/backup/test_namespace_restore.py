@@ -78,7 +78,9 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """A node with two shards, and its backup: `default` and `queue` hold `COLLECTIONS`, and `hot` plain values."""
     with running(tmp_path_factory.mktemp("saved"), nodes=1, shards=2) as cluster:
         command(cluster, "namespace", "create", "queue", "--pinned")
-        command(cluster, "namespace", "create", "hot", "--max-keys", 5000, "--evict", "lru", "--default-ttl", "1h")
+        command(
+            cluster, "namespace", "create", "hot", "--max-keys", 5000, "--evict", "volatile-lru", "--default-ttl", "1h"
+        )
         for name in ("default", "queue"):
             command(cluster, "import", "-", "--namespace", name, stdin="\n".join(map(json.dumps, COLLECTIONS)))
         with Client(cluster.endpoints, timeout=60, namespace="hot") as hot, hot.lease("leased", ttl=600) as lease:

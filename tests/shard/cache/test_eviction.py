@@ -16,7 +16,9 @@ from raftcache.statemachine.operations import (
     GrantLease,
     Put,
     PutManyResult,
+    Touch,
     Transaction,
+    TtlKind,
     WriteResult,
 )
 from tests.framework.eviction.cache import CACHE, Cache, table_of
@@ -354,3 +356,40 @@ def test_a_copied_eviction_order_takes_no_key_with_a_lease() -> None:
     table_of(late).eviction_policies.clear()
     nodes.tick(2)
     assert [] == table_of(late).eviction_policies[CACHE].victims(1)
+
+
+@pytest.mark.parametrize("policy", ["volatile_lru", "volatile_s3fifo"])
+def test_a_volatile_policy_evicts_unused_keys_with_a_ttl(policy: str) -> None:
+    """Keys without a TTL stay, and so do used keys that expire soonest."""
+    cache = Cache(InProcessCluster(1), policy, keys_max=101)
+    cache.put([b"permanent"])
+    cache.put(HOT, ttl_ms=30_000)
+    cache.put(COLD, ttl_ms=900_000)
+    cache.read(HOT)
+    cache.put(NEW, ttl_ms=900_000)
+    cache.nodes.tick(2)
+    assert [b"permanent", *HOT, *COLD[50:]] == cache.held([b"permanent", *HOT, *COLD])
+
+
+def test_a_volatile_order_holds_exactly_the_keys_with_a_ttl() -> None:
+    """That is so after a change of policy, reads, changes of TTLs and a restart."""
+    cache = Cache(InProcessCluster(1), "lru")
+    nodes, node = cache.nodes, cache.nodes[1]
+
+    def ordered() -> list[bytes]:
+        cache.read([b"a", b"b"])
+        nodes.tick(4)
+        return sorted(cache.table.eviction_policies[CACHE].victims(9))
+
+    cache.put([b"a"])
+    cache.put([b"b"], ttl_ms=900_000)
+    cache.set("volatile_lru")
+    assert [b"b"] == ordered()
+    nodes.ask(node, Touch(b"a", ttl_ms=900_000, ttl_kind=TtlKind.FIXED, namespace=CACHE))
+    cache.put([b"b"])
+    assert [b"a"] == ordered()
+    node.stop()
+    node.start()
+    assert [b"a"] == ordered()
+    cache.set("lru")
+    assert [b"a", b"b"] == ordered()

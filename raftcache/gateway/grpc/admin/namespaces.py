@@ -20,6 +20,8 @@ _EVICTIONS: Final = {
     admin_pb2.EVICTION_LRU: Eviction.LRU,
     admin_pb2.EVICTION_S3FIFO: Eviction.S3FIFO,
     admin_pb2.EVICTION_TTL: Eviction.TTL,
+    admin_pb2.EVICTION_VOLATILE_LRU: Eviction.VOLATILE_LRU,
+    admin_pb2.EVICTION_VOLATILE_S3FIFO: Eviction.VOLATILE_S3FIFO,
 }
 _PINNED: Final = {
     admin_pb2.NAMESPACE_KIND_UNSPECIFIED: None,

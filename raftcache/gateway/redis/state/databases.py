@@ -23,9 +23,9 @@ MAXMEMORY_POLICY: Final = "maxmemory-policy"
 DATABASE_SETTINGS: Final = (MAXMEMORY, MAXMEMORY_POLICY)
 """The Redis settings that apply to one database in raftcache, and not to the whole server as in Redis."""
 EVICTIONS: Final[dict[str, Eviction]] = {
-    "volatile-lru": Eviction.TTL,
-    "volatile-lfu": Eviction.TTL,
-    "volatile-random": Eviction.TTL,
+    "volatile-lru": Eviction.VOLATILE_LRU,
+    "volatile-lfu": Eviction.VOLATILE_S3FIFO,
+    "volatile-random": Eviction.VOLATILE_S3FIFO,
     "volatile-ttl": Eviction.TTL,
     "allkeys-lru": Eviction.LRU,
     "allkeys-lfu": Eviction.S3FIFO,
@@ -37,6 +37,8 @@ _POLICIES: Final[dict[Eviction, str]] = {
     Eviction.NONE: "noeviction",
     Eviction.LRU: "allkeys-lru",
     Eviction.S3FIFO: "allkeys-lfu",
+    Eviction.VOLATILE_LRU: "volatile-lru",
+    Eviction.VOLATILE_S3FIFO: "volatile-lfu",
     Eviction.TTL: "volatile-ttl",
 }
 """The closest `maxmemory-policy` for each eviction policy, because tools accept only Redis' own names."""
@@ -105,7 +107,7 @@ class Databases:
         """
         if name not in listed.by_name:
             listed = listed.with_new(name, self._defaults, self.catalog.shard_slots())
-        return listed.with_changed(name, change)
+        return listed.with_changed(name, self.catalog.supported(name, change))
 
     def refresh(self, name: str, on_created: Callable[[RaftCacheError | None], None] | None) -> RaftCacheError:
         """Starts fetching the namespace `name` from the catalog, and returns the retryable error to report meanwhile.

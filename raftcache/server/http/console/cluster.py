@@ -86,7 +86,7 @@ def _namespace_document(info: NamespaceInfo) -> Document:
     namespace = info.namespace
     return {
         "name": namespace.name,
-        "eviction": namespace.eviction.name.lower(),
+        "eviction": namespace.eviction.label,
         "keys": sum(share.keys for share in info.shares),
         "keys_max": namespace.keys_max if namespace.keys_max < UNLIMITED else None,
         "used_bytes": sum(share.used_bytes for share in info.shares),

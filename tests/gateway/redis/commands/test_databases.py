@@ -10,6 +10,7 @@ from raftcache.auth.table import AuthTable
 from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.config.settings import RedisSection
 from raftcache.errors import NamespaceNotFound, OutcomeUnknown
+from raftcache.feature_level import BASE
 from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
 from raftcache.gateway.redis.state.pubsub.notifications import QUEUED_BYTES_MAX
 from raftcache.ids import ShardId
@@ -79,7 +80,7 @@ def test_config_set_gives_the_selected_database_a_quota_and_a_policy(kind: str) 
     wire.servers.until(lambda: wire.call("DBSIZE") < 10)
     assert {b"maxmemory:10240", b"maxmemory_policy:allkeys-lfu"} <= set(wire.call("INFO memory").split())
     assert [b"OK"] * 21 == wire.pipeline("CONFIG SET maxmemory 0 maxmemory-policy volatile-lru", *writes)
-    assert [20, [b"maxmemory-policy", b"volatile-ttl"]] == wire.pipeline("DBSIZE", "CONFIG GET maxmemory-policy")
+    assert [20, [b"maxmemory-policy", b"volatile-lru"]] == wire.pipeline("DBSIZE", "CONFIG GET maxmemory-policy")
     assert [b"maxmemory-policy", b"noeviction"] == wire.pipeline("SELECT 0", "CONFIG GET maxmemory-policy")[1]
 
 
@@ -389,3 +390,32 @@ def test_a_watcher_ends_before_the_first_change_of_the_other_database() -> None:
     one.pipeline("SWAPDB 0 1", "SET k secret")
     servers.until(lambda: sink.ended.called)
     assert (False, NamespaceNotFound) == (sink.changed.called, type(sink.ended.call_args.args[0]))
+
+
+def test_volatile_policies_are_replaced_only_until_the_feature_level_is_raised() -> None:
+    """No name is rejected, and the node logs the substitution."""
+    servers = RedisServers(1, feature_level=BASE)
+    wire, node = servers.connect(servers.nodes[1]), servers.nodes[1]
+
+    def policies() -> list[bytes]:
+        changes = [f"CONFIG SET maxmemory-policy volatile-{name}" for name in ("lru", "lfu", "random", "ttl")]
+        return [wire.pipeline(change, "CONFIG GET maxmemory-policy")[1][1] for change in changes]
+
+    assert [b"volatile-ttl"] * 4 == policies()
+    assert {"namespace": "redis-0", "policy": "volatile-lru"} in node.observer.of("eviction_policy_substituted")
+    administer(servers.nodes, node.administration.raise_feature_level())
+    assert [b"volatile-lru", b"volatile-lfu", b"volatile-lfu", b"volatile-ttl"] == policies()
+
+
+@pytest.mark.slow
+def test_a_database_replies_oom_if_eviction_cannot_make_room() -> None:
+    """That holds for each way to write. Commands that fit one by one succeed, although they arrive together."""
+    servers = RedisServers(1, kind="pinned")
+    wire, value = servers.connect(servers.nodes[1]), "v" * 1500
+    wire.call("CONFIG SET maxmemory 10kb maxmemory-policy volatile-lru")
+    assert [None] * 9 == wire.pipeline(*[f"SET {number} {value} EX 30 GET" for number in range(9)])
+    assert "OOM" == wire.pipeline(*[f"RPUSH jobs {value[:500]}"] * 20)[-1].split()[0]
+    many = " ".join(f"k{number} v" for number in range(60))
+    writes = [f"SET lock {value} NX EX 30", f"SET k {value} EX 30", f"HSET h f {value}", f"MSET {many}"]
+    assert ["OOM"] * 4 == [reply.split()[0] for reply in wire.pipeline(*writes)]
+    assert b"OK" == wire.pipeline("LPOP jobs 8", writes[0])[1]
