@@ -170,6 +170,7 @@ from raftcache.statemachine.tables.namespace_table import NamespaceTable
 from raftcache.statemachine.tables.namespaces import ANY_EPOCH
 from raftcache.statemachine.tables.sessions import SessionTable, ShardSession
 from raftcache.statemachine.tables.state_indexes import StateIndexes
+from raftcache.statemachine.tables.usage import KeyTotals
 from raftcache.statemachine.tables.write_set import WriteSet
 from raftcache.storage.backup.manifest import BackupManifest
 from raftcache.storage.boot_ids import BootHistory
@@ -937,6 +938,17 @@ def eviction_until_space_is_free(patch: Patches) -> None:
         return (0, 0) if self.causes(namespace) else original(self, shard, namespace, protected)
 
     original = patch.set(SpaceLimiter, "limits_of", limits_of)
+
+
+@_bug("evictable keys count as keys of average size", "raftcache 0.5.0", "evict")
+def evictable_bytes_by_average(patch: Patches) -> None:
+    def evictable(self: NamespaceTable, number: int) -> KeyTotals:
+        totals, used = original(self, number), self.usage(number)
+        return KeyTotals(
+            totals.keys, used.record_bytes * totals.keys // max(1, used.keys), totals.key_bytes, totals.paged_bytes
+        )
+
+    original = patch.set(NamespaceTable, "evictable", evictable)
 
 
 @_bug("each replica evicts by its own ranking", "Redis with `replica-ignore-maxmemory no`", "evict")

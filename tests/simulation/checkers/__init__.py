@@ -13,5 +13,6 @@
 - `history`: what clients saw is linearizable.
 - `liveness`: every shard commits again once a majority has healed.
 - `convergence`: all replicas become equal once all faults have ended.
+- `space_counts`: the numbers that decide evictions and refusals agree with a recount from the records.
 - `tolerance`: any one node can be killed if the status says so.
 """

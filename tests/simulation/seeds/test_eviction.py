@@ -32,7 +32,11 @@ def test_runaway_eviction_is_caught() -> None:
 @pytest.mark.interpreted
 @pytest.mark.parametrize(
     ("bug", "invariant"),
-    [("rewritten_victim_evicted", "rewritten victim"), ("victims_chosen_at_apply", "state hashes")],
+    [
+        ("rewritten_victim_evicted", "rewritten victim"),
+        ("victims_chosen_at_apply", "state hashes"),
+        ("evictable_bytes_by_average", "space counts"),
+    ],
 )
 def test_broken_eviction_is_caught(bug: str, invariant: str) -> None:
     """Each deliberate bug in eviction violates the expected invariant."""

@@ -3,21 +3,23 @@
 evicted value came back    a read found a value after one at a lower revision had missed it, or had found a newer one
 rewritten victim           a key was evicted though it was written after the leader chose it
 evicted without need       an entry evicted a key, and left the shard below its share, or well below what fits into memory
-in the end                 every shard is within its share, and every ranking has exactly the shard's keys
+in the end                 every shard is within its share or has nothing to evict, and every ranking has exactly the
+                           evictable keys
 """
 
 from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
 
-from raftcache.catalog.metadata import ClusterMetadata
+from raftcache.catalog.metadata import ClusterMetadata, with_feature_level
 from raftcache.catalog.namespaces import NamespaceChange
+from raftcache.feature_level import NEWEST
 from raftcache.ids import Index
 from raftcache.shard.replica.replica import Replica
 from raftcache.statemachine.machine import StateMachine
-from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, data_prefix
+from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, data_prefix, expiry_of
 from raftcache.statemachine.model.slots import SLOT_COUNT
-from raftcache.statemachine.operations import Evict, Get, GetResult, Put, SetNamespaces
+from raftcache.statemachine.operations import Evict, Get, GetResult, Put, SetNamespaces, TtlKind
 from raftcache.statemachine.tables.changes import ChangeKind, ChangeList
 from raftcache.statemachine.tables.namespaces import Eviction
 from tests.framework.statemachine.shard import commands_in
@@ -27,6 +29,10 @@ from tests.simulation.workloads.feature import Feature, Outcome
 NAME = "evicting"
 KEYS = 24
 CLIENTS = 3
+PERMANENT_KEYS = (b"k0", b"k1", b"k2")
+"""These keys are usually written without a TTL."""
+VALUE_BYTES = (1, 1, 1, 1, 30, 30, 300, 3000)
+"""The sizes of values are skewed, so that an average describes none of them."""
 TTL_MS = 1 << 36
 """A TTL so long that no key expires, however clocks jump."""
 
@@ -53,9 +59,12 @@ class EvictionWorkload(Feature):
         for replica, machine in self._states():
             if self._number not in machine.namespaces.evicting or not machine.is_open:
                 continue
-            if machine.namespaces.is_over_share(self._number):
+            if machine.namespaces.is_over_share(self._number) and machine.namespaces.evictable(self._number).keys:
                 left.append(f"replica {replica.replica_id} is beyond its share")
-            stored = machine.table.records.keys(data_prefix(self._number), data_prefix(self._number + 1), KEYS)
+            records = machine.table.records.scan(data_prefix(self._number), data_prefix(self._number + 1))
+            stored = [
+                key for key, record in records if expiry_of(record) or self._number not in machine.namespaces.volatile
+            ]
             ranking = machine.table.eviction_policies.get(self._number)
             if ranking is not None and sorted(ranking.victims(KEYS)) != [key[DATA_PREFIX_BYTES:] for key in stored]:
                 left.append(f"replica {replica.replica_id} ranks other keys than it has")
@@ -68,12 +77,16 @@ class EvictionWorkload(Feature):
                     yield replica, replica.machine
 
     def _configure(self) -> None:
-        policy = self.random.choice([Eviction.LRU, Eviction.S3FIFO, Eviction.TTL])
-        change = NamespaceChange(keys_max=self.random.randint(4, 16), eviction=policy, default_ttl_ms=TTL_MS)
-        if self._lacks_memory:
-            change = replace(change, keys_max=None)
+        policy = self.random.choice([each for each in Eviction if each is not Eviction.NONE])
+        keys_max = None if self._lacks_memory else self.random.randint(4, 16)
+        raises_level = self.random.random() < 0.5
 
         def changed(metadata: ClusterMetadata) -> ClusterMetadata:
+            if raises_level:
+                metadata = with_feature_level(metadata, NEWEST, promised=set(metadata.nodes))
+            change = NamespaceChange(
+                keys_max=keys_max, eviction=policy.at_level(metadata.feature_level), default_ttl_ms=TTL_MS
+            )
             old = metadata.namespaces
             new = old.with_changed(NAME, change) if NAME in old.by_name else old.with_new(NAME, change)
             return replace(metadata, namespaces=new)
@@ -96,7 +109,9 @@ class EvictionWorkload(Feature):
                 machine.subscribe(partial(self._on_changes, replica, machine))
         keys = [b"k%d" % number for number in self.random.sample(range(KEYS), 3)]
         for key in keys[1:]:
-            self.later(10, partial(self.ask, Put(key, b"v", namespace=self._number), lambda outcome: None))
+            kind = TtlKind.FOREVER if key in PERMANENT_KEYS and self.random.random() < 0.8 else TtlKind.FIXED
+            put = Put(key, bytes(self.random.choice(VALUE_BYTES)), ttl_kind=kind, namespace=self._number)
+            self.later(10, partial(self.ask, put, lambda outcome: None))
         self.ask(Get(keys[0], self._number), partial(self._on_read, keys[0]))
 
     def _on_read(self, key: bytes, outcome: Outcome) -> None:
