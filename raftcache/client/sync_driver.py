@@ -13,7 +13,6 @@ from google.protobuf.message import DecodeError
 
 from raftcache.client.flows.failure import CallFailure
 from raftcache.client.flows.retry import ClientCore
-from raftcache.client.flows.sessions import WriteSessions
 from raftcache.client.flows.steps import ClientCall, Flow, ParallelCalls, Pause, Polling, Shielded, Step, WaitFor
 from raftcache.client.flows.unary import close_sessions, run_operation
 from raftcache.client.model.ops import Operation, Request, Response, StreamMethod
@@ -27,12 +26,9 @@ T = TypeVar("T")
 
 
 def new_core(options: ClientOptions, new_waiter: Callable[[], Any], cluster: str) -> ClientCore:
-    """Returns a new `ClientCore`. `new_waiter` creates the event on which a write waits for its session. `cluster` is
-    the cluster's id, or empty if unknown.
-    """
-    sessions = WriteSessions(new_waiter) if options.sessions else None
+    """Returns a new `ClientCore`. `cluster` is the cluster's id, or empty if unknown."""
     # A random seed, so that clients that start together do not retry together.
-    core = ClientCore(options, sessions, SystemClock(), Random(int.from_bytes(os.urandom(8), "big")))
+    core = ClientCore(options, new_waiter, SystemClock(), Random(int.from_bytes(os.urandom(8), "big")))
     core.routes.cluster = cluster
     if options.cache is not None:
         from raftcache.client.local_cache.cache import LocalCache

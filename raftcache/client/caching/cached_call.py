@@ -17,8 +17,11 @@ Rules of this file:
 - losing any of these keys, by expiry or eviction, causes a miss and never a wrong hit;
 - a claim, and a tag's token that was created for it, have a lease during the computation. A leased key is never
   evicted, and `s3fifo` would otherwise take these keys first, because they were used only once;
+- a claim is *overdue* once its TTL is down to `OVERDUE_SECONDS`. Its holder postpones that with heartbeats, for up to
+  `compute_timeout`. Clients of 0.5.0 read claims the same way, but set the whole `compute_timeout` in advance;
 - a caller that takes over an overdue claim keeps its token, and the first to finish stores the result. Otherwise a
-  function that is always slower than `compute_timeout` would never be cached;
+  function that is always slower than `compute_timeout` would never be cached. The other callers continue to wait;
+- of the callers in one client that miss the same result, only one at a time polls the cluster (see `_SharedPoll`);
 - a call made by the computation of the same key, also from a task that it has started, does not wait for its own claim;
 - a background refresh takes the same claim, and only while the result that its caller saw is still valid. Its arguments
   may be older than an invalidation that came while it was queued;
@@ -31,14 +34,17 @@ import os
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar
+from copy import copy
 from dataclasses import dataclass
 from struct import Struct
+from threading import TIMEOUT_MAX
 from typing import Any, TypeVar
 
 from raftcache.client.caching.cache_keys import CallKey
+from raftcache.client.caching.heartbeat import INTERVAL_SECONDS, ClaimHeartbeat
 from raftcache.client.flows.calls import get_many, grant_lease, revoke_lease
 from raftcache.client.flows.retry import ClientCore
-from raftcache.client.flows.steps import Flow, Pause, shielded
+from raftcache.client.flows.steps import Flow, Pause, Waiter, WaitFor, shielded
 from raftcache.client.flows.unary import run_operation
 from raftcache.client.model import ops, when
 from raftcache.client.model.codecs import Codec
@@ -53,8 +59,12 @@ from raftcache.statemachine.model.slots import slot_of
 T = TypeVar("T")
 
 OVERDUE_SECONDS = 3600.0
-"""A caller claims a result before computing it. The claim outlives `compute_timeout` by this long, so that a late
-result can still be stored.
+"""How long an overdue claim continues to exist, so that a late result can still be stored. Clients of all releases
+must agree on this value.
+"""
+CLAIM_SECONDS = 4.0
+"""A claim becomes overdue this long after its last heartbeat. This tolerates a heartbeat that an election delays, and
+still lets a waiter take over within five seconds of the holder's death.
 """
 POLL_SECONDS_MIN = 0.005
 POLL_SECONDS_MAX = 0.2
@@ -68,7 +78,8 @@ that is read all the time is then computed a third more often.
 """
 COMPUTATIONS_AWAITED_MAX = 2
 """A caller waits for at most this many computations by others, and then computes the result itself. It is 2 because the
-first computing caller may die. Without a limit, callers would queue up if results are never stored.
+first computation may fail. Without a limit, callers would queue up if results are never stored. A takeover does not
+count, because a function that holds the GIL, and so misses its heartbeats, would then soon run in all waiters.
 """
 
 _HEADER = Struct(">16s16sd?")
@@ -135,6 +146,30 @@ class _Lookup:
     result's create revision. It goes into the fingerprint, so deleting the first result invalidates all variants. It is
     0 if `key` holds the first result.
     """
+    began_ns: int
+    """The monotonic time just before the read. The lookup reflects every invalidation that had returned by then."""
+
+
+@dataclass(slots=True)
+class _SharedPoll:
+    """One caller's wait for a result or its claim, which other callers of the client follow without sending requests.
+
+    The poll ends as soon as its caller has the claim, and one of the others then polls. Waiting directly for the
+    computation would save a few reads, but the waiters would not notice if it was invalidated or became overdue.
+    """
+
+    ended: Waiter
+    claims_seen_ns: dict[bytes, int]
+    """The polling caller's `CachedCall._claims_seen_ns`."""
+    found: _Lookup
+    """The latest read. Another caller may use it only if that caller's own call began before it."""
+    error: RaftCacheError | None = None
+
+
+_POLLS: dict[tuple[ClientCore, tuple[bytes, ...]], _SharedPoll] = {}
+"""The polls in progress, by client and `CachedCall.identity`. A forked child has a new `ClientCore`, so it never waits
+for a thread of its parent.
+"""
 
 
 class CachedCall:
@@ -160,12 +195,14 @@ class CachedCall:
         """The ids of the leases that this caller was granted, by key: first for its claim, then for tag keys."""
         self._detach_operations: dict[bytes, ops.Operation[Any]] = {}
         """By tag key, the operation that lets the tag's token outlive this caller's lease."""
-        self._awaited_claims: set[int] = set()
-        """The revisions of other callers' claims that this call has waited for, to count their computations."""
+        self._heartbeat: ClaimHeartbeat | None = None
+        self._began_ns = core.clock.monotonic_ns()
+        self._claims_seen_ns: dict[bytes, int] = {}
+        """The tokens of the claims that existed during this call, each with the monotonic time when it was last seen."""
 
     @property
     def identity(self) -> tuple[bytes, ...]:
-        """Identifies this call's cached result and tags within one client. Background refreshes are tracked by it."""
+        """Identifies this call's cached result and tags within one client, for shared polls and background refreshes."""
         return (self._key, self._variant, *self._tag_keys)
 
     def lookup(self) -> Flow[CacheHit | None]:
@@ -177,23 +214,29 @@ class CachedCall:
         if any(outer._claims_key_of(self) for outer in _CLAIMANTS.get()):
             return None
         self._core.breaker.admit(self._shards())
-        clock, pause = self._core.clock, POLL_SECONDS_MIN
-        give_up_ns = clock.monotonic_ns() + COMPUTATIONS_AWAITED_MAX * self._policy.compute_timeout * NS_PER_SECOND
-        while True:
-            found = yield from self._read()
-            hit = self._validate(found)
-            if hit is not None and (hit.fresh or self._policy.background):
-                return hit
-            if (yield from self._try_claim(found)):
-                return None
-            if (
-                hit is not None
-                or len(self._awaited_claims) > COMPUTATIONS_AWAITED_MAX
-                or clock.monotonic_ns() >= give_up_ns
-            ):
-                return hit
-            yield Pause(pause)
-            pause = min(2 * pause, POLL_SECONDS_MAX)
+        found = yield from self._read()
+        hit = self._validate(found)
+        if self._is_final(hit):
+            return hit
+        key, own = (self._core, self.identity), _SharedPoll(self._core.new_waiter(), self._claims_seen_ns, found)
+        has_waited = False
+        try:
+            while (other := _POLLS.setdefault(key, own)) is not own:
+                hit = hit or (yield from self._follow(other))
+                if hit is not None or self._wait_seconds_left() <= 0:
+                    return hit
+                has_waited = True
+            if has_waited:
+                own.found = yield from self._read()
+                hit = self._validate(own.found)
+            return (yield from self._poll(own, hit))
+        except RaftCacheError as error:
+            own.error = copy(error)
+            raise
+        finally:
+            if _POLLS.get(key) is own:
+                del _POLLS[key]
+                own.ended.set()
 
     def claim_refresh(self, revision: int) -> Flow[bool]:
         """Tries to become the only caller that recomputes the result that was stored at `revision`, and returns whether
@@ -218,8 +261,10 @@ class CachedCall:
         yield from self._run(store)
 
     def release(self) -> Flow[None]:
-        """Gives up this caller's claim. Errors are ignored, because a claim expires by itself."""
+        """Gives up this caller's claim. Errors are ignored, because a claim without heartbeats is soon overdue."""
         self._claim = None
+        if self._heartbeat is not None:
+            self._heartbeat.stop()
         if self._leases:
             with suppress(RaftCacheError):
                 yield from shielded(self._revoke_leases())
@@ -239,15 +284,55 @@ class CachedCall:
             and self._core.options.namespace == other._core.options.namespace
         )
 
+    def _is_final(self, hit: CacheHit | None) -> bool:
+        """Returns whether the caller gets `hit` without trying to compute a newer result."""
+        return hit is not None and (hit.fresh or self._policy.background)
+
+    def _wait_seconds_left(self) -> float:
+        """Returns how much longer this call may wait for other callers before it computes without a claim."""
+        if len(self._claims_seen_ns) > COMPUTATIONS_AWAITED_MAX:
+            return 0.0
+        waited_seconds = (self._core.clock.monotonic_ns() - self._began_ns) / NS_PER_SECOND
+        return COMPUTATIONS_AWAITED_MAX * self._policy.compute_timeout - waited_seconds
+
+    def _poll(self, poll: _SharedPoll, hit: CacheHit | None) -> Flow[CacheHit | None]:
+        """Polls until there is a result, starting with the `hit` of the latest read. Returns None once this caller has
+        the claim, or has waited long enough.
+        """
+        pause = POLL_SECONDS_MIN
+        while not self._is_final(hit):
+            if (yield from self._try_claim(poll.found)):
+                return None
+            if hit is not None or self._wait_seconds_left() <= 0:
+                break
+            yield Pause(pause)
+            pause = min(2 * pause, POLL_SECONDS_MAX)
+            poll.found = yield from self._read()
+            hit = self._validate(poll.found)
+        return hit
+
+    def _follow(self, poll: _SharedPoll) -> Flow[CacheHit | None]:
+        """Waits for the end of another caller's poll, and returns its result if that is valid for this call too.
+
+        Raises: the error of the poll, which all waiters would otherwise run into one after another.
+        """
+        yield WaitFor(poll.ended, min(self._wait_seconds_left(), TIMEOUT_MAX))
+        if poll.error is not None:
+            raise copy(poll.error)
+        seen_ns, found = poll.claims_seen_ns.copy(), poll.found
+        self._claims_seen_ns.update({token: at_ns for token, at_ns in seen_ns.items() if at_ns >= self._began_ns})
+        return self._validate(found) if found.began_ns > self._began_ns else None
+
     def _read(self) -> Flow[_Lookup]:
         """Reads the stored result for this call's arguments, and the tokens of its tags."""
+        began_ns = self._core.clock.monotonic_ns()
         entry, *tags = yield from self._send(get_many, [self._key, *self._tag_keys], consistency="linearizable")
         self._core.breaker.on_response(self._shards())
         if entry is None or len(entry.value) < _HEADER.size or entry.value.startswith(self._variant):
-            return _Lookup(self._key, entry, tags, 0)
+            return _Lookup(self._key, entry, tags, 0, began_ns)
         key = b"%b:%b" % (self._key, self._variant.hex().encode())
         other = yield from self._run(ops.get(key))
-        return _Lookup(key, other, tags, entry.create_revision)
+        return _Lookup(key, other, tags, entry.create_revision, began_ns)
 
     def _validate(self, found: _Lookup) -> CacheHit | None:
         """Decodes the stored result. Returns None if it is missing, unreadable or invalidated."""
@@ -271,7 +356,7 @@ class CachedCall:
         """Takes the claim. Returns False if another caller holds it, or has stored a result since `found` was read."""
         held = yield from self._run(ops.get(self._claim_key))
         if held is not None and held.ttl > OVERDUE_SECONDS:
-            self._awaited_claims.add(held.revision)
+            self._claims_seen_ns[held.value] = self._core.clock.monotonic_ns()
             return False
         token = os.urandom(TOKEN_BYTES) if held is None else held.value
         unchanged = [
@@ -279,14 +364,22 @@ class CachedCall:
             when.revision(self._claim_key) == (0 if held is None else held.revision),
         ]
         lease = yield from self._lease_for(self._claim_key)
-        put = ops.put(self._claim_key, token, ttl=self._policy.compute_timeout + OVERDUE_SECONDS, lease=lease)
-        taken = yield from self._run(ops.txn(unchanged, [put]))
-        if taken:
-            self._claim = ComputeClaim(
-                found.key, token, self._fingerprint(found, (yield from self._tag_tokens(found.tags)))
-            )
-            _CLAIMANTS.set((*(outer for outer in _CLAIMANTS.get() if outer._claim), self))
-        return taken.succeeded
+        ttl = min(CLAIM_SECONDS, self._policy.compute_timeout) + OVERDUE_SECONDS
+        renewal = ops.txn([when.value(self._claim_key) == token], [ops.touch(self._claim_key, ttl)])
+        self._heartbeat = ClaimHeartbeat(self._core, renewal)
+        try:
+            # The heartbeats begin first, because another task may block the event loop before the response is read.
+            # The last one makes the claim overdue within one interval after `compute_timeout`.
+            self._heartbeat.start(self._policy.compute_timeout - CLAIM_SECONDS + INTERVAL_SECONDS)
+            if (yield from self._run(ops.txn(unchanged, [ops.put(self._claim_key, token, ttl=ttl, lease=lease)]))):
+                self._claims_seen_ns[token] = self._core.clock.monotonic_ns()
+                fingerprint = self._fingerprint(found, (yield from self._tag_tokens(found.tags)))
+                self._claim = ComputeClaim(found.key, token, fingerprint)
+                _CLAIMANTS.set((*(outer for outer in _CLAIMANTS.get() if outer._claim), self))
+        finally:
+            if self._claim is None:
+                self._heartbeat.stop()
+        return self._claim is not None
 
     def _tag_tokens(self, entries: list[Entry | None]) -> Flow[list[bytes]]:
         """Returns the token of each tag, given the tags' entries as last read. It creates missing tokens, and extends

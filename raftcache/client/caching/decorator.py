@@ -115,7 +115,8 @@ def cached(
       with a tag.
     - `codec`: how results are stored. A call raises `TypeError` if its result would not come back equal, as a tuple or
       a dict with integer keys would not from JSON.
-    - `compute_timeout`: after this time another caller computes, too. Nobody waits longer than twice this.
+    - `compute_timeout`: if a computation takes longer than this, another caller computes too. Nobody waits longer than
+      twice this. If the computing process dies, another caller takes over within five seconds, whatever the timeout.
     - `fail_open`: if the cluster fails, log a warning and call the function. Invalidations always raise. After a
       timeout, calls do not wait for the cluster until a probe succeeds: they call the function, or raise
       `DeadlineExceeded`, at once.

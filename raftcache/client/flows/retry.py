@@ -26,6 +26,7 @@ from raftcache.client.flows.circuit_breaker import CircuitBreaker
 from raftcache.client.flows.failure import CallFailure
 from raftcache.client.flows.routes import ClientRoutes
 from raftcache.client.flows.sessions import WriteSessions
+from raftcache.client.flows.steps import Waiter
 from raftcache.client.flows.tracing import ClientTracer
 from raftcache.client.model.errors import AmbiguousResult, ClientClosed, DeadlineExceeded
 from raftcache.client.model.options import ClientOptions
@@ -98,6 +99,7 @@ class ClientCore:
         "cache",
         "clock",
         "closed",
+        "new_waiter",
         "options",
         "random",
         "routes",
@@ -105,9 +107,11 @@ class ClientCore:
         "tracer",
     )
 
-    def __init__(self, options: ClientOptions, sessions: WriteSessions | None, clock: Clock, random: Random) -> None:
+    def __init__(self, options: ClientOptions, new_waiter: Callable[[], Waiter], clock: Clock, random: Random) -> None:
         self.options = options
-        self.sessions = sessions
+        self.new_waiter = new_waiter
+        """Creates an event of the kind that the client's driver can wait for."""
+        self.sessions = WriteSessions(new_waiter) if options.sessions else None
         """The sessions that make writes exactly-once, or None if the client was created with `sessions=False`."""
         self.clock = clock
         self.random = random

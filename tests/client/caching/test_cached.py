@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 from raftcache import AsyncClient, Client, DeadlineExceeded, InvalidRequest, cached, codecs, ops
-from raftcache.client.caching import cached_call
+from raftcache.client.caching import cached_call, heartbeat
 from raftcache.client.caching.cache_keys import custom_key
 from raftcache.client.flows.steps import Flow, Pause
 from tests.framework.client.shared_cluster import TIMEOUT_SECONDS
@@ -97,6 +97,12 @@ def test_others_take_the_stale_result_while_one_computes(client: Client) -> None
     assert "after old" == call(client, lambda: "unused")
 
 
+@pytest.fixture
+def _no_heartbeats(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(heartbeat, "INTERVAL_SECONDS", HOUR)
+
+
+@pytest.mark.usefixtures("_no_heartbeats")
 def test_an_overdue_computation_is_taken_over(client: Client) -> None:
     """Another caller takes over an overdue computation, and the late result does not replace a newer one."""
 
@@ -108,6 +114,7 @@ def test_an_overdue_computation_is_taken_over(client: Client) -> None:
     assert ["first", "second"] == [call(client, slow), call(client, lambda: "unused")]
 
 
+@pytest.mark.usefixtures("_no_heartbeats")
 def test_a_function_that_is_always_overdue_is_cached(client: Client) -> None:
     """The first result counts, though another caller has taken over."""
     policy = cached_call.CachePolicy(

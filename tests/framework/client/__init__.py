@@ -2,6 +2,7 @@
 
 - `cache_model`: a model of the client cache's protocol, and a search through all its schedules.
 - `refresh_main`: a program that forks and exits during background refreshes of `@cached`.
+- `holder_main`: a program whose `@cached` function blocks until the process is killed.
 - `scripted_driver`: runs the client's flows against scripted responses, without a network.
 - `transport_calls`: builds single calls for a transport, and classifies their failures.
 - `shared_cluster`: the size and the timeout of the real cluster that the client's tests share.

@@ -14,7 +14,6 @@ from typing import Any, TypeVar
 
 from raftcache.client.flows.failure import CallFailure
 from raftcache.client.flows.retry import ClientCore
-from raftcache.client.flows.sessions import WriteSessions
 from raftcache.client.flows.steps import (
     RECHECK_AFTER_SECONDS,
     ClientCall,
@@ -100,8 +99,7 @@ class Scripted:
         self.choose: Callable[[list[ClientCall]], list[ClientCall]] = lambda calls: calls
         """Picks those of a batch's calls in flight that end now."""
         checked = ClientOptions(**{"endpoints": SEEDS, **options})
-        sessions = WriteSessions(threading.Event) if checked.sessions else None
-        self.core = ClientCore(checked, sessions, self.clock, Random(1))
+        self.core = ClientCore(checked, threading.Event, self.clock, Random(1))
         self._next_session = 100
 
     @property
