@@ -52,7 +52,7 @@ demo: native-tree ## Start three nodes, kill them under load, and check every ac
 	$(RUN) examples/demo.py
 
 test: setup $(NODE_MODULES)/.installed ## Run the quick tests, which cover every feature (under five minutes).
-	HYPOTHESIS_PROFILE=$${HYPOTHESIS_PROFILE:-quick} $(BIN)/python $(PYTEST) -m "not slow and not long" $(WITHOUT_CONVENTIONS) $(PYTEST_ARGS)
+	HYPOTHESIS_PROFILE=$${HYPOTHESIS_PROFILE:-quick} $(BIN)/python $(PYTEST) -rfE -m "not slow and not long" $(WITHOUT_CONVENTIONS) $(PYTEST_ARGS)
 
 # The compiler uses only one core for its first minutes, so the static checks run beside it. The tests that start processes
 # leave a core idle too, so the slow tests of the interpreted build run beside them.

@@ -22,8 +22,9 @@ from hypothesis.internal.conjecture import providers
 
 from raftcache.client.model.credentials import SECRET_VARIABLES
 from raftcache.version import BUILD
-from tests.framework.processes.real_redis import NOT_COMPARED, redis, redis_cli, valkey  # noqa: F401 - fixtures
+from tests.framework.processes.real_redis import redis, redis_cli, valkey  # noqa: F401 - fixtures
 from tests.framework.processes.releases import NEXT_LEVEL
+from tests.framework.skips import summarize_skips
 
 settings.register_profile("default", deadline=None, print_blob=True, max_examples=100, derandomize=True)
 settings.register_profile("quick", settings.get_profile("default"), max_examples=25)
@@ -78,9 +79,9 @@ def pytest_report_header() -> str:
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """Says how many tests were skipped for lack of Redis."""
-    if count := sum(NOT_COMPARED in str(report.longrepr) for report in terminalreporter.stats.get("skipped", [])):
-        terminalreporter.write_line(f"{NOT_COMPARED} ({count} tests)", yellow=True, bold=True)
+    """Says which tests were skipped, and how to enable them."""
+    if reasons := [report.longrepr[2] for report in terminalreporter.stats.get("skipped", [])]:
+        terminalreporter.write_line(summarize_skips(reasons), yellow=True, bold=True)
 
 
 @pytest.hookimpl(wrapper=True)

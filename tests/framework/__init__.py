@@ -23,6 +23,7 @@ Support for the tests of one part:
 - `properties`: the alphabet of property tests, and their number of examples.
 - `resources`: small disks, slow disks, memory limits and cold pages for real processes.
 - `settings`: changes settings by their names alone.
+- `skips`: the line that summarizes the skipped tests of a run.
 - `sources`: the project's own files, for the tests that check its rules.
 - `spans`: a tracer that records its spans.
 """
