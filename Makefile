@@ -244,6 +244,7 @@ else
 endif
 
 # make jepsen MINUTES=10                     runs all workloads and faults that fit into the time
+# make jepsen EVERY=1                        runs every nemesis at least once, and fails unless all are covered (needs root)
 # make jepsen MINUTES=1 WORKLOAD=register NEMESIS=kill-leader SEED=1234 NODES=5 GRPC_SERVER=http2
 # make jepsen MINUTES=1 BUG=no_dedup         adds a deliberate bug (tests/simulation/zoo.py), which must be found
 # make jepsen SPLITS=1                       splits shards beside every fault that allows it
@@ -251,7 +252,8 @@ endif
 NODES ?= 3
 
 jepsen: native-tree ## Inject faults into real nodes, and check what the clients saw.
-	$(FAULT_SUITE) run $(RUNS) --minutes $(or $(MINUTES),10) --nodes $(NODES) $(if $(WORKLOAD),--workload $(WORKLOAD)) $(if $(SPLITS),--splits) \
+	$(FAULT_SUITE) run $(RUNS) $(if $(filter-out 0,$(EVERY)),--every --minutes $(or $(MINUTES),0),--minutes $(or $(MINUTES),10)) \
+		--nodes $(NODES) $(if $(WORKLOAD),--workload $(WORKLOAD)) $(if $(SPLITS),--splits) \
 		$(if $(NEMESIS),--nemesis $(NEMESIS)) $(if $(SEED),--seed $(SEED)) $(if $(GRPC_SERVER),--grpc-server $(GRPC_SERVER)) $(if $(BUG),--bug $(BUG))
 
 jepsen-doctor: native-tree ## List the faults that this machine can inject.

@@ -1,6 +1,6 @@
 """The commands behind `make jepsen`, `make jepsen-doctor`, `make languages`, `make flips` and `make power-cuts`.
 
-Exit status: 0 all runs ok; 1 a violation; 2 something could not be judged.
+Exit status: 0 all runs ok; 1 a violation; 2 something could not be judged, or with --every was not covered.
 """
 
 import argparse
@@ -55,6 +55,7 @@ def main() -> int:
             bug=arguments.bug,
             grpc_server=arguments.grpc_server,
             splits=arguments.splits,
+            every=arguments.every,
         )
     )
 
@@ -90,6 +91,11 @@ def _arguments() -> argparse.Namespace:
     run.add_argument("--seed", type=int, help="seed of the first run; each further run adds 1")
     run.add_argument("--nodes", type=int, default=3)
     run.add_argument("--splits", action="store_true", help="split shards in every run, beside its nemesis")
+    run.add_argument(
+        "--every",
+        action="store_true",
+        help="run each nemesis at least once, even beyond --minutes, and fail unless all are covered",
+    )
     run.add_argument("--folder", default=str(PACKAGE_ROOT / "runs"), help="where the runs' folders go")
     run.add_argument("--bug", default="", help="a deliberate bug of tests/simulation/zoo.py")
     run.add_argument(

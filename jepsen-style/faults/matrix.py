@@ -2,6 +2,9 @@
 
 All nemeses together take more than half an hour, so the runs of `OPENING` come early whatever the seed is.
 With one workload and one nemesis this is that run, again and again, with a new seed each time.
+
+A nemesis is *covered* once a run of its own was judged ok, which requires proof that it injected its fault
+(`runner.check_coverage`). With `Request.every`, the runs continue beyond the budget until each nemesis has had one.
 """
 
 import itertools
@@ -31,6 +34,7 @@ FAULT_SECONDS = (10.0, 60.0)
 DISPLAY_SECONDS = 10.0
 """The time between two lines of progress if the output is not a terminal."""
 OK, VIOLATION, UNKNOWN = 0, 1, 2
+UNREACHED = "not reached in this time; EVERY=1 runs all"
 OPENING = (
     ("", "kill-pause-partition", False),
     ("", "cold-pages", False),
@@ -64,20 +68,21 @@ class Request:
     grpc_server: str = ""
     splits: bool = False
     """Whether shards are split in every run, beside its nemesis."""
+    every: bool = False
+    """Whether each nemesis runs at least once, with more nodes if it needs them, and must be covered for a success."""
+
+    def nodes_for(self, nemesis: str) -> int:
+        """Returns the size of the cluster for a run of this nemesis."""
+        return max(self.nodes, NEMESES[nemesis].nodes_min) if self.every and nemesis in NEMESES else self.nodes
 
 
 def run_matrix(request: Request) -> int:
     """Runs until the minutes are over, one run at least. Returns the exit status."""
     started, deadline = time.monotonic(), time.monotonic() + request.minutes * 60
     lacking = doctor.missing()
-    skipped = doctor.skipped(request.nodes, lacking)
-    if request.splits:
-        unfit = [name for name, each in NEMESES.items() if not each.splits]
-        skipped |= dict.fromkeys(unfit, "moves replicas by the ids of their shards: leave SPLITS=1 out")
-    for name, each in NEMESES.items():
-        if each.workload and each.workload not in (request.workloads or WORKLOADS):
-            skipped[name] = f"needs WORKLOAD={each.workload}"
-    nemeses = [name for name in request.nemeses or [NONE, *NEMESES, CHAOS] if name not in skipped]
+    wanted = [*dict.fromkeys(request.nemeses)] or [NONE, *NEMESES, CHAOS]
+    skipped = _skipped(request, max(map(request.nodes_for, wanted)), lacking)
+    nemeses = [name for name in wanted if name not in skipped]
     for name in request.nemeses:
         if name in skipped:
             print(f"skipped  {name}: {skipped[name]}")
@@ -89,8 +94,8 @@ def run_matrix(request: Request) -> int:
     request.folder.mkdir(parents=True, exist_ok=True)
     show = _display()
     tally = Tally()
-    number = 0
-    while not number or time.monotonic() + seconds / 2 < deadline:
+    number, runs_min = 0, len(nemeses) if request.every else 1
+    while number < runs_min or time.monotonic() + seconds / 2 < deadline:
         workload, nemesis, splits = next(runs)
         folder = request.folder / f"{number + 1:03}-{workload}-{nemesis}"
         plan = Plan(
@@ -100,29 +105,39 @@ def run_matrix(request: Request) -> int:
             # Among all nemeses, the share of chaos would be too short for many faults to overlap.
             seconds=FAULT_SECONDS[1] if nemesis == CHAOS and not request.nemeses else seconds,
             folder=folder,
-            nodes=request.nodes,
+            nodes=request.nodes_for(nemesis),
             bug=request.bug,
             grpc_server=request.grpc_server,
             splits=splits or request.splits,
-            skipped=skipped,
+            skipped=_skipped(request, request.nodes_for(nemesis), lacking),
         )
         tally.add(plan, run(plan, show), show)
         number += 1
-        unreached = [name for name in nemeses if name not in tally.nemeses]
+        uncovered = tally.uncovered(wanted, skipped)
         write_overview(
             request.folder,
             tally.lines,
             tally.counts,
-            skipped | dict.fromkeys(unreached, "not reached in this time"),
+            uncovered,
             title=f"seed {request.seed}, {request.nodes} nodes"
             + (f", with the bug {request.bug}" if request.bug else ""),
         )
-    print(tally.summary(time.monotonic() - started, skipped, unreached))
-    (request.folder / "summary.json").write_text(
-        json.dumps(tally.document(request, skipped, unreached), indent=1) + "\n"
-    )
+    print(tally.summary(time.monotonic() - started, uncovered))
+    (request.folder / "summary.json").write_text(json.dumps(tally.document(request, uncovered), indent=1) + "\n")
     print(f"everything is in {request.folder}; begin with index.html")
-    return tally.status()
+    return tally.status() or (UNKNOWN if request.every and uncovered else OK)
+
+
+def _skipped(request: Request, nodes: int, lacking: dict[str, str]) -> dict[str, str]:
+    """Returns the nemeses that cannot run with this many nodes, each with the reason."""
+    skipped = doctor.skipped(nodes, lacking)
+    if request.splits:
+        unfit = [name for name, each in NEMESES.items() if not each.splits]
+        skipped |= dict.fromkeys(unfit, "moves replicas by the ids of their shards: leave SPLITS=1 out")
+    for name, each in NEMESES.items():
+        if each.workload and each.workload not in (request.workloads or WORKLOADS):
+            skipped[name] = f"needs WORKLOAD={each.workload}"
+    return skipped
 
 
 def schedule(request: Request, nemeses: list[str]) -> Iterator[tuple[str, str, bool]]:
@@ -153,6 +168,10 @@ class Tally:
         self.workloads: Counter[str] = Counter()
         self.counts: Counter[str] = Counter()
         self.kinds: Counter[str] = Counter()
+        self.covered: dict[str, Counter[str]] = {}
+        """What each covered nemesis has injected, over its runs that were ok."""
+        self.not_ok: dict[str, str] = {}
+        """The verdict of each nemesis' latest run that was not ok."""
         self.failures: list[str] = []
         self.lines: list[Line] = []
 
@@ -169,19 +188,29 @@ class Tally:
         )
         show("")
         print(line, flush=True)
-        if not verdict.ok:
+        if verdict.ok:
+            proofs = NEMESES[plan.nemesis].reaches if plan.nemesis in NEMESES else ("faults",)
+            if plan.nemesis != NONE:
+                self.covered.setdefault(plan.nemesis, Counter()).update({name: facts.counts[name] for name in proofs})
+        else:
+            self.not_ok[plan.nemesis] = f"{verdict.kind}: {verdict.reason}".partition("\n")[0]
             for each in facts.verdicts:
                 if not each.ok:
                     print(f"           {each.kind}: {each.checker}: {each.reason}", flush=True)
             print(f"           see {plan.folder}/report.html; again: {plan.command()}", flush=True)
             self.failures.append(f"{line}: {verdict.reason}")
 
+    def uncovered(self, wanted: list[str], skipped: dict[str, str]) -> dict[str, str]:
+        """Returns the `wanted` nemeses that are not covered, each with the reason. `none` has nothing to cover."""
+        reasons = {name: f"skipped: {why}" for name, why in skipped.items()} | self.not_ok
+        return {name: reasons.get(name, UNREACHED) for name in wanted if name not in (*self.covered, NONE)}
+
     def status(self) -> int:
         if self.kinds["violation"]:
             return VIOLATION
         return OK if self.kinds["ok"] and not self.kinds["unknown"] else UNKNOWN
 
-    def summary(self, seconds: float, skipped: dict[str, str], unreached: list[str]) -> str:
+    def summary(self, seconds: float, uncovered: dict[str, str]) -> str:
         counts = ", ".join(f"{name} {count:,}" for name, count in self.counts.items())
         lines = [
             "",
@@ -192,12 +221,15 @@ class Tally:
         lines.append(f"the nodes ran the {BUILD} build")
         if left_out := [name for name in ALL_POINTS if name not in POINTS]:
             lines.append(f"failpoints in compiled code, not tried: {', '.join(left_out)}")
-        lines += [f"skipped, not passed: {name}: {why}" for name, why in skipped.items()]
-        if unreached:
-            lines.append(f"not reached in this time, not passed: {', '.join(unreached)}")
+        lines.append(f"covered {len(self.covered)} of {len(self.covered) + len(uncovered)} nemeses")
+        for nemesis, proofs in sorted(self.covered.items()):
+            lines.append(f"  {nemesis}: " + ", ".join(f"{name} {count:,}" for name, count in proofs.items()))
+        for why in dict.fromkeys(uncovered.values()):
+            names = ", ".join(name for name in uncovered if uncovered[name] == why)
+            lines.append(f"NOT COVERED: {names}: {why}")
         return "\n".join(lines + self.failures)
 
-    def document(self, request: Request, skipped: dict[str, str], unreached: list[str]) -> dict[str, object]:
+    def document(self, request: Request, uncovered: dict[str, str]) -> dict[str, object]:
         return {
             "seed": request.seed,
             "nodes": request.nodes,
@@ -208,8 +240,8 @@ class Tally:
             "counts": dict(self.counts),
             "workloads": dict(self.workloads),
             "nemeses": dict(self.nemeses),
-            "skipped": skipped,
-            "unreached": unreached,
+            "covered": self.covered,
+            "not_covered": uncovered,
             "failures": self.failures,
         }
 

@@ -29,7 +29,7 @@ def _describe(incident: Incident) -> str:
     return f"{incident.victim.name} {', '.join(map(str, incident.places))}"
 
 
-@damaging("damage")
+@damaging("damage", reaches=("damaged places",))
 async def damage_stopped(context: NemesisContext) -> AsyncIterator[str]:
     """Flipped bits, truncations, zeroed pages, swapped chunks and old copies in the files of a node that is down."""
     incident = _incident(context)
@@ -40,7 +40,7 @@ async def damage_stopped(context: NemesisContext) -> AsyncIterator[str]:
     await incident.repaired()
 
 
-@damaging("damage-running")
+@damaging("damage-running", reaches=("damaged places",))
 async def damage_running(context: NemesisContext) -> AsyncIterator[str]:
     """Damages the files of a running node. Half of the time, a leader is killed before the repair."""
     incident, leader = _incident(context), await context.leader()
@@ -51,7 +51,7 @@ async def damage_running(context: NemesisContext) -> AsyncIterator[str]:
     await incident.repaired()
 
 
-@damaging("damage-witness")
+@damaging("damage-witness", reaches=("damaged places",))
 async def damage_witness(context: NemesisContext) -> AsyncIterator[str]:
     """The leader dies, and bits flip on the only other node that has its newest writes."""
     incident = _incident(context)
@@ -61,7 +61,9 @@ async def damage_witness(context: NemesisContext) -> AsyncIterator[str]:
 
 
 # The damaged node must still have the entries that the third one has missed, as it has with the default setting.
-@damaging("damage-state-witness", settings=SCRUBBING | {"storage.trailing_log_bytes": "16MiB"})
+@damaging(
+    "damage-state-witness", settings=SCRUBBING | {"storage.trailing_log_bytes": "16MiB"}, reaches=("damaged places",)
+)
 async def damage_state_witness(context: NemesisContext) -> AsyncIterator[str]:
     """The leader stays dead while the only other node with its newest writes has damaged states."""
     incident = _incident(context)
@@ -70,11 +72,12 @@ async def damage_state_witness(context: NemesisContext) -> AsyncIterator[str]:
     await incident.repaired()
 
 
-@damaging("amnesia")
+@damaging("amnesia", reaches=("lost votes or directories",))
 async def amnesia(context: NemesisContext) -> AsyncIterator[str]:
     """A node comes back without its votes, on an old copy of its directory, or on an empty one."""
     incident = _incident(context)
     forget = context.random.choice([incident.lose_votes, incident.restore_directory, incident.lose_directory])
     await forget()
+    context.counts["lost votes or directories"] += forget != incident.lose_votes or bool(incident.places)
     yield f"{incident.victim.name}: {forget.__doc__}"
     await incident.repaired()

@@ -46,28 +46,35 @@ async def _power_cut(context: NemesisContext, victims: Sequence[Node]) -> AsyncI
         await start(victims)
 
 
-@nemesis("power-cut-one", needs=("power-cut",), volume="loop", hold=(0.2, 4.0))
+@nemesis("power-cut-one", needs=("power-cut",), volume="loop", hold=(0.2, 4.0), reaches=("power cuts",))
 async def power_cut_one(context: NemesisContext) -> AsyncIterator[str]:
     """A node at random loses power: what its disk had not synced is gone."""
     async for said in _power_cut(context, context.some(1)):
         yield said
 
 
-@nemesis("power-cut-leader", needs=("power-cut",), volume="loop", hold=(0.2, 4.0))
+@nemesis("power-cut-leader", needs=("power-cut",), volume="loop", hold=(0.2, 4.0), reaches=("power cuts",))
 async def power_cut_leader(context: NemesisContext) -> AsyncIterator[str]:
     """The node that leads a shard loses power."""
     async for said in _power_cut(context, [await context.leader()]):
         yield said
 
 
-@nemesis("power-cut-all", needs=("power-cut",), volume="loop", hold=(0.1, 1.0))
+@nemesis("power-cut-all", needs=("power-cut",), volume="loop", hold=(0.1, 1.0), reaches=("power cuts",))
 async def power_cut_all(context: NemesisContext) -> AsyncIterator[str]:
     """All nodes lose power at once."""
     async for said in _power_cut(context, context.nodes):
         yield said
 
 
-@nemesis("power-cut-checkpoint", needs=("power-cut",), volume="loop", hold=(0.1, 1.0), settings=FREQUENT_CHECKPOINTS)
+@nemesis(
+    "power-cut-checkpoint",
+    needs=("power-cut",),
+    volume="loop",
+    hold=(0.1, 1.0),
+    settings=FREQUENT_CHECKPOINTS,
+    reaches=("power cuts", "failpoints"),
+)
 async def power_cut_checkpoint(context: NemesisContext) -> AsyncIterator[str]:
     """One node or all lose power in the middle of a checkpoint, after their later writes have reused all free pages."""
     victims = context.some(context.random.choice([1, len(context.nodes)]))
@@ -109,7 +116,7 @@ async def _fatal(context: NemesisContext, node: Node) -> None:
         context.problems.append(f"{node.name} ended with {node.exit_status} after a disk error: {node.tail(3)}")
 
 
-@nemesis("sync-fails", needs=("power-cut",), volume="loop", hold=(0.1, 1.0))
+@nemesis("sync-fails", needs=("power-cut",), volume="loop", hold=(0.1, 1.0), reaches=("fatal syncs",))
 async def sync_fails(context: NemesisContext) -> AsyncIterator[str]:
     """The disk of a running node dies: its next sync fails, and the node must end at once."""
     victim = context.random.choice(context.nodes)
@@ -124,7 +131,7 @@ async def sync_fails(context: NemesisContext) -> AsyncIterator[str]:
         await start([victim])
 
 
-@nemesis("disk-eio", needs=("thin-disk",), volume="thin", hold=(0.1, 1.0))
+@nemesis("disk-eio", needs=("thin-disk",), volume="thin", hold=(0.1, 1.0), reaches=("fatal syncs",))
 async def disk_eio(context: NemesisContext) -> AsyncIterator[str]:
     """The device under a file system fails for new blocks: EIO once, after which the kernel forgets the data."""
     victim = context.random.choice(context.nodes)
@@ -141,7 +148,7 @@ async def disk_eio(context: NemesisContext) -> AsyncIterator[str]:
         await start([victim])
 
 
-@nemesis("disk-full", needs=("power-cut",), volume="loop", hold=(2.0, 6.0))
+@nemesis("disk-full", needs=("power-cut",), volume="loop", hold=(2.0, 6.0), reaches=("full disks",))
 async def disk_full(context: NemesisContext) -> AsyncIterator[str]:
     """Fills the disks of some nodes. They must refuse writes, transfer their leaderships, and recover when there is
     free space.

@@ -23,7 +23,7 @@ def _some_links(context: NemesisContext) -> list[Link]:
     return context.random.sample(links, context.random.randint(1, len(links)))
 
 
-@nemesis("flaky-links")
+@nemesis("flaky-links", reaches=("bad links",))
 async def flaky_links(context: NemesisContext) -> AsyncIterator[str]:
     """Connections are reset again and again, mostly in the middle of a frame."""
     links, chance = _some_links(context), context.between(0.005, 0.1)
@@ -32,7 +32,7 @@ async def flaky_links(context: NemesisContext) -> AsyncIterator[str]:
         yield said
 
 
-@nemesis("slow-links")
+@nemesis("slow-links", reaches=("bad links",))
 async def slow_links(context: NemesisContext) -> AsyncIterator[str]:
     """Bytes arrive late, and not evenly."""
     links, delay, jitter = _some_links(context), context.between(20, 300), context.between(0, 300)
@@ -41,7 +41,7 @@ async def slow_links(context: NemesisContext) -> AsyncIterator[str]:
         yield said
 
 
-@nemesis("narrow-links")
+@nemesis("narrow-links", reaches=("bad links",))
 async def narrow_links(context: NemesisContext) -> AsyncIterator[str]:
     """Links with little bandwidth."""
     links, rate = _some_links(context), context.between(4_000, 60_000)
@@ -50,7 +50,7 @@ async def narrow_links(context: NemesisContext) -> AsyncIterator[str]:
         yield said
 
 
-@nemesis("half-open")
+@nemesis("half-open", reaches=("bad links",))
 async def half_open(context: NemesisContext) -> AsyncIterator[str]:
     """One end of some connections is gone, and the other end is not told."""
     links = _some_links(context)
@@ -60,7 +60,7 @@ async def half_open(context: NemesisContext) -> AsyncIterator[str]:
         yield said
 
 
-@nemesis("refuse")
+@nemesis("refuse", reaches=("bad links",))
 async def refuse(context: NemesisContext) -> AsyncIterator[str]:
     """Connections to a node and from it are reset, and new ones refused."""
     name = context.random.choice(context.names)
@@ -71,7 +71,7 @@ async def refuse(context: NemesisContext) -> AsyncIterator[str]:
         yield said
 
 
-@nemesis("reset", hold=(0.1, 1.0))
+@nemesis("reset", hold=(0.1, 1.0), reaches=("bad links",))
 async def reset(context: NemesisContext) -> AsyncIterator[str]:
     """Every open connection is reset."""
     links = [*context.network.links.values()]
@@ -81,7 +81,7 @@ async def reset(context: NemesisContext) -> AsyncIterator[str]:
         yield said
 
 
-@nemesis("lost-replies", hold=(1.0, 4.0))
+@nemesis("lost-replies", hold=(1.0, 4.0), reaches=("bad links",))
 async def lost_replies(context: NemesisContext) -> AsyncIterator[str]:
     """The requests of clients arrive, but the responses are dropped."""
     count = context.random.randint(1, len(context.nodes))
@@ -93,7 +93,7 @@ async def lost_replies(context: NemesisContext) -> AsyncIterator[str]:
         yield said
 
 
-@nemesis("clients-cut")
+@nemesis("clients-cut", reaches=("bad links",))
 async def clients_cut(context: NemesisContext) -> AsyncIterator[str]:
     """Clients cannot reach some nodes, which are otherwise healthy."""
     links = [*context.network.of_clients(*(node.name for node in context.some(context.minority or 1)))]

@@ -13,7 +13,7 @@ from faults.system.processes import Node
 from raftcache.admin.v1 import admin_pb2
 
 
-@nemesis("grow-shrink", hold=(0.5, 3.0), chaos=False, splits=False)
+@nemesis("grow-shrink", hold=(0.5, 3.0), chaos=False, splits=False, reaches=("membership changes",))
 async def grow_shrink(context: NemesisContext) -> AsyncIterator[str]:
     """A node joins and gets a voter in every shard. Then a random node, perhaps a leader, is emptied and removed."""
     cluster = context.cluster
@@ -37,7 +37,7 @@ async def grow_shrink(context: NemesisContext) -> AsyncIterator[str]:
         await cluster.forget(leaving)
 
 
-@nemesis("wipe-replace", hold=(0.5, 2.0), chaos=False, splits=False)
+@nemesis("wipe-replace", hold=(0.5, 2.0), chaos=False, splits=False, reaches=("membership changes",))
 async def wipe_replace(context: NemesisContext) -> AsyncIterator[str]:
     """A node dies and loses its disk. A new node takes over its replicas."""
     victim = context.random.choice(context.nodes)
@@ -64,7 +64,7 @@ async def replace(context: NemesisContext, victim: Node) -> None:
     await cluster.forget(victim)
 
 
-@nemesis("membership-kills", hold=(0.5, 2.0), chaos=False, splits=False)
+@nemesis("membership-kills", hold=(0.5, 2.0), chaos=False, splits=False, reaches=("membership changes", "kills"))
 async def membership_kills(context: NemesisContext) -> AsyncIterator[str]:
     """A node joins and one leaves while nodes are killed, some of them as they apply a configuration change."""
 
@@ -87,7 +87,9 @@ async def membership_kills(context: NemesisContext) -> AsyncIterator[str]:
     await start(context.nodes)
 
 
-@nemesis("membership-partitions", hold=(0.5, 2.0), chaos=False, splits=False)
+@nemesis(
+    "membership-partitions", hold=(0.5, 2.0), chaos=False, splits=False, reaches=("membership changes", "partitions")
+)
 async def membership_partitions(context: NemesisContext) -> AsyncIterator[str]:
     """A node joins and one leaves while nodes are isolated in turn, half of the time a leader."""
 
@@ -118,7 +120,7 @@ async def _meanwhile(context: NemesisContext, disturbance: Coroutine[None, None,
             running.cancel()
 
 
-@nemesis("transfer-storm")
+@nemesis("transfer-storm", reaches=("transfers",))
 async def transfer_storm(context: NemesisContext) -> AsyncIterator[str]:
     """Leaderships are transferred several times a second."""
     cluster = context.cluster

@@ -1,9 +1,9 @@
 """What a nemesis is: a fault with its healing, written as one function that yields in between.
 
-    @nemesis("pause-one", hold=(1, 5))
+    @nemesis("pause-one", hold=(1, 5), reaches=("pauses",))
     async def pause_one(context):
         victim = context.random.choice(context.nodes)
-        victim.pause()
+        context.counts["pauses"] += victim.pause()
         try:
             yield victim.name        # the fault is on; what is yielded is shown to people
         finally:
@@ -51,7 +51,7 @@ class Nemesis:
     access_control: bool
     """Whether it needs access control. Otherwise the seed decides."""
     reaches: tuple[str, ...]
-    """The names in `NemesisContext.counts` that show that its situation has occurred. A run without them is not ok."""
+    """The names in `NemesisContext.counts` that prove that it has injected its fault. A run without them is not ok."""
 
 
 _GROUPS = {
@@ -63,6 +63,7 @@ _GROUPS = {
     "shortage": "process",
     "minority": "process",
     "lost_write": "process",
+    "small_disks": "process",
     "stuck_follower": "process",
     "changes": "database",
     "timing": "time",
@@ -78,6 +79,7 @@ NEMESES: dict[str, Nemesis] = {}
 def nemesis(
     name: str,
     *,
+    reaches: tuple[str, ...],
     hold: tuple[float, float] = (2.0, 6.0),
     needs: tuple[str, ...] = (),
     volume: str = "",
@@ -87,7 +89,6 @@ def nemesis(
     settings: Mapping[str, object] | None = None,
     workload: str = "",
     access_control: bool = False,
-    reaches: tuple[str, ...] = (),
 ) -> Callable[[Fault], Fault]:
     """Returns a decorator that registers a fault function in `NEMESES`. The arguments become the fields of its
     `Nemesis`.

@@ -26,42 +26,42 @@ async def start(nodes: Sequence[Node]) -> None:
         await node.wait_ready()
 
 
-@nemesis("kill-one")
+@nemesis("kill-one", reaches=("kills",))
 async def kill_one(context: NemesisContext) -> AsyncIterator[str]:
     """kill -9 of a node at random."""
     async for said in _dead(context, context.some(1)):
         yield said
 
 
-@nemesis("kill-leader")
+@nemesis("kill-leader", reaches=("kills",))
 async def kill_leader(context: NemesisContext) -> AsyncIterator[str]:
     """kill -9 of the node that leads a shard."""
     async for said in _dead(context, [await context.leader()]):
         yield said
 
 
-@nemesis("kill-minority")
+@nemesis("kill-minority", reaches=("kills",))
 async def kill_minority(context: NemesisContext) -> AsyncIterator[str]:
     """kill -9 of the largest minority of the nodes."""
     async for said in _dead(context, context.some(max(1, context.minority))):
         yield said
 
 
-@nemesis("kill-majority", hold=(0.5, 3.0))
+@nemesis("kill-majority", hold=(0.5, 3.0), reaches=("kills",))
 async def kill_majority(context: NemesisContext) -> AsyncIterator[str]:
     """kill -9 of a majority of the nodes."""
     async for said in _dead(context, context.some(context.minority + 1)):
         yield said
 
 
-@nemesis("kill-all", hold=(0.1, 1.0))
+@nemesis("kill-all", hold=(0.1, 1.0), reaches=("kills",))
 async def kill_all(context: NemesisContext) -> AsyncIterator[str]:
     """kill -9 of every node at once."""
     async for said in _dead(context, context.nodes):
         yield said
 
 
-@nemesis("restart-all", hold=(0.1, 0.5))
+@nemesis("restart-all", hold=(0.1, 0.5), reaches=("kills",))
 async def restart_all(context: NemesisContext) -> AsyncIterator[str]:
     """kill -9 of every node, several times, each time before they have recovered."""
     rounds = context.random.randint(2, 4)
@@ -85,28 +85,28 @@ async def _paused(context: NemesisContext, victims: Sequence[Node]) -> AsyncIter
             node.resume()
 
 
-@nemesis("pause-one", hold=(0.5, 6.0))
+@nemesis("pause-one", hold=(0.5, 6.0), reaches=("pauses",))
 async def pause_one(context: NemesisContext) -> AsyncIterator[str]:
     """SIGSTOP of a node at random."""
     async for said in _paused(context, context.some(1)):
         yield said
 
 
-@nemesis("pause-leader", hold=(0.5, 6.0))
+@nemesis("pause-leader", hold=(0.5, 6.0), reaches=("pauses",))
 async def pause_leader(context: NemesisContext) -> AsyncIterator[str]:
     """SIGSTOP of the node that leads a shard: afterwards it believes that it still does."""
     async for said in _paused(context, [await context.leader()]):
         yield said
 
 
-@nemesis("pause-majority", hold=(0.5, 4.0))
+@nemesis("pause-majority", hold=(0.5, 4.0), reaches=("pauses",))
 async def pause_majority(context: NemesisContext) -> AsyncIterator[str]:
     """SIGSTOP of a majority of the nodes."""
     async for said in _paused(context, context.some(context.minority + 1)):
         yield said
 
 
-@nemesis("rolling-restart", hold=(0.1, 1.0), chaos=False)
+@nemesis("rolling-restart", hold=(0.1, 1.0), chaos=False, reaches=("clean restarts",))
 async def rolling_restart(context: NemesisContext) -> AsyncIterator[str]:
     """SIGTERM and start, one node after the other, as an upgrade does it."""
     for node in [*context.nodes]:

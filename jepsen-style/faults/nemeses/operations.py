@@ -27,8 +27,8 @@ operating = partial(nemesis, hold=(0.1, 1.0), nodes_min=3, chaos=False)
 with_power_cuts = partial(operating, needs=("power-cut",), volume="loop")
 
 
-@with_power_cuts("heal-power-cut")
-@operating("heal")
+@with_power_cuts("heal-power-cut", reaches=("healed nodes", "decommissions", "power cuts"))
+@operating("heal", reaches=("healed nodes", "decommissions"))
 async def heal(context: NemesisContext) -> AsyncIterator[str]:
     """A node joins, one dies, the balancer rebuilds its replicas, one is decommissioned; amid crashes and
     partitions.
@@ -71,8 +71,8 @@ def _is_whole(info: admin_pb2.GetClusterResponse) -> bool:
     return info.healthy and info.failure_tolerance >= 1
 
 
-@with_power_cuts("upgrade-power-cut")
-@operating("upgrade")
+@with_power_cuts("upgrade-power-cut", reaches=("rolling restarts", "power cuts"))
+@operating("upgrade", reaches=("rolling restarts",))
 async def upgrade(context: NemesisContext) -> AsyncIterator[str]:
     """A rolling upgrade to a made-up next release, at times with a rollback, then a restart; amid crashes and
     partitions.

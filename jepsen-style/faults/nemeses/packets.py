@@ -20,7 +20,7 @@ async def _dropped(context: NemesisContext, pairs: list[tuple[str, str]], said: 
         namespace.drop_nothing()
 
 
-@nemesis("packets-leader", needs=("packet-filter",), hold=(2.0, 8.0), chaos=False)
+@nemesis("packets-leader", needs=("packet-filter",), hold=(2.0, 8.0), chaos=False, reaches=("partitions",))
 async def packets_leader(context: NemesisContext) -> AsyncIterator[str]:
     """All packets between the node that leads a shard and the others are dropped."""
     name = (await context.leader()).name
@@ -29,7 +29,7 @@ async def packets_leader(context: NemesisContext) -> AsyncIterator[str]:
         yield said
 
 
-@nemesis("packets-one-way", needs=("packet-filter",), hold=(2.0, 8.0), chaos=False)
+@nemesis("packets-one-way", needs=("packet-filter",), hold=(2.0, 8.0), chaos=False, reaches=("partitions",))
 async def packets_one_way(context: NemesisContext) -> AsyncIterator[str]:
     """All packets from a node to the others are dropped; acknowledgements of what they send come through no more."""
     name = context.random.choice(context.names)

@@ -22,7 +22,7 @@ def _isolate(context: NemesisContext, name: str) -> None:
     context.network.separate([name], [other for other in context.names if other != name])
 
 
-@nemesis("partition-leader")
+@nemesis("partition-leader", reaches=("partitions",))
 async def partition_leader(context: NemesisContext) -> AsyncIterator[str]:
     """The node that leads a shard is isolated."""
     name = (await context.leader()).name
@@ -31,7 +31,7 @@ async def partition_leader(context: NemesisContext) -> AsyncIterator[str]:
         yield said
 
 
-@nemesis("partition-one")
+@nemesis("partition-one", reaches=("partitions",))
 async def partition_one(context: NemesisContext) -> AsyncIterator[str]:
     """A random node is isolated."""
     name = context.random.choice(context.names)
@@ -40,7 +40,7 @@ async def partition_one(context: NemesisContext) -> AsyncIterator[str]:
         yield said
 
 
-@nemesis("partition-halves")
+@nemesis("partition-halves", reaches=("partitions",))
 async def partition_halves(context: NemesisContext) -> AsyncIterator[str]:
     """The nodes are split into two halves."""
     names = context.random.sample(context.names, len(context.nodes))
@@ -50,7 +50,7 @@ async def partition_halves(context: NemesisContext) -> AsyncIterator[str]:
         yield said
 
 
-@nemesis("partition-in")
+@nemesis("partition-in", reaches=("partitions",))
 async def partition_in(context: NemesisContext) -> AsyncIterator[str]:
     """One-way partition: a node can send, but receives nothing."""
     name = context.random.choice(context.names)
@@ -60,7 +60,7 @@ async def partition_in(context: NemesisContext) -> AsyncIterator[str]:
         yield said
 
 
-@nemesis("partition-out")
+@nemesis("partition-out", reaches=("partitions",))
 async def partition_out(context: NemesisContext) -> AsyncIterator[str]:
     """One-way partition: a leader receives, but cannot send."""
     name = (await context.leader()).name
@@ -70,7 +70,7 @@ async def partition_out(context: NemesisContext) -> AsyncIterator[str]:
         yield said
 
 
-@nemesis("partition-everyone", hold=(1.0, 4.0))
+@nemesis("partition-everyone", hold=(1.0, 4.0), reaches=("partitions",))
 async def partition_everyone(context: NemesisContext) -> AsyncIterator[str]:
     """Every node is isolated from all others."""
     for name in context.names:
@@ -79,7 +79,7 @@ async def partition_everyone(context: NemesisContext) -> AsyncIterator[str]:
         yield said
 
 
-@nemesis("partition-pair")
+@nemesis("partition-pair", reaches=("partitions",))
 async def partition_pair(context: NemesisContext) -> AsyncIterator[str]:
     """Two nodes do not see each other, and all others see both: with three nodes, a bridge."""
     one, other = context.random.sample(context.names, 2)
@@ -88,7 +88,7 @@ async def partition_pair(context: NemesisContext) -> AsyncIterator[str]:
         yield said
 
 
-@nemesis("partition-swizzle", hold=(0.5, 3.0))
+@nemesis("partition-swizzle", hold=(0.5, 3.0), reaches=("partitions",))
 async def partition_swizzle(context: NemesisContext) -> AsyncIterator[str]:
     """One node after the other is cut off, and in another order they come back."""
     cut: list[str] = []
@@ -107,7 +107,7 @@ async def partition_swizzle(context: NemesisContext) -> AsyncIterator[str]:
             await asyncio.sleep(context.between(*SWIZZLE_SECONDS))
 
 
-@nemesis("partition-ring", nodes_min=5)
+@nemesis("partition-ring", nodes_min=5, reaches=("partitions",))
 async def partition_ring(context: NemesisContext) -> AsyncIterator[str]:
     """Majorities ring: every node sees a majority, and no two see the same."""
     names = context.random.sample(context.names, len(context.nodes))
@@ -119,7 +119,7 @@ async def partition_ring(context: NemesisContext) -> AsyncIterator[str]:
         yield said
 
 
-@nemesis("partition-bridge", nodes_min=5)
+@nemesis("partition-bridge", nodes_min=5, reaches=("partitions",))
 async def partition_bridge(context: NemesisContext) -> AsyncIterator[str]:
     """The nodes are split into two halves, and one node reaches both."""
     bridge, *rest = context.random.sample(context.names, len(context.nodes))

@@ -37,7 +37,7 @@ async def _revive(context: NemesisContext, victims: Sequence[Node]) -> None:
     await start(victims)
 
 
-@nemesis("failpoint", hold=(0.1, 1.5))
+@nemesis("failpoint", hold=(0.1, 1.5), reaches=("failpoints",))
 async def failpoint(context: NemesisContext) -> AsyncIterator[str]:
     """Some nodes die at a step of the write path, each at its own, and perhaps again while they start."""
     victims = context.some(context.random.choice([1, 1, 2, len(context.nodes)]))
@@ -51,7 +51,7 @@ async def failpoint(context: NemesisContext) -> AsyncIterator[str]:
         await _revive(context, victims)
 
 
-@nemesis("failpoint-snapshot", hold=(0.1, 1.0), settings=SHORT_LOGS)
+@nemesis("failpoint-snapshot", hold=(0.1, 1.0), settings=SHORT_LOGS, reaches=("failpoints",))
 async def failpoint_snapshot(context: NemesisContext) -> AsyncIterator[str]:
     """A node that was away too long is filled by a snapshot, and somebody dies while it is sent, received or installed."""
     victim = context.random.choice(context.nodes)

@@ -41,7 +41,15 @@ async def _recovers(context: NemesisContext, victim: Node, what: str) -> None:
         context.problems.append(f"{victim.name} did not recover from its full {what}: {victim.tail(3)}")
 
 
-@nemesis("disk-full-in-turn", needs=("power-cut",), volume="loop", nodes_min=3, chaos=False, hold=(2.0, 4.0))
+@nemesis(
+    "disk-full-in-turn",
+    needs=("power-cut",),
+    volume="loop",
+    nodes_min=3,
+    chaos=False,
+    hold=(2.0, 4.0),
+    reaches=("full disks",),
+)
 async def disk_full_in_turn(context: NemesisContext) -> AsyncIterator[str]:
     """The leader's disk fills up, then its successor's. Space is freed in the same order."""
     full: list[tuple[Node, Loop]] = []
@@ -61,12 +69,11 @@ async def disk_full_in_turn(context: NemesisContext) -> AsyncIterator[str]:
             await _recovers(context, node, "disk")
 
 
-@nemesis("slow-disk-leader", nodes_min=3, chaos=False)
+@nemesis("slow-disk-leader", nodes_min=3, chaos=False, reaches=("slow disks",))
 async def slow_disk_leader(context: NemesisContext) -> AsyncIterator[str]:
     """The leader's disk is very slow, or hangs for seconds. The node must transfer its leadership."""
     victim, delay_ms = await _leader(context), context.random.choice([80, 300, 3000])
-    await victim.try_command("disk", delay_ms=delay_ms)
-    context.counts["slow disks"] += 1
+    context.counts["slow disks"] += await victim.try_command("disk", delay_ms=delay_ms)
     try:
         await _await_leader_transfer(context, victim, f"syncs of {delay_ms} ms")
         yield f"{victim.name}: {delay_ms} ms"
@@ -74,12 +81,17 @@ async def slow_disk_leader(context: NemesisContext) -> AsyncIterator[str]:
         await victim.try_command("disk", delay_ms=0)
 
 
-@nemesis("memory-full", nodes_min=3, chaos=False, settings={"limits.memory_bytes_max": f"{MEMORY_MIB}MiB"})
+@nemesis(
+    "memory-full",
+    nodes_min=3,
+    chaos=False,
+    settings={"limits.memory_bytes_max": f"{MEMORY_MIB}MiB"},
+    reaches=("full memories",),
+)
 async def memory_full(context: NemesisContext) -> AsyncIterator[str]:
     """The leader's process uses most or all of its memory. It must transfer its leadership, and recover afterwards."""
     victim, mib = await _leader(context), context.random.choice([MEMORY_MIB * 3 // 4, MEMORY_MIB])
-    await victim.try_command("ballast", mib=mib)
-    context.counts["full memories"] += 1
+    context.counts["full memories"] += await victim.try_command("ballast", mib=mib)
     try:
         await _await_leader_transfer(context, victim, "full memory")
         yield f"{victim.name}: {mib} MiB"

@@ -25,7 +25,7 @@ FAILPOINT_SECONDS = 4.0
 under_faults = partial(nemesis, hold=(0.1, 0.5), nodes_min=3, chaos=False)
 
 
-@nemesis("split", hold=(0.1, 0.5))
+@nemesis("split", hold=(0.1, 0.5), reaches=("splits",))
 async def split(context: NemesisContext) -> AsyncIterator[str]:
     """A shard is split, and now and then the split is cancelled at a random moment."""
     shard, job = await _begin(context)
@@ -34,8 +34,8 @@ async def split(context: NemesisContext) -> AsyncIterator[str]:
     yield f"shard {shard}" if job else "no shard"
 
 
-@under_faults("split-power-cut", needs=("power-cut",), volume="loop")
-@under_faults("split-faults")
+@under_faults("split-power-cut", needs=("power-cut",), volume="loop", reaches=("splits", "power cuts"))
+@under_faults("split-faults", reaches=("splits",))
 async def split_faults(context: NemesisContext) -> AsyncIterator[str]:
     """A shard is split while its leader dies at a step of the split, or while nodes crash or are isolated."""
     point = context.random.choice(SPLIT_POINTS) if context.random.random() < 0.6 else ""

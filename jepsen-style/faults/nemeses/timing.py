@@ -11,13 +11,12 @@ from faults.nemeses.nemesis import nemesis
 MINUTE_MS = 60_000
 
 
-@nemesis("slow-disk")
+@nemesis("slow-disk", reaches=("slow disks",))
 async def slow_disk(context: NemesisContext) -> AsyncIterator[str]:
     """Every fdatasync takes long, on some nodes."""
     victims, delay_ms = context.some(context.random.randint(1, len(context.nodes))), context.between(5, 400)
-    context.counts["slow disks"] += len(victims)
     for node in victims:
-        await node.try_command("disk", delay_ms=delay_ms)
+        context.counts["slow disks"] += await node.try_command("disk", delay_ms=delay_ms)
     try:
         yield f"{', '.join(node.name for node in victims)}: {delay_ms:.0f} ms"
     finally:
@@ -25,23 +24,21 @@ async def slow_disk(context: NemesisContext) -> AsyncIterator[str]:
             await node.try_command("disk", delay_ms=0)
 
 
-@nemesis("loop-stall", hold=(0.5, 4.0))
+@nemesis("loop-stall", hold=(0.5, 4.0), reaches=("stalls",))
 async def loop_stall(context: NemesisContext) -> AsyncIterator[str]:
     """The event loop of some nodes stalls for up to four seconds, while their kernel still acknowledges packets."""
     victims, stall_ms = context.some(context.random.randint(1, len(context.nodes))), context.between(300, 4000)
-    context.counts["stalls"] += len(victims)
     for node in victims:
-        await node.try_command("stall", ms=stall_ms)
+        context.counts["stalls"] += await node.try_command("stall", ms=stall_ms)
     yield f"{', '.join(node.name for node in victims)}: {stall_ms:.0f} ms"
 
 
-@nemesis("clock-jump")
+@nemesis("clock-jump", reaches=("clock jumps",))
 async def clock_jump(context: NemesisContext) -> AsyncIterator[str]:
     """Wall clocks are set, by minutes, either way, each node's differently."""
     offsets = {node: round(context.between(-10, 10) * MINUTE_MS) for node in context.some(len(context.nodes))}
-    context.counts["clock jumps"] += len(offsets)
     for node, offset_ms in offsets.items():
-        await node.try_command("clock", offset_ms=offset_ms)
+        context.counts["clock jumps"] += await node.try_command("clock", offset_ms=offset_ms)
     try:
         yield ", ".join(f"{node.name} {offset_ms / MINUTE_MS:+.1f} min" for node, offset_ms in offsets.items())
     finally:
@@ -49,7 +46,7 @@ async def clock_jump(context: NemesisContext) -> AsyncIterator[str]:
             await node.try_command("clock", offset_ms=0)
 
 
-@nemesis("clock-strobe", hold=(2.0, 5.0))
+@nemesis("clock-strobe", hold=(2.0, 5.0), reaches=("clock jumps",))
 async def clock_strobe(context: NemesisContext) -> AsyncIterator[str]:
     """A wall clock is set forth and back, many times a second."""
     victim = context.random.choice(context.nodes)
@@ -58,8 +55,7 @@ async def clock_strobe(context: NemesisContext) -> AsyncIterator[str]:
     async def strobe() -> None:
         while True:
             for offset_ms in (swing_ms, -swing_ms):
-                await victim.try_command("clock", offset_ms=offset_ms)
-                context.counts["clock jumps"] += 1
+                context.counts["clock jumps"] += await victim.try_command("clock", offset_ms=offset_ms)
                 await asyncio.sleep(context.between(0.01, 0.2))
 
     try:

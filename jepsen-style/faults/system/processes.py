@@ -265,10 +265,13 @@ class Node:
             raise CommandFailed(f"{self.name}: {response['error']}")
         return response
 
-    async def try_command(self, do: str, **details: object) -> None:
-        """Sends a command to the node's fault hooks, and ignores a failure, such as that of a dead or paused node."""
-        with contextlib.suppress(CommandFailed):
+    async def try_command(self, do: str, **details: object) -> bool:
+        """Sends a command to the node's fault hooks, and returns whether it was executed. A dead or paused node fails it."""
+        try:
             await self.send_command(do, **details)
+        except CommandFailed:
+            return False
+        return True
 
     # --- The node's log -----------------------------------------------------------------------------------------------
 

@@ -25,18 +25,22 @@ CLIENT_SECONDS = 3.0
 """How long a fault outlasts a command. Clients overwrite keys meanwhile, and send requests to the faulty node."""
 PROBE_KEYS = [f"probe{number}" for number in range(32)]
 """Keys that nobody writes. In a sharded database, they are spread over the shards."""
+SUCCESSES = ("flushes", "drops", "conversions", "restores", "revocations")
+"""The counts that `COMMANDS` raise when they succeed."""
 
 amid_faults = partial(nemesis, hold=(0.1, 1.0), nodes_min=3, chaos=False, workload="database")
 
 
-@nemesis("database-commands", hold=(0.1, 1.0), workload="database")
+@nemesis("database-commands", hold=(0.1, 1.0), workload="database", reaches=("database commands",))
 async def database_commands(context: NemesisContext) -> AsyncIterator[str]:
     """A flush, drop, conversion, backup or revocation at a random moment. It runs beside other nemeses."""
     name = context.random.choice(
         [name for name in COMMANDS if name != "revocation" or context.cluster.has_access_control]
     )
     await wait_until(lambda: any(node.listening for node in context.nodes), "a node to listen")
+    before = sum(context.counts[each] for each in SUCCESSES)
     await COMMANDS[name](context, sorted(context.some(len(context.nodes)), key=lambda node: not node.listening))
+    context.counts["database commands"] += sum(context.counts[each] for each in SUCCESSES) - before
     yield name
 
 
