@@ -44,7 +44,14 @@ async def failpoint(context: NemesisContext) -> AsyncIterator[str]:
     points = {node: context.random.choice(ORDINARY_POINTS) for node in victims}
     for node, point in points.items():
         await node.try_command("arm", point=point, passes=context.random.randint(0, PASSES_MAX))
-    context.counts["failpoints"] += await _until_dead(victims, DEATH_SECONDS)
+    deaths = await _until_dead(victims, DEATH_SECONDS)
+    if not deaths and not context.counts["failpoints"]:
+        # Most points are rare under some settings, especially those that remain in the compiled build. Every write syncs.
+        points = {node: context.random.choice(["before-fdatasync", "after-fdatasync"]) for node in victims}
+        for node, point in points.items():
+            await node.try_command("arm", point=point, passes=0)
+        deaths = await _until_dead(victims, DEATH_SECONDS)
+    context.counts["failpoints"] += deaths
     try:
         yield ", ".join(f"{node.name} {point}" for node, point in points.items())
     finally:
@@ -57,7 +64,9 @@ async def failpoint_snapshot(context: NemesisContext) -> AsyncIterator[str]:
     victim = context.random.choice(context.nodes)
     context.counts["kills"] += victim.kill()
     await asyncio.sleep(context.between(*AWAY_SECONDS))
-    point, passes = context.random.choice(SNAPSHOT_POINTS), context.random.randint(0, 2)
+    point = context.random.choice(SNAPSHOT_POINTS)
+    # A single snapshot passes most points only once, and the run needs at least one death.
+    passes = context.random.randint(0, 2) if context.counts["failpoints"] else 0
     if "send" in point:
         victims = [node for node in context.nodes if node is not victim]
         for node in victims:
