@@ -46,6 +46,7 @@ OPENING = (
     ("database", CHAOS, False),
     ("database", "drop", True),
     ("database", "revoke", False),
+    ("", "small-disks", False),
 )
 """The first, third, fifth run and so on, unless nemeses are chosen: the preferred workload, the nemesis, and whether
 shards are split.
