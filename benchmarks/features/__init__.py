@@ -6,6 +6,7 @@
 - `capacity`: the costs from which a cluster is sized.
 - `client_cache`: how fast reads from a client's own memory are, and what writers pay.
 - `cores`: the gain from several node processes on each host.
+- `flush_refill`: how fast flushed keys are removed, and how full the disk gets during a refill.
 - `hit_ratios`: the hit ratios of the eviction policies.
 - `idempotency_keys`: what an idempotency key adds to a put.
 - `key_memory`: the memory that a key takes, with and without a TTL and an eviction policy.

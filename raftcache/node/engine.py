@@ -50,6 +50,7 @@ from raftcache.shard.cache.namespace_gc import NamespaceGc
 from raftcache.shard.cache.namespace_usage import node_usage
 from raftcache.shard.cache.page_gc import PageGc
 from raftcache.shard.cache.read_gossip import ReadGossip
+from raftcache.shard.cache.removal_pacer import RemovalPacer
 from raftcache.shard.cache.space_limits import SpaceLimiter
 from raftcache.shard.client_cache.delegations import CacheTotals
 from raftcache.shard.client_cache.hub import ClientCacheHub
@@ -147,8 +148,15 @@ class Engine:
         self.read_gossip = ReadGossip(env, self.registry)
         self.client_caches = ClientCacheHub(cache_context, self.lifecycle, self.read_gossip.collect)
         self.clock_sync = ClockSync(env, self.registry, self.ready_queue, self.client_caches)
+        self.removal_pacer = RemovalPacer(env, self.registry, self.ready_queue)
         self.expiry = KeyExpirer(
-            env, self.registry, self.ready_queue, self.space_guard, self.pending, self.internal_proposals
+            env,
+            self.registry,
+            self.ready_queue,
+            self.space_guard,
+            self.pending,
+            self.internal_proposals,
+            self.removal_pacer,
         )
         self.leader_transfers = LeaderTransfers(
             env, self.registry, self.ready_queue, self.log, self.space_guard, self.client_caches.prepare_transfer
@@ -219,8 +227,8 @@ class Engine:
             self.space_guard,
             self.snapshots,
         )
-        self.page_gc = PageGc(env, self.registry, self.lifecycle, self.space_guard, self.internal_proposals)
-        self.namespace_gc = NamespaceGc(env, self.registry, self.lifecycle, self.space_guard, self.internal_proposals)
+        for_gc = env, self.registry, self.lifecycle, self.space_guard, self.internal_proposals, self.removal_pacer
+        self.page_gc, self.namespace_gc = PageGc(*for_gc), NamespaceGc(*for_gc)
         self.namespace_sync = NamespaceSync(
             env, self.registry, self.space_guard, self.internal_proposals, self.replicated_metadata
         )
@@ -267,6 +275,7 @@ class Engine:
         serve(rpcs.GOSSIP_READS, self.read_gossip.on_keys_read)
         serve_deferred(rpcs.EVICTION_ORDER, self.evictions.warmup.on_page_request)
         serve(rpcs.SPACE_LIMITS, lambda _: self.space_limiter.own_report())
+        serve(rpcs.SHORT_OF_SPACE, self.removal_pacer.on_notice)
         serve(rpcs.NAMESPACE_USAGE, partial(node_usage, self._env, self.registry))
         serve_deferred(rpcs.FETCH_HISTORY, self.watches.fetcher.on_history_request)
         serve(rpcs.PUSH_COMMITS, self.watches.fetcher.on_push_request)
@@ -664,6 +673,7 @@ class Engine:
         every(HOUSEKEEPING_TICKS, self._connect_to_peers, offset_ticks=1)
         every(HOUSEKEEPING_TICKS, self.space_guard.check_disk)
         every(HOUSEKEEPING_TICKS, self.space_limiter.tick)
+        every(HOUSEKEEPING_TICKS, self.removal_pacer.check_space)
         every(HOUSEKEEPING_TICKS, self._report_log_regressions)
         every(HOUSEKEEPING_TICKS, self.log.housekeep)
         every(HOUSEKEEPING_TICKS, self._forget_removed)

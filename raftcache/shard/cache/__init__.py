@@ -14,6 +14,7 @@ expired once an entry with its expiry time is applied.
 - `namespace_gc`: proposes the removal of the keys of dropped namespaces.
 - `page_gc`: proposes the deletion of the pages that no collection uses any more.
 - `record_gc`: the loop that these two share.
+- `removal_pacer`: gives removals priority over new data while a node is short of space.
 - `namespace_usage`: reports each namespace's size and hit counts, for quota allocation and statistics.
 
 The eviction order lives in memory on every replica, and is not part of the replicated state. Redis samples keys

@@ -5,7 +5,9 @@ Rules of this file:
   clock may be behind, and would bring the key back. So a linearizable read that finds a due key is deferred until such
   an entry is applied (`PendingReads.deferred`);
 - removal only frees space, and can wait. It uses small entries, one at a time per shard, so that client writes pass in
-  between. Its rate is `REMOVALS_PER_TICK` plus the rate at which keys get a TTL, so it never falls behind;
+  between. Its rate is `REMOVALS_PER_TICK` plus the rate at which keys get a TTL, so it never falls behind. The limit
+  protects watchers, which get an event for each key. It does not apply while the space is needed, because a node is
+  short of it (`removal_pacer`) or the namespace is close to its quota;
 - expired leases are removed first, because a client may wait for their locks;
 - nothing is proposed while the log has no free space.
 """
@@ -16,6 +18,7 @@ from typing import Final
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError, StorageFull, Unavailable
+from raftcache.shard.cache.removal_pacer import RemovalPacer
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.ready_queue import ReadyQueue
 from raftcache.shard.raft_groups.registry import VISIT_QUIESCED_EVERY_TICKS, ReplicaRegistry
@@ -30,6 +33,10 @@ from raftcache.statemachine.operations import DEFAULT_NAMESPACE, Expire, Renew, 
 
 KEYS_PER_ENTRY: Final = 64
 """The usual number of keys that one log entry removes. A replica needs half a millisecond to remove them."""
+BACKLOG_KEYS_IN_FLIGHT: Final = 256
+"""The keys that a node's leaders together have in flight when no rate limits them. Applying these takes a few
+milliseconds, which leaves most of a turn's time budget to the clients' writes.
+"""
 BYTES_PER_ENTRY: Final = 1 << 20
 """The most record bytes that one log entry removes, estimated from the namespace's average. Each record is read and
 verified before it is removed.
@@ -46,6 +53,11 @@ TIME_OF_DAY_AHEAD_MS_MAX: Final = 1_000
 """How far the wall-clock time that a quiesced shard's log implies may be ahead of the real one, before a new entry
 corrects it. The length of an outage is measured from that time, so keys may expire this much late after one.
 """
+
+
+def backlog_keys_per_entry(*, shards: int) -> int:
+    """Returns how many keys one entry removes, while this many shards remove keys as fast as they can."""
+    return max(KEYS_PER_ENTRY // 4, BACKLOG_KEYS_IN_FLIGHT // shards)
 
 
 @dataclass(slots=True)
@@ -77,7 +89,9 @@ class KeyExpirer:
         space: SpaceGuard,
         requests: PendingRequests,
         proposals: InternalProposals,
+        pacer: RemovalPacer,
     ) -> None:
+        self._pacer = pacer
         self._field_expirers = env.field_expirers
         self._clock = env.clock
         self._registry = registry
@@ -126,16 +140,24 @@ class KeyExpirer:
     def _remove_some(self, replica: Replica, removal: ExpiryProgress) -> None:
         """Proposes an `Expire` within this tick's budget. An idle shard gets empty ones, to advance its time."""
         machine = replica.machine
-        if machine is None or removal.in_flight or not removal.budget_keys or not replica.is_clock_synced:
+        if machine is None or removal.in_flight or not replica.is_clock_synced:
             return
         if self._space.delete_refusal(replica):
             return
         now_ms = replica.clock.now_ms(self._clock.monotonic_ns())
         expire = Expire(replica.raft.term, [])
-        if due := machine.expiries.namespaces_due(now_ms):
+        due = machine.expiries.namespaces_due(now_ms)
+        urgent = [namespace for namespace in due if self._has_urgent_backlog(replica, machine, namespace, now_ms)]
+        if not (removal.budget_keys or urgent):
+            return
+        if due:
+            due = due if removal.budget_keys else urgent
             expire.namespace = LEASES if LEASES in due else due[removal.entries % len(due)]
             # Entries grow with the budget, because under load only a few of them fit into a tick.
             most = min(removal.budget_keys, max(KEYS_PER_ENTRY, min(removal.budget_keys // 8, 16 * KEYS_PER_ENTRY)))
+            if expire.namespace in urgent:
+                most = max(most, backlog_keys_per_entry(shards=max(1, len(self._due_soon))))
+                self._pacer.begin(replica, self)
             most = min(most, machine.namespaces.keys_within(expire.namespace, BYTES_PER_ENTRY))
             expire.keys = machine.expiries.of(expire.namespace).first(now_ms, most)
         elif _has_expired_results(machine, now_ms):
@@ -144,10 +166,20 @@ class KeyExpirer:
             replica.is_quiesced and self._log_time_of_day_is_current(replica, machine)
         ):
             return
-        removal.budget_keys -= len(expire.keys)
+        removal.budget_keys = max(0, removal.budget_keys - len(expire.keys))
         removal.entries += 1
         removal.in_flight = True
         self._proposals.propose(replica.shard, expire, partial(self._on_removed, replica, removal))
+
+    def _has_urgent_backlog(self, replica: Replica, machine: StateMachine, namespace: int, now_ms: int) -> bool:
+        """Returns whether the namespace has enough expired keys to fill an entry, and their space is needed."""
+        share, used = machine.namespaces.shares.get(namespace), machine.namespaces.usage(namespace)
+        if share is None:
+            return False
+        is_near_quota = used.record_bytes > share.bytes_max // 8 * 7 or used.keys > share.keys_max // 8 * 7
+        if not (is_near_quota or self._pacer.is_urgent(replica)):
+            return False
+        return len(machine.expiries.of(namespace).first(now_ms, KEYS_PER_ENTRY)) == KEYS_PER_ENTRY
 
     def _log_time_of_day_is_current(self, replica: Replica, machine: StateMachine) -> bool:
         """Returns whether the wall-clock time in the log is still right: the last entry's time, plus the time elapsed
@@ -162,6 +194,7 @@ class KeyExpirer:
 
     def _on_removed(self, replica: Replica, removal: ExpiryProgress, outcome: Result | RaftCacheError) -> None:
         removal.in_flight = False
+        self._pacer.end(replica, self)
         if not isinstance(outcome, RaftCacheError):
             self._remove_some(replica, removal)
 

@@ -39,6 +39,10 @@ class KeyMemory:
         expiring, evictable = self._namespaces.usage(namespace).volatile, self._namespaces.evictable(namespace)
         return self._of_records(evictable) + _of_expiries(expiring) + self._of_order(namespace)
 
+    def dropped(self) -> int:
+        """Returns the memory that the keys of dropped namespaces take until they are removed."""
+        return sum(map(self.total, self._namespaces.dropped_with_keys()))
+
     def _of_records(self, totals: KeyTotals) -> int:
         # A page does not name its namespace, so the collections that have pages share them by size.
         return KEY_BYTES * (totals.keys + self._pages.keys * totals.paged_bytes // self._paged_bytes)

@@ -3,6 +3,7 @@
 from functools import partial
 
 from raftcache.errors import NotCached, RaftCacheError
+from raftcache.shard.cache.removal_pacer import RemovalPacer
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
@@ -23,12 +24,14 @@ class RecordGc:
         lifecycle: ReplicaLifecycle,
         space: SpaceGuard,
         proposals: InternalProposals,
+        pacer: RemovalPacer,
     ) -> None:
         self._env = env
         self._registry = registry
         self._lifecycle = lifecycle
         self._space = space
         self._proposals = proposals
+        self._pacer = pacer
         self._in_flight: set[Replica] = set()
 
     def _next_removal(self, replica: Replica, machine: StateMachine) -> Operation | None:
@@ -42,17 +45,22 @@ class RecordGc:
         try:
             removal = self._next_removal(replica, machine)
         except NotCached:
-            self._in_flight.add(replica)
+            self._begin_step(replica)
             self._env.prefetcher.wait_in_background(partial(self._continue, replica, None))
         except Exception as error:  # noqa: BLE001 - the supervisor of replicas
             self._lifecycle.on_error(replica, error)
         else:
             if removal is not None:
-                self._in_flight.add(replica)
+                self._begin_step(replica)
                 self._proposals.propose(replica.shard, removal, partial(self._continue, replica))
+
+    def _begin_step(self, replica: Replica) -> None:
+        self._in_flight.add(replica)
+        self._pacer.begin(replica, self)
 
     def _continue(self, replica: Replica, outcome: Result | RaftCacheError | None) -> None:
         """Goes on after a proposal with this `outcome`, or after a wait for the disk."""
         self._in_flight.discard(replica)
+        self._pacer.end(replica, self)
         if not isinstance(outcome, RaftCacheError):
             self._remove_some(replica)

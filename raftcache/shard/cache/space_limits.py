@@ -7,6 +7,7 @@ Rules of this file:
 - a node's last report holds while it has the replica, so that a node that is down finds a cache that still fits;
 - a limit refuses no write. If nothing can be evicted, the node fills up until its `SpaceGuard` refuses writes;
 - the node's own temporary files, as of a snapshot or a split, may stop growth but never shrink a cache;
+- flushed keys lower no limit. Until they are removed, `removal_pacer` keeps new keys from taking their space twice;
 - limits are not replicated state. Each `Evict` carries the one that its leader knew.
 """
 
@@ -182,7 +183,7 @@ class SpaceLimiter:
         overhead = self._overheads.setdefault(table, PageOverhead(pages))
         lowest = -namespaces.usage(PAGES).record_bytes // 2
         size += overhead.update(page_bytes=pages, footprint_bytes=size, lowest_bytes=lowest)
-        size -= sum([namespaces.usage(number).record_bytes for number in namespaces.dropped_with_keys()])
+        size -= namespaces.dropped_bytes()
         caches = [each for each in namespaces.evicting if not is_pinned(each) or table.owned[pinned_slot(each)]]
         slots = sum([hi - lo for lo, hi in replica.machine.ranges])
         evictable = {number: namespaces.evictable(number) for number in caches}
@@ -223,7 +224,8 @@ class SpaceLimiter:
         """Gives the space of evicted keys back to the disk, once it is a quarter of the file."""
         env, machine = self._env, state.replica.machine
         gain_min = max(state.file_bytes // 4, env.settings.retained_bytes_min)
-        if state.file_bytes - state.used_bytes < gain_min:
+        # A compaction would copy the flushed keys that are still stored.
+        if state.file_bytes - state.used_bytes < gain_min or state.table.namespaces.dropped_with_keys():
             return
         room = usable_bytes(env) - max(0, state.used_bytes - state.replica.state.state_copies.draft_bytes())
         if room > 0:
@@ -265,8 +267,9 @@ class SpaceLimiter:
                 if number != PAGES and not state.table.namespaces.is_dropped(number)
             ]
         )
+        dropped = sum([each.dropped() for each in memory.values()])
         # The heap keeps the memory of removed keys, and new keys reuse it.
-        self._memory_peak_bytes = max(self._memory_peak_bytes, used)
+        self._memory_peak_bytes = max(self._memory_peak_bytes, used + dropped)
         measured = self._memory_peak_bytes + env.memory_free() - reserve * 3 // 2
         planned = ((env.settings.limits.memory_bytes_max or UNLIMITED) - reserve - PROCESS_BYTES) // 2
         delayed = self._memory.update(measured, used=used, now_ns=env.clock.monotonic_ns())

@@ -7,6 +7,7 @@ longer in force, so the usual case, an empty list, costs one test. The gates are
 
     `ClockGate`       a new leader proposes nothing until it has agreed the shard's time with the voters
     `EvictionGate`    only evictions pass while eviction has fallen behind
+    `RemovalGate`     new data waits while it outruns the removal of flushed or expired keys, and space is short
     `SplitGate`       writes wait for the last step of a split, or while they outrun its copy
     `PaceGate`        writes wait while they outrun a snapshot or a backup on a disk with little room
 
@@ -31,6 +32,11 @@ from raftcache.statemachine.operations import Evict, SetWriteLimit, SplitOperati
 
 PACE_TICKS: Final = 5
 """For how long a `PaceGate` keeps a limit that is not renewed, as when the node that has set it is down."""
+REFILL_SLACK_KEYS: Final = 4096
+REFILL_SLACK_BYTES: Final = 4 << 20
+"""By how much a shard may grow before a `RemovalGate` closes. It is more than the entries in flight usually add."""
+REFILL_WAIT_TICKS: Final = 5
+"""The longest time for which a `RemovalGate` stays closed. Making room for one large value may take much longer."""
 
 
 class WriteGate:
@@ -89,6 +95,41 @@ class EvictionGate(WriteGate):
 
     def blocks(self, request: Request) -> bool:
         return not isinstance(request.operation, (Evict, SetWriteLimit, SplitOperation))
+
+
+class RemovalGate(WriteGate):
+    """Blocks writes that add data while the shard has grown during a series of urgent removals (`removal_pacer`).
+
+    It is in force only while a removal is in progress, so writes never wait for space that nobody is freeing.
+    """
+
+    def __init__(self, timers: Timers) -> None:
+        self._timers = timers
+        self._removers: set[object] = set()
+        self._lowest_keys = self._lowest_bytes = 0
+        """The least that the shard has stored during this series of removals, including dead records."""
+        self._has_grown = False
+        self._end_tick = 0
+        """A new series begins at this tick, unless the shard is found within its slack before."""
+
+    def begin(self, remover: object, *, keys: int, size: int) -> None:
+        """Notes that `remover` begins a step while the shard stores `keys` records of `size` bytes in total."""
+        self._removers.add(remover)
+        if self._timers.now >= self._end_tick:
+            self._lowest_keys, self._lowest_bytes = keys, size
+        self._lowest_keys, self._lowest_bytes = min(self._lowest_keys, keys), min(self._lowest_bytes, size)
+        self._has_grown = keys - self._lowest_keys > REFILL_SLACK_KEYS or size - self._lowest_bytes > REFILL_SLACK_BYTES
+        if not self._has_grown:
+            self._end_tick = self._timers.now + REFILL_WAIT_TICKS
+
+    def end(self, remover: object) -> None:
+        self._removers.discard(remover)
+
+    def is_in_force(self) -> bool:
+        return bool(self._removers) and self._timers.now < self._end_tick
+
+    def blocks(self, request: Request) -> bool:
+        return self._has_grown and request.operation.grows() and not isinstance(request.operation, SplitOperation)
 
 
 class SplitGate(WriteGate):

@@ -35,7 +35,7 @@ from raftcache.shard.replica.pending_requests import PendingRequests
 from raftcache.shard.replica.postponed_writes import PostponedWrites
 from raftcache.shard.replica.shard_clock import ShardClock
 from raftcache.shard.replica.tracing import EntryTraces
-from raftcache.shard.replica.write_gates import ClockGate, EvictionGate, KeyGate, WriteGate
+from raftcache.shard.replica.write_gates import ClockGate, EvictionGate, KeyGate, PaceGate, RemovalGate, WriteGate
 from raftcache.shard.request import Request
 from raftcache.statemachine.codec import PutRun, encode_batch, put_run_of
 from raftcache.statemachine.idempotency.budget import IdempotencyBudget
@@ -43,11 +43,14 @@ from raftcache.statemachine.idempotency.records import IdempotencyToken, can_sha
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.slots import SHARD_WIDE, is_pinned
 from raftcache.statemachine.operations import (
+    CollectGarbage,
     Command,
     Evict,
+    Expire,
     Failure,
     OpenSession,
     Operation,
+    Purge,
     Put,
     PutMany,
     PutManyResult,
@@ -82,6 +85,7 @@ class PendingWrites:
         """The number of writes that Raft refused, or whose entry another leader replaced. It feeds a metric."""
         self.idempotency_budget = IdempotencyBudget()
         """The node's budget for idempotency keys. It is unlimited until `SpaceGuard` first sees this replica."""
+        self.removal_gate = RemovalGate(env.timers)
         self._settings = env.settings
         self._observer = env.observer
         self._pending = pending
@@ -162,6 +166,11 @@ class PendingWrites:
         self._eviction_gate.behind = behind
         self.add_gate(self._eviction_gate)
 
+    @property
+    def is_paced(self) -> bool:
+        """Whether a `PaceGate` limits the writes."""
+        return any(type(gate) is PaceGate and gate.is_in_force() for gate in self._gates)
+
     def _is_blocked(self, request: Request) -> bool:
         """Returns whether a gate blocks `request`. Gates that are no longer in force are dropped first."""
         self._gates = [gate for gate in self._gates if gate.is_in_force()]
@@ -170,7 +179,7 @@ class PendingWrites:
     # --- From the queue to the log ------------------------------------------------------------------------------------
 
     def enqueue(self, request: Request) -> None:
-        """Queues a write. The commands of a split go first, and then evictions and write limits."""
+        """Queues a write. The commands of a split go first, then evictions and write limits, then urgent removals."""
         self._postponed.on_queued(request)
         ahead = self._types_ahead_of(request)
         if ahead is None:
@@ -183,6 +192,8 @@ class PendingWrites:
         operation = request.operation
         if isinstance(operation, SplitOperation):
             return ()
+        if isinstance(operation, (Purge, CollectGarbage, Expire)) and self.removal_gate.is_in_force():
+            return SplitOperation, Evict, SetWriteLimit
         return (SplitOperation,) if type(operation) is Evict or type(operation) is SetWriteLimit else None
 
     def _insert_behind(self, request: Request, urgent: tuple[type[Operation], ...]) -> None:

@@ -246,6 +246,9 @@ class SpaceReport(Struct):
 SPACE_LIMITS: Final = Rpc(151, None, SpaceReport | None, timeout_ms=1000)
 """Returns the receiver's space limits, or None if it has not computed them since it started."""
 
+SHORT_OF_SPACE: Final = Rpc(157, NodeId, None, timeout_ms=1000)
+"""Says that the given node is short of disk space or memory; see `cache.removal_pacer`."""
+
 
 class SuspendedPart(Struct):
     """One shard's report on its part of a suspended namespace."""

@@ -64,7 +64,8 @@ def record_room_bytes(file_bytes: int) -> int:
 
 
 def key_room_bytes(env: Env, registry: ReplicaRegistry, *, log_bytes: int) -> int:
-    """Returns about how many bytes of new keys fit on this node's disk, also in place of deleted and flushed keys.
+    """Returns about how many bytes of new keys fit on this node's disk, also in free pages of its databases.
+    Flushed keys take their space until they are removed.
 
     The nodes of a host get equal parts of its free space, because new keys spread over all of them.
     """
@@ -72,7 +73,7 @@ def key_room_bytes(env: Env, registry: ReplicaRegistry, *, log_bytes: int) -> in
     space, live = usable_bytes(env) // sharers + log_bytes, 0
     for replica in registry.replicas.values():
         if replica.machine is not None and registry.is_running(replica):
-            live += replica.machine.namespaces.total_usage().record_bytes
+            live += replica.machine.namespaces.stored_bytes()
             with suppress(StateLost):
                 space += replica.state.allocated_bytes()
     return max(0, record_room_bytes(space - log_room_bytes(env, space)) - live)
@@ -83,7 +84,7 @@ def room_in_files(registry: ReplicaRegistry) -> list[tuple[int, int]]:
     rooms: list[tuple[int, int]] = []
     for replica in registry.replicas.values():
         if replica.machine is not None and registry.is_running(replica):
-            live = replica.machine.namespaces.total_usage().record_bytes
+            live = replica.machine.namespaces.stored_bytes()
             with suppress(StateLost):
                 rooms.append((replica.shard, max(0, record_room_bytes(replica.state.allocated_bytes()) - live)))
     return rooms

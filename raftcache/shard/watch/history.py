@@ -119,6 +119,10 @@ class WatchHistory:
             return -dropped
         # A namespace is suspended in an earlier entry than it is renamed, so no step writes to it under two names.
         names = self.machine.namespaces.names
+        for namespace in set(changes.namespaces):
+            if namespace not in names and self.machine.namespaces.is_dropped(namespace):
+                # A purge would displace the history of all other namespaces within a second.
+                changes = changes.without(namespace)
         if not self._chunks or _bytes_of(self._chunks[-1]) >= CHUNK_BYTES or self._chunks[-1].names is not names:
             self._chunks.append(ChangeList())
             self._chunks[-1].names = names

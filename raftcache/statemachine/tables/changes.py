@@ -142,6 +142,15 @@ class ChangeList:
         self.notes.extend(later.notes)
         self.data_bytes += later.data_bytes
 
+    def without(self, namespace: int) -> "ChangeList":
+        """Returns a copy without the changes in `namespace`. The last change stays, because it carries the revision."""
+        kept = ChangeList()
+        for at, number in enumerate(self.namespaces):
+            if number != namespace or at == len(self.keys) - 1:
+                key, revision = self.keys[at], self.revisions[at]
+                kept.add(self.kinds[at], number, key, revision, self.olds[at], self.news[at], self.notes[at])
+        return kept
+
     def __len__(self) -> int:
         return len(self.keys)
 

@@ -329,7 +329,7 @@ class KeyTable:
         return entry is not None and self.if_alive(entry) is None
 
     def limit_by_record_bytes(self, keys: list[bytes], namespace: int) -> list[bytes]:
-        """Returns as many of the stored `keys` as one command may expire, renew or purge, in order and without
+        """Returns as many of the stored `keys` as one command may expire or renew, in order and without
         duplicates. It stops once their records add up to `MAINTENANCE_RECORD_BYTES_MAX` or more.
         """
         prefix, size = data_prefix(namespace), 0
@@ -643,6 +643,23 @@ class KeyTable:
             self._replace(
                 kind, namespace, key, record_key, slot_in(namespace, key), self._verified_record(record_key), None
             )
+
+    def purge(self, keys: list[bytes], namespace: int) -> None:
+        """Removes those of the stored `keys` that have a record, at one new revision, and reads each record only once.
+        It stops when the records add up to `MAINTENANCE_RECORD_BYTES_MAX` or more.
+        """
+        prefix, size, revision = data_prefix(namespace), 0, Revision(self.revision + 1)
+        for key in keys:
+            if size >= MAINTENANCE_RECORD_BYTES_MAX:
+                break
+            record_key = prefix + key
+            old = self._verified_record(record_key)
+            self.work_bytes += RECORD_WORK_BYTES
+            if old is None:
+                self.fingerprints.check_absent(record_key)
+            else:
+                self.revision, size = revision, size + len(old)
+                self._replace(ChangeKind.DELETED, namespace, key, record_key, slot_in(namespace, key), old, None)
 
     def set_lifetime(
         self, key: bytes, namespace: int, lifetime: Lifetime, kind: ChangeKind = ChangeKind.TTL_CHANGED

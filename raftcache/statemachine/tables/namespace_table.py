@@ -21,6 +21,7 @@ from struct import Struct
 from typing import Final
 
 from raftcache.errors import NamespaceChanged, QuotaExceeded, Unavailable
+from raftcache.statemachine.model.collection_records import PAGES
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, FIRST_NAMED_NAMESPACE
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.model.results import Failure
@@ -246,6 +247,15 @@ class NamespaceTable:
 
     def dropped_with_keys(self) -> list[int]:
         return [number for number, used in self._usage.items() if used.keys and self.is_dropped(number)]
+
+    def dropped_bytes(self) -> int:
+        """Returns the record bytes of the keys that dropped namespaces still have."""
+        return sum([self._usage[number].record_bytes for number in self.dropped_with_keys()])
+
+    def stored_bytes(self) -> int:
+        """Returns the record bytes of all keys, including those of dropped namespaces that are not removed yet."""
+        # The size of a key includes its pages, but the pages of a removed collection outlast the key.
+        return max(self.total_usage().record_bytes + self.dropped_bytes(), self.usage(PAGES).record_bytes)
 
     # --- Quota checks -------------------------------------------------------------------------------------------------
 

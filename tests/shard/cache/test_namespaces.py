@@ -229,6 +229,7 @@ def test_a_namespace_is_dropped_while_it_is_used() -> None:
     assert cluster.call("Put", key=b"{t}", lease=lease, namespace="ours").succeeded
     for prefix in (b"{t}a", b"{t}b"):
         cluster.fill(1000, prefix)
+    cluster.node.engine.namespace_gc._next_removal = lambda *_: None
     cluster.admin("drop")
     assert cluster.node.replica(cluster.hot).machine.namespaces.dropped_with_keys()
     nodes.make_leader(next(node for node in nodes if node is not cluster.node), cluster.hot)

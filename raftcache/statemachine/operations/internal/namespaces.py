@@ -11,7 +11,6 @@ from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations.internal.maintenance import MaintenanceOperation
 from raftcache.statemachine.operations.internal.system import SystemOperation
 from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES, check_internal
-from raftcache.statemachine.tables.changes import ChangeKind
 from raftcache.statemachine.tables.keys import KeyTable
 from raftcache.statemachine.tables.namespace_table import NamespaceTable
 from raftcache.statemachine.tables.namespaces import DEFAULT_NAME, QuotaAllocation
@@ -53,6 +52,4 @@ class Purge(MaintenanceOperation):
 
     def execute(self, table: KeyTable) -> None:
         if table.namespaces.is_dropped(self.namespace):
-            keys = table.limit_by_record_bytes(self.keys, self.namespace)
-            stored = [key for key in keys if table.get_by_stored_key(key, self.namespace) is not None]
-            table.remove(stored, self.namespace, ChangeKind.DELETED)
+            table.purge(self.keys, self.namespace)
