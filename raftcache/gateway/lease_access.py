@@ -9,15 +9,21 @@ for ever, or delete keys at a time of its choice. A lease that can no longer be 
 
 A lease without an owner was granted while access control was off. A user may use it who could have made it, by having
 the rights on its key or lock and on all attached keys. For everybody else it does not exist.
+
+A keep-alive must not wait while its shard applies a large call, but a linearizable read does. So if that read is slow,
+the rights are checked on the keys that the lease has in a replica's applied state. The rights themselves are current.
 """
 
+from collections.abc import Callable
 from functools import partial
+from typing import Final
 
+from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError, Unavailable, WrongShard
 from raftcache.gateway.caller import Peer
 from raftcache.gateway.gateway import Gateway
 from raftcache.ids import NO_USER
-from raftcache.shard.request import CallbackSink, Reply, ReplySink, Request
+from raftcache.shard.request import CallbackSink, Consistency, Reply, ReplySink, Request
 from raftcache.statemachine.model.results import LeaseResult
 from raftcache.statemachine.operations import (
     GetLease,
@@ -30,6 +36,9 @@ from raftcache.statemachine.operations import (
     RevokeLease,
 )
 from raftcache.statemachine.tables.lease_terms import LEASE_TERMS, LeaseTerms
+
+SLOW_READ_NS: Final = 100 * NS_PER_MS
+"""How long a keep-alive waits for a linearizable read of its lease, before it tries a stale one."""
 
 
 def needs_lease_check(operation: Operation) -> bool:
@@ -57,12 +66,36 @@ class CheckedLeaseRequest:
 
     def start(self) -> None:
         """Submits the read that the check needs: a `GetLease`, or the request itself if that is an `ObserveLock`."""
+        deadline_ns, slow_ns = self._request.deadline_ns, self._gateway.clock.monotonic_ns() + SLOW_READ_NS
+        if isinstance(self._request.operation, KeepAlive) and slow_ns < deadline_ns:
+            self._read(Consistency.LINEARIZABLE, slow_ns, self._on_quick_read)
+        else:
+            self._read(Consistency.LINEARIZABLE, deadline_ns, self._on_read)
+
+    def _read(self, consistency: Consistency, deadline_ns: int, then: Callable[[Reply], None]) -> None:
         read = request = self._request
         operation = request.operation
         if isinstance(operation, (KeepAlive, RevokeLease, GetLease)):
             get = GetLease(operation.lease, Requester(operation.requester.user, LeaseScope.UNOWNED))
-            read = Request(request.token, get, request.slot, request.deadline_ns, traceparent=request.traceparent)
-        self._gateway.node.submit([read], CallbackSink(self._on_read))
+            read = Request(request.token, get, request.slot, deadline_ns, traceparent=request.traceparent)
+            read.consistency = consistency
+        self._gateway.node.submit([read], CallbackSink(then))
+
+    def _on_quick_read(self, reply: Reply) -> None:
+        if isinstance(reply.result, RaftCacheError) and not isinstance(reply.result, WrongShard):
+            self._read(Consistency.STALE, self._request.deadline_ns, self._on_stale_read)
+        else:
+            self._on_read(reply)
+
+    def _on_stale_read(self, reply: Reply) -> None:
+        """Uses a stale read only if it has found a lease with an owner. Its replica may not know the lease yet, and
+        taking over a lease needs the rights on all of its current keys.
+        """
+        found = reply.result
+        if isinstance(found, LeaseResult) and found.lease and LEASE_TERMS.decode(found.terms).owner != NO_USER:
+            self._on_read(reply)
+        else:
+            self._read(Consistency.LINEARIZABLE, self._request.deadline_ns, self._on_read)
 
     def _on_read(self, reply: Reply) -> None:
         """Passes the read's reply to `_decide`, after a password check if access control was switched on meanwhile."""

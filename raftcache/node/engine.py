@@ -44,6 +44,7 @@ from raftcache.raft.messages import (
 )
 from raftcache.raft.ready import Ready, data_bytes_of
 from raftcache.shard.cache.clock_sync import ClockSync
+from raftcache.shard.cache.early_renewals import EarlyRenewals
 from raftcache.shard.cache.eviction import Evictor
 from raftcache.shard.cache.expiry import KeyExpirer
 from raftcache.shard.cache.namespace_gc import NamespaceGc
@@ -157,6 +158,9 @@ class Engine:
             self.pending,
             self.internal_proposals,
             self.removal_pacer,
+        )
+        self.early_renewals = EarlyRenewals(
+            env, self.registry, self.ready_queue, self.lifecycle, self.space_guard, self.pending
         )
         self.leader_transfers = LeaderTransfers(
             env, self.registry, self.ready_queue, self.log, self.space_guard, self.client_caches.prepare_transfer
@@ -483,6 +487,8 @@ class Engine:
             if replica.reads.can_serve():
                 served = served and not self._read_budget.spent()
                 replica.serve_reads(now_ns, self._read_budget, read_bytes_max)
+            if replica.unapplied:
+                self.early_renewals.on_step(replica)
             self.expiry.release_reads(replica)
             self.read_gossip.collect(replica)
             if replica.is_leader and not replica.is_clock_synced:
@@ -662,6 +668,7 @@ class Engine:
         every(1, self.flusher.tick)
         every(1, self.clock_sync.tick)
         every(1, self.client_caches.tick)
+        every(1, self.early_renewals.tick)
         every(1, self.expiry.tick)
         every(1, self.read_gossip.tick)
         every(1, self.space_limiter.tick_if_outrun)

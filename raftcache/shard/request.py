@@ -145,6 +145,8 @@ class Request:
 
     A follower uses the time that the leader sent with the read index. A leader chooses the time when it first makes the
     read wait for a log entry. With a newer time at each attempt, the read might have to wait again and again.
+
+    For a proposed `KeepAlive`, it is the time of its log entry.
     """
     replica: ReplicaId = NO_REPLICA
     """The replica on this node in whose queues the request waits, or `NO_REPLICA`."""

@@ -234,9 +234,12 @@ def grant_lease(core: ClientCore, key: str | bytes, ttl: Duration, *, timeout: f
 
 def keep_alive(core: ClientCore, lease: int, *, timeout: float | None = None) -> Flow[float]:
     """Renews a lease, and returns its TTL in seconds. Raises: `LeaseExpired`, `AmbiguousResult`."""
-    return float(
-        (yield from send_for_lease(core, lease_pb2.KeepAliveRequest, lease, timeout, exactly_once=True)).ttl_ms / 1000
-    )
+    try:
+        # A repeated renewal is harmless, and one without a session need not wait for a large call.
+        response = yield from send_for_lease(core, lease_pb2.KeepAliveRequest, lease, timeout)
+    except DeadlineExceeded as error:
+        raise AmbiguousResult(f"lease {lease} may have been renewed, but no response came in time") from error
+    return float(response.ttl_ms / 1000)
 
 
 def revoke_lease(core: ClientCore, lease: int, *, timeout: float | None = None) -> Flow[bool]:

@@ -5,6 +5,7 @@ brings one back. For expiry, every entry of commands carries the *shard time* at
 expired once an entry with its expiry time is applied.
 
 - `expiry`: proposes the removal of expired keys, and the renewal of sliding TTLs.
+- `early_renewals`: lets renewals of leases and TTLs pass while a leader applies a large call.
 - `clock_sync`: a new leader polls the voters' clocks before it continues the shard time.
 - `eviction`: proposes victims for namespaces that exceed their quota or their space limit.
 - `key_memory`: the memory that the keys of a namespace take.

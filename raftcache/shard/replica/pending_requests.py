@@ -90,6 +90,13 @@ class PendingRequests:
         """Returns the requests that wait at the given replica of this node, in the order of their arrival."""
         return [request for request in self._sinks if request.replica == replica]
 
+    def by_replica(self) -> dict[ReplicaId, list[Request]]:
+        """Returns the result of `at_replica` for all replicas, in one pass."""
+        found: dict[ReplicaId, list[Request]] = {}
+        for request in self._sinks:
+            found.setdefault(request.replica, []).append(request)
+        return found
+
     def is_lone_forwarded_write(self) -> bool:
         """Returns whether the only waiting request is a write that is at another node."""
         request = next(iter(self._sinks)) if len(self._sinks) == 1 else None

@@ -39,6 +39,7 @@ from raftcache.statemachine.model.ttl import needs_renewal
 from raftcache.statemachine.operations import (
     Failure,
     Get,
+    GetLease,
     GetResult,
     ListKeysResult,
     PickKeyResult,
@@ -61,6 +62,13 @@ assert FOLLOWER_LAG_ENTRIES_MAX >= 2 * BATCHES_MAX
 ROUNDS_PER_MS: Final = 4
 """The rate of rounds over a slow network. The time between two is a few times the CPU time of one."""
 _PARKED: Final = -1
+
+
+def _is_lease_check(request: Request) -> bool:
+    """Returns whether a gateway reads a lease only to check the rights for a keep-alive; clients cannot send this read.
+    It never waits for apply, and finds a lease that only unapplied keep-alives have kept from expiring.
+    """
+    return type(request.operation) is GetLease and request.consistency is Consistency.STALE
 
 
 class PendingReads:
@@ -146,7 +154,10 @@ class PendingReads:
 
     def enqueue_stale(self, request: Request) -> None:
         """Queues a stale read. It needs no read index, so the next `serve` takes it up."""
-        self._readable.append(request)
+        if _is_lease_check(request):
+            self._readable.appendleft(request)
+        else:
+            self._readable.append(request)
 
     @property
     def has_queued(self) -> bool:
@@ -244,12 +255,14 @@ class PendingReads:
     def serve(self, machine: StateMachine, now_ns: int, budget: WorkBudget, share_bytes: int) -> None:
         """Serves the reads that are ready, until `budget` is spent or they have cost `share_bytes`. A read costs the
         bytes returned or the bytes checksummed, whichever is more. No read is served while `machine` is in the middle
-        of an atomic command.
+        of an atomic command, except for the check of a lease.
 
         Raises: `Corruption` or `StateLost` if the replica's state is damaged or gone.
         """
         table, parked = machine.table, self._parked
-        while self._readable and not machine.mid_command and share_bytes > 0 and not budget.spent():
+        while self._readable and share_bytes > 0 and not budget.spent():
+            if machine.mid_command and not _is_lease_check(self._readable[0]):
+                return
             request = self._readable.popleft()
             before_bytes = table.work_bytes
             size = self._serve_one(request, machine, now_ns)
@@ -294,7 +307,8 @@ class PendingReads:
         Raises: `NotCached`; `Corruption` or `StateLost` if the replica's state is damaged or gone.
         """
         operation = request.operation
-        now_ms = (request.shard_time_ms or self._shard_clock.now_ms(now_ns)) if machine.has_ttls else 0
+        checks_expiry = machine.has_ttls and not _is_lease_check(request)
+        now_ms = (request.shard_time_ms or self._shard_clock.now_ms(now_ns)) if checks_expiry else 0
         result = machine.read(operation, request.slot, now_ms, request.namespaces_epoch, True)
         size = result_bytes(result)
         stale = request.consistency is Consistency.STALE

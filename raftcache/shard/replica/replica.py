@@ -155,6 +155,12 @@ class Replica:
         return self.raft.commit - self.raft.applied > entries_max
 
     @property
+    def is_in_long_entry(self) -> bool:
+        """Whether the replica is in the middle of an entry that takes several turns, such as that of a large call."""
+        mid_command = self.machine is not None and self.machine.mid_command
+        return mid_command or self._entry_work_bytes > STEPS_PER_TURN * self._step_bytes
+
+    @property
     def is_verifying(self) -> bool:
         """Whether the checkpoint is being verified. The replica votes and acknowledges, but has no state machine."""
         return self.machine is None and self.state.needs_verification

@@ -6,7 +6,7 @@ Whoever needs writes to wait passes a `WriteGate` to `PendingWrites.add_gate`. I
 longer in force, so the usual case, an empty list, costs one test. The gates are:
 
     `ClockGate`       a new leader proposes nothing until it has agreed the shard's time with the voters
-    `EvictionGate`    only evictions pass while eviction has fallen behind
+    `EvictionGate`    only evictions and renewals pass while eviction has fallen behind
     `RemovalGate`     new data waits while it outruns the removal of flushed or expired keys, and space is short
     `SplitGate`       writes wait for the last step of a split, or while they outrun its copy
     `PaceGate`        writes wait while they outrun a snapshot or a backup on a disk with little room
@@ -28,7 +28,7 @@ from raftcache.shard.replica.shard_clock import ShardClock
 from raftcache.shard.request import Request
 from raftcache.shard.timers import Timers
 from raftcache.statemachine.indexes.split_copy_tracker import SplitCopyTracker
-from raftcache.statemachine.operations import Evict, SetWriteLimit, SplitOperation
+from raftcache.statemachine.operations import Evict, KeepAlive, Renew, SetWriteLimit, SplitOperation, Touch
 
 PACE_TICKS: Final = 5
 """For how long a `PaceGate` keeps a limit that is not renewed, as when the node that has set it is down."""
@@ -37,6 +37,11 @@ REFILL_SLACK_BYTES: Final = 4 << 20
 """By how much a shard may grow before a `RemovalGate` closes. It is more than the entries in flight usually add."""
 REFILL_WAIT_TICKS: Final = 5
 """The longest time for which a `RemovalGate` stays closed. Making room for one large value may take much longer."""
+
+
+def is_renewal(request: Request) -> bool:
+    """Returns whether `request` only changes when a lease or a key expires."""
+    return isinstance(request.operation, (KeepAlive, Touch, Renew))
 
 
 class WriteGate:
@@ -84,7 +89,7 @@ class ClockGate(WriteGate):
 
 
 class EvictionGate(WriteGate):
-    """Blocks writes while eviction is lagging. Evictions, write limits and the commands of a split still pass."""
+    """Blocks writes while eviction is lagging. Evictions, write limits, renewals and the commands of a split pass."""
 
     def __init__(self) -> None:
         self.behind = False
@@ -94,7 +99,7 @@ class EvictionGate(WriteGate):
         return self.behind
 
     def blocks(self, request: Request) -> bool:
-        return not isinstance(request.operation, (Evict, SetWriteLimit, SplitOperation))
+        return not (isinstance(request.operation, (Evict, SetWriteLimit, SplitOperation)) or is_renewal(request))
 
 
 class RemovalGate(WriteGate):

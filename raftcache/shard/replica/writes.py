@@ -5,7 +5,7 @@
 Rules of this file:
 - no timer holds a batch back. While the limit of entries in flight is reached, the queue fills the next one;
 - whatever else keeps a write out of the log for a while is a gate (`write_gates`), or postpones it;
-- a write gets its reply when its entry is applied, and never earlier;
+- a write gets its reply when its entry is applied. Only a keep-alive may get it earlier (`cache.early_renewals`);
 - a write that was proposed in an older term waits until some entry is committed at its index. Only if that is a
   different entry has the write certainly had no effect.
 """
@@ -48,6 +48,7 @@ from raftcache.statemachine.operations import (
     Evict,
     Expire,
     Failure,
+    KeepAlive,
     OpenSession,
     Operation,
     Purge,
@@ -228,35 +229,52 @@ class PendingWrites:
     def propose(self, machine: StateMachine, now_ns: int) -> None:
         """Proposes queued writes, as many in each log entry as fit, until the queue is empty or must wait."""
         while self.can_propose():
-            batch, commands, namespaces_epoch = self._next_batch(machine, now_ns)
-            if not batch:
+            if not self._propose_entry(machine, now_ns):
                 return
-            try:
-                time_of_day = self._shard_clock.time_of_day(now_ns)
-                data = encode_batch(
-                    commands,
-                    proposed_ms=self._shard_clock.now_ms(now_ns),
-                    time_of_day=time_of_day,
-                    namespaces_epoch=namespaces_epoch,
-                )
-                term, index = self._raft.propose(data)
-            except Overloaded as refusal:
-                self._refuse(batch, refusal)
-                continue
-            except (NotLeader, Unavailable):
-                # Nothing was appended, so the whole batch may go to the next leader, in order.
-                self._requeue(batch)
-                self.needs_reroute = True
-                return
-            except ValueError:
-                self._refuse_unencodable(batch)
-                continue
-            assert term == self._shard_clock.synced_term, f"entry {index} of term {term} has passed the clock gate"
-            self._proposed[index, term] = batch
-            if self._timed_entry[1] != term:
-                self._timed_entry = (index, term, now_ns)
-            if self._traces is not None:
-                self._traces.on_proposed(index, term, batch)
+
+    def propose_ahead(self, writes: set[Request], machine: StateMachine, now_ns: int) -> None:
+        """Proposes one entry with those of `writes` that are queued, ahead of the queue and beyond the limit on entries
+        in flight. Gates and latches still apply.
+        """
+        self.resume([])
+        others = deque([each for each in self._queue if each not in writes])
+        self._queue = deque([each for each in self._queue if each in writes])
+        self._propose_entry(machine, now_ns)
+        left, self._queue = list(self._queue), others
+        self.resume(left)
+
+    def _propose_entry(self, machine: StateMachine, now_ns: int) -> bool:
+        """Proposes the next queued writes as one entry. Returns False if further attempts are useless for now."""
+        batch, commands, namespaces_epoch = self._next_batch(machine, now_ns)
+        if not batch:
+            return False
+        try:
+            time_of_day = self._shard_clock.time_of_day(now_ns)
+            data = encode_batch(
+                commands,
+                proposed_ms=self._shard_clock.now_ms(now_ns),
+                time_of_day=time_of_day,
+                namespaces_epoch=namespaces_epoch,
+            )
+            term, index = self._raft.propose(data)
+        except Overloaded as refusal:
+            self._refuse(batch, refusal)
+            return True
+        except (NotLeader, Unavailable):
+            # Nothing was appended, so the whole batch may go to the next leader, in order.
+            self._requeue(batch)
+            self.needs_reroute = True
+            return False
+        except ValueError:
+            self._refuse_unencodable(batch)
+            return True
+        assert term == self._shard_clock.synced_term, f"entry {index} of term {term} has passed the clock gate"
+        self._proposed[index, term] = batch
+        if self._timed_entry[1] != term:
+            self._timed_entry = (index, term, now_ns)
+        if self._traces is not None:
+            self._traces.on_proposed(index, term, batch)
+        return True
 
     def _next_batch(self, machine: StateMachine, now_ns: int) -> tuple[list[Request], list[Command | PutRun], int]:
         """Takes the writes for one entry. Returns their requests, their commands, and their epoch of namespaces."""
@@ -290,6 +308,8 @@ class PendingWrites:
             if type(operation) is OpenSession:
                 opened += 1
                 _close_sessions(machine, batch, commands, opening=opened, user=operation.requester.user)
+            elif type(operation) is KeepAlive:
+                request.shard_time_ms = self._shard_clock.now_ms(now_ns)
             if (token := request.idempotency) is not None:
                 index = machine.table.idempotency.index
                 token = self.idempotency_budget.with_limit(token, index, returns_values=request.returns_values())
@@ -306,6 +326,10 @@ class PendingWrites:
         if batch:
             _close_sessions(machine, batch, commands, opening=0, user=NO_USER)
         return batch, commands, epoch
+
+    def unapplied_batches(self) -> list[tuple[Index, list[Request]]]:
+        """Returns the index and the unapplied writes of each entry that was proposed in this term, in order."""
+        return [(index, batch) for (index, term), batch in self._proposed.items() if term == self._raft.term]
 
     def _unapplied_operations(self, batch: list[Request]) -> list[Operation]:
         return [request.operation for each in [*self._proposed.values(), batch] for request in each]
