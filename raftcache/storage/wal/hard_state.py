@@ -264,21 +264,22 @@ def read_pair(disk: Disk, directory: str, *, cluster: ClusterId, node: NodeId) -
     tables: list[HardStateTable] = []
     damaged: list[str] = []
     paths = hard_state_paths(directory)
-    newer: UnsupportedVersion | None = None
+    newer: list[UnsupportedVersion] = []
     for mirror, path in enumerate(paths):
         try:
             table = _load(disk, path, mirror, cluster=cluster, node=node)
         except UnsupportedVersion as error:
             # One copy alone: a flipped bit, or a newer release that was stopped before it wrote the second copy
             # (then nothing of it was promised). Both: a newer release.
-            table, newer = None, error
+            table = None
+            newer.append(error)
         if table is None:
             damaged.append(path)
         else:
             tables.append(table)
     if not tables:
-        if newer is not None:
-            raise newer
+        if len(newer) == len(paths):
+            raise newer[0]
         raise Corruption(
             f"both copies of the hard state, {paths[0]} and {paths[1]}, are missing or damaged. This node may have "
             "voted for what it no longer knows, and must not vote again under this identity: it refuses to start. "

@@ -199,6 +199,16 @@ def test_files_of_another_node_or_a_newer_release_are_refused() -> None:
         open_files(disk, directory)
 
 
+def test_a_flipped_version_beside_a_damaged_copy_is_damage() -> None:
+    """The node can then start over, instead of asking for a release that does not exist."""
+    disk, directory = simulated()
+    create(disk, directory).close()
+    for path, offset in zip(hard_state_paths(directory), (8, 0), strict=True):
+        flip(disk, path, offset, 0)
+    with pytest.raises(Corruption):
+        open_files(disk, directory)
+
+
 def test_a_pair_that_contradicts_itself_is_refused() -> None:
     """Two valid copies with the same sequence number and different votes are both refused."""
     disk, directory = simulated()
