@@ -41,6 +41,11 @@ def is_disk_starved(env: Env) -> bool:
     return env.disk_free() < env.settings.storage.disk_free_bytes_min // 8
 
 
+def start_bytes(env: Env) -> int:
+    """Returns the disk space that even a checkpoint leaves free, because a start may need a small log segment."""
+    return env.settings.storage.disk_free_bytes_min // 48
+
+
 def usable_bytes(env: Env) -> int:
     """Returns the free disk space in bytes beyond `storage.disk_free_bytes_min`, or 0 if there is none."""
     return max(0, env.disk_free() - env.settings.storage.disk_free_bytes_min)
@@ -82,7 +87,7 @@ def is_out_of_room(env: Env, room_bytes: int) -> bool:
 
 
 def _pages_fit(env: Env, replica: Replica, size_bytes: int) -> bool:
-    spare = env.disk_free() - env.settings.storage.disk_free_bytes_min // 48  # A start may need a 64th for its log.
+    spare = env.disk_free() - start_bytes(env)
     return spare > 0 and size_bytes <= spare + _reusable_bytes(replica)
 
 

@@ -25,7 +25,7 @@ from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
 from raftcache.shard.raft_groups.ready_queue import ReadyQueue
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
-from raftcache.shard.raft_groups.space_guard import flush_bytes_max, has_room_to_flush, is_disk_starved
+from raftcache.shard.raft_groups.space_guard import flush_bytes_max, has_room_to_flush, is_disk_starved, start_bytes
 from raftcache.shard.replica.replica import Replica
 from raftcache.storage.state.store import StateLost
 
@@ -53,7 +53,7 @@ class CheckpointSpace:
         """The last known `flush_bytes_max` of each replica."""
         self._flush_bytes_total = 0
         self._replays: dict[ReplicaId, tuple[Index, int]] = {}
-        """The checkpoint to which a replica last went back, and the free disk space that this gave it."""
+        """The checkpoint to which a replica last went back, and the free space and pages that this gave it."""
 
     def urgency(self, replica: Replica) -> float:
         """Returns a number that reaches 1 when the replica needs a checkpoint for lack of space. Raises: `StateLost`."""
@@ -117,7 +117,9 @@ class CheckpointSpace:
         # A file keeps the size that it has once reached, so it grows into the reserve only for one short round.
         outside_reserve = (free - self._env.settings.storage.disk_free_bytes_min - others) // 2
         inside_reserve = min(ROUND_BYTES, free // (16 + 2 * len(self._registry.active)))
-        return retained + own, max(outside_reserve, inside_reserve, retained + reusable if reusable else 0)
+        # The other half of the free pages is for the last step, which exceeds the allowance, and for the checkpoint.
+        inside_file = (retained + reusable) // 2 if reusable else 0
+        return retained + own, max(outside_reserve, inside_reserve, inside_file)
 
     def _may_flush_mid_entry(self) -> bool:
         return self._registry.metadata.feature_level >= MID_ENTRY_CHECKPOINTS
@@ -137,7 +139,8 @@ class CheckpointSpace:
             return
         free, reserve = self._env.disk_free(), self._env.settings.storage.disk_free_bytes_min
         data_fits = free + state.allocated_bytes() - machine.namespaces.total_usage().record_bytes >= reserve
-        room = free + state.grown_bytes()
+        free += state.grown_bytes()
+        room = free + max(0, state.unused_bytes() - state.grown_bytes()) if free > start_bytes(self._env) else 0
         tried_index, tried_room = self._replays.get(replica.replica_id, (checkpoint.index, 0))
         if data_fits and room >= reserve // 32 + (tried_room if tried_index == checkpoint.index else 0):
             self._replays[replica.replica_id] = checkpoint.index, room

@@ -16,7 +16,7 @@ from typing import Final
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
-from raftcache.shard.raft_groups.space_guard import SpaceGuard, has_room_to_flush
+from raftcache.shard.raft_groups.space_guard import SpaceGuard, is_disk_starved
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.state.checkpoint_space import CheckpointSpace
 from raftcache.shard.state.checkpoints import Checkpointer
@@ -114,7 +114,7 @@ class Repacker:
     def _may_repack(self, replica: Replica) -> bool:
         """Returns whether the replica's pages can be rewritten, and no snapshot or backup would retain the old ones."""
         is_running = self._registry.is_running(replica)
-        return is_running and not replica.state.state_copies.streams and has_room_to_flush(self._env, replica)
+        return is_running and not replica.state.state_copies.streams and not is_disk_starved(self._env)
 
     def _continue(self) -> None:
         self._is_scheduled, running = False, self._pass
@@ -134,12 +134,13 @@ class Repacker:
         if self._space.is_used_up(replica):
             self._checkpointer.request(replica)
             return
-        if not running.machine.table.records.request_range(running.next_key, _DATA_END, STEP_RECORDS, STEP_BYTES):
+        bytes_max = min(STEP_BYTES, self._env.disk_free() // 32)
+        if not running.machine.table.records.request_range(running.next_key, _DATA_END, STEP_RECORDS, bytes_max):
             self._is_scheduled = True
             self._env.prefetcher.wait_in_background(self._continue)
             return
         before = state.space()[0]
-        running.next_key = state.repack(running.next_key, _DATA_END, records_max=STEP_RECORDS, bytes_max=STEP_BYTES)
+        running.next_key = state.repack(running.next_key, _DATA_END, records_max=STEP_RECORDS, bytes_max=bytes_max)
         running.freed_bytes += before - state.space()[0]
         self._steps_left -= 1
         if running.next_key < _DATA_END:
