@@ -721,22 +721,26 @@ class ReplicaRoom(_message.Message):
     NODE_FIELD_NUMBER: _builtins.int
     SHARD_FIELD_NUMBER: _builtins.int
     ROOM_BYTES_FIELD_NUMBER: _builtins.int
+    FLUSHED_BYTES_FIELD_NUMBER: _builtins.int
     node: _builtins.int
     """The id of the replica's node."""
     shard: _builtins.int
     """The id of its shard."""
     room_bytes: _builtins.int
     """An estimate of the bytes of new keys that fit without making the file grow."""
+    flushed_bytes: _builtins.int
+    """The bytes of flushed keys that are still being removed, and will then add to the room."""
     def __init__(
         self,
         *,
         node: _builtins.int = ...,
         shard: _builtins.int = ...,
         room_bytes: _builtins.int = ...,
+        flushed_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["node", b"node", "room_bytes", b"room_bytes", "shard", b"shard"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["flushed_bytes", b"flushed_bytes", "node", b"node", "room_bytes", b"room_bytes", "shard", b"shard"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

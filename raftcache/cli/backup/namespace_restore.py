@@ -23,7 +23,7 @@ from raftcache.admin.v1 import admin_pb2
 from raftcache.catalog.namespaces import check_name
 from raftcache.cli import losses
 from raftcache.cli.backup.restore import THREADS, change_namespace, complete_manifest, saved_settings
-from raftcache.cli.backup.restore_space import RestoreDestination, check_room
+from raftcache.cli.backup.restore_space import RestoreDestination, wait_for_room
 from raftcache.cli.backup.saved_keys import RestorableKey, read_namespace
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.connect import open_client
@@ -127,11 +127,10 @@ class NamespaceRestorer:
     def _check_space(self, admin: AdminClient, destinations: list[RestoreDestination]) -> None:
         """Refuses a restore that would fill a disk, because clients would get errors and caches would be evicted."""
         try:
-            cluster, load = admin.with_retries(admin.cluster), admin.call_with_retries(admin_pb2.GetLoadRequest())
+            cluster = admin.with_retries(admin.cluster)
+            wait_for_room(destinations, cluster, lambda: admin.call_with_retries(admin_pb2.GetLoadRequest()))
         except PermissionDenied:
             note("the nodes' disk space is not checked, because that needs the right to monitor")
-            return
-        check_room(destinations, cluster, load)
 
     def restore(self, saved: Namespace, name: str) -> RestoredNamespace:
         """Gives the namespace `name` the keys of `saved`, and no others."""

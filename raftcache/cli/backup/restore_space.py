@@ -4,12 +4,19 @@ Deleted and flushed keys leave free pages in their shard's file, and only new ke
 node's room depends on the shards to which the restored keys go.
 """
 
+import time
+from collections import Counter
+from collections.abc import Callable
 from typing import NamedTuple
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.toolkit.exits import CliError, ExitCode
-from raftcache.cli.toolkit.output import format_bytes
+from raftcache.cli.toolkit.output import format_bytes, note
 from raftcache.statemachine.model.slots import SLOT_COUNT
+
+POLL_SECONDS = 1.0
+STALLED_POLLS_MAX = 30
+"""A restore stops waiting for flushed keys if none were removed during so many polls."""
 
 
 class RestoreDestination(NamedTuple):
@@ -26,6 +33,27 @@ class RestoreDestination(NamedTuple):
             return self.size_bytes * sum(span.hi - span.lo for span in shard.ranges) // SLOT_COUNT
         is_here = is_chosen if self.slot is None else any(span.lo <= self.slot < span.hi for span in shard.ranges)
         return self.size_bytes if is_here else 0
+
+
+def wait_for_room(
+    destinations: list[RestoreDestination],
+    cluster: admin_pb2.GetClusterResponse,
+    read_load: Callable[[], admin_pb2.GetLoadResponse],
+) -> None:
+    """Does `check_room`, but waits while flushed keys are being removed, because a restore usually follows a flush."""
+    polls = Counter[int]()
+    while True:
+        load = read_load()
+        flushed = sum(each.flushed_bytes for each in load.replica_rooms)
+        try:
+            return check_room(destinations, cluster, load)
+        except CliError:
+            if not flushed or polls[flushed] >= STALLED_POLLS_MAX:
+                raise
+        if not polls:
+            note("waiting for the nodes to free the space of flushed keys")
+        polls[flushed] += 1
+        time.sleep(POLL_SECONDS)
 
 
 def check_room(

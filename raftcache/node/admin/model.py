@@ -200,8 +200,8 @@ class NodeLoad:
     """`(shard, requests per second)` for each replica that got requests."""
     namespaces: list[tuple[int, str, float]] = field(default_factory=list)
     """`(namespace number, what, rate per second)`, where `what` is hits, misses, evictions or expirations."""
-    room_in_files: list[tuple[int, int]] = field(default_factory=list)
-    """`(shard, bytes of new keys that fit into its file)` for each replica."""
+    room_in_files: list[tuple[int, int, int]] = field(default_factory=list)
+    """`(shard, bytes of new keys that fit into its file, bytes of flushed keys)` for each replica."""
 
     # The details, which only the console asks for.
     hot_keys: list[tuple[int, bytes, float]] = field(default_factory=list)
@@ -224,7 +224,7 @@ class ClusterLoad:
     """The requests per second of each shard that got any."""
     namespaces: dict[str, dict[str, float]]
     """The hits, misses, evictions and expirations per second, by the namespace's name. Rates of 0 are left out."""
-    room_in_files: dict[NodeId, list[tuple[int, int]]] = field(default_factory=dict)
+    room_in_files: dict[NodeId, list[tuple[int, int, int]]] = field(default_factory=dict)
     """Each node's `NodeLoad.room_in_files`."""
 
 

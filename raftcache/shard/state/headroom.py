@@ -79,12 +79,20 @@ def key_room_bytes(env: Env, registry: ReplicaRegistry, *, log_bytes: int) -> in
     return max(0, record_room_bytes(space - log_room_bytes(env, space)) - live)
 
 
-def room_in_files(registry: ReplicaRegistry) -> list[tuple[int, int]]:
-    """Returns each shard with the part of `key_room_bytes` that lies in its file, where no other shard can use it."""
-    rooms: list[tuple[int, int]] = []
+def room_in_files(registry: ReplicaRegistry) -> list[tuple[int, int, int]]:
+    """Returns each shard with the part of `key_room_bytes` that lies in its file, where no other shard can use it,
+    and with the bytes of its flushed keys that are not removed yet.
+    """
+    rooms: list[tuple[int, int, int]] = []
     for replica in registry.replicas.values():
         if replica.machine is not None and registry.is_running(replica):
             live = replica.machine.namespaces.stored_bytes()
             with suppress(StateLost):
-                rooms.append((replica.shard, max(0, record_room_bytes(replica.state.allocated_bytes()) - live)))
+                rooms.append(
+                    (
+                        replica.shard,
+                        max(0, record_room_bytes(replica.state.allocated_bytes()) - live),
+                        replica.machine.namespaces.dropped_bytes(),
+                    )
+                )
     return rooms

@@ -60,8 +60,8 @@ class DiagnosticsService:
             )
             response.nodes.add(**{name: known[name] for name in admin_pb2.NodeRates.DESCRIPTOR.fields_by_name})
         for node, rooms in load.room_in_files.items():
-            for shard, size in rooms:
-                response.replica_rooms.add(node=node, shard=shard, room_bytes=size)
+            for shard, size, flushed in rooms:
+                response.replica_rooms.add(node=node, shard=shard, room_bytes=size, flushed_bytes=flushed)
         for name, rates in load.namespaces.items():
             message = response.namespaces.add(name=name)
             for what, rate in rates.items():
