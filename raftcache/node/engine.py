@@ -165,6 +165,7 @@ class Engine:
         self.leader_transfers = LeaderTransfers(
             env, self.registry, self.ready_queue, self.log, self.space_guard, self.client_caches.prepare_transfer
         )
+        self._build_storage_work()
         self._build_background_work(save_metadata, files)
         self.misaddressed_messages = 0
         """The number of Raft messages that were dropped for an unknown recipient or a wrong sender."""
@@ -176,11 +177,9 @@ class Engine:
         """
         self._closed = False
 
-    def _build_background_work(self, save_metadata: Callable[[ClusterMetadata], bool], files: SmallFiles) -> None:
-        """Builds the components that maintain the replicas, such as checkpoints, repairs and splits."""
+    def _build_storage_work(self) -> None:
+        """Builds the components that write, copy and shrink the replicas' databases."""
         env = self._env
-        self.log_repair = LogRepair(env, self.registry, self.log, self.lifecycle)
-        self.log_refill = LogRefill(env, self.registry, self.ready_queue, self.log, self.lifecycle)
         self.flusher = Flusher(env, self.registry, self.lifecycle, self.ready_queue)
         self.write_pacer = pacer = WritePacer(env, self.registry, self.ready_queue, self.wal)
         self.backups = BackupCopies(env, self.registry, self.lifecycle, self.flusher, self.write_pacer)
@@ -205,6 +204,12 @@ class Engine:
         )
         self.commit_space = CommitSpace(env, self.registry, self.leader_transfers.health_monitor)
         self.space_limiter = SpaceLimiter(env, self.registry, self.wal, self.checkpointer, self.compactor, pacer)
+
+    def _build_background_work(self, save_metadata: Callable[[ClusterMetadata], bool], files: SmallFiles) -> None:
+        """Builds the other components that maintain the replicas, such as eviction, repairs and splits."""
+        env = self._env
+        self.log_repair = LogRepair(env, self.registry, self.log, self.lifecycle)
+        self.log_refill = LogRefill(env, self.registry, self.ready_queue, self.log, self.lifecycle)
         self.evictions = Evictor(
             env,
             self.registry,
