@@ -788,7 +788,8 @@ class RedisSection:
         metadata=_size(
             16 << 20,
             1 << 30,
-            description="The memory of one user's Lua interpreter. Passing a value on takes several times its size.",
+            description="The memory of one user's Lua interpreter. Passing a value on takes several times its size. "
+            "All idle interpreters of a node together hold at most this much too.",
         ),
     )
 

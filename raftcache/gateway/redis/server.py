@@ -94,6 +94,7 @@ class RedisServer:
             message_bytes_max=gateway.limits.redis_call_bytes_max,
             turn_ns=settings.turn_ns,
         )
+        node.env.timers.every(1, self._interpreter.tick)
         self._speculator = Speculator(self._interpreter, env.schedule)
         self.commands: list[RedisCommand[RedisClient]] = self._standalone_commands()
         self.table.add(self.commands)

@@ -2,6 +2,7 @@
 
 - `interpreter`: queues the node's scripts, and serves their requests from the event loop.
 - `speculation`: runs many scripts in one round trip to the process, on predicted replies.
+- `idle_processes`: keeps processes between scripts, within a limit on their memory.
 - `child_process`: starts the process, and exchanges messages with it.
 - `process`: the program that the process runs, and its seccomp filter.
 

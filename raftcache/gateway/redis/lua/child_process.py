@@ -2,6 +2,7 @@
 reference, which compiled classes do not allow.
 """
 
+import mmap
 import os
 import select
 import struct
@@ -9,6 +10,7 @@ import subprocess
 import sys
 import weakref
 from collections.abc import Generator, Iterator
+from contextlib import suppress
 from importlib.util import find_spec
 from io import BytesIO, FileIO
 from pathlib import Path
@@ -30,8 +32,10 @@ class LuaProcess:
     """
 
     def __init__(self, *, cpu_ms: int, memory_bytes: int, message_bytes_max: int) -> None:
-        self.is_exiting = False
-        """Whether the process has sent its last reply."""
+        self.memory_bytes = 0
+        """The resident memory of the process, without mapped files, at the last `measure_memory`."""
+        self.unmeasured_ns = 0
+        """For how long the process has run scripts since then."""
         lupa = find_spec("lupa")
         if lupa is None or lupa.origin is None:
             raise InvalidRequest("scripts need the package lupa on every node: it comes with the extra `server`")
@@ -82,6 +86,12 @@ class LuaProcess:
         if self._writable.poll(1):
             self._write(self._unsent)
         return None
+
+    def measure_memory(self) -> None:
+        """Updates `memory_bytes`. If the node is out of file descriptors, the last value stays."""
+        with suppress(OSError), FileIO(f"/proc/{self._process.pid}/statm") as file:
+            _, resident, mapped, *_ = file.read(256).split()
+            self.memory_bytes, self.unmeasured_ns = (int(resident) - int(mapped)) * mmap.PAGESIZE, 0
 
     def end(self) -> int:
         """Kills the process unless it has already exited, and returns its exit status."""

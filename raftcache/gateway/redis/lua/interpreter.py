@@ -7,7 +7,7 @@ The price is a round trip for each command whose reply a script uses, which `spe
     node ── "", `named`, SHA-1, protocol, number of keys, keys, arguments ──► process
          ◄── a request: `source`, `call`, `check`, `sha1`, `name` or `missing`; its response ──►  (an empty one: abort)
          ◄── `post`, line, arguments: a call whose reply is unused and whose error would end the script
-         ◄── `reply`, and `last` if the process exits to release its memory
+         ◄── `reply`
 
 The process asks for the `source` unless it has compiled that script before. The node may instead send the source in
 place of the first three parts. SCRIPT LOAD sends only the source, which is then compiled and not run.
@@ -36,6 +36,7 @@ from raftcache.clock import NS_PER_MS, Clock
 from raftcache.errors import DeadlineExpired, InvalidRequest, RaftCacheError, ScriptKilled, Unavailable
 from raftcache.gateway.caller import BUG
 from raftcache.gateway.redis.lua.child_process import LuaProcess
+from raftcache.gateway.redis.lua.idle_processes import IdleProcesses
 from raftcache.gateway.redis.protocol.replies import EncodedReply
 from raftcache.time_budget import TimeBudget
 
@@ -49,8 +50,6 @@ PREEMPT_NS: Final[int] = 1_000 * NS_PER_MS
 """If other users wait, the script that has started last is aborted after this time, and is then retried. So a few users
 with endless scripts do not stop everyone else's, and the earlier scripts still finish.
 """
-PROCESSES_MAX: Final = 32
-"""The most Lua processes of a node. Beyond that, the one that has been idle longest is ended."""
 EXIT_NO_MEMORY: Final = 3
 """The exit status of the Lua process when a script exceeds its memory limit."""
 
@@ -110,7 +109,7 @@ class LuaInterpreter:
         turn_ns: int = SLICE_NS,
     ) -> None:
         """`cpu_ms` and `memory_bytes` limit each script, and `message_bytes_max` what it passes to a command or
-        returns.
+        returns. The idle processes together may hold another `memory_bytes`.
 
         The interpreter calls `schedule` when it has work. The owner must then call `turn`, which works for about
         `turn_ns` at most.
@@ -125,8 +124,7 @@ class LuaInterpreter:
         self._message_bytes_max = message_bytes_max
         self._users: OrderedDict[int, _UserScripts] = OrderedDict()
         """The users that have scripts waiting or running, in the order in which they are served."""
-        self._idle: OrderedDict[int, LuaProcess] = OrderedDict()
-        """The processes that run no script, by user, the least recently used first."""
+        self._idle = IdleProcesses(memory_bytes)
         self._running_count = 0
         self._last_started: ScriptRun | None = None
         """The script that has started last, until it ends."""
@@ -153,6 +151,10 @@ class LuaInterpreter:
                 self._schedule()
                 return True
         return False
+
+    def tick(self) -> None:
+        """Ends the processes that are no longer used."""
+        self._idle.end_unused(self._clock.monotonic_ns())
 
     def turn(self) -> None:
         """Runs the queued scripts until they are done or the time budget of this event-loop iteration is spent."""
@@ -192,9 +194,10 @@ class LuaInterpreter:
         if outcome is None:
             return
         process = self._take_process(scripts)
-        if process is not None:
-            self._idle[user] = process
         script = queue.popleft()
+        if process is not None:
+            now_ns = self._clock.monotonic_ns()
+            self._idle.add(user, process, ran_ns=now_ns - script.started_ns, now_ns=now_ns)
         if script is self._last_started:
             self._last_started = None
         if queue:
@@ -214,14 +217,7 @@ class LuaInterpreter:
 
     def _process_of(self, user: int) -> LuaProcess:
         """Returns the idle process of `user`, or starts a new one. Raises: `OSError`; `InvalidRequest` without Lua."""
-        process = self._idle.pop(user, None)
-        if process is not None:
-            if not process.is_exiting:
-                return process
-            process.end()
-        if len(self._idle) + self._running_count >= PROCESSES_MAX:
-            self._idle.popitem(last=False)[1].end()
-        return LuaProcess(
+        return self._idle.take(user) or LuaProcess(
             cpu_ms=self._cpu_ms, memory_bytes=self._memory_bytes, message_bytes_max=self._message_bytes_max
         )
 
@@ -246,7 +242,6 @@ class LuaInterpreter:
         message = scripts.request or process.receive()
         if message is not None:
             if message[0] == b"reply":
-                process.is_exiting = len(message) > 2
                 return EncodedReply(message[1])
             response = script.respond(message)
             script.deadline_ns, scripts.request = now_ns + self._stuck_ns, message if response is None else None

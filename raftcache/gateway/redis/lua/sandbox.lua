@@ -22,7 +22,6 @@ local resp = library("resp")
 local EXIT_NO_MEMORY = 3
 local NO_MEMORY = "not enough memory"
 local KEPT_KIB_MAX = 4096 -- Memory kept between scripts (compiled code and garbage), which the next script cannot use.
-local RETAINED_KIB_MAX = 65536 -- The process exits after a script that has used more, because `malloc` would keep much of it.
 local C_STACK_SLOTS = 8000 -- They hold the arguments and the results of a C function.
 local SPECULATIVE_INSTRUCTIONS_MAX = 20000 -- About 0.2 ms. Beside a longer run, the round trips of an ordinary one matter little.
 local TRANSCRIPT_BYTES_MAX = 4096 -- The node checks a transcript in one step, and does not count its memory.
@@ -40,7 +39,6 @@ local transcript, transcript_bytes -- The parts of the speculative run's transcr
 -- CPU time and memory ------------------------------------------------------------------------------------------------
 
 local earned_us, granted_us, collect_at_kib
-local peak_kib = 0
 
 local function or_exit(ok, result)
   if not ok then os.exit(result == NO_MEMORY and EXIT_NO_MEMORY or 1) end
@@ -58,7 +56,7 @@ local function earn(us)
   earned_us = earned_us + us
   if earned_us - granted_us < GRANT_US then return end
   if granted_us < EARNED_US_MAX then or_exit(pcall(extend_cpu_limit, (math.min(earned_us, EARNED_US_MAX) - granted_us) / 1e6)) end
-  granted_us, peak_kib = earned_us, math.max(peak_kib, gcinfo())
+  granted_us = earned_us
   if gcinfo() > collect_at_kib then
     collectgarbage()
     schedule_collection()
@@ -550,10 +548,6 @@ return function()
   earned_us, granted_us = 0, 0
   schedule_collection()
   local reply = or_exit(pcall(serve_one))
-  if math.max(peak_kib, gcinfo()) > RETAINED_KIB_MAX then
-    or_exit(pcall(send, { "reply", reply, "last" }))
-    os.exit(0)
-  end
   -- Collect before the reply, so that the time counts against the script that made the garbage.
   if gcinfo() > KEPT_KIB_MAX then
     collectgarbage()

@@ -82,15 +82,6 @@ def test_garbage_of_long_values_does_not_fill_the_memory() -> None:
     assert wire.call(script(source, "k")) is None
 
 
-def test_a_process_that_has_used_much_memory_is_replaced(wire: Wire) -> None:
-    """An idle process would keep that memory."""
-    idle = wire.servers.by_node[wire.servers.nodes.lead()]._interpreter._idle
-    source = "local s, t = ARGV[2], {} for i = 1, 70 do t[i] = s .. i end redis.sha1hex(s) return #t"
-    assert 70 == wire.call([*script(source), bytes(1 << 20)])
-    owner, large = next(reversed(idle.items()))
-    assert (1, False) == (wire.call(script(COUNT, "replaced")), idle[owner] is large)
-
-
 def test_long_messages_take_many_steps() -> None:
     """Both directions have many parts, empty ones and long ones."""
     arguments = [b"set", *[b""] * 600, bytes(5 * PIPE_BYTES), *[b"%d" % number for number in range(7000)]]

@@ -126,7 +126,7 @@ def test_a_process_that_was_killed_is_replaced(wire: Wire) -> None:
     """A Lua process that was killed is replaced, and the client does not notice."""
     wire.call(script(COUNT, "killed"))
     server = next(server for node, server in wire.servers.by_node.items() if node.leads())
-    for idle in server._interpreter._idle.values():
+    for idle in [each.process for each in server._interpreter._idle.by_user.values()]:
         os.kill(idle._process.pid, signal.SIGKILL)
     assert 2 == wire.call(script(COUNT, "killed"))
 
@@ -273,7 +273,7 @@ def test_output_at_the_start_of_the_process_is_no_message(tmp_path: Path, monkey
 def test_only_a_node_that_runs_scripts_has_a_process(wire: Wire) -> None:
     """The other nodes start no Lua process."""
     wire.call(script("return 1"))
-    assert 1 == sum(bool(server._interpreter._idle) for server in wire.servers.by_node.values())
+    assert 1 == sum(bool(server._interpreter._idle.by_user) for server in wire.servers.by_node.values())
 
 
 def test_without_lupa_only_scripts_fail(monkeypatch: pytest.MonkeyPatch) -> None:

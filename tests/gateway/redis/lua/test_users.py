@@ -1,12 +1,14 @@
 """Scripts run with the rights of their user, and users share neither a Lua process nor a script cache."""
 
+from itertools import count
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
 from raftcache.auth.roles import Privilege, Role
 from raftcache.gateway.redis.execution.key_rights import decode_key_rights
-from raftcache.gateway.redis.lua import interpreter
+from raftcache.gateway.redis.lua import idle_processes, interpreter
 from raftcache.gateway.redis.lua.interpreter import PREEMPT_NS, RUNNING_MAX, LuaInterpreter, ScriptRun
 from raftcache.gateway.redis.lua.speculation import ScriptGroup
 from raftcache.gateway.redis.state.script_cache import SCRIPT_CACHE_BYTES_MAX, ScriptCache, sha1_hex
@@ -111,8 +113,8 @@ def test_a_user_who_fills_the_cache_displaces_only_its_own_scripts() -> None:
 
 def test_each_user_has_a_lua_process_of_its_own(servers: SecuredServers) -> None:
     """As in CVE-2022-24735 and CVE-2025-46818, a flaw could otherwise leave code for the script of another user."""
-    idle, users = servers.by_node[servers.nodes.lead()]._interpreter._idle, servers.auth.authorizer.table.users
-    assert idle[users["ada"].id]._process.pid != idle[users["bob"].id]._process.pid
+    idle, users = servers.by_node[servers.nodes.lead()]._interpreter._idle.by_user, servers.auth.authorizer.table.users
+    assert idle[users["ada"].id].process._process.pid != idle[users["bob"].id].process._process.pid
 
 
 @pytest.mark.slow
@@ -120,7 +122,7 @@ def test_without_access_control_each_database_has_a_lua_process() -> None:
     """A script that deletes a long queue would otherwise hold up the scripts of all databases for many seconds."""
     servers = RedisServers(kind="pinned")
     servers.connect().pipeline(script(COUNT, "n"), "SELECT 1", script(COUNT, "n"))
-    assert 2 == len(servers.by_node[servers.nodes.lead()]._interpreter._idle)
+    assert 2 == len(servers.by_node[servers.nodes.lead()]._interpreter._idle.by_user)
 
 
 def new_interpreter() -> LuaInterpreter:
@@ -164,11 +166,42 @@ def test_long_scripts_of_several_users_leave_room_for_another() -> None:
 def test_the_number_of_processes_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     """Further users wait for their turn, and then replace the process that has been idle longest."""
     monkeypatch.setattr(interpreter, "RUNNING_MAX", 1)
-    monkeypatch.setattr(interpreter, "PROCESSES_MAX", 2)
+    monkeypatch.setattr(idle_processes, "IDLE_PROCESSES_MAX", 2)
     lua, outcomes, running = new_interpreter(), [], set()
     for user in range(3):
         lua.run(ScriptRun([b"return 1", b"2", b"0"], 0, 1, list, outcomes.append, user=user))
     while len(outcomes) < 3:
         lua.turn()
         running.add(lua._running_count)
-    assert ({0, 1}, [1, 2]) == (running, list(lua._idle))
+    assert ({0, 1}, [1, 2]) == (running, list(lua._idle.by_user))
+
+
+@pytest.mark.slow
+def test_idle_processes_share_one_limit_on_memory() -> None:
+    """Processes that have grown since their first script are ended, and an older, small one is kept."""
+    lua, pids = new_interpreter(), {}
+    lua._clock.monotonic_ns = count(0, 1_000_000).__next__
+    large = b"local t = {} for i = 1, 70000 do t[i] = {} end return redis.sha1hex('x')"
+    for user, source in [(0, b"return 1"), *[(user, each) for user in (1, 2, 3) for each in (b"return 1", large)]]:
+        outcomes = []
+        lua.run(ScriptRun([source, b"2", b"0"], 0, 1 << 62, lambda _: [b"x"], outcomes.append, user=user))
+        while not outcomes:
+            lua.turn()
+            pids |= {owner: each.process._process.pid for owner, each in lua._users.items() if each.process}
+        assert not outcomes[0].data.startswith(b"-")
+    alive = {user: path for user, pid in pids.items() if (path := Path(f"/proc/{pid}/status")).exists()}
+    assert 0 in alive
+    assert sum(int(path.read_text().partition("RssAnon:")[2].split()[0]) for path in alive.values()) <= 16 << 10
+
+
+def test_an_unused_process_is_ended() -> None:
+    """The user's next script starts a new one."""
+    servers = RedisServers(1)
+    wire, idle = servers.connect(servers.nodes[1]), servers.by_node[servers.nodes[1]]._interpreter._idle.by_user
+    wire.call(script(COUNT, "n"))
+    servers.tick()
+    (kept,) = idle.values()
+    kept.since_ns -= idle_processes.IDLE_NS_MAX
+    servers.tick()
+    assert kept.process._process.returncode is not None
+    assert 2 == wire.call(script(COUNT, "n"))
