@@ -95,7 +95,7 @@ class AuthSync:
         if engine is not None and (self._authorizer.enabled or holds) and now_ns >= self._next_read_ns:
             is_current = self._authorizer.state is TableState.CURRENT
             self._next_read_ns = now_ns + (CONFIRM_EVERY_NS if is_current and not holds else RETRY_EVERY_NS)
-            engine.replicated_metadata.update(lambda metadata: metadata, partial(self._on_read, now_ns))
+            engine.replicated_metadata.read(partial(self._on_read, now_ns))
         self._update()
         if not holds:
             # A cluster without users has nothing to revoke, and cannot switch access control on.

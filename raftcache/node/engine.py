@@ -280,6 +280,7 @@ class Engine:
         serve(rpcs.GROUP_MEMBERS, partial(led_groups, self.registry))
         serve(rpcs.PULL_METADATA, self.replicated_metadata.changes_since)
         serve(rpcs.PUSH_METADATA, self.replicated_metadata.apply_changes)
+        serve_deferred(rpcs.QUEUE_METADATA_CHANGE, self.replicated_metadata.on_queued_change)
         serve(rpcs.READ_CLOCKS, self.clock_sync.read_clocks)
         serve(rpcs.GOSSIP_READS, self.read_gossip.on_keys_read)
         serve_deferred(rpcs.EVICTION_ORDER, self.evictions.warmup.on_page_request)

@@ -8,6 +8,7 @@ Rules of this file:
 - the catalog's leader ends a suspension that has lasted too long, because the node that began it may have died.
 """
 
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
@@ -44,6 +45,10 @@ computes the share itself. Waiting causes fewer evictions, because the allocator
 """
 PROPOSALS_MAX: Final = 128
 """The most proposals of a list of namespaces that this node has in flight, which bounds the work of one turn."""
+REPEATED_WAITS_MAX: Final = 8
+"""Of the waits that lack the same shards, only this many ask again at a tick, oldest first. Otherwise the changes that
+pile up while a shard has no leader would use up the RPCs between the nodes.
+"""
 
 OnAdopted = Callable[[list[SuspendedPart] | RaftCacheError], None]
 
@@ -96,8 +101,14 @@ class NamespaceSync:
             self._update_leaders(self._registry.to_visit())
             self._end_overdue_suspensions()
         self._respond()
+        asked = Counter[tuple[frozenset[ShardId], bool]]()
         for wait in list(self._waits):
-            self._ask_nodes(wait)
+            obstacle = frozenset(self._shards_for(wait) - wait.confirmed.keys()), wait.by_leaders
+            asked[obstacle] += 1
+            if asked[obstacle] <= REPEATED_WAITS_MAX:
+                self._ask_nodes(wait)
+            else:
+                self._maybe_finish(wait)
 
     # --- At the leaders -----------------------------------------------------------------------------------------------
 
@@ -205,6 +216,9 @@ class NamespaceSync:
         self._waits.append(wait)
         self._ask_nodes(wait)
 
+    def _shards_for(self, wait: _AdoptionWait) -> set[ShardId]:
+        return {shard for number in wait.numbers for shard in self.shards_of(number)}
+
     def _ask_nodes(self, wait: _AdoptionWait) -> None:
         """Asks every node which shards have applied the list that `wait` is waiting for."""
         for node in sorted(self._registry.metadata.nodes.keys() - wait.in_flight):
@@ -227,7 +241,7 @@ class NamespaceSync:
         """Ends the wait when all have confirmed, or at its deadline. A parent does not confirm for its children."""
         if wait not in self._waits:
             return
-        shards = {shard for number in wait.numbers for shard in self.shards_of(number)}
+        shards = self._shards_for(wait)
         missing = shards - wait.confirmed.keys()
         if (missing or wait.awaited_nodes) and self._env.clock.monotonic_ns() < wait.deadline_ns:
             return

@@ -9,7 +9,11 @@ from raftcache.catalog.restore import RESTORING_MESSAGE
 from raftcache.errors import RaftCacheError, Unavailable
 from raftcache.node.namespace_sync import OnAdopted
 from raftcache.node.node import Node
+from raftcache.shard.rpc.messages import ChangeAuthor
 from raftcache.statemachine.model.slots import SlotRanges
+
+_FIRST_USES = ChangeAuthor("new databases")
+"""The author that creates databases at their first use. Such a change serves all users who wait for the database."""
 
 
 class NamespaceUpdater:
@@ -45,19 +49,27 @@ class NamespaceUpdater:
         self._node.env.observer.event("eviction_policy_substituted", namespace=name, policy=wanted.label)
         return replace(change, eviction=wanted.at_level(level))
 
+    def refresh(self, done: Callable[[RaftCacheError | None], None]) -> None:
+        """Fetches the current list from the catalog, then calls `done` with None or the error."""
+        self._node.require_engine().replicated_metadata.refresh(done)
+
     def update(
         self, change: Callable[[NamespaceList], NamespaceList], done: Callable[[RaftCacheError | None], None]
     ) -> None:
         """Applies `change` to the list, then calls `done` with None or the error. This node's list is refreshed too;
         the shards learn of the change later. No change is made while a backup is being restored.
         """
-        self.update_metadata(lambda metadata: metadata.with_namespaces(change(metadata.namespaces)), done)
+        self.update_metadata(
+            lambda metadata: metadata.with_namespaces(change(metadata.namespaces)), done, author=_FIRST_USES
+        )
 
     def update_metadata(
         self,
         change: Callable[[ClusterMetadata], ClusterMetadata],
         done: Callable[[RaftCacheError | None], None],
         on_doubt: Callable[[], None] = lambda: None,
+        *,
+        author: ChangeAuthor,
     ) -> None:
         """Like `update`, but `change` gets and returns the whole cluster metadata. See `ReplicatedDocument.update`."""
 
@@ -69,7 +81,10 @@ class NamespaceUpdater:
             return changed
 
         self._node.require_engine().replicated_metadata.update(
-            transform, lambda outcome: done(outcome if isinstance(outcome, RaftCacheError) else None), on_doubt
+            transform,
+            lambda outcome: done(outcome if isinstance(outcome, RaftCacheError) else None),
+            on_doubt,
+            author=author,
         )
 
     def await_adoption(

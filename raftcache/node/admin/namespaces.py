@@ -16,6 +16,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
+from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.catalog.namespaces import NamespaceChange, NamespaceList, kind_of
 from raftcache.catalog.shard_change import NewShard, Split
 from raftcache.clock import NS_PER_MS
@@ -27,7 +28,8 @@ from raftcache.node.namespace_sync import ADOPTION_TIMEOUT_NS
 from raftcache.node.namespaces import NamespaceUpdater
 from raftcache.node.node import Node
 from raftcache.shard.cache.namespace_usage import ReplicaUsageReport, newest_by_shard, read_reports
-from raftcache.shard.rpc.messages import NAMESPACE_USAGE, NamespaceUsageReport, SuspendedPart
+from raftcache.shard.reconcile.change_queue import ADMINISTRATORS
+from raftcache.shard.rpc.messages import NAMESPACE_USAGE, ChangeAuthor, NamespaceUsageReport, SuspendedPart
 from raftcache.statemachine.model.slots import SLOT_COUNT, is_pinned, pinned_slot
 from raftcache.statemachine.tables.namespaces import UNLIMITED, Eviction, Namespace
 
@@ -38,10 +40,20 @@ SPLIT_TIMEOUT_NS: Final = 1_000 * NS_PER_MS
 class NamespaceAdmin:
     """Serves the admin calls for namespaces. Each change returns a message for the operator."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(
+        self, node: Node, author: ChangeAuthor = ADMINISTRATORS, authorize: Callable[[], None] = lambda: None
+    ) -> None:
         self._node = node
         self._peers = PeerClient(node)
         self._updater = NamespaceUpdater(node)
+        self._author = author
+        self._authorize = authorize
+
+    def on_behalf_of(self, author: ChangeAuthor, authorize: Callable[[], None]) -> "NamespaceAdmin":
+        """Returns an instance for one client's call. It calls `authorize` before each write, because the client may have
+        lost its rights while the change was queued.
+        """
+        return NamespaceAdmin(self._node, author, authorize)
 
     async def create(
         self, name: str, settings: NamespaceChange, slot: int | None = None, *, pinned_by_default: bool = False
@@ -105,7 +117,7 @@ class NamespaceAdmin:
 
         Raises: `InvalidRequest` for the default namespace; `Unavailable` if one of its shards has no leader.
         """
-        namespace = (await self._update(lambda old: old)).by_name.get(name)
+        namespace = (await self._peers.read_metadata()).namespaces.by_name.get(name)
         listed = await self._update_names(name, lambda old: old if namespace is None else old.without(namespace))
         outcome = "does not exist: nothing to do" if namespace is None else "is dropped"
         return await self._wait_until_propagated(listed, name, f"namespace {name} {outcome}", dropped=namespace)
@@ -212,7 +224,14 @@ class NamespaceAdmin:
 
     async def _update(self, change: Callable[[NamespaceList], NamespaceList]) -> NamespaceList:
         """Applies `change` to the list of namespaces in the replicated cluster metadata, and returns the new list."""
-        return (await self._peers.update_metadata(lambda old: old.with_namespaces(change(old.namespaces)))).namespaces
+
+        def transform(metadata: ClusterMetadata) -> ClusterMetadata:
+            changed = metadata.with_namespaces(change(metadata.namespaces))
+            if changed is not metadata:
+                self._authorize()
+            return changed
+
+        return (await self._peers.update_metadata(transform, self._author)).namespaces
 
     async def _await_adoption(
         self, listed: NamespaceList, namespaces: list[Namespace], *, by_nodes: bool

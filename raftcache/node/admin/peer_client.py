@@ -26,8 +26,10 @@ from raftcache.errors import (
 from raftcache.ids import NodeId
 from raftcache.net.addresses import parse_address
 from raftcache.node.node import Node
+from raftcache.shard.reconcile.change_queue import ADMINISTRATORS
 from raftcache.shard.rpc.bootstrap import IDENTIFY_NODE
 from raftcache.shard.rpc.declaration import RequestT, ResponseT, Rpc
+from raftcache.shard.rpc.messages import ChangeAuthor
 
 POLL_SECONDS = 0.05
 """The pause between two checks while an admin call waits for a condition."""
@@ -97,16 +99,19 @@ class PeerClient:
         response: ResponseT = await wait_for_callback(call)
         return response
 
-    async def update_metadata(self, transform: Callable[[ClusterMetadata], ClusterMetadata]) -> ClusterMetadata:
+    async def update_metadata(
+        self, transform: Callable[[ClusterMetadata], ClusterMetadata], author: ChangeAuthor = ADMINISTRATORS
+    ) -> ClusterMetadata:
         """Applies the pure function `transform` to the cluster metadata by compare-and-swap, and returns the result.
 
         Raises: whatever `transform` raises; `Unavailable`, `DeadlineExpired` or `OutcomeUnknown` if the catalog fails.
         """
-        return await wait_for_callback(partial(self._node.require_engine().replicated_metadata.update, transform))
+        document = self._node.require_engine().replicated_metadata
+        return await wait_for_callback(partial(document.update, transform, author=author))
 
     async def read_metadata(self) -> ClusterMetadata:
         """Returns the current cluster metadata by a linearizable read, which also refreshes this node's copy."""
-        return await self.update_metadata(lambda metadata: metadata)
+        return await wait_for_callback(self._node.require_engine().replicated_metadata.read)
 
     async def identify(self, address: str) -> NodeIdentity:
         """Asks the node at `address` who it is, and checks that it also answers at the address that it advertises to

@@ -13,9 +13,9 @@ from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.reconcile.replicated_document import DocumentKind, ReplicatedDocument
-from raftcache.shard.rpc.messages import PULL_METADATA, PUSH_METADATA
+from raftcache.shard.rpc.messages import PULL_METADATA, PUSH_METADATA, QUEUE_METADATA_CHANGE
 
-METADATA_DOCUMENT = DocumentKind(METADATA_KEY, pull=PULL_METADATA, push=PUSH_METADATA)
+METADATA_DOCUMENT = DocumentKind(METADATA_KEY, pull=PULL_METADATA, push=PUSH_METADATA, queue=QUEUE_METADATA_CHANGE)
 
 
 class MetadataCache:
@@ -77,7 +77,7 @@ class MetadataCache:
         """Starts a linearizable read of the catalog if the cached metadata is `in_doubt`. Call it at every tick."""
         if self.in_doubt and self.newest.epoch and not self._is_confirming:
             self._is_confirming = True
-            document.update(lambda metadata: metadata, self._on_confirming_read)
+            document.read(self._on_confirming_read)
 
     def _on_confirming_read(self, outcome: ClusterMetadata | RaftCacheError) -> None:
         """Clears `in_doubt` and saves the cluster metadata, if the catalog read of `maybe_confirm` has succeeded."""

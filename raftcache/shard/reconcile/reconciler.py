@@ -92,7 +92,7 @@ class Reconciler:
         """Asks the catalog to confirm the cached metadata if a shard needs a step, which `_on_confirmed` then takes."""
         if self._reconcile_shards(act=False) and not self._confirming:
             self._confirming = True
-            self._metadata.update(lambda metadata: metadata, self._on_confirmed)
+            self._metadata.read(self._on_confirmed)
 
     def _on_confirmed(self, outcome: ClusterMetadata | RaftCacheError) -> None:
         """Takes the next step of each shard, unless the catalog's response is an error or is already out of date."""

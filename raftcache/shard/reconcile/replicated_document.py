@@ -6,10 +6,12 @@
 Rules of this file:
 - a document changes only by compare-and-swap on its *epoch*, its version number. A change is a pure function of the
   current document, so after a lost race or an unknown outcome it is simply applied again;
+- a change waits in its node's `ChangeQueue`, and then in that of the catalog's leader. A privileged change skips the
+  second queue until it has lost a race. If the leader does not respond or runs an older release, the change proceeds;
 - a change is stored (`document_store`) and sent as a patch. A patch applies only to the epoch before its own. A node
   that is further behind than the kept patches gets the whole document;
 - every two seconds each node pulls from a random node, in case it has missed a push, and from another if that fails;
-- a cached copy may be old. To get the current document, call `refresh` first.
+- a cached copy may be old. To get the current document, call `read` or `refresh`, which wait in no queue.
 
 The cluster metadata is such a document. Another one needs a `DocumentKind` and a `DocumentCache`.
 """
@@ -24,12 +26,13 @@ from raftcache.errors import BatchTooLarge, DeadlineExpired, OutcomeUnknown, Raf
 from raftcache.ids import CATALOG_SHARD, NodeId, Slot
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
+from raftcache.shard.reconcile.change_queue import CLUSTER, ChangeQueue, OnAdmitted
 from raftcache.shard.reconcile.document_store import EPOCH, DocumentStore, VersionedDocument
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.request import CallbackSink, ReplySink, Request
 from raftcache.shard.rpc.declaration import Rpc
 from raftcache.shard.rpc.endpoint import ignore_response
-from raftcache.shard.rpc.messages import DocumentChanges
+from raftcache.shard.rpc.messages import ChangeAuthor, DocumentChanges, QueuedChange
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations import Get, GetResult, Operation, Scan, ScanResult, TransactionResult
 
@@ -101,6 +104,24 @@ class DocumentKind:
     """The RPC that asks another node for the changes after an epoch. `ReplicatedDocument.changes_since` serves it."""
     push: Rpc[DocumentChanges, int | None]
     """The RPC that sends changes to another node. `ReplicatedDocument.apply_changes` serves it."""
+    queue: Rpc[QueuedChange, None]
+    """The RPC that queues a change at the catalog's leader. `ReplicatedDocument.on_queued_change` serves it."""
+
+
+@dataclass(slots=True)
+class _Update(Generic[D]):
+    """One call of `ReplicatedDocument.update` in progress."""
+
+    number: int
+    author: ChangeAuthor
+    transform: Callable[[D], D]
+    done: Callable[[D | RaftCacheError], None]
+    on_doubt: Callable[[], None]
+    attempts: int = 0
+    in_doubt: bool = False
+    """Whether one of its writes has an unknown outcome."""
+    queued_at: NodeId | None = None
+    """The other node whose queue was asked to admit it."""
 
 
 class ReplicatedDocument(Generic[D]):
@@ -120,6 +141,8 @@ class ReplicatedDocument(Generic[D]):
         self._registry = registry
         self._submit_to = submit
         self._timers = env.timers
+        self._queue = ChangeQueue(env.clock)
+        self._update_count = 0
         self._pushed_epoch = 0
         self._pull_failed = False
         self._store = DocumentStore(kind.key)
@@ -138,6 +161,8 @@ class ReplicatedDocument(Generic[D]):
         transform: Callable[[D], D],
         done: Callable[[D | RaftCacheError], None],
         on_doubt: Callable[[], None] = lambda: None,
+        *,
+        author: ChangeAuthor = CLUSTER,
     ) -> None:
         """Applies `transform` to the document in the catalog, retrying if another change comes in between. `done` gets
         the resulting document, or the error.
@@ -146,60 +171,92 @@ class ReplicatedDocument(Generic[D]):
         `RaftCacheError`. After a write with an unknown outcome, every failure of the catalog is reported as
         `OutcomeUnknown`, because that write may still commit. `on_doubt` is called after each such write.
         """
-        self._attempt(transform, done, on_doubt, UPDATE_ATTEMPTS_MAX)
+        self._update_count += 1
+        update = _Update(self._update_count, author, transform, done, on_doubt)
+        self._queue.add((self._registry.node, update.number), author, partial(self._on_admitted, update))
 
-    def _attempt(
-        self,
-        transform: Callable[[D], D],
-        done: Callable[[D | RaftCacheError], None],
-        on_doubt: Callable[[], None],
-        attempts: int,
-        *,
-        in_doubt: bool = False,
-    ) -> None:
-        """Makes one attempt at an update: reads the document, transforms it and writes it back. `attempts` is how many
-        are left; `in_doubt` says that an earlier write has an unknown outcome.
+    def on_queued_change(self, sender: NodeId, change: QueuedChange, respond: OnAdmitted) -> None:
+        """Adds another node's change to this node's queue, or removes it. Only the catalog's leader makes others wait,
+        so that two nodes do not wait for each other.
         """
+        if change.author is not None and self._registry.known_leader(CATALOG_SHARD) == self._registry.node:
+            self._queue.add((sender, change.number), change.author, respond)
+        else:
+            self._queue.remove((sender, change.number))
+            respond(None)
 
-        def fail(error: RaftCacheError) -> None:
-            if in_doubt:
-                error = OutcomeUnknown(f"the catalog (shard 0) got the change and did not confirm it: {error.message}")
-            elif isinstance(error, DeadlineExpired):
-                error = DeadlineExpired(
-                    "the catalog (shard 0) did not respond in time; a change needs a majority of its replicas"
-                )
-            done(error)
+    def _on_admitted(self, update: _Update[D], error: RaftCacheError | None) -> None:
+        if error is not None:
+            update.done(error)
+        elif update.author.is_privileged:
+            self._attempt(update)
+        else:
+            self._queue_at_leader(update)
 
-        if attempts == 0:
-            fail(Unavailable("other changes of the cluster metadata kept coming first; try again"))
+    def _queue_at_leader(self, update: _Update[D]) -> None:
+        """Makes the next attempt once the catalog's leader has admitted the update, or has failed to."""
+        self._leave_leader_queue(update)
+        leader = self._registry.known_leader(CATALOG_SHARD)
+        if leader is None or leader == self._registry.node:
+            self._attempt(update)
+        else:
+            update.queued_at, request = leader, QueuedChange(update.number, update.author)
+            self._env.rpc.call(leader, self._kind.queue, request, lambda _: self._attempt(update))
+
+    def _leave_leader_queue(self, update: _Update[D]) -> None:
+        leader, update.queued_at = update.queued_at, None
+        if leader is not None:
+            self._env.rpc.call(leader, self._kind.queue, QueuedChange(update.number), ignore_response)
+
+    def _attempt(self, update: _Update[D]) -> None:
+        """Reads the document, transforms it and writes it back."""
+        update.attempts += 1
+        self.refresh(partial(self._on_read, update))
+
+    def _on_read(self, update: _Update[D], error: RaftCacheError | None) -> None:
+        if error is not None:
+            self._fail(update, error)
             return
+        current = self._cache.newest
+        try:
+            changed = update.transform(current)
+        except RaftCacheError as refusal:
+            self._finish(update, refusal)
+            return
+        if changed is current:
+            self._finish(update, current)
+        else:
+            self._write(current, changed, partial(self._on_written, update))
 
-        def on_read(error: RaftCacheError | None) -> None:
-            if error is not None:
-                fail(error)
-                return
-            current = self._cache.newest
-            try:
-                changed = transform(current)
-            except RaftCacheError as refusal:
-                done(refusal)
-                return
-            if changed is current:
-                done(current)
-            else:
-                self._write(current, changed, on_written)
+    def _on_written(self, update: _Update[D], outcome: D | RaftCacheError | None) -> None:
+        if isinstance(outcome, RaftCacheError) and not outcome.definite:
+            update.on_doubt()
+        if outcome is None or isinstance(outcome, OutcomeUnknown):
+            self._retry(update, has_lost_race=outcome is None)
+        elif isinstance(outcome, RaftCacheError):
+            self._fail(update, outcome)
+        else:
+            self._finish(update, outcome)
 
-        def on_written(outcome: D | RaftCacheError | None) -> None:
-            if isinstance(outcome, RaftCacheError) and not outcome.definite:
-                on_doubt()
-            if outcome is None or isinstance(outcome, OutcomeUnknown):
-                self._attempt(transform, done, on_doubt, attempts - 1, in_doubt=in_doubt or outcome is not None)
-            elif isinstance(outcome, RaftCacheError):
-                fail(outcome)
-            else:
-                done(outcome)
+    def _retry(self, update: _Update[D], *, has_lost_race: bool) -> None:
+        """Tries again after a lost race, or after a write with an unknown outcome."""
+        update.in_doubt = update.in_doubt or not has_lost_race
+        if update.attempts == UPDATE_ATTEMPTS_MAX:
+            self._fail(update, Unavailable("other changes of the cluster metadata kept coming first; try again"))
+        elif has_lost_race:
+            self._queue_at_leader(update)
+        else:
+            self._attempt(update)
 
-        self._refresh(self._submit, on_read, epoch_min=self._cache.newest.epoch)
+    def _fail(self, update: _Update[D], error: RaftCacheError) -> None:
+        if update.in_doubt:
+            error = OutcomeUnknown(f"the catalog (shard 0) got the change and did not confirm it: {error.message}")
+        self._finish(update, _explained(error))
+
+    def _finish(self, update: _Update[D], outcome: D | RaftCacheError) -> None:
+        self._leave_leader_queue(update)
+        self._queue.remove((self._registry.node, update.number))
+        update.done(outcome)
 
     def _write(self, current: D, changed: D, done: Callable[[D | RaftCacheError | None], None]) -> None:
         """Swaps `current` for `changed`. `done` gets the new document, an error, or None after a lost race."""
@@ -235,6 +292,14 @@ class ReplicatedDocument(Generic[D]):
     def refresh(self, done: OnRead) -> None:
         """Brings the cache up to date by a linearizable read, and then calls `done` with None or an error."""
         self._refresh(self._submit, done, epoch_min=self._cache.newest.epoch)
+
+    def read(self, done: Callable[[D | RaftCacheError], None]) -> None:
+        """Like `refresh`, but `done` gets the document, or the error."""
+
+        def on_read(error: RaftCacheError | None) -> None:
+            done(self._cache.newest if error is None else _explained(error))
+
+        self.refresh(on_read)
 
     def _refresh(self, read: ReadCatalog, done: OnRead, *, epoch_min: int = 0) -> None:
         """Brings the cache up to the catalog's epoch, and then calls `done` with None or an error.
@@ -312,6 +377,7 @@ class ReplicatedDocument(Generic[D]):
 
     def tick(self) -> None:
         """Pushes new changes if this node leads the catalog, and otherwise pulls when that is due."""
+        self._queue.tick()
         catalog, self._whole = self._registry.local(CATALOG_SHARD), None
         if catalog is not None and catalog.is_leader:
             if self._pushed_epoch < self._cache.newest.epoch:
@@ -406,6 +472,15 @@ class ReplicatedDocument(Generic[D]):
         self._env.observer.event(
             "bad_request_from_node", from_node=self._registry.node, error=str(error) or repr(error)
         )
+
+
+def _explained(error: RaftCacheError) -> RaftCacheError:
+    """Replaces the message of a timeout by one that names the likely cause."""
+    if isinstance(error, DeadlineExpired):
+        return DeadlineExpired(
+            "the catalog (shard 0) did not respond in time; a change needs a majority of its replicas"
+        )
+    return error
 
 
 def _as_error(result: object) -> RaftCacheError:

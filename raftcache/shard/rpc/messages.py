@@ -148,6 +148,23 @@ class DocumentChanges(Struct):
     """The encoded document. It is sent only if `patches` is empty."""
 
 
+class ChangeAuthor(Struct, frozen=True):
+    """On whose behalf a document is changed. Authors take turns, and privileged ones go first."""
+
+    name: str
+    is_privileged: bool = False
+
+
+class QueuedChange(Struct):
+    """Asks for the admission of the sender's change with this `number`. Without an `author`, it reports its end."""
+
+    number: U64
+    author: ChangeAuthor | None = None
+
+
+QUEUE_METADATA_CHANGE: Final = Rpc(57, QueuedChange, None, timeout_ms=2000)
+"""Responds when the `ChangeQueue` of the catalog's leader has admitted a change of the cluster metadata."""
+
 PULL_METADATA: Final = Rpc(2, int, DocumentChanges | None, timeout_ms=2000)
 """Returns the changes of the cluster metadata after the given epoch, or None if the receiver has nothing newer."""
 

@@ -23,6 +23,7 @@ from raftcache.ids import CATALOG_SHARD, UserId
 from raftcache.node.admin.auth import password_hasher
 from raftcache.node.admin.auth.table_updater import OWN_CHANGES_MAX
 from raftcache.node.admin.auth.tokens import DAY_MS, OWN_TOKENS_MAX
+from raftcache.shard.reconcile.change_queue import user_author
 from raftcache.shard.rpc.bootstrap import INIT_NODE
 from raftcache.shard.rpc.messages import PULL_METADATA, PUSH_METADATA
 from raftcache.transport.local_node import PeerSettings
@@ -403,3 +404,22 @@ def test_full_table_reaches_a_joining_and_a_lagging_node(monkeypatch: pytest.Mon
     assert [] == cluster.call("DeleteUser", ROOT, name="user-00007").change.lagging_nodes
     assert cluster.table == cluster.access[3].authorizer.table
     assert max(len(call.payload) for call in nodes.calls) < 2_000
+
+
+def test_deleting_a_user_overtakes_its_queued_changes(one: AuthCluster) -> None:
+    """The user's change of a namespace was accepted first, and is then rejected without effect."""
+    one.call("CreateRole", ROOT, name="shop", rights={"keys": [{"access": "admin", "namespace": "shop"}]})
+    login, methods = one.add_user("bob", "shop"), one.access[1].methods
+    queue = one.nodes[1].engine.replicated_metadata._queue
+    queue.add((9, 9), user_author("bob"), lambda _: None)
+
+    async def race() -> None:
+        creation = asyncio.ensure_future(call_method(methods, "CreateNamespace", login, name="shop"))
+        while not (queue._waiting or creation.done()):  # noqa: ASYNC110 - the queue has no event
+            await asyncio.sleep(0)
+        await call_method(methods, "DeleteUser", ROOT, name="bob")
+        await creation
+
+    with pytest.raises(Unauthenticated):
+        administer(one.nodes, race())
+    assert "shop" not in one.nodes[1].engine.metadata.namespaces.by_name

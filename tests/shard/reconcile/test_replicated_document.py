@@ -11,13 +11,14 @@ from raftcache.errors import BatchTooLarge, OutcomeUnknown, RaftCacheError
 from raftcache.ids import NodeId
 from raftcache.shard.reconcile.replicated_document import PULL_EVERY_TICKS, DocumentKind, ReplicatedDocument
 from raftcache.shard.rpc.declaration import Rpc
-from raftcache.shard.rpc.messages import PULL_METADATA, DocumentChanges
+from raftcache.shard.rpc.messages import PULL_METADATA, DocumentChanges, QueuedChange
 from tests.framework.nodes.cluster import CATALOG, InProcessCluster, InProcessNode
 
 KIND = DocumentKind(
     b"count",
     pull=Rpc(240, int, DocumentChanges | None, timeout_ms=2000),
     push=Rpc(241, DocumentChanges, int | None, timeout_ms=2000),
+    queue=Rpc(242, QueuedChange, None, timeout_ms=2000),
 )
 
 

@@ -7,10 +7,12 @@ from raftcache.admin.v1 import admin_pb2
 from raftcache.auth.roles import Privilege
 from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.gateway.grpc.admin.messages import from_message, to_message
+from raftcache.gateway.grpc.admin.rules import RULES
 from raftcache.gateway.grpc.server.parsing import unknown_enum_error
 from raftcache.node.admin.auth.caller import AdminCaller
 from raftcache.node.admin.cluster import ClusterAdmin
 from raftcache.node.admin.model import NamespaceInfo
+from raftcache.node.admin.namespaces import NamespaceAdmin
 from raftcache.statemachine.model.slots import is_pinned, pinned_slot
 from raftcache.statemachine.tables.namespaces import UNLIMITED, Eviction
 
@@ -39,10 +41,16 @@ class NamespaceService:
         self._pinned_by_default = pinned_by_default
         """The names of the namespaces that are created pinned if the request names no kind."""
 
-    async def create_namespace(self, request: admin_pb2.CreateNamespaceRequest) -> admin_pb2.CreateNamespaceResponse:
+    def _admin_for(self, caller: AdminCaller, request: object) -> NamespaceAdmin:
+        rule = RULES[caller.action.removeprefix("admin.")]
+        return self._admin.namespaces.on_behalf_of(caller.change_author(), partial(rule.check, caller, request))
+
+    async def create_namespace(
+        self, request: admin_pb2.CreateNamespaceRequest, caller: AdminCaller
+    ) -> admin_pb2.CreateNamespaceResponse:
         """Creates a namespace. It is refused if the namespace exists with other settings."""
         slot = request.pinned_slot if request.HasField("pinned_slot") else None
-        description = await self._admin.namespaces.create(
+        description = await self._admin_for(caller, request).create(
             request.name, _to_change(request.settings), slot, pinned_by_default=request.name in self._pinned_by_default
         )
         return admin_pb2.CreateNamespaceResponse(description=description)
@@ -53,21 +61,25 @@ class NamespaceService:
         """Changes the settings that the request sets. A change that could make keys vanish needs the right to
         administer the namespace.
         """
-        description = await self._admin.namespaces.change(
+        description = await self._admin_for(caller, request).change(
             request.name, _to_change(request.settings), partial(caller.require_namespace_admin, request.name)
         )
         return admin_pb2.ChangeNamespaceResponse(description=description)
 
-    async def drop_namespace(self, request: admin_pb2.DropNamespaceRequest) -> admin_pb2.DropNamespaceResponse:
+    async def drop_namespace(
+        self, request: admin_pb2.DropNamespaceRequest, caller: AdminCaller
+    ) -> admin_pb2.DropNamespaceResponse:
         """Deletes a namespace with all its keys."""
-        description = await self._admin.namespaces.drop(request.name)
+        description = await self._admin_for(caller, request).drop(request.name)
         return admin_pb2.DropNamespaceResponse(description=description)
 
-    async def replace_namespace(self, request: admin_pb2.ReplaceNamespaceRequest) -> admin_pb2.ReplaceNamespaceResponse:
+    async def replace_namespace(
+        self, request: admin_pb2.ReplaceNamespaceRequest, caller: AdminCaller
+    ) -> admin_pb2.ReplaceNamespaceResponse:
         """Puts the namespace `replacement` in place of the namespace `name`, whose name and settings it takes over. The
         replaced namespace keeps its keys under another name.
         """
-        description = await self._admin.namespaces.replace(
+        description = await self._admin_for(caller, request).replace(
             request.name,
             replacement=request.replacement,
             old_name=request.old_name,

@@ -32,6 +32,13 @@ class MethodRule:
     """
     audit: Audit = Audit.NEVER
 
+    def check(self, caller: AdminCaller, request: object) -> None:
+        """Raises `PermissionDenied` unless the signed-in `caller` may make this request."""
+        if isinstance(self.right, Privilege):
+            caller.require(self.right)
+        else:
+            self.right(caller, request)
+
 
 def _any_user(caller: AdminCaller, request: Any) -> None:
     """Admits every caller who is signed in."""

@@ -121,8 +121,7 @@ class _AdminMethod:
             # The right may have been revoked while the call waited.
             await self._admit(caller)
             request = parse(self._from_string, message)
-            if not isinstance(self._rule.right, Privilege):
-                self._rule.right(caller, request)
+            self._rule.check(caller, request)
             with self._auditor.recording(caller, request), reporting_removal(self._gateway, caller, request):
                 arguments = (request, caller) if self._takes_caller else (request,)
                 try:

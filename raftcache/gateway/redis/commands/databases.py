@@ -26,16 +26,25 @@ from raftcache.gateway.redis.dispatch.multi_shard import (
     is_transient,
     shards_served,
 )
-from raftcache.gateway.redis.execution.command_table import DeferredReply, RedisCommand, RequiredRight
+from raftcache.gateway.redis.execution.command_table import CommandCall, DeferredReply, RedisCommand, RequiredRight
 from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.execution.syntax import NO_ARGUMENTS, OPTIONS, STRING, ArgumentReader, fixed
 from raftcache.gateway.redis.protocol.replies import CommandError, refusal
 from raftcache.gateway.redis.state.databases import DATABASE_NAMESPACES, namespace_of_database
+from raftcache.shard.reconcile.change_queue import user_author
 from raftcache.shard.request import Reply
-from raftcache.shard.rpc.messages import SuspendedPart
+from raftcache.shard.rpc.messages import ChangeAuthor, SuspendedPart
 from raftcache.statemachine.model.slots import is_pinned
 from raftcache.statemachine.operations import CountKeys, KeyCountResult
 from raftcache.statemachine.tables.namespaces import Namespace
+
+
+def change_author(client: RedisClient) -> ChangeAuthor:
+    """Returns the author under which a client's changes of the cluster metadata are queued. Without a user, each
+    database counts as one. No Redis command is privileged, because applications often sign in as administrators.
+    """
+    permissions = client.access.permissions
+    return user_author(permissions.user) if permissions.user_id else ChangeAuthor(f"namespace {client.namespace}")
 
 
 class DatabaseChange:
@@ -49,13 +58,18 @@ class DatabaseChange:
     def __init__(
         self,
         client: RedisClient,
+        command: list[bytes],
         names: list[str],
         change: Callable[[NamespaceList], NamespaceList],
         done: Callable[[object], None],
     ) -> None:
         """Prepares a change of the databases whose namespaces are in `names`. `change` returns the changed list of
         namespaces, and may be called several times. `done` gets "OK" or an error within `redis.deadline_ms`.
+
+        The client's right to run `command` is checked before each attempt, because a revocation overtakes queued changes.
         """
+        call = CommandCall(client.table.find(command), command, [])
+        self._authorize = partial(client.access.require_again, call, client.namespace)
         self._client = client
         self._env = client.env
         self._catalog = client.services.databases.catalog
@@ -77,7 +91,9 @@ class DatabaseChange:
     def attempt(self) -> None:
         """Starts or retries the change in the catalog."""
         try:
-            self._catalog.update_metadata(self._apply, self._on_updated, self.on_doubt)
+            self._catalog.update_metadata(
+                self._apply, self._on_updated, self.on_doubt, author=change_author(self._client)
+            )
         except RaftCacheError as error:
             self._on_updated(error)
 
@@ -94,6 +110,7 @@ class DatabaseChange:
             self._on_timeout()
         if self._replied:
             return metadata
+        self._authorize()
         changed = self.changed(metadata)
         self._begun, self._epoch = self._begun or changed is not metadata, changed.namespaces.epoch
         for each in (metadata.namespaces, changed.namespaces):
@@ -146,8 +163,10 @@ class _DatabaseSwap(DatabaseChange):
     The suspension is this command's alone, so two concurrent swaps both count, and a retry does not swap back.
     """
 
-    def __init__(self, client: RedisClient, names: list[str], done: Callable[[object], None]) -> None:
-        super().__init__(client, names, self._next_list, done)
+    def __init__(
+        self, client: RedisClient, command: list[bytes], names: list[str], done: Callable[[object], None]
+    ) -> None:
+        super().__init__(client, command, names, self._next_list, done)
         self._suspended_epochs: list[int] = []
         """The epoch of each suspension that was proposed."""
         self._parts: list[SuspendedPart] | None = None
@@ -274,7 +293,10 @@ def _flush(client: RedisClient, options: ArgumentReader, all_databases: bool) ->
         return listed.with_flushed([each.number for each in flushed], client.services.databases.catalog.shard_slots())
 
     on_flushed = partial(_on_changed, client, f"redis.{options.name}", detail)
-    return DeferredReply(lambda done: DatabaseChange(client, names, renumber, partial(on_flushed, done)).attempt())
+    command = [options.name.encode()]
+    return DeferredReply(
+        lambda done: DatabaseChange(client, command, names, renumber, partial(on_flushed, done)).attempt()
+    )
 
 
 def _flush_in_script(view: SlotView, options: ArgumentReader, all_databases: bool) -> object:
@@ -295,7 +317,8 @@ def _swapdb(client: RedisClient, first: bytes, second: bytes) -> object:
     if first == second:
         return "OK"
     on_swapped = partial(_on_changed, client, "redis.swapdb", f"namespaces {' and '.join(names)}")
-    return DeferredReply(lambda done: _DatabaseSwap(client, names, partial(on_swapped, done)).attempt())
+    command = [b"swapdb", first, second]
+    return DeferredReply(lambda done: _DatabaseSwap(client, command, names, partial(on_swapped, done)).attempt())
 
 
 def _on_changed(client: RedisClient, action: str, detail: str, done: Callable[[object], None], reply: object) -> None:

@@ -119,7 +119,7 @@ class Databases:
 
         def ensure(old: NamespaceList) -> NamespaceList:
             is_missing[0] = name not in old.by_name
-            if not is_missing[0] or on_created is None:
+            if not is_missing[0]:
                 return old
             return old.with_new(name, self._defaults, self.catalog.shard_slots())
 
@@ -131,7 +131,12 @@ class Databases:
         if name not in self._refreshing:
             self._refreshing.add(name)
             try:
-                self.catalog.update(ensure, on_updated)
+                # Commands on a flushed database must not wait behind queued changes. If the read finds that the database
+                # was dropped, the command's retry creates it.
+                if on_created is None or self.find(name) is not None:
+                    self.catalog.refresh(on_updated)
+                else:
+                    self.catalog.update(ensure, on_updated)
             except RaftCacheError as error:
                 on_updated(error)
         return Unavailable(

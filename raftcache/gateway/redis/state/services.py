@@ -1,6 +1,5 @@
 """Defines `RedisServices`, through which Redis commands reach the state that all clients of a node share."""
 
-from collections.abc import Callable
 from functools import partial
 
 from raftcache.errors import RaftCacheError
@@ -26,8 +25,6 @@ class RedisServices:
         self.pubsub: PubSub = PubSub(env, self.connected)
         self.notifier: KeyspaceNotifier = KeyspaceNotifier(env, self.pubsub, self.connected)
         self.monitors: Monitors = Monitors(env)
-        self.function_commands: dict[int, dict[object, Callable[[], None]]] = {}
-        """Each user's FUNCTION commands, with the functions that start them. Only the first of a user runs."""
         env.gateway.authorizer.subscribe(self._on_rights_changed)
 
     def _on_rights_changed(self) -> None:

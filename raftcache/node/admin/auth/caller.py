@@ -11,6 +11,8 @@ from raftcache.auth.roles import Privilege
 from raftcache.catalog.jobs import JobOrigin
 from raftcache.errors import PermissionDenied
 from raftcache.ids import NODE_ADMIN
+from raftcache.shard.reconcile.change_queue import ADMINISTRATORS, user_author
+from raftcache.shard.rpc.messages import ChangeAuthor
 
 
 @dataclass(slots=True, frozen=True)
@@ -61,6 +63,10 @@ class AdminCaller:
         if self.login.secret.startswith(TOKEN_PREFIX):
             return "token"
         return "password" if self.login.user else "certificate"
+
+    def change_author(self) -> ChangeAuthor:
+        """Returns the author under which the client's changes of the cluster metadata are queued."""
+        return ADMINISTRATORS if self.has(Privilege.OPERATE) else user_author(self.verified_user)
 
     def job_origin(self, *, reason: str = "", key: str = "") -> JobOrigin:
         """Returns the origin of a job that this client submits, with its reason and idempotency key."""

@@ -43,8 +43,6 @@ class AuthTableUpdater:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._peers = PeerClient(node)
-        self._writing = asyncio.Lock()
-        """Lets this node write one change at a time. Concurrent ones would make each other start over."""
         self._minute = 0
         self._own_changes: dict[str, int] = {}
         """The number of changes that each non-administrator has requested in the minute `_minute`."""
@@ -107,10 +105,9 @@ class AuthTableUpdater:
                     self._node.env.observer.event("access_changed", what=done, by=user or "anybody")
                 finish(outcome)
 
-            self._node.require_engine().replicated_metadata.update(transform, on_updated)
+            self._node.require_engine().replicated_metadata.update(transform, on_updated, author=caller.change_author())
 
-        async with self._writing:
-            metadata: ClusterMetadata = await wait_for_callback(start)
+        metadata: ClusterMetadata = await wait_for_callback(start)
         description = done if changed else f"{unchanged}: nothing to do"
         return AuthChange(description, changed, await self._wait_until_propagated(metadata))
 

@@ -313,7 +313,7 @@ def test_a_swap_whose_response_is_lost_applies_once(is_flushed: bool) -> None:
     servers.until(lambda: len(callbacks) == 2)
     if is_flushed:
         other.send("FLUSHDB")
-        servers.nodes.run()
+        servers.until(lambda: len(callbacks) == 3)
     callbacks[1](OutcomeUnknown("the response was lost"))
     (reply,) = wire.replies(1)
     assert reply.startswith("UNCERTAIN" if is_flushed else b"OK")

@@ -16,6 +16,7 @@ from raftcache.catalog import libraries as limits
 from raftcache.catalog.libraries import Library, restored_libraries, without_orphans
 from raftcache.config.settings import RedisSection
 from raftcache.errors import OutcomeUnknown
+from raftcache.node.namespace_sync import REPEATED_WAITS_MAX
 from raftcache.rdb.encoding import encode_length, encode_string, seal_payload
 from raftcache.shard.reconcile.replicated_document import ReplicatedDocument
 from raftcache.shard.rpc.messages import ADOPT_NAMESPACES
@@ -354,7 +355,7 @@ def test_damaged_payloads_are_refused_whole() -> None:
 
 @pytest.mark.slow
 def test_many_connections_of_a_user_log_each_library_once() -> None:
-    """They also take few RPCs at a time, and those that time out in the queue do not block it."""
+    """Only a few of them keep asking a silent shard, and those that time out do not block later ones."""
     servers = RedisServers(settings=RedisSection(deadline_ms=1000))
     wires = [servers.connect() for _ in range(12)]
     with patch.object(ReplicatedDocument, "_write", autospec=True, side_effect=ReplicatedDocument._write) as write:
@@ -365,7 +366,12 @@ def test_many_connections_of_a_user_log_each_library_once() -> None:
     for wire in wires:
         wire.send(load(library(f"return {id(wire)}")))
     servers.nodes.run()
-    assert 2 == len(servers.nodes.held)
+    for call in servers.nodes.held:
+        call.answer(OutcomeUnknown("the response is lost"))
+    servers.nodes.held.clear()
+    servers.nodes.run()
+    servers.tick()
+    assert 2 * REPEATED_WAITS_MAX == len(servers.nodes.held)
     servers.until(lambda: all(wire.closed or wire.unread for wire in wires))
     servers.nodes.hold_calls = lambda call: False
     assert b"OK" == servers.connect().call("FUNCTION FLUSH")

@@ -16,6 +16,7 @@ from tests.framework.gateway.redis_servers import (
     LIMITS,
     LONG_DEADLINE,
     RedisServers,
+    SecuredServers,
     SlowScripts,
     Wire,
     Words,
@@ -277,3 +278,16 @@ def test_long_command_continues_in_short_turns() -> None:
     assert [5_000] == wire.replies(1)
     assert budgets.count(executor._short_budget) > len(budgets) // 4
     assert (b"PONG", executor._whole_budget) == (wire.call("PING"), executor._budget)
+
+
+def test_a_flush_passes_the_queued_flushes_of_another_user() -> None:
+    """Those that are still queued when their user loses its rights have no effect."""
+    servers = SecuredServers()
+    heavy, quiet = [servers.signed_in("ada", "readwrite") for _ in range(20)], servers.signed_in("bob", "readwrite")
+    for wire in [*heavy, quiet]:
+        wire.send("FLUSHDB")
+    while not quiet.unread:
+        assert servers.nodes[1].scheduler.step()
+    servers.auth.set_roles("ada", "readonly")
+    assert [b"OK"] == quiet.unread
+    assert sum("NOPERM" in str(wire.replies(1)) for wire in heavy) > 10

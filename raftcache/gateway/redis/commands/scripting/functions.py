@@ -19,7 +19,6 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
-from raftcache.auth.roles import Privilege
 from raftcache.catalog.libraries import (
     FUNCTION_BYTES,
     LIBRARIES_BYTES_MAX,
@@ -73,8 +72,6 @@ class _UserLibraries:
 
     def __init__(self, client: RedisClient, stored: dict[str, Library]) -> None:
         permissions = client.access.permissions
-        if not permissions.has(Privilege.SCRIPTS):
-            raise PermissionDenied("the user has lost the privilege scripts while the command waited")
         self.stored = stored
         self.owner: int = SHARED if permissions.is_admin else permissions.user_id
         """The owner of what the client adds."""
@@ -122,33 +119,21 @@ class _UserLibraries:
 class _LibraryChange(DatabaseChange):
     """Applies `edit` to the current libraries, and waits until all databases use them. `done` gets what `edit` has
     returned or raised, or the error of the change.
-
-    A node runs one at a time for each user. Concurrent ones would each log their libraries again after every lost race,
-    and would use up the RPCs between the nodes.
     """
 
     awaits_leaders = True
 
-    def __init__(self, client: RedisClient, edit: Callable[[_UserLibraries], object], done: Done) -> None:
-        super().__init__(client, DATABASE_NAMESPACES, lambda listed: listed, partial(self._finish, done))
+    def __init__(self, client: RedisClient, name: str, edit: Callable[[_UserLibraries], object], done: Done) -> None:
+        command = [b"function", name.encode(), b""]  # The right does not depend on the argument.
+        super().__init__(client, command, DATABASE_NAMESPACES, lambda listed: listed, partial(self._finish, done))
         self._edit = edit
         self._result: object = None
         self._proposed: dict[str, Library | None] = {}
         """The libraries that the last attempt has written; None stands for a deleted one."""
         self._in_doubt: dict[str, Library | None] = {}
         """The same for the last attempt whose outcome is unknown."""
-        self._queue = client.services.function_commands.setdefault(client.access.permissions.user_id, {})
-
-    def start(self) -> None:
-        self._queue[self] = self.attempt
-        if len(self._queue) == 1:
-            self.attempt()
 
     def _finish(self, done: Done, outcome: object) -> None:
-        was_running = next(iter(self._queue)) is self
-        del self._queue[self]
-        if was_running and self._queue:
-            self._env.loop.call_soon(next(iter(self._queue.values())))
         reply = self._result if outcome == "OK" else outcome
         # The timer of the deadline keeps this object alive, and must not keep the libraries too.
         self._edit, self._result, self._proposed, self._in_doubt = lambda _: None, None, {}, {}
@@ -181,7 +166,7 @@ def _change(client: RedisClient, name: str, detail: str, edit: Callable[[_UserLi
             client.access.record_change(f"redis.function|{name}", detail, reply)
         done(reply or "OK")
 
-    _LibraryChange(client, edit, on_changed).start()
+    _LibraryChange(client, name, edit, on_changed).attempt()
 
 
 def _read(client: RedisClient, build_reply: Callable[[list[Library]], Steps], done: Done) -> None:
@@ -193,7 +178,7 @@ def _read(client: RedisClient, build_reply: Callable[[list[Library]], Steps], do
         else:
             done(outcome)
 
-    _LibraryChange(client, lambda draft: list(draft.visible().values()), on_read).start()
+    _LibraryChange(client, "list", lambda draft: list(draft.visible().values()), on_read).attempt()
 
 
 class FunctionCommands:

@@ -27,6 +27,7 @@ from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.gateway.redis.state.pubsub.subscriptions import PLAIN, PubSub, may_match_events
 from raftcache.ids import NodeId
 from raftcache.shard.rpc.endpoint import OnResponse
+from raftcache.shard.rpc.messages import ChangeAuthor
 from raftcache.shard.watch.hub import WatchHub
 from raftcache.shard.watch.watcher import Watcher, WatchEvents, WatchFilter
 from raftcache.shares import NO_OWNER
@@ -67,7 +68,7 @@ class KeyspaceNotifier:
         env.node.metadata_subscribers.append(self._on_metadata)
         self._on_metadata()
 
-    def set_event_flags(self, flags: str, done: Callable[[object], None]) -> None:
+    def set_event_flags(self, flags: str, author: ChangeAuthor, done: Callable[[object], None]) -> None:
         """Stores valid `flags` in the cluster metadata. `done` gets OK once the running nodes obey them, or an error.
 
         Raises: `Unavailable` if this node belongs to no cluster.
@@ -81,7 +82,7 @@ class KeyspaceNotifier:
                 self._env.rpc.call_all(outcome.nodes, ADOPT_EVENT_FLAGS, request, lambda _: done("OK"))
 
         change = partial(with_setting, name=KEYSPACE_EVENTS, value=flags)
-        self._env.node.require_engine().replicated_metadata.update(change, on_stored)
+        self._env.node.require_engine().replicated_metadata.update(change, on_stored, author=author)
 
     def _on_metadata(self) -> None:
         if (engine := self._env.node.engine) is not None:
