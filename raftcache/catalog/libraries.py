@@ -13,6 +13,7 @@ from msgspec import Meta
 from raftcache.auth.table import AuthTable
 from raftcache.errors import InvalidRequest
 from raftcache.formats import U32, JsonFormat
+from raftcache.shares import allowance
 
 SHARED: Final = 0
 """The `Library.owner` of a shared library."""
@@ -82,13 +83,29 @@ def without_orphans(libraries: dict[str, Library], auth: AuthTable) -> dict[str,
     return {key: each for key, each in libraries.items() if each.owner in owners or each.owner >= auth.next_user_id}
 
 
-def check_sizes(libraries: dict[str, Library], owner: int) -> None:
-    """Raises `InvalidRequest` if the libraries of `owner` exceed a limit."""
-    alike = [each for each in libraries.values() if (each.owner == SHARED) == (owner == SHARED)]
-    if owner != SHARED and sum([each.size for each in alike if each.owner == owner]) > USER_BYTES_MAX:
+def bytes_of_owner(libraries: dict[str, Library], owner: int) -> int:
+    return sum([each.size for each in libraries.values() if each.owner == owner])
+
+
+def check_sizes(libraries: dict[str, Library], owner: int, *, earlier_bytes: int) -> None:
+    """Raises `InvalidRequest` if the libraries of `owner` exceed a limit. A user's share shrinks when other users load
+    libraries, so it may always keep the `earlier_bytes` that it had before this change.
+    """
+    size = bytes_of_owner(libraries, owner)
+    if owner == SHARED:
+        if size > LIBRARIES_BYTES_MAX:
+            raise too_large("of all administrators")
+        return
+    if size > USER_BYTES_MAX:
         raise too_large("of a user who is no administrator", USER_BYTES_MAX)
-    if sum([each.size for each in alike]) > LIBRARIES_BYTES_MAX:
-        raise too_large("of all administrators" if owner == SHARED else "of all other users")
+    of_others = sum([each.size for each in libraries.values() if each.owner not in (SHARED, owner)])
+    # Administrators have a space of their own, so this one needs no reserve for them.
+    share = max(earlier_bytes, allowance(LIBRARIES_BYTES_MAX, of_others, owner, is_admin=True))
+    if size > share:
+        raise InvalidRequest(
+            f"the libraries of other users leave you {share} bytes, and yours would take {size}: an administrator can "
+            "free space with `raftcache auth user unload`"
+        )
 
 
 def too_large(whose: str, bytes_max: int = LIBRARIES_BYTES_MAX) -> InvalidRequest:

@@ -103,6 +103,7 @@ auth user add bob --generate-password
 auth user grant bob team
 auth user password bob --generate-password
 auth user revoke bob team
+auth user unload bob --all
 auth user delete bob
 auth role revoke team --write --namespace default --prefix p
 auth role delete team

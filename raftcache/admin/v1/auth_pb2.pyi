@@ -466,6 +466,7 @@ class User(_message.Message):
     ROLES_FIELD_NUMBER: _builtins.int
     PASSWORDS_FIELD_NUMBER: _builtins.int
     CERTIFICATE_NAME_FIELD_NUMBER: _builtins.int
+    LIBRARIES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Its name."""
     passwords: _builtins.int
@@ -476,6 +477,10 @@ class User(_message.Message):
     def roles(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Its roles."""
 
+    @_builtins.property
+    def libraries(self) -> _containers.RepeatedCompositeFieldContainer[Global___UserLibrary]:
+        """The libraries of Lua functions that it has loaded for itself, by name."""
+
     def __init__(
         self,
         *,
@@ -483,14 +488,41 @@ class User(_message.Message):
         roles: _abc.Iterable[_builtins.str] | None = ...,
         passwords: _builtins.int = ...,
         certificate_name: _builtins.str = ...,
+        libraries: _abc.Iterable[Global___UserLibrary] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_name", b"certificate_name", "name", b"name", "passwords", b"passwords", "roles", b"roles"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_name", b"certificate_name", "libraries", b"libraries", "name", b"name", "passwords", b"passwords", "roles", b"roles"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___User: _TypeAlias = User  # noqa: Y015
+
+@_typing.final
+class UserLibrary(_message.Message):
+    """A library of Lua functions that only its owner can call."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """Its name."""
+    size_bytes: _builtins.int
+    """What it counts against the limits on libraries: its code, and about 1 KiB per function."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        size_bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "size_bytes", b"size_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UserLibrary: _TypeAlias = UserLibrary  # noqa: Y015
 
 @_typing.final
 class AddUserRequest(_message.Message):
@@ -676,6 +708,59 @@ class ChangePasswordResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ChangePasswordResponse: _TypeAlias = ChangePasswordResponse  # noqa: Y015
+
+@_typing.final
+class DeleteLibrariesRequest(_message.Message):
+    """Deletes libraries of a user. Succeeds if the user does not have them."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+    _response_type: DeleteLibrariesResponse
+
+    USER_FIELD_NUMBER: _builtins.int
+    NAMES_FIELD_NUMBER: _builtins.int
+    user: _builtins.str
+    """The user's name."""
+    @_builtins.property
+    def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The names of the libraries; empty = all libraries of the user."""
+
+    def __init__(
+        self,
+        *,
+        user: _builtins.str = ...,
+        names: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["names", b"names", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeleteLibrariesRequest: _TypeAlias = DeleteLibrariesRequest  # noqa: Y015
+
+@_typing.final
+class DeleteLibrariesResponse(_message.Message):
+    """The response to DeleteLibraries."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CHANGE_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def change(self) -> Global___AuthChange:
+        """What was done."""
+
+    def __init__(
+        self,
+        *,
+        change: Global___AuthChange | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["change", b"change"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["change", b"change"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeleteLibrariesResponse: _TypeAlias = DeleteLibrariesResponse  # noqa: Y015
 
 @_typing.final
 class DeleteUserRequest(_message.Message):

@@ -75,6 +75,11 @@ class AuthServiceStub(object):
                 request_serializer=raftcache_dot_admin_dot_v1_dot_auth__pb2.DeleteUserRequest.SerializeToString,
                 response_deserializer=raftcache_dot_admin_dot_v1_dot_auth__pb2.DeleteUserResponse.FromString,
                 _registered_method=True)
+        self.DeleteLibraries = channel.unary_unary(
+                '/raftcache.admin.v1.AuthService/DeleteLibraries',
+                request_serializer=raftcache_dot_admin_dot_v1_dot_auth__pb2.DeleteLibrariesRequest.SerializeToString,
+                response_deserializer=raftcache_dot_admin_dot_v1_dot_auth__pb2.DeleteLibrariesResponse.FromString,
+                _registered_method=True)
         self.ListUsers = channel.unary_unary(
                 '/raftcache.admin.v1.AuthService/ListUsers',
                 request_serializer=raftcache_dot_admin_dot_v1_dot_auth__pb2.ListUsersRequest.SerializeToString,
@@ -172,6 +177,13 @@ class AuthServiceServicer(object):
 
     def DeleteUser(self, request, context):
         """Deletes a user and its tokens. Refused if no administrator would be left.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def DeleteLibraries(self, request, context):
+        """Deletes libraries of Lua functions that a user has loaded for itself.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -275,6 +287,11 @@ def add_AuthServiceServicer_to_server(servicer, server):
                     servicer.DeleteUser,
                     request_deserializer=raftcache_dot_admin_dot_v1_dot_auth__pb2.DeleteUserRequest.FromString,
                     response_serializer=raftcache_dot_admin_dot_v1_dot_auth__pb2.DeleteUserResponse.SerializeToString,
+            ),
+            'DeleteLibraries': grpc.unary_unary_rpc_method_handler(
+                    servicer.DeleteLibraries,
+                    request_deserializer=raftcache_dot_admin_dot_v1_dot_auth__pb2.DeleteLibrariesRequest.FromString,
+                    response_serializer=raftcache_dot_admin_dot_v1_dot_auth__pb2.DeleteLibrariesResponse.SerializeToString,
             ),
             'ListUsers': grpc.unary_unary_rpc_method_handler(
                     servicer.ListUsers,
@@ -534,6 +551,33 @@ class AuthService(object):
             '/raftcache.admin.v1.AuthService/DeleteUser',
             raftcache_dot_admin_dot_v1_dot_auth__pb2.DeleteUserRequest.SerializeToString,
             raftcache_dot_admin_dot_v1_dot_auth__pb2.DeleteUserResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DeleteLibraries(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftcache.admin.v1.AuthService/DeleteLibraries',
+            raftcache_dot_admin_dot_v1_dot_auth__pb2.DeleteLibrariesRequest.SerializeToString,
+            raftcache_dot_admin_dot_v1_dot_auth__pb2.DeleteLibrariesResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -53,6 +53,8 @@ class AuthServiceStub:
     """Sets, adds or removes a password. Users who give their current password may change their own."""
     DeleteUser: _grpc.UnaryUnaryMultiCallable[_auth_pb2.DeleteUserRequest, _auth_pb2.DeleteUserResponse]
     """Deletes a user and its tokens. Refused if no administrator would be left."""
+    DeleteLibraries: _grpc.UnaryUnaryMultiCallable[_auth_pb2.DeleteLibrariesRequest, _auth_pb2.DeleteLibrariesResponse]
+    """Deletes libraries of Lua functions that a user has loaded for itself."""
     ListUsers: _grpc.UnaryUnaryMultiCallable[_auth_pb2.ListUsersRequest, _auth_pb2.ListUsersResponse]
     """Returns one page of the users."""
     CreateRole: _grpc.UnaryUnaryMultiCallable[_auth_pb2.CreateRoleRequest, _auth_pb2.CreateRoleResponse]
@@ -91,6 +93,8 @@ class AuthServiceAsyncStub(AuthServiceStub):
     """Sets, adds or removes a password. Users who give their current password may change their own."""
     DeleteUser: _aio.UnaryUnaryMultiCallable[_auth_pb2.DeleteUserRequest, _auth_pb2.DeleteUserResponse]  # type: ignore[assignment]
     """Deletes a user and its tokens. Refused if no administrator would be left."""
+    DeleteLibraries: _aio.UnaryUnaryMultiCallable[_auth_pb2.DeleteLibrariesRequest, _auth_pb2.DeleteLibrariesResponse]  # type: ignore[assignment]
+    """Deletes libraries of Lua functions that a user has loaded for itself."""
     ListUsers: _aio.UnaryUnaryMultiCallable[_auth_pb2.ListUsersRequest, _auth_pb2.ListUsersResponse]  # type: ignore[assignment]
     """Returns one page of the users."""
     CreateRole: _aio.UnaryUnaryMultiCallable[_auth_pb2.CreateRoleRequest, _auth_pb2.CreateRoleResponse]  # type: ignore[assignment]
@@ -174,6 +178,14 @@ class AuthServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_auth_pb2.DeleteUserResponse, _abc.Awaitable[_auth_pb2.DeleteUserResponse]]:
         """Deletes a user and its tokens. Refused if no administrator would be left."""
+
+    @_abc_1.abstractmethod
+    def DeleteLibraries(
+        self,
+        request: _auth_pb2.DeleteLibrariesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_auth_pb2.DeleteLibrariesResponse, _abc.Awaitable[_auth_pb2.DeleteLibrariesResponse]]:
+        """Deletes libraries of Lua functions that a user has loaded for itself."""
 
     @_abc_1.abstractmethod
     def ListUsers(

@@ -185,11 +185,34 @@ def delete(name: str, target: Target, output: str) -> None:
     print_change(send_change(target, auth_pb2.DeleteUserRequest(name=name)).change, output)
 
 
+@user.command("unload")
+@click.argument("name")
+@click.argument("libraries", metavar="[LIBRARY]...", nargs=-1)
+@click.option("--all", "deletes_all", is_flag=True, help="Delete all libraries of the user.")
+@target_options
+@output_option
+def unload(name: str, libraries: tuple[str, ...], deletes_all: bool, target: Target, output: str) -> None:
+    """Delete a user's libraries of Lua functions.
+
+    This frees space for the libraries of other users. `raftcache auth user list` shows who uses the space, and `show`
+    names the libraries. The user can load them again unless you also revoke its privilege to run scripts.
+
+    \b
+    raftcache auth user unload web reports
+    raftcache auth user unload web --all
+    """
+    if deletes_all == bool(libraries):
+        raise click.UsageError("name either libraries or --all")
+    print_change(send_change(target, auth_pb2.DeleteLibrariesRequest(user=name, names=libraries)).change, output)
+
+
 @user.command("list")
 @target_options
 @output_option
 def list_(target: Target, output: str) -> None:
     """List the users with their roles.
+
+    If users have loaded libraries of Lua functions, it also shows how much space those take.
 
     \b
     raftcache auth user list
@@ -204,7 +227,7 @@ def list_(target: Target, output: str) -> None:
 @target_options
 @output_option
 def show_(name: str, target: Target, output: str) -> None:
-    """Show one user, with all its rights and its tokens.
+    """Show one user, with its rights, tokens and libraries.
 
     \b
     raftcache auth user show web
@@ -221,12 +244,18 @@ def show_(name: str, target: Target, output: str) -> None:
             known.extend([each for each in getattr(more, field) if each not in known])
     details = {"rights": rights_document(rights), "tokens": [token_document(each) for each in tokens]}
     text = "\n\n".join([_users_text([found]), rights_text(rights), *([tokens_text(tokens)] if tokens else [])])
+    if found.libraries:
+        text += "\n\n" + table(("LIBRARY", "BYTES"), [(each.name, each.size_bytes) for each in found.libraries])
     show(output, "user", _user_document(found) | details, text)
 
 
 def _users_text(users: list[User]) -> str:
     rows = [(each.name, ",".join(each.roles) or "-", each.passwords, each.certificate_name or "-") for each in users]
-    return table(("USER", "ROLES", "PASSWORDS", "CERTIFICATE"), rows)
+    headings = ("USER", "ROLES", "PASSWORDS", "CERTIFICATE")
+    sizes = [sum(library.size_bytes for library in each.libraries) for each in users]
+    if not any(sizes):
+        return table(headings, rows)
+    return table((*headings, "LIBRARY BYTES"), [(*row, size) for row, size in zip(rows, sizes, strict=True)])
 
 
 def _user_document(found: User) -> Document:

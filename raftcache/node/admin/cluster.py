@@ -38,6 +38,7 @@ from raftcache.errors import (
 )
 from raftcache.feature_level import NEWEST
 from raftcache.ids import NO_REPLICA, ClusterId, NodeId, ShardId, Slot
+from raftcache.node.admin.auth.libraries import LibraryAdmin
 from raftcache.node.admin.auth.roles import RoleAdmin
 from raftcache.node.admin.auth.switch import AuthSwitch
 from raftcache.node.admin.auth.table_updater import AuthTableUpdater
@@ -82,6 +83,7 @@ class ClusterAdmin:
         self.auth_table = AuthTableUpdater(node)
         self.auth = AuthSwitch(node, self.auth_table)
         self.users = UserAdmin(self.auth_table)
+        self.libraries = LibraryAdmin(node)
         self.roles = RoleAdmin(self.auth_table)
         self.tokens = TokenAdmin(self.auth_table, node.clock)
 

@@ -11,6 +11,7 @@ import pytest
 
 from raftcache.auth.hashing import new_token
 from raftcache.auth.roles import Access, ChannelGrant, KeyGrant, Privilege, Role
+from raftcache.catalog.libraries import SHARED, Library
 from raftcache.cli.toolkit import target
 from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.gateway.grpc.admin import auth
@@ -175,7 +176,9 @@ def test_lists_fetch_all_pages(command: Command, cluster: AuthCluster, monkeypat
     command("auth user grant web monitor backup")
     command("auth user revoke web backup --certificate")
     users = json.loads(command("auth user list -o json").stdout)["users"]
-    assert [("root", ["admin"], 1, None), ("web", ["monitor"], 0, None)] == [tuple(each.values()) for each in users]
+    assert [("root", ["admin"], 1, None, []), ("web", ["monitor"], 0, None, [])] == [
+        tuple(each.values()) for each in users
+    ]
 
 
 def test_namespace_admin_needs_no_right_to_see_the_cluster(command: Command, cluster: AuthCluster) -> None:
@@ -220,3 +223,24 @@ def test_init_with_an_admin_can_be_repeated(command: Command, monkeypatch: pytes
     ]
     assert "auth enable" in command(line, ExitCode.PRECONDITION, input="ada's password").stderr
     assert "let everybody in: n3" in command("auth enable", ExitCode.UNHEALTHY, env=ada).stderr
+
+
+def test_an_administrator_sees_and_frees_the_libraries_of_a_user(cluster: AuthCluster, command: Command) -> None:
+    """Libraries of the same name that are shared, or belong to another user, stay."""
+    for name in ("ada", "bob"):
+        cluster.add_user(name, "readwrite")
+    engine, ada, bob = cluster.nodes[1].engine, cluster.table.users["ada"].id, cluster.table.users["bob"].id
+    owned = [(SHARED, "jobs"), (bob, "jobs"), (ada, "jobs"), (ada, "mail")]
+    libraries = [Library(owner, name, b"\n" * 700, "0" * 40, ()) for owner, name in owned]
+    engine.replicated_metadata.update(lambda old: old.with_libraries({each.key: each for each in libraries}), repr)
+    cluster.nodes.run()
+    assert ["BYTES", "1400", "700", "0"] == [line.split()[-1] for line in command("auth user list").stdout.splitlines()]
+    assert ["jobs", "700", "mail", "700"] == command("auth user show ada").stdout.split()[-4:]
+    command("auth user unload ada", ExitCode.USAGE)
+    assert "frees 700 bytes" in command("auth user unload ada jobs").stdout
+    assert "nothing to do" in command("auth user unload ada jobs").stdout
+    assert [{"name": "mail", "size_bytes": 700}] == json.loads(command("auth user show ada -o json").stdout)[
+        "libraries"
+    ]
+    assert "" == command("auth user unload ada --all").stderr
+    assert set(libraries[:2]) == set(engine.metadata.libraries.values())

@@ -240,6 +240,7 @@ EXAMPLES: dict[str, dict[str, Any]] = {
     "AuthService/ChangeUser": {"name": "costs", "grant_roles": ["monitor"]},
     "AuthService/ChangePassword": {"user": "costs", "action": "PASSWORD_ACTION_REMOVE_OLD"},
     "AuthService/DeleteUser": {"name": "absent"},
+    "AuthService/DeleteLibraries": {"user": "costs", "names": ["absent"]},
     "AuthService/ListUsers": {},
     "AuthService/CreateRole": {"name": "costs", "rights": _GRANTS},
     "AuthService/ChangeRole": {"name": "costs", "revoke": _GRANTS},

@@ -129,14 +129,26 @@ class AuthService:
         """Deletes a user and its tokens."""
         return auth_pb2.DeleteUserResponse(change=_change_message(await self._admin.users.delete(caller, request.name)))
 
+    async def delete_libraries(
+        self, request: auth_pb2.DeleteLibrariesRequest, caller: AdminCaller
+    ) -> auth_pb2.DeleteLibrariesResponse:
+        change = await self._admin.libraries.delete(caller, request.user, frozenset(request.names))
+        return auth_pb2.DeleteLibrariesResponse(change=_change_message(change))
+
     async def list_users(self, request: auth_pb2.ListUsersRequest) -> auth_pb2.ListUsersResponse:
         """Returns one page of all users, or the one that the request names, which must exist."""
-        table = await self._admin.auth_table.read()
+        table, libraries = await self._admin.libraries.read_with_users()
 
         def message(name: str) -> auth_pb2.User:
             user = table.user(name)
+            own = [auth_pb2.UserLibrary(name=each.name, size_bytes=each.size) for each in libraries.get(user.id, [])]
             return to_message(
-                auth_pb2.User, user, omit=("id", "password_hashes"), name=name, passwords=len(user.password_hashes)
+                auth_pb2.User,
+                user,
+                omit=("id", "password_hashes"),
+                name=name,
+                passwords=len(user.password_hashes),
+                libraries=own,
             )
 
         users, last = _page([request.name] if request.name else table.users, request.after, message)

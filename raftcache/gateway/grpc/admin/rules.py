@@ -112,6 +112,7 @@ RULES: Final = {
     "ChangeUser": _ADMINISTER,
     "ChangePassword": MethodRule(_own_user_or_admin, Audit.ALWAYS),  # Users must know their current password.
     "DeleteUser": _ADMINISTER,
+    "DeleteLibraries": _ADMINISTER,
     "ListUsers": MethodRule(Privilege.ADMIN),
     "CreateRole": _ADMINISTER,
     "ChangeRole": _ADMINISTER,

@@ -4,6 +4,7 @@
 - `users`: adds, changes and deletes users, and changes their passwords.
 - `roles`: creates, changes and deletes roles.
 - `tokens`: creates and revokes API tokens.
+- `libraries`: shows and deletes users' libraries of Lua functions.
 
 What they are built from:
 

@@ -66,7 +66,7 @@ ADMITTED: dict[str, set[str]] = {
         ("CopyShard ReadCopy ReleaseCopy CopyAuthTable ReportBackup", {"backup", "only-backup"}),
         ("Init ReplaceNamespace BeginRestore RestoreKeys FinishRestore EnableAuth DisableAuth", set()),
         ("AddUser ChangeUser DeleteUser ListUsers CreateRole ChangeRole DeleteRole ListRoles", set()),
-        ("ChangePassword CreateToken", set()),
+        ("ChangePassword CreateToken DeleteLibraries", set()),
         ("ListTokens", {"nothing"}),
         ("WhoAmI RevokeToken RunRedisCommands", set(USERS)),
     )

@@ -26,6 +26,7 @@ from raftcache.catalog.libraries import (
     SHARED,
     Library,
     LibraryFunction,
+    bytes_of_owner,
     check_sizes,
     library_key,
     too_large,
@@ -77,6 +78,7 @@ class _UserLibraries:
         """The owner of what the client adds."""
         self._client = client
         self._user = permissions.user_id
+        self._earlier_bytes = bytes_of_owner(stored, self.owner)
 
     def visible(self) -> dict[str, Library]:
         return visible_libraries(self.stored, self._user)
@@ -99,7 +101,7 @@ class _UserLibraries:
             if name.lower() in taken:
                 raise CommandError(f"ERR Function {name} already exists")
             taken.add(name.lower())
-        check_sizes(self.stored, self.owner)
+        check_sizes(self.stored, self.owner, earlier_bytes=self._earlier_bytes)
 
     def delete(self, name: str) -> None:
         library = self.visible().get(name)
