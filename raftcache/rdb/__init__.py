@@ -4,6 +4,7 @@ All input is hostile. Nothing is allocated for a count that the input states, an
 
 - `stored`: converts between parts and the collections of the state machine.
 - `files`: reads an RDB file, key by key.
+- `item_count`: counts the items of a value quickly, before it is read.
 - `values`: reads a value of any type and version, and writes one.
 - `streams`: the same for streams and their consumer groups.
 - `packed`: listpacks and their predecessors, which hold many elements in one string.

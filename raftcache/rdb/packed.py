@@ -78,6 +78,11 @@ def _read_items(outer: RdbReader, header_bytes: int, read_item: Callable[[RdbRea
 
 
 def _listpack_item(reader: RdbReader, first: int) -> bytes:
+    if 0x80 <= first < 0xC0:  # Short strings are the most common items, so they take a single read.
+        item = reader.take(first - 0x80 + 1)
+        if item[-1] != len(item):
+            raise RdbError("an item of a listpack has a wrong size")
+        return item[:-1]
     if first < 0x80:
         item, size = b"%d" % first, 1
     elif 0xC0 <= first < 0xE0:
@@ -85,10 +90,7 @@ def _listpack_item(reader: RdbReader, first: int) -> bytes:
     elif width := _LISTPACK_INTEGER_BYTES.get(first):
         item, size = b"%d" % reader.integer(width), 1 + width
     elif first <= 0xF0:
-        head = 1 if first < 0xC0 else 2 if first < 0xF0 else 5
-        length = (
-            first - 0x80 if head == 1 else (first - 0xE0) << 8 | reader.byte() if head == 2 else _unsigned(reader, 4)
-        )
+        head, length = (2, (first - 0xE0) << 8 | reader.byte()) if first < 0xF0 else (5, _unsigned(reader, 4))
         item, size = reader.take(length), head + length
     else:
         raise RdbError("an item of a listpack has an unknown encoding")

@@ -134,7 +134,7 @@ def batch_elements(elements: Iterable[Element]) -> Iterator[list[Element]]:
     part: list[Element] = []
     size = 0
     for element in elements:
-        own = sum(STRING_OVERHEAD_BYTES + len(word) for word in element)
+        own = STRING_OVERHEAD_BYTES * len(element) + sum(map(len, element))
         if part and (len(part) == PART_ELEMENTS_MAX or size + own > PART_BYTES_MAX):
             yield part
             part, size = [], 0

@@ -25,8 +25,11 @@ from raftcache.statemachine.collections.field_map import FieldMap
 from raftcache.statemachine.collections.hash import Hash
 from raftcache.statemachine.collections.sorted_set import SortedSet
 from raftcache.statemachine.collections.stream import EntryStream, format_id
-from raftcache.statemachine.model.limits import check_value
+from raftcache.statemachine.model.limits import check_value, check_value_bytes
 from raftcache.statemachine.model.results import ValueType
+
+_FIELDS_AT_ONCE = 256
+"""One entry of a stream may have a million fields, so they are measured in steps of this many."""
 
 
 def parts_of(
@@ -89,9 +92,13 @@ def fill_hash(fields: Hash, parts: Iterable[CollectionPart], limits: LimitsSecti
 
 
 def _add(collection: Collection, element: Element, limits: LimitsSection) -> None:
-    first, *rest = element
+    first, rest = element[0], element[1:]
     if collection.value_type is ValueType.STREAM:
-        check_value(b"".join(rest), limits)
+        size = 0
+        for at in range(0, len(rest), _FIELDS_AT_ONCE):
+            size += sum(map(len, rest[at : at + _FIELDS_AT_ONCE]))
+            collection.pager.source.pace()
+        check_value_bytes(size, limits)
         EntryStream(collection).append(pack_id(first), rest)
         return
     check_value(first, limits)

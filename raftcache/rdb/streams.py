@@ -153,7 +153,7 @@ def _read_node(items: Iterator[bytes], node_ms: int, node_sequence: int) -> Iter
     for item in items:
         flags, entry_id = parse_number(item), ((node_ms + number()) % _WRAP, (node_sequence + number()) % _WRAP)
         if flags & _SHARES_FIELDS:
-            fields = list(chain.from_iterable(zip(shared, take(len(shared)), strict=True)))
+            fields = list(chain.from_iterable(zip(shared, items, strict=False)))  # If `items` ends, `take` raises.
         else:
             fields = take(2 * number())
         take(1)

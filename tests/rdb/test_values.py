@@ -9,6 +9,7 @@ import pytest
 
 from raftcache.rdb.encoding import RdbError, RdbReader, encode_length, encode_string
 from raftcache.rdb.files import InvalidRdbValue, read_file
+from raftcache.rdb.item_count import count_items
 from raftcache.rdb.packed import encode_listpack, encode_listpack_item
 from raftcache.rdb.parts import CollectionPart
 from raftcache.rdb.values import read_value
@@ -135,3 +136,24 @@ def test_a_file_is_read_past_modules_and_hints() -> None:
     ):
         with pytest.raises(RdbError):
             list(read_file(damaged, BytesIO(), libraries.append))
+
+
+@pytest.mark.parametrize(
+    ("data", "expected"),
+    [
+        (b"\x04\x02\x01a\x01b\x01c\x01d", 4),
+        (b"\x09" + encode_string(b"\x02\x01a\x01\x02b..\x00\xfe\x01\0\0\0\x00c\xff"), 4),
+        (b"\x0a" + ziplist(b"\x40\x01a", b"\x80\0\0\0\x01b", b"\xd0\1\0\0\0", b"\xf1", b"\xfe\xff", b"\x01a"), 6),
+        (b"\x0b" + encode_string(struct.pack("<IIhh", 2, 2, 1, 2)), 2),
+        (b"\x0e\x02" + ziplist(b"\x01a") + encode_string(bytes(10) + b"\xfe\0\1\0\0\x01a\xff"), 2),
+        (b"\x12\x02\x01\x01a\x02" + listpack(*[b""] * 3000), 3000),
+        (b"\x14" + listpack(1, -5, 1 << 40, *map(bytes, (63, 64, 125, 126, 4096, 16_377, 16_378, 16_379, 1))), 12),
+        (b"\x19" + bytes(8) + listpack(b"a", b"b", 0), 3),
+        (stream([1, 2]), 15),
+    ],
+    ids=lambda value: f"type {value[0]}" if isinstance(value, bytes) else "",
+)
+def test_items_are_counted_without_decoding(data: bytes, expected: int) -> None:
+    """Each encoding of an item is skipped by its exact size."""
+    assert parts_in(data)
+    assert expected == sum(count_items(RdbReader(data), len(data)))

@@ -120,10 +120,15 @@ def check_lookup_key(key: bytes) -> None:
 
 def check_value(value: bytes, limits: LimitsSection) -> None:
     """Raises `ValueTooLarge` if `value` exceeds the limit."""
-    if len(value) > limits.value_bytes_max:
+    check_value_bytes(len(value), limits)
+
+
+def check_value_bytes(size: int, limits: LimitsSection) -> None:
+    """Raises `ValueTooLarge` if a value of `size` bytes exceeds the limit."""
+    if size > limits.value_bytes_max:
         raise ValueTooLarge(
-            f"the value has {len(value)} bytes; limits.value_bytes_max allows {limits.value_bytes_max}: split or compress it",
-            metadata=limit_metadata("value_bytes_max", limits.value_bytes_max, len(value)),
+            f"the value has {size} bytes; limits.value_bytes_max allows {limits.value_bytes_max}: split or compress it",
+            metadata=limit_metadata("value_bytes_max", limits.value_bytes_max, size),
         )
 
 

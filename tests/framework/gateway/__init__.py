@@ -2,6 +2,7 @@
 
 - `memory_node`: a fake node with real state machines, but no log and no network.
 - `caller`: calls a gateway's unary gRPC methods directly.
+- `payloads`: small RESTORE payloads that expand to large values.
 - `pipeline_client`: the client end of a `Pipeline` stream, without a server.
 - `grpc_server`: a real gRPC server over the fake node, on a loopback port.
 - `redis_servers`: Redis servers on an in-process cluster, in simulated time.

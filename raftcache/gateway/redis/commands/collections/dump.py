@@ -13,6 +13,7 @@ from raftcache.gateway.redis.execution.syntax import KEY, OPTIONS, STRING, Argum
 from raftcache.gateway.redis.protocol.parser import ARGUMENT_BYTES_MAX, ARGUMENT_OVERHEAD_BYTES
 from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError
 from raftcache.rdb.encoding import Charge, RdbError, RdbReader, open_payload
+from raftcache.rdb.item_count import count_items
 from raftcache.rdb.stored import fill, fill_hash, parts_of
 from raftcache.rdb.values import dump_collection, dump_string, read_value
 from raftcache.statemachine.collections.collection import Collection
@@ -64,9 +65,9 @@ def _restore(view: SlotView, key: bytes, ttl: bytes, payload: bytes, options: Ar
         DEFAULT_EXPIRY if not ttl_ms else expiry_at(ttl_ms, now_ms=view.now_ms) if is_absolute else expiry_in(ttl_ms)
     )
     view.meter.count_scan(len(payload))
-    reader = parse_payload(payload, partial(_charge_input, view.meter))
     try:
-        value = _decode(view, reader)
+        _reserve_expanded(view.meter, payload)
+        value = _decode(view, parse_payload(payload, partial(_charge_input, view.meter)))
     except RdbError:
         raise CommandError("ERR Bad data format") from None
     if expiry.left_ms < 0:
@@ -84,6 +85,17 @@ def parse_payload(payload: bytes, charge: Charge) -> RdbReader:
         return open_payload(payload, charge)
     except RdbError:
         raise CommandError("ERR DUMP payload version or checksum are wrong") from None
+
+
+def _reserve_expanded(meter: CostMeter, payload: bytes) -> None:
+    """Counts the memory that `payload` expands to, so that the call is rejected, or waits for memory, before the slow
+    decoding. That counts the same bytes again, so only the reservation stays. Raises: `RdbError`; what `meter` raises.
+    """
+    left = meter.read_bytes_left()
+    for count in count_items(parse_payload(payload, partial(_charge_input, meter)), len(payload)):
+        meter.count_read(ARGUMENT_OVERHEAD_BYTES * count)
+        meter.pace(ELEMENT_WORK_BYTES * count // 4)
+    meter.release_read(left - meter.read_bytes_left())
 
 
 def _decode(view: SlotView, reader: RdbReader) -> bytes | Collection:

@@ -9,9 +9,11 @@ import pytest
 
 from raftcache.config.settings import LimitsSection
 from raftcache.ids import ShardId
+from raftcache.rdb import packed
 from raftcache.rdb.encoding import encode_length, encode_string, seal_payload
 from raftcache.rdb.parts import CollectionPart, ConsumerState, GroupState, StreamMetadata
 from raftcache.rdb.values import dump_collection, dump_string
+from tests.framework.gateway.payloads import list_of_empty_elements, stream_of_one_entry
 from tests.framework.gateway.redis_comparison import TINY_PAGES, Comparison, check_pages_of
 from tests.framework.gateway.redis_data import FAR_MS, PROGRAMS, connect, content, every_type, fill, real_server
 from tests.framework.gateway.redis_servers import RedisServers, Wire, assert_nothing_is_held
@@ -194,3 +196,14 @@ def test_a_restored_stream_has_a_state_that_commands_can_report_and_set() -> Non
 
     assert ["ERR Bad data format", b"OK"] == [restore(b"6-0"), restore(b"5-0")]
     assert [b"inactive", -1] == wire.call("XINFO CONSUMERS s g")[0][-2:]
+
+
+def test_a_payload_that_expands_too_far_is_rejected_without_decoding(monkeypatch: pytest.MonkeyPatch) -> None:
+    """One that nearly reaches the limit is accepted, so its items are not counted twice."""
+    servers = RedisServers(1, kind="pinned", limits=LimitsSection(redis_call_bytes_max=128 << 10))
+    call = caller(servers.connect(servers.nodes[1]))
+    assert b"OK" == call(b"RESTORE", b"fits", b"0", stream_of_one_entry(1200))
+    monkeypatch.setattr(packed, "_listpack_item", lambda *_: pytest.fail("an item was decoded"))
+    for payload in (stream_of_one_entry(1400), list_of_empty_elements(nodes=30, per_node=100)):
+        assert "limits.redis_call_bytes_max" in call(b"RESTORE", b"k", b"0", payload)
+    assert_nothing_is_held(servers)

@@ -1,0 +1,106 @@
+"""Counts the items of a value without decoding them, so that a payload which expands too far is rejected early.
+
+Compression packs millions of items into 100 kB. Decoding and storing one takes several microseconds, and skipping it
+less than a tenth of one. The counts in the headers of packed strings are of no use, because they end at 65,535.
+
+Nothing is validated here. For malformed data the count is arbitrary, and `values` rejects the data later.
+"""
+
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from raftcache.rdb import streams
+from raftcache.rdb.encoding import RdbReader
+
+ITEMS_AT_ONCE: Final = 2048
+"""The most items that are skipped in one step, which takes about 0.2 ms."""
+
+_END: Final = 0xFF
+_LISTPACK_INTEGER_BYTES: Final = {0xF1: 2, 0xF2: 3, 0xF3: 4, 0xF4: 8}
+_ZIPLIST_INTEGER_BYTES: Final = {0xFE: 1, 0xC0: 2, 0xF0: 3, 0xD0: 4, 0xE0: 8}
+_STRINGS_PER_ELEMENT: Final = {1: 1, 2: 1, 3: 1, 4: 2, 5: 1, 22: 2, 24: 2}
+"""For each RDB type that states its number of elements, the strings of an element."""
+
+
+def count_items(reader: RdbReader, payload_bytes: int) -> Iterator[int]:
+    """Yields numbers whose sum is at most the number of items in the value that `reader` is at, with its type. The
+    packed strings themselves are charged to `reader`. Raises: `RdbError`.
+    """
+    rdb_type = reader.byte()
+    if rdb_type in (24, 25):  # Hashes that begin with their earliest expiry.
+        reader.integer(8)
+    if rdb_type in _STRINGS_PER_ELEMENT:
+        yield min(reader.length() * _STRINGS_PER_ELEMENT[rdb_type], payload_bytes)
+    elif rdb_type == 9:
+        yield from (2 * pairs for pairs in _skip_all(reader.string(), 1, _skip_zipmap_pair))
+    elif rdb_type == 11:
+        intset = reader.string()
+        yield min(int.from_bytes(intset[4:8], "little"), len(intset))
+    elif rdb_type in (10, 12, 13, 14):
+        for _ in range(reader.length() if rdb_type == 14 else 1):
+            yield from _skip_all(reader.string(), 10, _skip_ziplist_item)
+    else:
+        for listpack in _listpacks(reader, rdb_type):
+            yield from _skip_all(listpack, 6, _skip_listpack_item)
+
+
+def _listpacks(reader: RdbReader, rdb_type: int) -> Iterator[bytes]:
+    if rdb_type in (16, 17, 20, 25):
+        yield reader.string()
+    elif rdb_type == 18:
+        for _ in range(reader.length()):
+            container, node = reader.length(), reader.string()
+            yield node if container == 2 else b""
+    elif rdb_type in streams.VERSIONS:
+        for _ in range(reader.length()):
+            reader.string()
+            yield reader.string()
+
+
+def _skip_all(data: bytes, at: int, skip: Callable[[bytes, int], int]) -> Iterator[int]:
+    """Counts the items from the offset `at` on. `skip` returns the offset after the item at a given offset."""
+    count = 0
+    try:
+        while data[at] != _END:
+            at, count = skip(data, at), count + 1
+            if count == ITEMS_AT_ONCE:
+                yield count
+                count = 0
+    except IndexError:
+        return
+    yield count
+
+
+def _skip_listpack_item(data: bytes, at: int) -> int:
+    first = data[at]
+    if first < 0xE0:
+        return at + (2 if first < 0x80 else 2 + first - 0x80 if first < 0xC0 else 3)
+    if first > 0xF0:
+        return at + 2 + _LISTPACK_INTEGER_BYTES.get(first, 0)
+    if first < 0xF0:
+        size = 2 + ((first - 0xE0) << 8 | data[at + 1])
+    else:
+        size = 5 + int.from_bytes(data[at + 1 : at + 5], "little")
+    # The size follows in groups of 7 bits, in some cases behind a zero (see `encode_listpack_item`).
+    return at + size + (size.bit_length() + 6) // 7 + (data[at + size] == 0)
+
+
+def _skip_ziplist_item(data: bytes, at: int) -> int:
+    at += 5 if data[at] == 0xFE else 1
+    first = data[at]
+    if first < 0x40:
+        return at + 1 + first
+    if first < 0x80:
+        return at + 2 + ((first - 0x40) << 8 | data[at + 1])
+    if first == 0x80:
+        return at + 5 + int.from_bytes(data[at + 1 : at + 5], "big")
+    return at + 1 + _ZIPLIST_INTEGER_BYTES.get(first, 0)
+
+
+def _skip_zipmap_pair(data: bytes, at: int) -> int:
+    for is_value in (False, True):
+        size, at = data[at], at + 1
+        if size == 0xFE:
+            size, at = int.from_bytes(data[at : at + 4], "little"), at + 4
+        at += size + (1 + data[at] if is_value else 0)
+    return at
