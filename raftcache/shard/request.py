@@ -137,7 +137,7 @@ class Request:
     reply_cost_bytes: int = 0
     """The bytes that the reply to this write is expected to have at most; 0 for a read."""
     written_namespace: int = NO_NAMESPACE
-    """The leader sets it when it queues a write."""
+    """The leader sets it when it queues a write. The submitter does so for a `CommitPart`, which names no namespace."""
     retry_until_ns: int = 0
     """Until this time the node looks for a leader and retries by itself. Afterwards the caller gets the error."""
     shard_time_ms: int = 0

@@ -6,6 +6,7 @@ or does I/O.
 - `writes`: batches writes into log entries, and replies when they are applied.
 - `write_gates`: the reasons for which a leader holds writes back before they enter the log.
 - `postponed_writes`: the writes that wait for a latch or for their namespace's turn, while others pass them.
+- `log_share`: limits the bytes and the time that one namespace takes of a log that it shares with others.
 - `batch_results`: matches the results of a log entry to its requests.
 - `reads`: linearizable reads by read index, and stale reads.
 - `in_flight_limit`: how many entries or read-index rounds may be in flight.

@@ -447,7 +447,7 @@ class Replica:
                 self._when_applied[1](machine)
             if self._pauses_between_entries:
                 budget.exhaust()
-        self.writes.on_applied(entry, results, complete=complete)
+        self.writes.on_applied(entry, results, complete=complete, work_bytes=work_bytes)
         if spans and self.traces is not None:
             for span in spans:
                 span.end()

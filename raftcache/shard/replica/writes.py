@@ -94,7 +94,7 @@ class PendingWrites:
         self._shard = shard
         self._traces = traces
         self._queue: deque[Request] = deque()
-        self._postponed = PostponedWrites(env.timers)
+        self._postponed = PostponedWrites(env.timers, env.clock, env.settings.raft.tick_ns)
         self._clock_gate = ClockGate(raft, shard_clock)
         self._eviction_gate = EvictionGate()
         self._gates: list[WriteGate] = [self._clock_gate]
@@ -304,7 +304,7 @@ class PendingWrites:
             request.started = True
             operation = request.operation
             assert operation.writes(), "reads are never proposed"
-            self._postponed.on_proposed(request)
+            self._postponed.on_proposed(request, now_ns)
             if type(operation) is OpenSession:
                 opened += 1
                 _close_sessions(machine, batch, commands, opening=opened, user=operation.requester.user)
@@ -374,9 +374,9 @@ class PendingWrites:
                 self._limit.on_round_trip(began_ns=began_ns, now_ns=now_ns)
             self._timed_entry = NOTHING_TIMED
 
-    def on_applied(self, entry: LogEntry, results: list[Result], *, complete: bool) -> None:
+    def on_applied(self, entry: LogEntry, results: list[Result], *, complete: bool, work_bytes: int) -> None:
         """Replies to the writes whose `results` have just come from applying `entry`, or a part of it. `complete` says
-        that the entry is now fully applied.
+        that the entry is now fully applied, and `work_bytes` is the cost of this step.
 
         Writes that were proposed at the same index in another term fail with `NotLeader`.
         """
@@ -392,6 +392,8 @@ class PendingWrites:
                 del self._proposed[entry.index, entry.term]
             else:
                 batch, self._proposed[entry.index, entry.term] = batch[: len(outcomes)], batch[len(outcomes) :]
+            if batch:
+                self._postponed.on_applied(batch, work_bytes)
             for request, result in zip(batch, outcomes, strict=True):
                 if isinstance(result, Failure):
                     pending.refuse(request, error_from_reason(result.reason, result.message, definite=True), shard)

@@ -34,7 +34,7 @@ from raftcache.gateway.redis.execution.command_table import FastPath
 from raftcache.gateway.redis.execution.leader_call import LeaderCall
 from raftcache.gateway.redis.execution.leader_codec import LEADER_RESULT
 from raftcache.gateway.redis.protocol.replies import OK, CommandError, encode, refusal
-from raftcache.shard.replica.postponed_writes import SHARE_BYTES
+from raftcache.shard.replica.log_share import SHARE_BYTES
 from raftcache.shard.request import Reply, Request
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations import (

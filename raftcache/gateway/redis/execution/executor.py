@@ -315,6 +315,7 @@ class CallExecutor:
         request.stall_timeout_ns = self._timeout_ns
         if isinstance(operation, CommitPart):
             self._set_commit_id(batch, operation.commit_id)
+            request.written_namespace = batch.namespace
         else:
             request.latch = batch.latch
             if batch.view is not None and batch.view.watched_absent:

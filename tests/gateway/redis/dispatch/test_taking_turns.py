@@ -7,7 +7,8 @@ import pytest
 
 from raftcache.gateway.redis.dispatch import call_transfer
 from raftcache.gateway.redis.execution.batch import CallBatch
-from raftcache.shard.replica.postponed_writes import SHARE_BYTES, PostponedWrites
+from raftcache.shard.replica.log_share import SHARE_BYTES
+from raftcache.shard.replica.postponed_writes import PostponedWrites
 from raftcache.shard.request import CallbackSink, Latch, Request
 from raftcache.statemachine.model.slots import pinned_slot
 from raftcache.statemachine.operations import Operation, OptimisticCommit, Put, PutMany
@@ -162,12 +163,12 @@ def test_a_small_write_passes_the_large_ones_of_another_database(name: bytes) ->
 @pytest.mark.interpreted
 def test_the_proposals_of_an_earlier_term_fill_no_share() -> None:
     """They may never get a reply from the log."""
-    postponed = PostponedWrites(SimpleNamespace(now=0))
+    postponed = PostponedWrites(SimpleNamespace(now=0), SimpleNamespace(), 1)
     other, lost, later = (Request(None, Put(b"k", b"", namespace=each), 0, 0) for each in (16, 17, 17))
     for write in (other, lost, later):
         postponed.on_queued(write)
     lost.started, lost.cost_bytes = True, SHARE_BYTES
-    postponed.on_proposed(lost)
+    postponed.on_proposed(lost, 0)
     assert (True, False) == (postponed.maybe_add(later), postponed.is_due())
     postponed.forget_proposals()
     assert postponed.is_due()
