@@ -20,6 +20,7 @@ import grpc
 
 from benchmarks.heavy.connection import Command, Connection, encoded, errors_in
 from raftcache.v1 import cache_pb2, kv_pb2_grpc
+from tests.framework.gateway.payloads import list_of_large_elements
 
 PASSWORD = "only-for-this-benchmark"
 QUIET_DATABASE, HEAVY_DATABASE = 0, 1
@@ -132,6 +133,23 @@ def large_calls(target: Target) -> None:
     _repeat(target, [["MSET", *(word for number in range(200_000) for word in (f"key:{number}", 1))]], connections=1)
 
 
+def compressed_restores(target: Target) -> None:
+    """One connection restores a list of 48 MiB from a compressed payload of 0.6 MB."""
+    _repeat(target, [["RESTORE", "list", 0, list_of_large_elements(3, 16 << 20), "REPLACE"]], connections=1)
+
+
+def large_copies(target: Target) -> None:
+    """One connection copies a string of 15 MiB, with a command of a few bytes."""
+    _fill(target, [["SET", "source", randbytes(15 << 20)]])
+    _repeat(target, [["COPY", "source", "copy", "REPLACE"]], connections=1)
+
+
+def small_appends(target: Target) -> None:
+    """One connection appends single bytes to a string of 15 MiB, which the replicas then store anew."""
+    _fill(target, [["SET", "text", randbytes(15 << 20)]])
+    _repeat(target, [["APPEND", "text", "x"]], connections=1)
+
+
 def broadcasts(target: Target) -> None:
     """200 connections publish to 2,000 subscribers on another node."""
     _allow_all_files()
@@ -212,6 +230,7 @@ HEAVY_CLIENTS: dict[str, Callable[[Target], None]] = {
     each.__name__.replace("_", "-"): each
     for each in (
         *(endless_scripts, latched_writes, long_reads, large_jobs, large_calls, broadcasts),
+        *(compressed_restores, large_copies, small_appends),
         *(concurrent_reads, idle_streams, idle_connections, silent_cache),
     )
 }
