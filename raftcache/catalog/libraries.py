@@ -89,7 +89,7 @@ def bytes_of_owner(libraries: dict[str, Library], owner: int) -> int:
 
 def check_sizes(libraries: dict[str, Library], owner: int, *, earlier_bytes: int) -> None:
     """Raises `InvalidRequest` if the libraries of `owner` exceed a limit. A user's share shrinks when other users load
-    libraries, so it may always keep the `earlier_bytes` that it had before this change.
+    libraries, so the user may always keep the `earlier_bytes` that it had before this change.
     """
     size = bytes_of_owner(libraries, owner)
     if owner == SHARED:
@@ -99,7 +99,7 @@ def check_sizes(libraries: dict[str, Library], owner: int, *, earlier_bytes: int
     if size > USER_BYTES_MAX:
         raise too_large("of a user who is no administrator", USER_BYTES_MAX)
     of_others = sum([each.size for each in libraries.values() if each.owner not in (SHARED, owner)])
-    # Administrators have a space of their own, so this one needs no reserve for them.
+    # `is_admin` only leaves out the reserve for administrators, whose libraries have a separate limit.
     share = max(earlier_bytes, allowance(LIBRARIES_BYTES_MAX, of_others, owner, is_admin=True))
     if size > share:
         raise InvalidRequest(

@@ -46,8 +46,8 @@ computes the share itself. Waiting causes fewer evictions, because the allocator
 PROPOSALS_MAX: Final = 128
 """The most proposals of a list of namespaces that this node has in flight, which bounds the work of one turn."""
 REPEATED_WAITS_MAX: Final = 8
-"""Of the waits that lack the same shards, only this many ask again at a tick, oldest first. Otherwise the changes that
-pile up while a shard has no leader would use up the RPCs between the nodes.
+"""If several changes wait for the same shards, at most this many poll the nodes at each tick, oldest first. Otherwise the
+changes that pile up while a shard has no leader would use up the RPCs between the nodes.
 """
 
 OnAdopted = Callable[[list[SuspendedPart] | RaftCacheError], None]

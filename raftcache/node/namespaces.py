@@ -58,6 +58,8 @@ class NamespaceUpdater:
     ) -> None:
         """Applies `change` to the list, then calls `done` with None or the error. This node's list is refreshed too;
         the shards learn of the change later. No change is made while a backup is being restored.
+
+        The change is queued as the first use of a database. A user's own changes go through `update_metadata`.
         """
         self.update_metadata(
             lambda metadata: metadata.with_namespaces(change(metadata.namespaces)), done, author=_FIRST_USES

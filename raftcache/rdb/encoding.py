@@ -45,7 +45,7 @@ class RdbReader:
         self.version = 0
         """The RDB version of the data, once it is known."""
         self.fault = ""
-        """The first reason that `reject` has recorded since the reader of the file last cleared this field."""
+        """Why the current value of a file is invalid, or "". `reject` sets it, and `read_file` clears it after each key."""
         self._data = data
         self._at = 0
         self._file = file

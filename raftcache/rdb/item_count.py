@@ -23,8 +23,8 @@ _STRINGS_PER_ELEMENT: Final = {1: 1, 2: 1, 3: 1, 4: 2, 5: 1, 22: 2, 24: 2}
 
 
 def count_items(reader: RdbReader, payload_bytes: int) -> Iterator[int]:
-    """Yields numbers whose sum is at most the number of items in the value that `reader` is at, with its type. The
-    packed strings themselves are charged to `reader`. Raises: `RdbError`.
+    """Counts the items of a value in steps, and yields the count of each step. Their sum is a lower bound. `reader` must be
+    at the value's type byte, and is charged for the packed strings. Raises: `RdbError`.
     """
     rdb_type = reader.byte()
     if rdb_type in (24, 25):  # Hashes that begin with their earliest expiry.

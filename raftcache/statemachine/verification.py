@@ -41,7 +41,7 @@ STEP_SEGMENTS = 16
 """The number of segments of idempotency keys that one step indexes. That takes about a millisecond."""
 
 IndexRecords = Callable[[IndexStep], None]
-"""A callback that receives the verified records of all keys in steps, as `StateIndexes.add` takes them."""
+"""A callback that receives the verified records of all keys in steps, and then their totals, as `StateIndexes.add` takes them."""
 
 
 @dataclass(slots=True)

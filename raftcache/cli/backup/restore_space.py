@@ -40,7 +40,7 @@ def wait_for_room(
     cluster: admin_pb2.GetClusterResponse,
     read_load: Callable[[], admin_pb2.GetLoadResponse],
 ) -> None:
-    """Does `check_room`, but waits while flushed keys are being removed, because a restore usually follows a flush."""
+    """Repeats a failing `check_room` while flushed keys are being removed, because a restore usually follows a flush."""
     polls = Counter[int]()
     while True:
         load = read_load()

@@ -260,7 +260,7 @@ def _vanished_error() -> PreconditionFailed:
 
 
 def _add_commands(key: bytes, type_name: str, elements: list[Element]) -> list[Command]:
-    """Returns the commands that add `elements` to the collection under `key`, which is no stream."""
+    """Returns the commands that add `elements` to the collection under `key`, which must not be a stream."""
     if type_name == "bitmap":
         return [[b"SETRANGE", key, *element] for element in elements]
     step = -1 if type_name == "zset" else 1

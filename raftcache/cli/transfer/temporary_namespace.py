@@ -15,8 +15,8 @@ from raftcache.errors import RaftCacheError
 def create_temporary_namespace(
     admin: AdminClient, name: str, *, mark: str, pinned: bool, existing: list[str], slot: int | None = None
 ) -> str:
-    """Creates a namespace without limits, and returns its name, which is `name` + `mark` + a random suffix. Without
-    `slot`, the cluster chooses that of a pinned one.
+    """Creates a namespace without limits, and returns its name, which is `name` + `mark` + a random suffix. If it is
+    pinned and `slot` is None, the cluster chooses the slot.
 
     It prints a note for each `existing` name that contains `mark`, because a killed command may have left it behind.
     """

@@ -128,7 +128,7 @@ class _Stall:
         self.forecast_writes: set[Request] = set()
         """The writes that `forecast` has been shown."""
         self.examined: set[Request] = set()
-        """The waiting requests on keys that need nothing more."""
+        """The waiting reads and touches that need no early renewal, or for which a `Renew` has been queued."""
 
 
 class EarlyRenewals:

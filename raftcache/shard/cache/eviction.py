@@ -11,7 +11,7 @@ Rules of this file:
   entries;
 - victims that clients have in their caches are recalled and left for later. If there are no others, writes go on, and
   beyond the slack all copies of the namespace end. So it overshoots by the writes of at most one delegation;
-- a write that would be its own victim is rejected when it is applied, by the write limit that the leader keeps current;
+- the leader keeps each namespace's write limit current, so that replicas reject a write that would be evicted immediately;
 - nothing is proposed while the log has no free space.
 """
 

@@ -22,7 +22,7 @@ from raftcache.shard.replica.replica import Replica
 from raftcache.shard.rpc.messages import SHORT_OF_SPACE
 
 REFILL_FACTOR: Final = 4
-"""A resource is short unless it has this many times the size of the flushed keys free, plus its margin."""
+"""A node is short of disk space or memory if `free < REFILL_FACTOR * size of the flushed keys + margin`."""
 NOTICE_TICKS: Final = 30
 """For how long (3 s) a node counts as short of space after it has last said so."""
 

@@ -5,7 +5,8 @@
 Rules of this file:
 - a limit says how much may stay, and never how much must go. So an old report evicts nothing more;
 - a node's last report holds while it has the replica, so that a node that is down finds a cache that still fits;
-- a limit refuses no write. If nothing can be evicted, the node fills up until its `SpaceGuard` refuses writes;
+- a limit rejects only a write whose own evictable keys exceed it (`SetWriteLimit`). Keys that cannot be evicted fill
+  the node until its `SpaceGuard` rejects writes;
 - the node's own temporary files, as of a snapshot or a split, may stop growth but never shrink a cache;
 - flushed keys lower no limit. Until they are removed, `removal_pacer` keeps new keys from taking their space twice;
 - limits are not replicated state. Each `Evict` carries the one that its leader knew.

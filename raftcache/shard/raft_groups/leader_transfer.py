@@ -412,7 +412,7 @@ class LeaderTransfers:
         """Serves `PEER_HEALTH`: returns this node's health, and whether the replica would accept a leadership."""
         replica = self._registry.replicas.get(replica_id)
         able = replica is not None and not replica.stopped and replica.raft.promotable() and not replica.is_replaying
-        # As a new leader, it could renew no lease until the end of that entry.
+        # As a new leader, it could renew no lease until it has finished a long entry.
         able = able and replica is not None and not replica.is_in_long_entry
         space_guard = self._space_guard
         return PeerHealth(

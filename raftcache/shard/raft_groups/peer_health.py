@@ -71,7 +71,7 @@ class PeerHealthMonitor:
         self._env.timers.every(1, self._maybe_poll_peers)
 
     def room_bytes(self, replica: Replica) -> int:
-        """Returns the room that the leader's shard has on this node, and also on a majority of its voters."""
+        """Returns the most bytes for which the leader's shard has room both on this node and on a majority of its voters."""
         own, configuration = self._space_guard.room_bytes(replica.shard), replica.raft.configuration
 
         def rooms(voters: Sequence[ReplicaId]) -> list[int]:

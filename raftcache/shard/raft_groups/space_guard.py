@@ -82,7 +82,7 @@ def has_room_to_flush(env: Env, replica: Replica) -> bool:
 
 
 def is_out_of_room(env: Env, room_bytes: int) -> bool:
-    """Returns whether a shard with this room must reject writes, even if the free pages of others keep its node open."""
+    """Returns whether a shard with this room must reject writes, even if its node still accepts those of other shards."""
     return room_bytes < -(env.settings.storage.disk_free_bytes_min // 2)
 
 
@@ -113,7 +113,7 @@ class SpaceGuard:
         self._log = log
         self._disk_starved = ""
         self.reusable_bytes: dict[ShardId, int] = {}
-        """The pages that are free in each shard's database after its next checkpoint. It is empty while the disk has ample space."""
+        """The bytes of free pages in each shard's database after its next checkpoint. It is empty above `AMPLE_BYTES`."""
         self._shard_refusals: dict[ShardId, str] = {}
 
     def growth_refusal(self, replica: Replica) -> str:

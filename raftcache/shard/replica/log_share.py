@@ -51,7 +51,7 @@ class LogShare:
         self._busy_since_ns = 0
         """When the oldest of `_writes` was proposed, or the one before it was applied, whichever is later."""
         self._owed_ns = 0
-        """The rest of the earlier pauses, which last whole ticks."""
+        """The time that is carried over to the next pause, because pauses are rounded down to whole ticks."""
 
     def is_full(self) -> bool:
         while self._writes and (self._writes[0][0].replied or not self._writes[0][0].started):

@@ -115,7 +115,7 @@ class RemovalGate(WriteGate):
         """The least that the shard has stored during this series of removals, including dead records."""
         self._has_grown = False
         self._end_tick = 0
-        """A new series begins at this tick, unless the shard is found within its slack before."""
+        """The tick at which the gate opens and a new series begins. Each step without too much growth postpones it."""
 
     def begin(self, remover: object, *, keys: int, size: int) -> None:
         """Notes that `remover` begins a step while the shard stores `keys` records of `size` bytes in total."""

@@ -5,8 +5,8 @@ lets the database reuse the pages that the older one retained.
 
 Rules of this file:
 - a checkpoint is due after `log_bytes_per_checkpoint` of log, or when the old one retains an eighth of the state's
-  size. On a nearly full disk it is due sooner (`checkpoint_space`). On a full disk it is due
-  every few seconds, because the pages of deleted keys are reused only after one;
+  size. On a nearly full disk it is due sooner (`checkpoint_space`). On a full disk it is due every few seconds, because
+  the pages of deleted keys are reused only after one;
 - a node takes one checkpoint at a time, and never pauses between them: the retained pages would grow meanwhile;
 - a database is also synced between checkpoints, every few megabytes, because one large sync would stall the log;
 - the replicas of a group take their checkpoints at different times (`_urgency`), so that a majority has its disks free;
@@ -170,9 +170,8 @@ class Checkpointer:
 
     def _most_urgent(self) -> Replica | None:
         """Returns the replica that should take a checkpoint now, or None. First come replicas that are paused for
-        one, then those that need one to repair damage or to send it to a follower, then
-        the one that keeps the shared log over its target, then the most
-        overdue.
+        one, then those that need one to repair damage or to send it to a follower, then the one that keeps the shared
+        log over its target, then the most overdue.
         """
         waiting = [self._replicas[key] for key in self._due | self._requested if key in self._replicas]
         visited = [*self._space.paused, *self._registry.to_visit(), *waiting]

@@ -37,7 +37,7 @@ class CommitSpace:
         self._peers = peers
 
     def reserve(self, leader: Replica, commit_id: bytes, size: CommitSize, *, grows: bool) -> None:
-        """Raises a commit's reservation to what applying its parts will take. Call it before each part is logged.
+        """Increases a commit's reservation to what applying its parts will take. Call it before each part is logged.
 
         Raises: `StorageFull` unless this node and a majority of the voters have that much room.
         """

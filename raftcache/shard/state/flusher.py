@@ -75,7 +75,7 @@ def _has_emptied_range(machine: StateMachine) -> bool:
 
 
 def _may_begin_flush(replica: Replica, machine: StateMachine) -> bool:
-    """Returns whether a flush may begin now. It waits for the end of an entry, unless the entry waits for it."""
+    """Returns whether a flush may begin now. Inside an entry, it may only if the replica is paused for a checkpoint."""
     return not machine.is_paused or replica.space.awaits_checkpoint
 
 

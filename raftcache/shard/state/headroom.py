@@ -80,8 +80,8 @@ def key_room_bytes(env: Env, registry: ReplicaRegistry, *, log_bytes: int) -> in
 
 
 def room_in_files(registry: ReplicaRegistry) -> list[tuple[int, int, int]]:
-    """Returns each shard with the part of `key_room_bytes` that lies in its file, where no other shard can use it,
-    and with the bytes of its flushed keys that are not removed yet.
+    """Returns `(shard, room, bytes of flushed keys)` for each replica. The room is the part of `key_room_bytes` that
+    lies in the replica's file, where no other shard can use it.
     """
     rooms: list[tuple[int, int, int]] = []
     for replica in registry.replicas.values():

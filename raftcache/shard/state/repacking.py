@@ -32,7 +32,7 @@ STEP_BYTES: Final = 1 << 20
 STEPS_PER_TICK: Final = 20
 """Limits repacking to about a third of the event loop's time."""
 GAIN_DIVISOR: Final = 32
-"""A pass begins if it may free this fraction of the database, and of `storage.disk_free_bytes_min`."""
+"""A pass begins if it may free more than `max(size of the database, storage.disk_free_bytes_min) / GAIN_DIVISOR`."""
 
 _DATA_END: Final = table_end(TABLE_DATA)
 
@@ -50,7 +50,7 @@ class _RepackPass:
 
 
 class Repacker:
-    """Repacks this node's databases one at a time. A database's *slack* is what its pages take beyond its keys."""
+    """Repacks this node's databases one at a time. A database's *slack* is what its pages take beyond its records."""
 
     def __init__(
         self,

@@ -124,7 +124,7 @@ class AppliedState(MetaRecord):
     metadata_hash: bytes
     """The checksum over the other metadata records of the same flush (`hash_metadata`)."""
     entry_progress: EntryProgress | UnsetType = UNSET
-    """Is stored only if the flush was made in the middle of an entry."""
+    """It is stored only if the flush was made in the middle of an entry."""
 
     @property
     def state_hash(self) -> int:

@@ -84,15 +84,15 @@ class QuotaCharge:
         self.evictable_bytes = evictable_bytes
         """The new size of those written keys that the policy may evict."""
         self.replaced_bytes = 0
-        """The old size of the evictable keys that it overwrites or deletes. They cannot be evicted to make room for it."""
+        """The old size of the evictable keys that the write replaces or deletes. They cannot be evicted to make room for it."""
         self.replaced_keys = 0
         self.sets_evictable_value = False
-        """Whether it stores a plain value that may be evicted. Such a value must fit even if the write adds nothing,
+        """Whether the write stores a plain value that may be evicted. Such a value must fit even if the write adds nothing,
         whereas a collection may always shrink.
         """
 
     def exceeds_bytes(self, room: int) -> bool:
-        """Returns whether it does not fit into the `room` that the protected keys leave, which may be negative."""
+        """Returns whether the write exceeds the `room` that the protected keys leave, which may be negative."""
         return (self.added_bytes > 0 or self.sets_evictable_value) and self.added_bytes + self.replaced_bytes > room
 
     def exceeds_keys(self, room: int) -> bool:
@@ -166,7 +166,7 @@ class NamespaceTable:
         return not lease and number in self.evicting and (expiry_ms != 0 or number not in self.volatile)
 
     def evictable(self, number: int) -> KeyTotals:
-        """Returns the totals of the keys that the namespace's policy may evict."""
+        """Returns the totals of the keys that the namespace's policy may evict. The next write may change the result."""
         if number not in self.evicting:
             return KeyTotals()
         used = self.usage(number)
@@ -301,7 +301,7 @@ class NamespaceTable:
         return evicts and added_bytes <= namespace.bytes_max
 
     def refuse(self, number: int, charge: QuotaCharge, now_ms: int) -> Failure:
-        """Returns the `Failure` for a write that exceeds the shard's share, and records its demand for quota."""
+        """Returns the `Failure` for a write that exceeds a limit. If more quota would help, it records that demand."""
         share, used = self.shares[number], self.usage(number)
         name, added_bytes, added_keys = share.namespace.name, charge.added_bytes, charge.added_keys
         if charge.exceeds_write_limit(write_limit := self.write_limits.get(number, UNLIMITED)):

@@ -56,7 +56,7 @@ class NamespaceUsage:
     """The bytes that the keys count for in the quota: the sum of their `footprint`."""
     expiring: int = 0
     """The number of keys with a TTL."""
-    # `ShardUsage` stores only the fields above. The following ones are counted when the state is verified.
+    # `ShardUsage` stores only the fields above. The following ones are recounted whenever a state is loaded.
     permanent: KeyTotals = field(default_factory=KeyTotals)
     """The keys with neither a TTL nor a lease."""
     volatile: KeyTotals = field(default_factory=KeyTotals)
@@ -85,7 +85,7 @@ class NamespaceUsage:
         return self.permanent.paged_bytes + self.volatile.paged_bytes + self.leased.paged_bytes
 
     def breakdown(self) -> list[list[int]]:
-        """Returns the counters of the three groups as plain numbers."""
+        """Returns the `KeyTotals` of the three groups as plain numbers, which the verifier's process can send as JSON."""
         return [
             [of.keys, of.record_bytes, of.key_bytes, of.paged_bytes]
             for of in (self.permanent, self.volatile, self.leased)

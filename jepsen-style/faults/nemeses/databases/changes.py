@@ -26,7 +26,7 @@ CLIENT_SECONDS = 3.0
 PROBE_KEYS = [f"probe{number}" for number in range(32)]
 """Keys that nobody writes. In a sharded database, they are spread over the shards."""
 SUCCESSES = ("flushes", "drops", "conversions", "restores", "revocations")
-"""The counts that `COMMANDS` raise when they succeed."""
+"""The counts that `COMMANDS` increment when they succeed."""
 
 amid_faults = partial(nemesis, hold=(0.1, 1.0), nodes_min=3, chaos=False, workload="database")
 

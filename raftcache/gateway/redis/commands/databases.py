@@ -41,7 +41,7 @@ from raftcache.statemachine.tables.namespaces import Namespace
 
 def change_author(client: RedisClient) -> ChangeAuthor:
     """Returns the author under which a client's changes of the cluster metadata are queued. Without a user, each
-    database counts as one. No Redis command is privileged, because applications often sign in as administrators.
+    database is an author. No Redis command is privileged, because applications often sign in as administrators.
     """
     permissions = client.access.permissions
     return user_author(permissions.user) if permissions.user_id else ChangeAuthor(f"namespace {client.namespace}")

@@ -66,7 +66,7 @@ class StringParts:
         return len(self._plain) if self._bitmap is None else self._bitmap.length
 
     def read(self, lo: int, hi: int) -> bytes:
-        """Returns those of the bytes `[lo, hi)` that the string has. Raises: `InvalidRequest` for too many."""
+        """Returns those of the bytes `[lo, hi)` that the string has. Raises: `InvalidRequest` if they are too many to read at once."""
         hi = min(hi, self.length())
         if hi <= lo:
             return b""
@@ -75,7 +75,7 @@ class StringParts:
         return self._plain[lo:hi] if self._bitmap is None else self._bitmap.read(lo, hi)
 
     def skip_gap(self, offset: int) -> int:
-        """Returns a position such that the string has only zeros between `offset` and there. It reads few of them."""
+        """Returns the first position from `offset` on that is stored. The skipped bytes are all zero."""
         return offset if self._bitmap is None else self._bitmap.skip_gap(offset)
 
     def write(self, offset: int, data: bytes) -> None:

@@ -326,7 +326,7 @@ class CallExecutor:
         self._requests.append(request)
 
     def _set_commit_id(self, batch: CallBatch, commit_id: bytes) -> None:
-        """Lists the batch's commit in `Env.open_commits`, in place of its earlier one. b"" is none."""
+        """Lists the batch's commit in `Env.open_commits`, in place of its earlier one. An empty id only removes that."""
         open_commits = self._node.env.open_commits
         if commit_id != batch.commit_id:
             open_commits.pop(batch.commit_id, None)

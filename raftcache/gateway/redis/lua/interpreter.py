@@ -153,7 +153,7 @@ class LuaInterpreter:
         return False
 
     def tick(self) -> None:
-        """Ends the processes that are no longer used."""
+        """Ends one process that has been idle for too long, if there is any."""
         self._idle.end_unused(self._clock.monotonic_ns())
 
     def turn(self) -> None:

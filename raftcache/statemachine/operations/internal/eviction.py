@@ -2,7 +2,7 @@
 
 A write to a namespace with an eviction policy is applied even beyond the share. The leader then names victims in an
 `Evict`. Every replica checks each victim again, and stops when the namespace fits. `indexes/eviction_policy.py` has the
-order of victims. `SetWriteLimit` makes a shard reject the writes that would be their own victims.
+order of victims. `SetWriteLimit` makes a shard reject the writes that would be evicted immediately.
 """
 
 from dataclasses import dataclass

@@ -89,7 +89,9 @@ def parse_payload(payload: bytes, charge: Charge) -> RdbReader:
 
 def _reserve_expanded(meter: CostMeter, payload: bytes) -> None:
     """Counts the memory that `payload` expands to, so that the call is rejected, or waits for memory, before the slow
-    decoding. That counts the same bytes again, so only the reservation stays. Raises: `RdbError`; what `meter` raises.
+    decoding. Decoding counts the same bytes again, so the count is taken back here, but the memory stays reserved.
+
+    Raises: `RdbError`; what `meter` raises.
     """
     left = meter.read_bytes_left()
     for count in count_items(parse_payload(payload, partial(_charge_input, meter)), len(payload)):
