@@ -27,7 +27,7 @@ class NamespaceUpdater:
         return self._node.require_engine().metadata.namespaces
 
     def read(self, done: Callable[[NamespaceList | RaftCacheError], None]) -> None:
-        """Brings this node's list up to date, and then calls `done` with that list or the error."""
+        """Like `refresh`, but `done` gets the list, or the error."""
         engine = self._node.require_engine()
         engine.replicated_metadata.refresh(lambda error: done(error or engine.metadata.namespaces))
 

@@ -3,7 +3,8 @@
 Compression packs millions of items into 100 kB. Decoding and storing one takes several microseconds, and skipping it
 less than a tenth of one. The counts in the headers of packed strings are of no use, because they end at 65,535.
 
-Nothing is validated here. For malformed data the count is arbitrary, and `values` rejects the data later.
+Nothing is validated here. For malformed data the count is arbitrary, and `values` rejects the data later. The numbers
+of the RDB types are those of `values._ENCODINGS`, and a type that is missing here counts as empty.
 """
 
 from collections.abc import Callable, Iterator
@@ -11,13 +12,11 @@ from typing import Final
 
 from raftcache.rdb import streams
 from raftcache.rdb.encoding import RdbReader
+from raftcache.rdb.packed import END_MARKER, LISTPACK_INTEGER_BYTES, ZIPLIST_INTEGER_BYTES
 
 ITEMS_AT_ONCE: Final = 2048
 """The most items that are skipped in one step, which takes about 0.2 ms."""
 
-_END: Final = 0xFF
-_LISTPACK_INTEGER_BYTES: Final = {0xF1: 2, 0xF2: 3, 0xF3: 4, 0xF4: 8}
-_ZIPLIST_INTEGER_BYTES: Final = {0xFE: 1, 0xC0: 2, 0xF0: 3, 0xD0: 4, 0xE0: 8}
 _STRINGS_PER_ELEMENT: Final = {1: 1, 2: 1, 3: 1, 4: 2, 5: 1, 22: 2, 24: 2}
 """For each RDB type that states its number of elements, the strings of an element."""
 
@@ -61,7 +60,7 @@ def _skip_all(data: bytes, at: int, skip: Callable[[bytes, int], int]) -> Iterat
     """Counts the items from the offset `at` on. `skip` returns the offset after the item at a given offset."""
     count = 0
     try:
-        while data[at] != _END:
+        while data[at] != END_MARKER:
             at, count = skip(data, at), count + 1
             if count == ITEMS_AT_ONCE:
                 yield count
@@ -76,7 +75,7 @@ def _skip_listpack_item(data: bytes, at: int) -> int:
     if first < 0xE0:
         return at + (2 if first < 0x80 else 2 + first - 0x80 if first < 0xC0 else 3)
     if first > 0xF0:
-        return at + 2 + _LISTPACK_INTEGER_BYTES.get(first, 0)
+        return at + 2 + LISTPACK_INTEGER_BYTES.get(first, 0)
     if first < 0xF0:
         size = 2 + ((first - 0xE0) << 8 | data[at + 1])
     else:
@@ -94,7 +93,7 @@ def _skip_ziplist_item(data: bytes, at: int) -> int:
         return at + 2 + ((first - 0x40) << 8 | data[at + 1])
     if first == 0x80:
         return at + 5 + int.from_bytes(data[at + 1 : at + 5], "big")
-    return at + 1 + _ZIPLIST_INTEGER_BYTES.get(first, 0)
+    return at + 1 + ZIPLIST_INTEGER_BYTES.get(first, 0)
 
 
 def _skip_zipmap_pair(data: bytes, at: int) -> int:

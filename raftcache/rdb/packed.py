@@ -16,9 +16,9 @@ from raftcache.rdb.encoding import RdbError, RdbReader
 
 _T = TypeVar("_T")
 
-_END: Final = 0xFF
-_LISTPACK_INTEGER_BYTES: Final = {0xF1: 2, 0xF2: 3, 0xF3: 4, 0xF4: 8}
-_ZIPLIST_INTEGER_BYTES: Final = {0xFE: 1, 0xC0: 2, 0xF0: 3, 0xD0: 4, 0xE0: 8}
+END_MARKER: Final = 0xFF
+LISTPACK_INTEGER_BYTES: Final = {0xF1: 2, 0xF2: 3, 0xF3: 4, 0xF4: 8}
+ZIPLIST_INTEGER_BYTES: Final = {0xFE: 1, 0xC0: 2, 0xF0: 3, 0xD0: 4, 0xE0: 8}
 
 
 def read_listpack(outer: RdbReader) -> Iterator[bytes]:
@@ -68,7 +68,7 @@ def _read_items(outer: RdbReader, header_bytes: int, read_item: Callable[[RdbRea
 
     def items() -> Iterator[bytes]:
         reader.take(header_bytes)
-        while (first := reader.byte()) != _END:
+        while (first := reader.byte()) != END_MARKER:
             outer.charge(0)
             yield read_item(reader, first)
         if not reader.is_at_end():
@@ -87,7 +87,7 @@ def _listpack_item(reader: RdbReader, first: int) -> bytes:
         item, size = b"%d" % first, 1
     elif 0xC0 <= first < 0xE0:
         item, size = b"%d" % ((((first - 0xC0) << 8 | reader.byte()) ^ 0x1000) - 0x1000), 2
-    elif width := _LISTPACK_INTEGER_BYTES.get(first):
+    elif width := LISTPACK_INTEGER_BYTES.get(first):
         item, size = b"%d" % reader.integer(width), 1 + width
     elif first <= 0xF0:
         head, length = (2, (first - 0xE0) << 8 | reader.byte()) if first < 0xF0 else (5, _unsigned(reader, 4))
@@ -107,7 +107,7 @@ def _listpack_item(reader: RdbReader, first: int) -> bytes:
 def _ziplist_item(reader: RdbReader, previous_size: int) -> bytes:
     reader.take(4 if previous_size == 0xFE else 0)
     first = reader.byte()
-    if width := _ZIPLIST_INTEGER_BYTES.get(first):
+    if width := ZIPLIST_INTEGER_BYTES.get(first):
         return b"%d" % reader.integer(width)
     return b"%d" % (first - 0xF1) if 0xF1 <= first <= 0xFD else reader.take(reader.length_from(first))
 
@@ -120,7 +120,7 @@ def encode_listpack_item(item: bytes | int) -> bytes:
     """Encodes a string, or a signed integer of 64 bits, for `encode_listpack`."""
     if isinstance(item, int):
         kind = 0xF1 if abs(item) < 1 << 15 else 0xF4
-        number = item.to_bytes(_LISTPACK_INTEGER_BYTES[kind], "little", signed=True)
+        number = item.to_bytes(LISTPACK_INTEGER_BYTES[kind], "little", signed=True)
         data = bytes([item]) if 0 <= item < 0x80 else bytes([kind]) + number
     elif len(item) < 1 << 12:
         data = (bytes([0x80 | len(item)]) if len(item) < 1 << 6 else (0xE000 | len(item)).to_bytes(2, "big")) + item
@@ -135,4 +135,6 @@ def encode_listpack_item(item: bytes | int) -> bytes:
 
 
 def encode_listpack(items: bytes, count: int) -> bytes:
-    return (len(items) + 7).to_bytes(4, "little") + min(count, 0xFFFF).to_bytes(2, "little") + items + bytes([_END])
+    return (
+        (len(items) + 7).to_bytes(4, "little") + min(count, 0xFFFF).to_bytes(2, "little") + items + bytes([END_MARKER])
+    )

@@ -28,6 +28,8 @@ from raftcache.statemachine.tables.namespaces import UNLIMITED
 from raftcache.statemachine.write_back import STORE_RECORDS
 from raftcache.storage.state.store import StateLost
 
+PAGE_BYTES_PER_BYTE: Final = 2
+"""New data takes up to twice its size, because its pages may be half empty."""
 RECORD_PAGE_BYTES: Final = 8 << 10
 """Writing even a small record to a large database can take two new pages."""
 RECORD_COMMIT_BYTES: Final = 1 << 10
@@ -57,11 +59,11 @@ def copied_page_bytes(replica: Replica, records: int) -> int:
 
 
 def flush_bytes_max(replica: Replica) -> int:
-    """Returns the most bytes of pages that it takes to write the replica's memtable. New pages may be half empty."""
+    """Returns the most bytes of pages that it takes to write the replica's memtable."""
     if replica.machine is None:
         return 0
     write_back = replica.machine.write_back
-    return 2 * write_back.unstored_bytes + copied_page_bytes(replica, write_back.unstored_records)
+    return PAGE_BYTES_PER_BYTE * write_back.unstored_bytes + copied_page_bytes(replica, write_back.unstored_records)
 
 
 def flush_fits(env: Env, replica: Replica) -> bool:

@@ -5,19 +5,15 @@ stay full for good. The disk's reserve covers ordinary entries, but a commit wit
 """
 
 from dataclasses import dataclass
-from typing import Final
 
 from raftcache.errors import StorageFull
 from raftcache.feature_level import MID_ENTRY_CHECKPOINTS
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.peer_health import PeerHealthMonitor
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
-from raftcache.shard.raft_groups.space_guard import copied_page_bytes
+from raftcache.shard.raft_groups.space_guard import PAGE_BYTES_PER_BYTE, copied_page_bytes
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.settings import MIB
-
-PAGE_BYTES_PER_BYTE: Final = 2
-"""New data takes up to twice its size, because its pages may be half empty."""
 
 
 @dataclass(slots=True)
