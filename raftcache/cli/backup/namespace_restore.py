@@ -121,7 +121,8 @@ class NamespaceRestorer:
         if name in existing:
             pinned, slot = existing[name].HasField("pinned_slot"), existing[name].pinned_slot
         else:
-            pinned, slot = is_pinned(saved.number), pinned_slot(saved.number) if name == saved.name else None
+            pinned = is_pinned(saved.number)
+            slot = pinned_slot(saved.number) if name == saved.name else None
         return RestoreDestination(self.manifest.used_bytes(saved), pinned, slot if pinned else None)
 
     def _check_space(self, admin: AdminClient, destinations: list[RestoreDestination]) -> None:

@@ -41,18 +41,18 @@ def wait_for_room(
     read_load: Callable[[], admin_pb2.GetLoadResponse],
 ) -> None:
     """Repeats a failing `check_room` while flushed keys are being removed, because a restore usually follows a flush."""
-    polls = Counter[int]()
+    polls_by_backlog = Counter[int]()
     while True:
         load = read_load()
         flushed = sum(each.flushed_bytes for each in load.replica_rooms)
         try:
             return check_room(destinations, cluster, load)
         except CliError:
-            if not flushed or polls[flushed] >= STALLED_POLLS_MAX:
+            if not flushed or polls_by_backlog[flushed] >= STALLED_POLLS_MAX:
                 raise
-        if not polls:
+        if not polls_by_backlog:
             note("waiting for the nodes to free the space of flushed keys")
-        polls[flushed] += 1
+        polls_by_backlog[flushed] += 1
         time.sleep(POLL_SECONDS)
 
 

@@ -172,9 +172,8 @@ class Evictor:
         if progress.space_limits[0] < UNLIMITED:
             room = max(0, progress.space_limits[0] - progress.protected[0])
             wanted = room - room // 8
-        if room - room // 4 <= table.namespaces.write_limits.get(namespace, -1) <= room or self._space.delete_refusal(
-            replica
-        ):
+        is_in_range = room - room // 4 <= table.namespaces.write_limits.get(namespace, -1) <= room
+        if is_in_range or self._space.delete_refusal(replica):
             return
 
         def on_done(_: Result | RaftCacheError) -> None:

@@ -285,9 +285,8 @@ def _add_stored(task: WarmupTask) -> None:
     """
     policy, namespace, size = task.policy, task.namespace, 0
     used = task.table.namespaces.usage(namespace)
-    if not policy.is_loaded and policy.queues.count < used.volatile.keys + (
-        0 if policy.is_volatile else used.permanent.keys
-    ):
+    keys_to_track = used.volatile.keys + (0 if policy.is_volatile else used.permanent.keys)
+    if not policy.is_loaded and policy.queues.count < keys_to_track:
         lo, hi = data_prefix(namespace) + task.next_key, data_prefix(namespace + 1)
         require_cached(task.table.records.request_range(lo, hi, STEP_KEYS + 1, 2 * STEP_BYTES))
         records = task.table.records.scan(lo, hi)

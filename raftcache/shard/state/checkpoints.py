@@ -127,7 +127,7 @@ class Checkpointer:
         for replica in self._replicas.values():
             if (is_full or replica.space.blocked_followers) and _applied_since_checkpoint(replica):
                 self.request(replica)
-            elif _followers_to_replace(replica):
+            elif _followers_needing_snapshot(replica):
                 self._compact(replica)
 
     def request(self, replica: Replica) -> None:
@@ -337,7 +337,7 @@ class Checkpointer:
         if newest is None:
             return
         compact_to = min(newest.index, replica.log.last_index(), self._needed_after(replica))
-        if not (self._log_exceeds(self._log_target_bytes()) or _followers_to_replace(replica)):
+        if not (self._log_exceeds(self._log_target_bytes()) or _followers_needing_snapshot(replica)):
             trailing = min(self._settings.storage.trailing_log_bytes, self._log_share_bytes(4))
             compact_to = replica.log.index_keeping(trailing, upto=compact_to)
         if compact_to >= replica.log.first_index():
@@ -358,7 +358,7 @@ class Checkpointer:
             # Compact now, before the node has to refuse writes.
             return last
         is_long = self._log_exceeds(self._log_target_bytes())
-        ignored = list(replica.space.blocked_followers) if is_long else _followers_to_replace(replica)
+        ignored = list(replica.space.blocked_followers) if is_long else _followers_needing_snapshot(replica)
         return min(
             (
                 last,
@@ -373,7 +373,7 @@ class Checkpointer:
         return _applied_since_checkpoint(replica) and _checkpoint_index(replica) < self._needed_after(replica)
 
 
-def _followers_to_replace(replica: Replica) -> list[ReplicaId]:
+def _followers_needing_snapshot(replica: Replica) -> list[ReplicaId]:
     """Returns the followers whose disks are full, and would no longer be if a snapshot replaced their state."""
     return [key for key, size in replica.space.blocked_followers.items() if replica.space.state_bytes <= size]
 

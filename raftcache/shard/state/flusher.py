@@ -115,9 +115,8 @@ class Flusher:
     @property
     def is_out_of_space(self) -> bool:
         """Whether all flushes wait, because the next slice might not fit on the disk."""
-        for replica in self._storing.values():
-            return self._registry.has_state(replica) and not has_room_to_flush(self._env, replica)
-        return False
+        first = next(iter(self._storing.values()), None)
+        return first is not None and self._registry.has_state(first) and not has_room_to_flush(self._env, first)
 
     def tick(self) -> None:
         """Checks the free space of each replica's state, and continues writing memtables."""

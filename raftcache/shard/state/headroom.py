@@ -86,13 +86,8 @@ def room_in_files(registry: ReplicaRegistry) -> list[tuple[int, int, int]]:
     rooms: list[tuple[int, int, int]] = []
     for replica in registry.replicas.values():
         if replica.machine is not None and registry.is_running(replica):
-            live = replica.machine.namespaces.stored_bytes()
+            namespaces = replica.machine.namespaces
             with suppress(StateLost):
-                rooms.append(
-                    (
-                        replica.shard,
-                        max(0, record_room_bytes(replica.state.allocated_bytes()) - live),
-                        replica.machine.namespaces.dropped_bytes(),
-                    )
-                )
+                room = record_room_bytes(replica.state.allocated_bytes()) - namespaces.stored_bytes()
+                rooms.append((replica.shard, max(0, room), namespaces.dropped_bytes()))
     return rooms

@@ -364,9 +364,8 @@ class KeyTable:
         if namespace not in self.namespaces.limited:
             return None
         charge = QuotaCharge()
-        return self.add_charge(charge, writes, lifetimes, namespace, collections) or self.quota_refusal(
-            namespace, charge
-        )
+        failure = self.add_charge(charge, writes, lifetimes, namespace, collections)
+        return failure or self.quota_refusal(namespace, charge)
 
     def add_charge(
         self,
@@ -394,7 +393,7 @@ class KeyTable:
                     charge.evictable_bytes += after
                     charge.sets_evictable_value |= not is_root
             if after > max(before, namespaces.shares[namespace].namespace.bytes_max):
-                return namespaces.refuse(namespace, QuotaCharge(after), self.clock_ms)
+                return namespaces.refuse(namespace, QuotaCharge(added_bytes=after), self.clock_ms)
             charge.added_bytes += after - before
             charge.added_keys += int(old is None) - int(value is None)
             if old is not None and namespaces.may_evict(namespace, expiry_ms=expiry_of(old), lease=lease_of(old)):
@@ -416,7 +415,9 @@ class KeyTable:
         size = 0
         for position, key in enumerate(keys):
             size += footprint(len(key), len(values[position]))
-        return self.namespaces.admit(namespace, QuotaCharge(size, len(keys), size))
+        return self.namespaces.admit(
+            namespace, QuotaCharge(added_bytes=size, added_keys=len(keys), evictable_bytes=size)
+        )
 
     # --- Eviction -----------------------------------------------------------------------------------------------------
 

@@ -376,7 +376,7 @@ class SegmentedLog:
                 self._disk,
                 self._directory,
                 self._number_max,
-                size=size or self._spare_bytes(),
+                size=size or self._next_segment_bytes(),
                 cluster=self.cluster,
                 node=self._node,
                 write_zeros=self._sync_bytes_mean < LARGE_SYNC_BYTES,
@@ -387,7 +387,7 @@ class SegmentedLog:
         self.full = False
         self.stats.segments_created += 1
 
-    def _spare_bytes(self) -> int:
+    def _next_segment_bytes(self) -> int:
         """Returns the size of the next spare. One that would barely fit is made smaller, so that half a segment stays
         free for the checkpoint that lets the log shrink again. Raises: `OSError`.
         """
