@@ -107,9 +107,11 @@ def _send_due(driver: SyncDriver, heartbeats: list[ClaimHeartbeat], now_ns: int)
     for each in due:
         each.due_ns = now_ns + INTERVAL_SECONDS * NS_PER_SECOND
     try:
-        driver.run(run_batch(driver.core, [each.operation for each in due], TIMEOUT_SECONDS, None))
+        outcomes = driver.run(run_batch(driver.core, [each.operation for each in due], TIMEOUT_SECONDS, None))
     except RaftCacheError as error:
-        _LOG.warning("a heartbeat could not be sent: %s", error)
+        outcomes = [error]
+    if errors := [each for each in outcomes if isinstance(each, RaftCacheError)]:
+        _LOG.warning("a heartbeat could not be sent: %s", errors[0])
 
 
 def _start_native_thread(work: Callable[[], None]) -> None:
