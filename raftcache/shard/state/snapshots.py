@@ -199,7 +199,8 @@ class SnapshotTransfers:
         if replica is None or replica.shard != shard or replica.stopped:
             self._observer.event("non_member_refused", from_node=from_node, shard=shard, replica=message.to)
             raise RaftCacheError(f"there is no replica {message.to} of shard {shard} here")
-        self.space.drop_unwritten_entries(replica, message.meta)
+        if message.term >= replica.raft.term:
+            self.space.drop_unwritten_entries(replica, message.meta)
         known = message.meta.index <= replica.raft.commit and not replica.raft.snapshot_wanted
         if message.term < replica.raft.term or known:
             # Let the core answer with its index or term: a leader that missed the acknowledgement of this snapshot would
