@@ -187,7 +187,7 @@ def check_string_read(size: int) -> None:
     """Raises `InvalidRequest` if a command needs more bytes of a bitmap in one piece than any value may have."""
     if size > VALUE_BYTES_CEILING:
         raise refusal(
-            f"ERR the command needs {size} bytes of a string in one piece, which exceeds limits.value_bytes_max: "
+            f"ERR the command needs {size} bytes of a string in one piece, but the limit is {VALUE_BYTES_CEILING}: "
             "read it in parts with GETRANGE"
         )
 
