@@ -229,9 +229,10 @@ redis-failover: native-tree .venv-redis/.installed tests/redis_suites/programs/b
 # make sim PLANNER=1                  runs the balancer and operators' jobs in every seed
 # make sim SPLITS=1                   splits shards in every seed
 # make sim CACHES=1                   runs caching clients in every seed
+# make sim SMALL_DISKS=1              fills small disks in every seed
 # make sim COVERAGE=1                 shows which branches of raft/ and storage/ the seeds reach, at a third of the speed
 SIM = -m tests.simulation $(if $(SEED),$(SEED),--minutes $(or $(MINUTES),1)) $(if $(FIRST),--first $(FIRST)) $(if $(PLANNER),--planner) \
-	$(if $(SPLITS),--splits) $(if $(CACHES),--caches) $(if $(DAMAGE),--damage $(DAMAGE)) \
+	$(if $(SPLITS),--splits) $(if $(CACHES),--caches) $(if $(SMALL_DISKS),--small-disks) $(if $(DAMAGE),--damage $(DAMAGE)) \
 	$(if $(FAULTS),--faults $(FAULTS)) $(if $(CALM),--calm $(CALM)) $(if $(LANES),--lanes --script)
 
 sim: native-tree ## Simulate whole clusters under faults. Every seed can be replayed.

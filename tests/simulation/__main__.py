@@ -70,6 +70,7 @@ def main() -> int:
     worlds = parser.add_mutually_exclusive_group()
     worlds.add_argument("--planner", action="store_true", help="every seed runs the planner, and operators' jobs")
     worlds.add_argument("--damage", choices=BUDGETS, help="every seed damages disks, within this budget")
+    worlds.add_argument("--small-disks", action="store_true", help="every seed fills small disks")
     parser.add_argument("--splits", action="store_true", help="every seed splits shards")
     parser.add_argument("--caches", action="store_true", help="every seed has caching clients")
     parser.add_argument("--minutes", type=float, default=1.0)
@@ -81,6 +82,8 @@ def main() -> int:
         "--shrink", type=float, default=120.0, help="seconds for finding the shortest script that fails"
     )
     arguments = parser.parse_args()
+    if arguments.small_disks and (arguments.splits or arguments.caches):
+        parser.error("--small-disks cannot be combined with --splits or --caches")
     # Keep the garbage collector from scanning the imported modules between two seeds.
     gc.freeze()
     if arguments.seed is not None:
@@ -106,7 +109,12 @@ def main() -> int:
 def plan_of(seed: int, arguments: argparse.Namespace) -> Plan:
     """Returns the plan of a seed, with what the command line asks of every seed."""
     return draw_plan(
-        seed, budget=arguments.damage, planner=arguments.planner, splits=arguments.splits, caches=arguments.caches
+        seed,
+        budget=arguments.damage,
+        planner=arguments.planner,
+        splits=arguments.splits,
+        caches=arguments.caches,
+        small_disks=arguments.small_disks,
     )
 
 
@@ -152,6 +160,7 @@ def explain(plan: Plan, verdict: Verdict, *, budget_s: float) -> None:
     command = f"make sim SEED={plan.seed}" + (
         f" DAMAGE={plan.budget}" if plan.budget else " PLANNER=1" if plan.planner else ""
     )
+    command += " SMALL_DISKS=1" if plan.disk_bytes else ""
     command += " SPLITS=1" if plan.split_every_ms else ""
     command += " CACHES=1" if plan.caching_clients else ""
     print(f"seed {plan.seed} FAILED; replay it with: {command}\n  {problem}")

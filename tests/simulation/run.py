@@ -150,6 +150,8 @@ def _phases(world: World, actors: _Actors, verdict: Verdict) -> None:
     actors.start()
     inject(world)
     world.run_until(world.plan.safety_ms * NS_PER_MS)
+    for feature in () if world.problems else actors.features:
+        feature.recover()
     if world.problems:
         return
     if world.plan.budget == "beyond":

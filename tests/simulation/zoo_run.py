@@ -27,6 +27,7 @@ from tests.simulation.faults.plan import (
     caching,
     checkpointing,
     draw_plan,
+    filling_disks,
     impaired,
     reading_at_followers,
     reading_cold_pages,
@@ -35,7 +36,7 @@ from tests.simulation.faults.plan import (
     with_caches,
 )
 from tests.simulation.run import run
-from tests.simulation.workloads.features import ALL_SHARDS_FEATURES, plan_with, splitting_with
+from tests.simulation.workloads.features import ALL_SHARDS_FEATURES, SMALL_DISK_FEATURES, plan_with, splitting_with
 from tests.simulation.zoo import BUGS, broken
 
 TRIALS = 5
@@ -50,6 +51,7 @@ SPECIAL_PLANS = (
     | {"hash": lambda seed: plan_with(seed, "hash")}
     | {name: lambda seed, name=name: targeted(seed, name) for name in TARGETED_PLANS}
     | {fault: partial(impaired, fault=fault) for fault in LASTING_FAULTS}
+    | {name: partial(filling_disks, workload=name) for name in SMALL_DISK_FEATURES}
     | {"splits": splitting}
     | {"keyed splits": lambda seed: replace(splitting(seed), idempotency_ttl_ms=DAY_MS)}
     | {"keyed failovers": lambda seed: replace(targeted(seed, "failovers"), idempotency_ttl_ms=4_000)}

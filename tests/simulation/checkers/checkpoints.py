@@ -33,6 +33,9 @@ from tests.framework.fakes.state import PagedEngine, PagedVerifier, pages_of, re
 if TYPE_CHECKING:
     from tests.simulation.world.nodes import SimulatedNode
 
+LARGE_STATES_VERIFIED = 0.03
+"""The share of the checkpoints that are verified where clients fill the disks. They take hundreds, of megabytes each."""
+
 
 class CheckpointChecker:
     """Watches the manifests, pages and retained commits of one node's replicas, across the node's restarts."""
@@ -69,6 +72,8 @@ class CheckpointChecker:
         disk, directory = self._node.disk, parent_of(path)
         manifest = self._decode(disk.content(f"{path}.tmp"))
         if manifest is None or manifest.refused or self._was_damaged(directory):
+            return
+        if self._node.world.plan.disk_bytes and self._node.world.random.random() > LARGE_STATES_VERIFIED:
             return
         self._node.world.checker.count("manifests checked")
         checkpoint, verifier = manifest.checkpoint, PagedVerifier(disk.survivor(), database=self._database)
@@ -197,7 +202,12 @@ class CheckedEngine(PagedEngine):
 
     def flush(self) -> None:
         self._protected = None
-        super().flush()
+        try:
+            super().flush()
+        except StateLost as error:
+            if isinstance(error.__cause__, OSError) and error.__cause__.errno == errno.ENOSPC:
+                self._node.disk_space.on_commit_without_space()
+            raise
         engine = self._node.engine
         for replica in engine.replicas.values() if engine is not None else ():
             tasks = len(replica.state._tasks._running) + len(replica.state.state_copies.streams)
@@ -208,6 +218,8 @@ class CheckedEngine(PagedEngine):
                 )
 
     def before_write(self, path: str, pages: range) -> None:
+        if self._node.world.plan.disk_bytes:
+            return  # Listing the pages of each large checkpoint would take longer than the rest of the run.
         if self._protected is None:
             self._protected = self._checker.protected_pages(path)
         if not self._protected.isdisjoint(pages):

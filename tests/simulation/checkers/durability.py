@@ -13,7 +13,7 @@ from raftcache.storage.wal.format import position_of
 from raftcache.storage.wal.hard_state import HardStateFiles
 from raftcache.storage.wal.wal import Wal
 from tests.framework.fakes.disk import SimulatedDisk
-from tests.simulation.world.constants import DATA, WAL
+from tests.simulation.world.constants import DATA
 
 if TYPE_CHECKING:
     from tests.simulation.world.nodes import SimulatedNode
@@ -47,7 +47,7 @@ def entry_survives(disk: SimulatedDisk, wal: Wal, replica: ReplicaId, index: Ind
         return False
     # The entry may have just been rewritten to a newer segment, and still be durable in the old one.
     try:
-        left = Wal.open(disk.survivor(), LOG, WAL, (wal._tail.cluster, wal._node), create=False, fatal=_fatal)
+        left = Wal.open(disk.survivor(), LOG, wal._config, (wal._tail.cluster, wal._node), create=False, fatal=_fatal)
     except (Corruption, UnsupportedVersion):
         return bool(disk.damaged)
     return left.log(replica).term(index) == log.term(index) or left.floor(replica) is not None
@@ -67,7 +67,7 @@ def log_left(node: SimulatedNode, cluster: ClusterId) -> Wal:
 
     Raises: `Corruption`, `UnsupportedVersion`.
     """
-    return Wal.open(node.disk.survivor(), LOG, WAL, (cluster, node.node), create=False, fatal=_fatal)
+    return Wal.open(node.disk.survivor(), LOG, node.world.plan.wal, (cluster, node.node), create=False, fatal=_fatal)
 
 
 def _fatal(reason: str) -> NoReturn:

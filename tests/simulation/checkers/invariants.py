@@ -19,7 +19,7 @@ from bisect import bisect_left
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import pairwise
+from itertools import islice, pairwise
 from typing import TYPE_CHECKING
 
 from raftcache.clock import NS_PER_MS
@@ -384,7 +384,10 @@ class InvariantChecker:
         self._world.discards.on_commit(replica)
         # Promise 1: what is committed, and hence what may be acknowledged, survives a power cut on a quorum.
         for half in (raft.configuration.voters, raft.configuration.voters_outgoing):
-            durable = [voter for voter in half if self._survives(voter, commit, raft.term)]
+            # Proving that a voter lacks the entry may take a recovery of its log, so the likely holders come first.
+            voters = sorted(half, key=lambda voter: voter not in raft.progress or raft.progress[voter].match < commit)
+            holders = (voter for voter in voters if self._survives(voter, commit, raft.term))
+            durable = list(islice(holders, majority_of(len(half)))) if half else []
             if half and len(durable) < majority_of(len(half)):
                 self._fail(
                     "durable on a quorum",

@@ -5,7 +5,6 @@ from __future__ import annotations
 from raftcache.node.engine import Engine
 from raftcache.raft.log import RECENT_BYTES_MAX
 from raftcache.shard.raft_groups.log_writer import READIES_HELD_MAX
-from tests.simulation.world.constants import WAL
 
 SLACK_BYTES = 64 << 10
 """By how much a byte limit may be exceeded, because it is checked before the last entry is added. It is more than the
@@ -19,7 +18,7 @@ and clients write less than this in a few seconds. A log that is never collected
 
 def over_limits(engine: Engine) -> list[str]:
     """Returns a message for each queue, cache or log of the engine that exceeds its limit."""
-    settings, found = engine.settings, []
+    settings, wal, found = engine.settings, engine.wal._config, []
 
     def hold(what: str, value: int, limit: int) -> None:
         if value > limit:
@@ -31,11 +30,11 @@ def over_limits(engine: Engine) -> list[str]:
         promises = sum(not ready.must_sync for _, ready in engine.log._batch)
         hold("promises held", promises, READIES_HELD_MAX)
         hold("readies held that must be synced", len(engine.log._batch) - promises, READIES_HELD_MAX)
-    hold("recent entries of all logs", engine.wal.cache.bytes_held, WAL.cache_bytes_max)
+    hold("recent entries of all logs", engine.wal.cache.bytes_held, wal.cache_bytes_max)
     # Allow four times the bytes that trigger a checkpoint: as much again may arrive while one is written, and twice
     # that in the pause after it.
     held = len(engine.replicas) * 4 * (settings.storage.log_bytes_per_checkpoint + settings.storage.trailing_log_bytes)
-    hold("log", engine.wal.log_bytes, held + WAL.retained_bytes_max + SEGMENTS_SPARE * WAL.segment_bytes)
+    hold("log", engine.wal.log_bytes, held + wal.retained_bytes_max + SEGMENTS_SPARE * wal.segment_bytes)
     transfers = len(engine.snapshots._outgoing)
     hold("snapshots on their way out", transfers, settings.raft.snapshots_out_max)
     for replica in engine.replicas.values():

@@ -67,7 +67,7 @@ def _inject(world: World, node: SimulatedNode, other: SimulatedNode) -> None:
         case "hanging disk":
             node.degraded = "hanging disk"
         case "full disk":
-            node.free_bytes = 0
+            node.reported_free_bytes = 0
         case unknown:
             raise AssertionError(f"there is no lasting fault {unknown!r}")
 

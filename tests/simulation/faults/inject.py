@@ -132,6 +132,9 @@ def _do(world: World, fault: Fault) -> None:
             for each in world.nodes.values():
                 if each.server is not None:
                     each.end("the power fails everywhere", fault.how, fault.for_ms)
+        case "shut down all":
+            for each in world.reachable():
+                _do_to(each, replace(fault, kind="shut down"))
         case "lose" if node is not None:
             node.held_down, node.lost_ns = True, max(1, world.now_ns)
             if node.server is not None:
@@ -214,6 +217,8 @@ def _do_to(node: SimulatedNode, fault: Fault) -> None:
     match fault.kind:
         case "crash":
             node.end("the power fails" if fault.how != "kill" else "kill -9", fault.how, fault.for_ms)
+        case "shut down":
+            world.after(0, partial(node.shut_down, fault.how, fault.for_ms), kind=EventKind.FAULT, node=node)
         case "crash at write":
             node.ends_how, node.ends_for_ms = fault.how, fault.for_ms
             node.disk.crash_at = node.disk.operations + fault.number

@@ -15,17 +15,22 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
-from dataclasses import dataclass, field, replace
+from dataclasses import astuple, dataclass, field, replace
 from functools import partial
 
 from raftcache.catalog.placement import Locality
 from raftcache.catalog.settings import ClusterSettings
+from raftcache.feature_level import BASE, NEWEST
 from raftcache.raft.core import CLOCK_DRIFT_PERCENT_MAX
 from raftcache.shard.cache.space_limits import PROCESS_BYTES
 from raftcache.shard.settings import EngineSettings
+from raftcache.storage.lmdb.records import LmdbConfig
+from raftcache.storage.wal.wal import WalConfig
+from tests.framework.fakes.btree import TreeDatabase
 from tests.framework.fakes.state import EngineProfile
 from tests.framework.settings import with_settings
 from tests.simulation.faults.damage import DAMAGE
+from tests.simulation.world.constants import WAL
 
 SAFETY_MS = 8_000
 """The simulated duration of the safety phase, in which faults are injected."""
@@ -87,6 +92,12 @@ LASTING_FAULTS = (
 """The faults under which `checkers.tolerance` tests the failure tolerance that the status reports."""
 LASTING_SHARE = 0.5
 NO_ROOM_SHARE = 0.4
+BASE_LEVEL_SHARE = 0.15
+"""The share of the fresh seeds whose cluster has not raised its feature level."""
+SMALL_DISK_SHARE = 0.04
+"""The share of the fresh seeds that fill small disks. Each takes several times as long as another seed."""
+SMALL_DISK_SCALE = 64
+"""On small disks, the sizes in the settings are the defaults divided by this. So the disk's reserve is 4 MiB."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,7 +161,8 @@ class Fault:
     step: str = ""
     """One of `SPLIT_STEPS`, if the fault waits from `at_ms` on until a split reaches that step. Without a `node`, it then
     hits the node that has reached it. With "renaming" it waits for the last step of a conversion. With "offered" it
-    waits until a node lacks the room for a snapshot, and with "receiving" until it has made that room.
+    waits until a node lacks the room for a snapshot, and with "receiving" until it has made that room. With
+    "large call" it waits until a client of a small disk sends one.
     """
 
     def __str__(self) -> str:
@@ -293,6 +305,12 @@ class Plan:
     """The mean number of ticks after which a node with `cached_pages` loses them all."""
     idempotency_ttl_ms: int = 0
     """The TTL of idempotency keys, or 0 if no client uses them. A day outlasts all jumps of clocks."""
+    feature_level: int = NEWEST
+    disk_bytes: tuple[int, ...] = ()
+    """The size of each node's disk, if the disks are so small that clients fill them."""
+    hides_full_disks: bool = True
+    """Whether a fault fills a disk as a quota does: writes fail, although the node measures enough free space."""
+    wal: WalConfig = WAL
     faults: tuple[Fault, ...] = ()
     safety_ms: int = SAFETY_MS
 
@@ -312,13 +330,17 @@ class Plan:
 
     def engine_profile(self) -> EngineProfile:
         """Returns when the simulated storage engine asks for its rare steps."""
-        return EngineProfile(
+        profile = EngineProfile(
             verifies_quickly=not self.verification_ms_max,
             waste_bytes_min=4 << 10 if self.compacts else 1 << 60,
             map_bytes_min=4 << 10 if self.grows else 1 << 60,
             closes_when_idle=self.closes_when_idle,
             has_spare_memory=self.has_spare_memory,
         )
+        if not self.disk_bytes:
+            return profile
+        waste_bytes_min = LmdbConfig().waste_bytes_min // SMALL_DISK_SCALE
+        return replace(profile, database=TreeDatabase, waste_bytes_min=waste_bytes_min, waste_per_live_byte=2)
 
     def site_of(self, node: int) -> Locality:
         """Returns the node's zone and host. In plans with the balancer, the last spare shares the first node's host."""
@@ -367,14 +389,19 @@ def draw_plan(
     planner: bool = False,
     splits: bool = False,
     caches: bool = False,
+    small_disks: bool = False,
 ) -> Plan:
     """Returns the plan of a seed. Unless `budget` or `planner` is given, about a third of the seeds draw disk damage, a
     fifth the balancer, and a tenth each the plans for lease reads, reads at followers and checkpoints. Two fifths of all
     these also split shards, and with `splits` all do. Three tenths have caching clients, and with `caches` all have; a
     third of those get the plan of one of the `CACHE_SCENARIOS`.
 
-    These shares leave out the seeds that get one of the `TARGETED_PLANS`, which is used only if it fits the arguments.
+    These shares leave out the seeds that get one of the `TARGETED_PLANS`, which is used only if it fits the arguments,
+    and the few that fill small disks. With `small_disks` all seeds do that.
     """
+    is_ordinary = seed >= FIRST_FRESH_SEED and budget is None and not (planner or splits or caches)
+    if small_disks or (is_ordinary and random.Random(f"has small disks {seed}").random() < SMALL_DISK_SHARE):
+        return filling_disks(seed)
     draw = random.Random(f"is targeted {seed}")
     if seed >= FIRST_FRESH_SEED and draw.random() < TARGETED_SHARE:
         plan = targeted(seed, draw.choice(list(TARGETED_PLANS)))
@@ -407,6 +434,7 @@ def draw_plan(
     draw = random.Random(f"idempotency {seed}")
     if seed >= FIRST_FRESH_SEED and draw.random() < IDEMPOTENCY_SHARE:
         plan = replace(plan, idempotency_ttl_ms=draw.choice([1_000, 4_000, DAY_MS, DAY_MS]))
+    plan = _with_shutdowns(plan) if seed >= FIRST_FRESH_SEED else plan
     return with_caches(plan) if caches else plan
 
 
@@ -428,6 +456,73 @@ def _draw_without_splits(seed: int, safety_ms: int, budget: str | None, *, plann
     return (
         with_quiescing(plan) if seed >= FIRST_DAMAGED_SEED and random.Random(f"sleep {seed}").random() < 0.3 else plan
     )
+
+
+def _with_shutdowns(plan: Plan) -> Plan:
+    """Returns the plan with a clean shutdown before some of its crashes."""
+    draw = random.Random(f"shutdowns {plan.seed}")
+    # Damage and copies count on a crash that happens at once, even if the node is paused.
+    share = 0 if plan.budget or plan.clones or plan.flips_node else draw.choice([0, 0.5])
+    faults = [
+        replace(each, kind=each.kind.replace("crash", "shut down"))
+        if each.kind in ("crash", "crash all", "crash leader") and draw.random() < share
+        else each
+        for each in plan.faults
+    ]
+    return replace(plan, faults=tuple(faults))
+
+
+def filling_disks(seed: int, workload: str = "") -> Plan:
+    """Returns a plan in which one of `workloads.small_disks` fills the disks of three nodes, which crash and shut down."""
+    draw = random.Random(f"small disks {seed}")
+    drawn = draw.choice(["large calls"] * 4 + ["backlog", "large values"])
+    workload, plan, script = workload or drawn, targeted(seed, "failovers"), _Script(draw, 12_000)
+    kinds = ["crash", "crash all", "crash leader", "crash at write", "shut down", "shut down all", "isolate"]
+    kinds = draw.sample([*kinds, "slow disk", "lose state", "transfer leader"], 4)
+
+    def fault(at_ms: int, step: str = "") -> Fault:
+        node, for_ms = 0 if step else draw.randint(1, 3), draw.choice([10, 200, 2_000])
+        return Fault(at_ms, draw.choice(kinds), node, 0, for_ms, draw.choice(ENDS), draw.randrange(400), step)
+
+    script.every(draw.choice([0, 3_000, 8_000]), fault)
+    script.every(draw.choice([0, 5_000]), partial(fault, step="large call"))
+    settings = _scaled_down(with_settings(plan.settings, quiesce_after_ticks=draw.choice([0, 20])))
+    smallest = int(settings.storage.disk_free_bytes_min * draw.choice([3, 4, 5]))
+    factors = draw.sample(draw.choice([[1, 1, 1], [1, 1, 1], [1, 1.1, 1.2], [1, 1, 2], [1, 1.5, 1.5]]), 3)
+    return replace(
+        plan,
+        faults=tuple(sorted(script.faults, key=lambda fault: fault.at_ms)),
+        safety_ms=script.safety_ms,
+        settings=settings,
+        wal=WalConfig(*[size // SMALL_DISK_SCALE for size in astuple(WalConfig())]),
+        disk_bytes=tuple(int(smallest * factor) >> 12 << 12 for factor in factors),
+        hides_full_disks=False,
+        feature_level=NEWEST,
+        features=(*draw.choice([(), (), ("watch",), ("ttl",), ("lease",)]), workload),
+        shards=draw.choice([1, 1, 2]) if workload == "large calls" else 1,
+        delay_ms_max=1,
+        sync_ms_max=draw.choice([2, 10]),
+        task_ms_max=draw.choice([0, 5, 50]),
+        has_spare_memory=draw.random() < 0.7,
+        clients=1,
+        counters=draw.choice([0, 1]),
+        pause_ms_max=400,
+    )
+
+
+def _scaled_down(settings: EngineSettings) -> EngineSettings:
+    """Divides the settings that decide about disk space by `SMALL_DISK_SCALE`. An entry may still have thousands of
+    commands, which stands for a busy cluster with deeper trees.
+    """
+    names = (
+        (settings, "apply_bytes_per_turn retained_bytes_min backlog_bytes_max"),
+        (settings.storage, "disk_free_bytes_min segment_bytes memtable_bytes"),
+        (settings.storage, "log_bytes_max log_bytes_per_checkpoint trailing_log_bytes"),
+        (settings.raft, "uncommitted_bytes_max"),
+        (settings.limits, "step_records"),
+    )
+    sizes = {name: getattr(section, name) // SMALL_DISK_SCALE for section, words in names for name in words.split()}
+    return with_settings(settings, **sizes)
 
 
 def _with_lasting_fault(plan: Plan, fault: str) -> Plan:
@@ -1337,6 +1432,10 @@ def _draw_plan(seed: int, safety_ms: int) -> Plan:
         settings=_settings(draw, slow=max(delay_ms_max, sync_ms_max) > 200),
         safety_ms=safety_ms,
     )
+    if seed >= FIRST_FRESH_SEED:
+        fresh = random.Random(f"level {seed}")
+        level = BASE if fresh.random() < BASE_LEVEL_SHARE else NEWEST
+        plan = replace(plan, feature_level=level, hides_full_disks=fresh.random() < 0.5)
     if plan.degraded:
         # A sync on the loop takes no simulated time. And where the disk stays full, or hangs, the others must be a majority.
         settings = with_settings(plan.settings, sync_inline_below_us=-1)

@@ -19,5 +19,6 @@ Workloads for one feature, each with its own invariants:
 - `replica_count`: the same, while the replica count changes.
 - `splits`: shards that are split, and clients with old shard maps.
 - `client_cache`: caching clients, and writers of the keys that they cache.
+- `small_disks`: clients that fill the disks, and then delete everything.
 - `all_shards`: backups, flushes, counts and range deletes, which meet those splits.
 """

@@ -38,6 +38,9 @@ class Feature:
         """Starts the feature's clients. The cluster exists by then."""
         raise NotImplementedError
 
+    def recover(self) -> None:
+        """Undoes whatever the clients have done that rightly stops writes. It is called before the liveness phase."""
+
     def unfinished(self) -> list[str]:
         """Returns what must still happen after the clients have stopped and all faults have ended. It is polled until
         it is empty.

@@ -26,6 +26,8 @@ from tests.simulation.workloads.redis_collections import (
 )
 from tests.simulation.workloads.replica_count import ReplicaCountWorkload
 from tests.simulation.workloads.senders import SenderWorkload
+from tests.simulation.workloads.small_disks.caches import BacklogWorkload, LargeValueWorkload
+from tests.simulation.workloads.small_disks.large_calls import LargeCallWorkload
 from tests.simulation.workloads.splits import SplitWorkload
 from tests.simulation.workloads.watches import WatchWorkload
 
@@ -55,6 +57,12 @@ ALL_SHARDS_FEATURES: dict[str, type[Feature]] = {
     "range": RangeWorkload,
 }
 """The workloads whose calls involve all shards. Seeds with splits draw them, and some others."""
+SMALL_DISK_FEATURES: dict[str, type[Feature]] = {
+    "large calls": LargeCallWorkload,
+    "backlog": BacklogWorkload,
+    "large values": LargeValueWorkload,
+}
+"""The workloads that fill small disks. Each plan with such disks names one."""
 
 
 def features_of(plan: Plan) -> list[type[Feature]]:
@@ -75,7 +83,7 @@ def features_of(plan: Plan) -> list[type[Feature]]:
         operator = ReplicaCountWorkload if plan.changes_replica_count else JobWorkload
         return [operator, *features_of(replace(plan, planner=False))[-1:]]
     if plan.features is not None:
-        return [(FEATURES | REDIS_FEATURES | ALL_SHARDS_FEATURES)[name] for name in plan.features]
+        return [(FEATURES | REDIS_FEATURES | ALL_SHARDS_FEATURES | SMALL_DISK_FEATURES)[name] for name in plan.features]
     drawn = _draw(FEATURES, plan.seed)
     redis = random.Random(f"redis feature {plan.seed}")
     if plan.seed >= FIRST_FRESH_SEED and redis.random() < SHARE:

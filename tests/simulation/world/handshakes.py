@@ -23,7 +23,7 @@ from raftcache.transport.handshake import NEVER_SEEN, ConnectionPurpose, HelloRe
 from raftcache.transport.local_node import LocalNode, PeerSettings
 from tests.framework.fakes.background import run_inline
 from tests.framework.fakes.disk import SimulatedDisk
-from tests.simulation.world.constants import DATA, WAL
+from tests.simulation.world.constants import DATA
 
 if TYPE_CHECKING:
     from tests.simulation.world.nodes import SimulatedNode
@@ -120,7 +120,7 @@ def all_know_better(copy: SimulatedDisk, node: SimulatedNode) -> bool:
     """
     try:
         data = _opened(copy, node.node)
-        data.open_log(WAL, fatal=node.fatal)
+        data.open_log(node.world.plan.wal, fatal=node.fatal)
         others = [other for other in node.world.nodes.values() if other is not node]
         known = [_opened(other.disk, other.node).peer_progress().get(node.node, NEVER_SEEN) for other in others]
     except Corruption:

@@ -2,7 +2,8 @@
 
 Rules of this file:
 - a process ends by itself (`fatal`), at a chosen disk operation or message (`disk.crash_at`, `armed`), or by a fault;
-- it ends in one of the ways in `plan.ENDS`. A process that ends *itself* counts as killed: the page cache survives;
+- it ends in one of the ways in `plan.ENDS`. A process that ends *itself* counts as killed: the page cache survives.
+  So does one that has shut down cleanly;
 - it is restarted after a while, as by a supervisor, again and again until it starts.
 """
 
@@ -34,9 +35,10 @@ from tests.framework.fakes.observer import NoObserver
 from tests.framework.fakes.page_cache import SimulatedPageCache
 from tests.framework.fakes.state import simulated_state_store
 from tests.simulation.checkers.checkpoints import CheckedEngine, CheckpointChecker
+from tests.simulation.checkers.disk_space import DiskSpaceChecker
 from tests.simulation.checkers.quiescence import QuiescenceChecker
 from tests.simulation.faults.plan import Extremes
-from tests.simulation.world.constants import DATA, PORT_BASE, WAL
+from tests.simulation.world.constants import DATA, PORT_BASE
 from tests.simulation.world.event_kinds import EventKind
 from tests.simulation.world.handshakes import Handshakes
 from tests.simulation.world.network import SimulatedNetwork
@@ -47,6 +49,7 @@ if TYPE_CHECKING:
 
 RESTART_MS = 300
 """The delay before a process that ended itself is restarted."""
+LARGE_DISK_BYTES = 1 << 40
 
 
 SLOW_SYNC_NS = 30 * NS_PER_MS
@@ -130,7 +133,10 @@ class SimulatedNode:
         self.world = world
         self.node = node
         self.port = PORT_BASE + node
-        self.disk = SimulatedDisk(random.Random(f"disk {world.seed} {node}"))
+        self.disk_bytes = world.plan.disk_bytes[node - 1] if world.plan.disk_bytes else LARGE_DISK_BYTES
+        """The size of the disk. A fault may lower `disk.capacity_bytes` below it."""
+        self.disk = SimulatedDisk(random.Random(f"disk {world.seed} {node}"), capacity_bytes=self.disk_bytes)
+        self.disk_space = DiskSpaceChecker(self)
         self.disk.crash_error = Crashed
         self.disk.journals = bool(world.plan.budget)
         self.checkpoints = CheckpointChecker(self)
@@ -148,8 +154,8 @@ class SimulatedNode:
         self.random = random.Random(f"node {world.seed} {node}")
         self.paused_until = 0
         self.disk_slow_until = 0
-        self.free_bytes = 1 << 40
-        """The free disk space that the node measures, whatever the capacity of `disk`."""
+        self.reported_free_bytes: int | None = None
+        """The free space that a fault makes the node measure, whatever its files take."""
         self.ends_how, self.ends_for_ms = "kill", RESTART_MS
         """How the process ends when `Crashed` is raised, and for how long it then stays down."""
         self.armed, self.armed_skip = "", 0
@@ -183,6 +189,14 @@ class SimulatedNode:
         """The running engine, if there is one."""
         return self.server.engine if self.server is not None else None
 
+    def free_bytes(self) -> int:
+        """Returns the free disk space as the node measures it."""
+        if self.reported_free_bytes is not None:
+            return self.reported_free_bytes
+        if self.world.plan.hides_full_disks:
+            return self.disk_bytes - self.disk.used_bytes()
+        return self.disk.free_bytes(DATA)
+
     def has_work(self) -> bool:
         """Returns whether an iteration of the engine's loop would have something to do now."""
         engine = self.engine
@@ -199,7 +213,7 @@ class SimulatedNode:
             self.disk, DATA, process_id=self.generation, new_node_id=lambda: self.node, draw_boot_id=self._draw_boot_id
         )
         self.handshakes = Handshakes(self, data) if world.plan.clones else None
-        home = DiskNodeFiles(self.disk, data, WAL, self.fatal)
+        home = DiskNodeFiles(self.disk, data, world.plan.wal, self.fatal)
         scheduler = _Scheduler(self)
         address = f"127.0.0.1:{self.port}"
         make_random = Extremes if world.plan.extremes else random.Random
@@ -216,7 +230,7 @@ class SimulatedNode:
             open_state=lambda replica, shard: self._state_store(data.replica_directory(replica), scheduler),
             cpu_ns=lambda: 0,
             memory_free=lambda: 1 << 40,
-            disk_free=lambda: self.free_bytes,
+            disk_free=self.free_bytes,
             fatal=self.fatal,
             observer=observer,
         )
@@ -237,6 +251,7 @@ class SimulatedNode:
             directory,
             disk=self.disk,
             post=post,
+            free_bytes_min=0 if self.world.plan.hides_full_disks else self.world.settings.storage.disk_free_bytes_min,
             engine=CheckedEngine(self),
             background=background,
             page_cache=self.page_cache,
@@ -249,6 +264,13 @@ class SimulatedNode:
         # The process ends itself, so the machine keeps its page cache, whatever fault was planned.
         self.ends_how, self.ends_for_ms = "kill", RESTART_MS
         raise Crashed(reason)
+
+    def shut_down(self, how: str, for_ms: int) -> NoReturn:
+        """Closes the engine as after SIGTERM, and ends the process. It must be called in an event of this node."""
+        self.ends_how, self.ends_for_ms = how, for_ms
+        if self.engine is not None:
+            self.engine.close()
+        raise Crashed("it has shut down")
 
     def end(self, reason: str, how: str, for_ms: int) -> None:
         """Ends the process in the way `how` (one of `plan.ENDS`), and schedules a restart after `for_ms`."""
@@ -328,23 +350,22 @@ class SimulatedNode:
         self.restart()
 
     def free_disk(self) -> None:
-        """Lifts the disk's limit on space, unless the plan makes this disk permanently full."""
-        self.disk.capacity_bytes = self.disk.used_bytes() if self.degraded == "full disk" else None
+        """Gives the disk its whole size back, unless the plan makes this disk permanently full."""
+        self.disk.capacity_bytes = self.disk.used_bytes() if self.degraded == "full disk" else self.disk_bytes
 
     @contextmanager
     def offered(self, shard: ShardId, size: int) -> Iterator[None]:
         """Wraps the offer of a snapshot. If the plan says so, it fits only in the place of the replica's database."""
-        world, before = self.world, self.free_bytes
+        world, before = self.world, self.reported_free_bytes
         replica = self.engine.local(shard) if self.engine is not None else None
         if replica is not None and world.now_ns < world.plan.no_room_until_ms * NS_PER_MS:
             if replica.state.file_bytes():
-                self.free_bytes = world.settings.storage.disk_free_bytes_min // 4 + size - 1
-            for on_step in world.splits.on_step:
-                on_step("offered" if self.free_bytes != before else "receiving", self)
+                self.reported_free_bytes = world.settings.storage.disk_free_bytes_min // 4 + size - 1
+            world.reach_step("offered" if self.reported_free_bytes != before else "receiving", self)
         try:
             yield
         finally:
-            self.free_bytes = before
+            self.reported_free_bytes = before
 
     def _tick_later(self, delay_ns: int) -> None:
         self.world.after(delay_ns, self._tick, kind=EventKind.TICK, node=self)
@@ -359,6 +380,7 @@ class SimulatedNode:
         if self.server is not None and self.server.engine is not None:
             self._quiescence.check(self.server.engine)
             self.world.caches.on_tick(self)
+            self.disk_space.on_tick()
             self.server.engine.tick()
 
     def hears(self, speaker: SimulatedNode, process: int) -> bool:
@@ -377,6 +399,8 @@ class _Scheduler:
     def __init__(self, owner: SimulatedNode) -> None:
         self._owner = owner
         self._world = owner.world
+        self._blocking: list[Callable[[], None]] = []
+        """The blocking work that has not run yet."""
 
     def call_soon(self, function: Callable[[], None]) -> None:
         owner, world = self._owner, self._world
@@ -390,7 +414,9 @@ class _Scheduler:
         world.after(delay_ns, function, kind=kind, node=owner)
 
     def wait(self) -> None:
-        """Does nothing. Only a clean shutdown waits for blocking work, and simulated nodes always crash."""
+        """Does all blocking work now. Only a clean shutdown calls it, so the continuations never run."""
+        while self._blocking:
+            self._blocking.pop(0)()
 
     def run_task(self, name: str, run: Callable[[], None]) -> None:
         """Runs a state's background task called `name` after a random delay, and as slowly as the disk is."""
@@ -406,9 +432,11 @@ class _Scheduler:
             if owner.degraded == "hanging disk" and world.healed:
                 world.after(HANGS_ON_NS, run, kind=EventKind.DISK, node=owner)
                 return
+            self._blocking.remove(work)
             work()
             self.call_soon(done)
 
+        self._blocking.append(work)
         slowest_ms = 2 if owner.node in world.healed else world.plan.sync_ms_max
         delay_ns = 1 + int(world.random.random() * slowest_ms * NS_PER_MS)
         if owner.degraded == "slow disk":

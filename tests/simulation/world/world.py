@@ -105,8 +105,11 @@ class World:
         self.redis_settings: RedisSection | None = None
         """The settings of the nodes' Redis servers, which a workload sets before the start. With None there are none."""
         self.page_bytes = random.Random(f"pages {seed}").choice([64, 200, 900])
-        self.step_records = random.Random(f"steps {seed}").choice([1, 1, 3, 2048])
         """The size of the pages of Redis collections. Small ones make deep trees."""
+        self.step_records = random.Random(f"steps {seed}").choice([1, 1, 3, 2048])
+        if self.plan.disk_bytes:
+            limits = self.settings.limits
+            self.page_bytes, self.step_records = limits.collection_page_bytes, limits.step_records
         self.cuts: dict[tuple[NodeId, NodeId], int] = {}
         """Directed links that are cut, and how many faults cut each."""
         self.slow: dict[tuple[NodeId, NodeId], int] = {}
@@ -224,6 +227,11 @@ class World:
         """Adds a note to the timeline, if one is being drawn."""
         if self.lanes is not None:
             self.lanes.add(self.now_ns, node, text)
+
+    def reach_step(self, step: str, node: SimulatedNode) -> None:
+        """Triggers the faults that wait for `step`, which `node` has just reached; see `Fault.step`."""
+        for on_step in self.splits.on_step:
+            on_step(step, node)
 
     def trace(self, data: bytes) -> None:
         """Adds bytes that a client was sent to the trace hash."""
@@ -365,7 +373,7 @@ class World:
             node.start()
         first = [node for node in self.nodes.values() if node.node <= self.plan.nodes]
         entries = [node.server.entry for node in first if node.server is not None]
-        plan = initial_metadata(self.cluster, entries, self.plan.shards)
+        plan = initial_metadata(self.cluster, entries, self.plan.shards, feature_level=self.plan.feature_level)
         plan = replace(plan, settings=self.plan.cluster_settings(), auth=self.auth)
         self.splits.start(plan)
         for node in first:

@@ -210,8 +210,7 @@ class NamespaceWorkload(SequentialWorkload):
             return
         yield from self._fill(COPY, keys, pinned=not is_pinned(original.number))
         copy, _ = yield from self._call(partial(look_up, COPY))
-        for on_step in self.world.splits.on_step:
-            on_step("renaming", (yield from self.member()))
+        self.world.reach_step("renaming", (yield from self.member()))
         self.later(300, lambda: setattr(self, "_is_writing", True))
         yield from self._call(
             lambda node: NamespaceAdmin(node).replace(

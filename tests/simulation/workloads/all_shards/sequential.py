@@ -76,6 +76,10 @@ class SequentialWorkload(Feature):
 
     def redis(self, database: int, command: bytes, user: str = "root") -> Steps:
         """Sends a command to a random node, and returns its reply. An error or a lost connection gives an exception."""
+        return (yield from self.redis_pipeline(database, [command + b"\r\n"], user))
+
+    def redis_pipeline(self, database: int, commands: list[bytes], user: str = "root") -> Steps:
+        """Does `redis` for several encoded commands, and returns the first error or else the last reply."""
         node, reader, replies = (yield from self.member()), hiredis.Reader(), []
 
         def send(done: Done) -> None:
@@ -83,12 +87,13 @@ class SequentialWorkload(Feature):
                 reader.feed(data)
                 while (reply := reader.gets()) is not False:
                     replies.append(reply)
-                if not data or len(replies) == 2:
+                if not data or len(replies) > len(commands):
                     socket.hang_up(abruptly=True)
-                    done(replies[1] if data and replies[0] == b"OK" else ConnectionError())
+                    errors = (each for each in replies if isinstance(each, hiredis.ReplyError))
+                    done(next(errors, replies[-1]) if data and replies[0] == b"OK" else ConnectionError())
 
             socket = SimulatedSocket(node.redis, on_data, user)
-            socket.send(b"SELECT %d\r\n%b\r\n" % (database, command))
+            socket.send(b"SELECT %d\r\n%b" % (database, b"".join(commands)))
 
         return (yield send)
 
