@@ -123,6 +123,7 @@ from raftcache.shard.routing.router import Router
 from raftcache.shard.split.split_copy import SplitCopy
 from raftcache.shard.split.splitter import Splitter
 from raftcache.shard.state import snapshot_space
+from raftcache.shard.state.checkpoint_space import CheckpointSpace
 from raftcache.shard.state.checkpoints import Checkpointer
 from raftcache.shard.state.flusher import Flusher
 from raftcache.shard.state.snapshots import SnapshotTransfers
@@ -165,7 +166,7 @@ from raftcache.statemachine.operations import (
 from raftcache.statemachine.split import SplitCopyBatch, open_commands
 from raftcache.statemachine.tables import leases, sessions
 from raftcache.statemachine.tables.keys import NO_PAUSE, KeyTable
-from raftcache.statemachine.tables.meta import ShardPhase, SlotOwnership
+from raftcache.statemachine.tables.meta import EntryProgress, ShardPhase, SlotOwnership
 from raftcache.statemachine.tables.namespace_table import NamespaceTable
 from raftcache.statemachine.tables.namespaces import ANY_EPOCH
 from raftcache.statemachine.tables.sessions import SessionTable, ShardSession
@@ -2258,6 +2259,25 @@ def inline_sync_beside_a_read(patch: Patches) -> None:
 @_bug("a disk that has hung is synced on the event loop again", "a hung disk must not stop the heartbeats", "tests")
 def inline_sync_after_a_hang(patch: Patches) -> None:
     patch.set(LogLatency, "hung_recently", lambda self: False)
+
+
+# --- Disk space -------------------------------------------------------------------------------------------------------
+
+
+@_bug("a replica continues to apply although its next checkpoint no longer fits", "release 0.5.0", "large calls")
+def never_pauses_for_a_checkpoint(patch: Patches) -> None:
+    def maybe_pause(self: CheckpointSpace, replica: Replica, *, can_checkpoint: bool) -> bool:
+        return original(self, replica, can_checkpoint=False)
+
+    original = patch.set(CheckpointSpace, "maybe_pause", maybe_pause)
+
+
+@_bug("a partly stored entry is applied again from its start", "Raft §5.4.3: equal states", "interrupted entries")
+def entry_progress_ignored(patch: Patches) -> None:
+    def restore(self: EntryApplier, progress: EntryProgress) -> None:
+        original(self, EntryProgress(0))
+
+    original = patch.set(EntryApplier, "restore", restore)
 
 
 # --- Lost writes ------------------------------------------------------------------------------------------------------

@@ -20,13 +20,14 @@ import marshal
 from bisect import bisect_right
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from itertools import accumulate
+from itertools import accumulate, islice
 from operator import attrgetter
 from struct import Struct
 from zlib import crc32
 
 from raftcache.statemachine.model import footprint
 from raftcache.storage.fs.disk import DiskFile
+from raftcache.storage.lmdb.records import _packing_order
 from tests.framework.fakes.records import MemoryRecords
 from tests.framework.fakes.state import PAGE_BYTES as SECTOR_BYTES
 from tests.framework.fakes.state import ROOT, Extent, Leaf, PagedDatabase, encode, read_extent
@@ -164,6 +165,24 @@ class TreeDatabase(PagedDatabase):
     def copy_bytes(self) -> int:
         return self.live_bytes
 
+    def repack(self, lo: bytes, hi: bytes, records_max: int, bytes_max: int) -> bytes:
+        records: Leaf = {}
+        following = hi
+        for key, value in islice(MemoryRecords.scan(self.records, lo, hi), records_max):
+            following, bytes_max = key + b"\0", bytes_max - len(value)
+            if _record_bytes(key, value) <= footprint.INLINE_BYTES_MAX:
+                records[key] = value
+            if bytes_max <= 0:
+                break
+        # LMDB tries it, and aborts unless it gains a page. The model predicts that.
+        leaves = [page for page in _walk(self._top) if not page.records.keys().isdisjoint(records)]
+        if sum([leaf.size for leaf in leaves]) < (len(leaves) - 1) * CONTENT_BYTES * 0.6:
+            for key in records:
+                self._set(key, None)
+            for key, value in _packing_order(list(records.items())):
+                self.records.put(key, value)
+        return following
+
     def _load(self, root: bytes) -> tuple[list[Extent], Leaf]:
         self._head = ROOT.unpack(root)[1:]
         self._top, file_bytes = _read_commit(self.file, root)
@@ -175,11 +194,7 @@ class TreeDatabase(PagedDatabase):
 
     def _write_changes(self, keys: list[bytes]) -> Extent:
         for key in keys:
-            self._update(self._top, key, MemoryRecords.get(self.records, key))
-            if len(parts := self._top.split(key)) > 1:
-                self._top = _Page(b"", children=parts).measure()
-            elif len(self._top.children) == 1:
-                self._top = self._top.children[0]
+            self._set(key, MemoryRecords.get(self.records, key))
         link = _pack([_store(self._top, self._write)])
         # Each commit of LMDB also rewrites its free list: one page, or about three if the list needs a branch. The head
         # stands for the first of them.
@@ -189,6 +204,13 @@ class TreeDatabase(PagedDatabase):
             self._release(self._head)
         self._head = self._write(encode((link, self.file_bytes)))
         return self._head
+
+    def _set(self, key: bytes, value: bytes | None) -> None:
+        self._update(self._top, key, value)
+        if len(parts := self._top.split(key)) > 1:
+            self._top = _Page(b"", children=parts).measure()
+        elif len(self._top.children) == 1:
+            self._top = self._top.children[0]
 
     def _update(self, page: _Page, key: bytes, value: bytes | None) -> None:
         """Puts or deletes a record below `page`, which the caller must then split or merge if necessary."""

@@ -246,7 +246,10 @@ class PagedEngine:
         return database.file_bytes - database.live_bytes
 
     def repack(self, lo: bytes, hi: bytes, *, records_max: int, bytes_max: int) -> bytes:
-        return hi  # A leaf takes only the pages that its records need.
+        self.flush()
+        following = self._require_open().repack(lo, hi, records_max, bytes_max)
+        self.flush()
+        return following
 
     def is_fragmented(self) -> bool:
         return self.unused_bytes() >= self.profile.waste_bytes_min + self.profile.waste_per_live_byte * self.space()[0]
@@ -455,6 +458,10 @@ class PagedDatabase:
         self.file.pwrite(root, 0)
         self.root, self.last_commit = root, self.last_commit + 1
         self.records.flush()
+
+    def repack(self, lo: bytes, hi: bytes, records_max: int, bytes_max: int) -> bytes:
+        """Does `PagedEngine.repack`, except for the commit."""
+        return hi  # A leaf takes only the pages that its records need.
 
     def revert_leaf(self, draw: Random) -> tuple[int, bytes] | None:
         """Does `PagedEngine.lose_write`. A leaf with uncommitted writes is not read from the disk, and so is spared."""

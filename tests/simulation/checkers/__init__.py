@@ -2,8 +2,7 @@
 
 - `invariants`: Raft's safety and the durability of votes and acknowledgements, checked after every event.
 - `durability`: what a power cut at this moment would leave on a node's disk.
-- `checkpoints`: a checkpoint is whole and stays so, and no damaged or refused state is opened.
-- `disk_space`: a node with a small disk can always take a checkpoint.
+- `checkpoints`: a checkpoint fits on its disk, is whole and stays so, and no damaged or refused state is opened.
 - `discards`: nothing depends on a state that is deleted to make room for a snapshot.
 - `change_feed`: a replica's change notifications agree with its records.
 - `limits`: queues, caches and the log stay within their limits.

@@ -6,6 +6,7 @@
     unverified state    a damaged commit is never opened
     refused state       a refused database is never opened again
     retained bytes      only the checkpoint and background work retain commits, and an overdue checkpoint is taken
+    checkpoint space    on a small disk, no commit runs out of space, and checkpoints continue while it is full
 
 `liveness` checks that a shard recovers from the loss of a state.
 """
@@ -18,21 +19,26 @@ from collections.abc import Iterator
 from contextlib import closing, suppress
 from typing import TYPE_CHECKING
 
+from raftcache.clock import NS_PER_MS
 from raftcache.errors import Corruption
 from raftcache.ids import ReplicaId
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.state.headroom import RETAINED_DIVISOR
+from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.records import Records
+from raftcache.statemachine.tables.meta import STATE_KEY, AppliedState, EntryProgress
 from raftcache.storage.fs.background import BackgroundTask
 from raftcache.storage.fs.disk import parent_of
 from raftcache.storage.fs.mirrored import unseal
 from raftcache.storage.state.engine import StateLost
 from raftcache.storage.state.manifest import DATA_FILE, MANIFEST_FILE, CheckpointManifest, manifest_paths, read_manifest
-from tests.framework.fakes.state import PagedEngine, PagedVerifier, pages_of, read_commit
+from tests.framework.fakes.state import PagedEngine, PagedRetainedCommit, PagedVerifier, pages_of, read_commit
 
 if TYPE_CHECKING:
     from tests.simulation.world.nodes import SimulatedNode
 
+CHECKPOINT_MS = 15_000
+"""Three times the interval at which replicas take checkpoints on a full disk."""
 LARGE_STATES_VERIFIED = 0.03
 """The share of the checkpoints that are verified where clients fill the disks. They take hundreds, of megabytes each."""
 
@@ -45,6 +51,8 @@ class CheckpointChecker:
         """The paths of the database files that their replicas have refused."""
         self.refusals_in_doubt: set[str] = set()
         """Those whose refusal the disk has failed to sync, so that a restart may find it or not."""
+        self.mid_entry_commits: set[tuple[str, bytes]] = set()
+        """The replica's directory and the root of each retained commit that includes a part of an entry."""
         self._node = node
         self._database = node.world.plan.engine_profile().database
         self._manifests: dict[bytes, CheckpointManifest | None] = {}
@@ -73,6 +81,9 @@ class CheckpointChecker:
         manifest = self._decode(disk.content(f"{path}.tmp"))
         if manifest is None or manifest.refused or self._was_damaged(directory):
             return
+        if (directory, manifest.checkpoint.root) in self.mid_entry_commits:
+            self._node.world.checker.count("checkpoints inside an entry")
+            self._node.world.reach_step("mid-entry checkpoint", self._node)
         if self._node.world.plan.disk_bytes and self._node.world.random.random() > LARGE_STATES_VERIFIED:
             return
         self._node.world.checker.count("manifests checked")
@@ -180,6 +191,44 @@ class CheckpointChecker:
         return self._pages[path, root]
 
 
+class DiskSpaceChecker:
+    """Checks that one node always has space for a checkpoint. It applies to small disks, which no fault fills."""
+
+    def __init__(self, node: SimulatedNode) -> None:
+        self._node = node
+        self._awaited: dict[StateMachine, tuple[int, int]] = {}
+        """For each state, an index that it had applied while the disk was full, and when."""
+
+    def on_commit_without_space(self) -> None:
+        """Is called when a commit of a database has failed with ENOSPC."""
+        if self._node.world.plan.disk_bytes:
+            self._fail("a commit has run out of space")
+
+    def on_tick(self) -> None:
+        """Checks that no replica has waited too long for a checkpoint."""
+        node, world = self._node, self._node.world
+        before, self._awaited = self._awaited, {}
+        if not world.plan.disk_bytes or node.free_bytes() >= world.settings.storage.disk_free_bytes_min:
+            return
+        for replica in node.engine.replicas.values():
+            if (machine := replica.machine) is None or (checkpoint := replica.state.newest()) is None:
+                continue
+            index, since_ns = before.get(machine, (machine.applied_index, world.now_ns))
+            if checkpoint.index < index:
+                self._awaited[machine] = index, since_ns
+                if world.now_ns - since_ns > CHECKPOINT_MS * NS_PER_MS:
+                    self._fail(f"shard {replica.shard} has had no checkpoint of entry {index} for {CHECKPOINT_MS} ms")
+
+    def _fail(self, text: str) -> None:
+        self._node.checkpoints.fail("checkpoint space", f"{text}; {self._node.free_bytes()} bytes are free")
+
+
+def _is_mid_entry(records: Records) -> bool:
+    """Returns whether the records are a flushed state that includes a part of an entry."""
+    record = records.get(STATE_KEY)
+    return record is not None and isinstance(AppliedState.decode(record).entry_progress, EntryProgress)
+
+
 class CheckedEngine(PagedEngine):
     """A simulated storage engine that reports to its node's `CheckpointChecker` what it opens and writes."""
 
@@ -195,10 +244,20 @@ class CheckedEngine(PagedEngine):
         if f"{directory}/{DATA_FILE}" in self._checker.refused:
             self._checker.fail("refused state", f"{directory} is opened again")
         try:
-            return super().open(directory, root)
+            records = super().open(directory, root)
         except StateLost as error:
             self._checker.fail("unverified state", error.message)
             raise
+        if _is_mid_entry(records):
+            is_own = (parent_of(directory), root) in self._checker.mid_entry_commits
+            self._node.world.checker.count(f"{'restarts' if is_own else 'snapshots'} inside an entry")
+        return records
+
+    def retain_commit(self) -> PagedRetainedCommit:
+        database = self._require_open()
+        if _is_mid_entry(database.records):
+            self._checker.mid_entry_commits.add((parent_of(parent_of(database.path)), database.root))
+        return super().retain_commit()
 
     def flush(self) -> None:
         self._protected = None

@@ -135,6 +135,10 @@ def _do(world: World, fault: Fault) -> None:
         case "shut down all":
             for each in world.reachable():
                 _do_to(each, replace(fault, kind="shut down"))
+        case "refuse other state":
+            # It hits the same node each time, so that a majority keeps its states.
+            if (victim := world.nodes[NodeId(world.plan.flips_node)]) is not node and victim.server is not None:
+                _do_to(victim, replace(fault, kind="refuse state"))
         case "lose" if node is not None:
             node.held_down, node.lost_ns = True, max(1, world.now_ns)
             if node.server is not None:

@@ -94,6 +94,7 @@ LASTING_SHARE = 0.5
 NO_ROOM_SHARE = 0.4
 BASE_LEVEL_SHARE = 0.15
 """The share of the fresh seeds whose cluster has not raised its feature level."""
+MID_ENTRY_SHARE = 0.3
 SMALL_DISK_SHARE = 0.04
 """The share of the fresh seeds that fill small disks. Each takes several times as long as another seed."""
 SMALL_DISK_SCALE = 64
@@ -162,7 +163,8 @@ class Fault:
     """One of `SPLIT_STEPS`, if the fault waits from `at_ms` on until a split reaches that step. Without a `node`, it then
     hits the node that has reached it. With "renaming" it waits for the last step of a conversion. With "offered" it
     waits until a node lacks the room for a snapshot, and with "receiving" until it has made that room. With
-    "large call" it waits until a client of a small disk sends one.
+    "large call" it waits until a client of a small disk sends one, and with "mid-entry checkpoint" until a node
+    publishes a checkpoint that includes a part of an entry.
     """
 
     def __str__(self) -> str:
@@ -310,6 +312,8 @@ class Plan:
     """The size of each node's disk, if the disks are so small that clients fill them."""
     hides_full_disks: bool = True
     """Whether a fault fills a disk as a quota does: writes fail, although the node measures enough free space."""
+    mid_entry_pauses: float = 0.0
+    """The probability that a replica pauses for a checkpoint where an entry allows one, as if its disk were full."""
     wal: WalConfig = WAL
     faults: tuple[Fault, ...] = ()
     safety_ms: int = SAFETY_MS
@@ -434,6 +438,8 @@ def draw_plan(
     draw = random.Random(f"idempotency {seed}")
     if seed >= FIRST_FRESH_SEED and draw.random() < IDEMPOTENCY_SHARE:
         plan = replace(plan, idempotency_ttl_ms=draw.choice([1_000, 4_000, DAY_MS, DAY_MS]))
+    if seed >= FIRST_FRESH_SEED and random.Random(f"pauses {seed}").random() < MID_ENTRY_SHARE:
+        plan = with_mid_entry_checkpoints(plan)
     plan = _with_shutdowns(plan) if seed >= FIRST_FRESH_SEED else plan
     return with_caches(plan) if caches else plan
 
@@ -472,6 +478,25 @@ def _with_shutdowns(plan: Plan) -> Plan:
     return replace(plan, faults=tuple(faults))
 
 
+def with_mid_entry_checkpoints(plan: Plan) -> Plan:
+    """Returns the plan with checkpoints inside entries, and with replicas that restart from them."""
+    draw = random.Random(f"mid-entry {plan.seed}")
+    script = _Script(draw, plan.safety_ms, list(plan.faults))
+    _aim_at_mid_entry_checkpoints(script, 1_000, with_snapshots=False)
+    faults = tuple(sorted(script.faults, key=lambda fault: fault.at_ms))
+    return replace(plan, faults=faults, mid_entry_pauses=draw.choice([0.02, 0.2]))
+
+
+def _aim_at_mid_entry_checkpoints(script: _Script, mean_ms: int, *, with_snapshots: bool) -> None:
+    """Adds faults after which a replica loads such a checkpoint. `with_snapshots` needs a plan with a `flips_node`."""
+    draw = script.draw
+    kinds = ["crash", "crash all", "shut down", "lose state", *["refuse other state"] * 2 * with_snapshots]
+    script.every(
+        mean_ms,
+        lambda t: Fault(t, draw.choice(kinds), for_ms=10, how=draw.choice(ENDS), number=1, step="mid-entry checkpoint"),
+    )
+
+
 def filling_disks(seed: int, workload: str = "") -> Plan:
     """Returns a plan in which one of `workloads.small_disks` fills the disks of three nodes, which crash and shut down."""
     draw = random.Random(f"small disks {seed}")
@@ -486,6 +511,7 @@ def filling_disks(seed: int, workload: str = "") -> Plan:
 
     script.every(draw.choice([0, 3_000, 8_000]), fault)
     script.every(draw.choice([0, 5_000]), partial(fault, step="large call"))
+    _aim_at_mid_entry_checkpoints(script, draw.choice([0, 3_000, 6_000]), with_snapshots=True)
     settings = _scaled_down(with_settings(plan.settings, quiesce_after_ticks=draw.choice([0, 20])))
     smallest = int(settings.storage.disk_free_bytes_min * draw.choice([3, 4, 5]))
     factors = draw.sample(draw.choice([[1, 1, 1], [1, 1, 1], [1, 1.1, 1.2], [1, 1, 2], [1, 1.5, 1.5]]), 3)
@@ -497,6 +523,7 @@ def filling_disks(seed: int, workload: str = "") -> Plan:
         wal=WalConfig(*[size // SMALL_DISK_SCALE for size in astuple(WalConfig())]),
         disk_bytes=tuple(int(smallest * factor) >> 12 << 12 for factor in factors),
         hides_full_disks=False,
+        flips_node=draw.randint(1, 3),
         feature_level=NEWEST,
         features=(*draw.choice([(), (), ("watch",), ("ttl",), ("lease",)]), workload),
         shards=draw.choice([1, 1, 2]) if workload == "large calls" else 1,
@@ -1204,6 +1231,15 @@ def _one_feature(plan: Plan, script: _Script, *, feature: str) -> Plan:
     return replace(plan, features=(feature,), shards=2, clients=0, delay_ms_max=draw.choice([10, 30]))
 
 
+def _interrupted_entries(plan: Plan, script: _Script) -> Plan:
+    """Replicas restart from checkpoints inside entries and send them as snapshots, while feature workloads run."""
+    draw = script.draw
+    _aim_at_mid_entry_checkpoints(script, 600, with_snapshots=True)
+    features = draw.choice([("hash",), ("queue",), ("watch", "ttl"), ("lease", "lock"), ("backup", "evict")])
+    plan = replace(plan, features=features, counters=1, pipelines=1, sync_ms_max=20, task_ms_max=draw.choice([0, 5]))
+    return replace(plan, feature_level=NEWEST, mid_entry_pauses=0.1, flips_node=draw.randint(1, 3))
+
+
 SHORT_MEMORY_BYTES = EngineSettings().memory_reserve_bytes + PROCESS_BYTES + 4_000
 """A memory limit that leaves space for 18 keys with an eviction order."""
 
@@ -1256,6 +1292,7 @@ TARGETED_PLANS: dict[str, Callable[[Plan, _Script], Plan]] = {
     "one sender": _one_sender,
     "failing sender": _failing_sender,
     "late copies": _late_copies,
+    "interrupted entries": _interrupted_entries,
     "short memory": _short_memory,
     **{name: partial(_one_feature, feature=name) for name in ("quota", "evict", "ttl", "watch", "lease", "lock")},
     **{name: partial(_one_feature, feature=name) for name in ("queue", "pop", "groups")},

@@ -24,6 +24,7 @@ from raftcache.node.engine import Engine
 from raftcache.node.node import Node
 from raftcache.server.node_files import DiskNodeFiles
 from raftcache.shard.env import Env
+from raftcache.shard.replica.replica import Replica
 from raftcache.shard.rpc.endpoint import RpcEndpoint
 from raftcache.storage.data_directory import DataDirectory
 from raftcache.storage.fs.background import do_nothing
@@ -34,8 +35,7 @@ from tests.framework.fakes.disk import SimulatedDisk
 from tests.framework.fakes.observer import NoObserver
 from tests.framework.fakes.page_cache import SimulatedPageCache
 from tests.framework.fakes.state import simulated_state_store
-from tests.simulation.checkers.checkpoints import CheckedEngine, CheckpointChecker
-from tests.simulation.checkers.disk_space import DiskSpaceChecker
+from tests.simulation.checkers.checkpoints import CheckedEngine, CheckpointChecker, DiskSpaceChecker
 from tests.simulation.checkers.quiescence import QuiescenceChecker
 from tests.simulation.faults.plan import Extremes
 from tests.simulation.world.constants import DATA, PORT_BASE
@@ -381,7 +381,14 @@ class SimulatedNode:
             self._quiescence.check(self.server.engine)
             self.world.caches.on_tick(self)
             self.disk_space.on_tick()
+            if plan.mid_entry_pauses:
+                self.server.engine.checkpoint_space._measure = self._draw_allowance
             self.server.engine.tick()
+
+    def _draw_allowance(self, replica: Replica) -> tuple[int, int]:
+        """Replaces `CheckpointSpace._measure`. With an allowance of 0, a replica asks again wherever it could flush."""
+        may_pause = replica.machine is not None and replica.machine.is_paused and not self.world.healed
+        return int(may_pause and self.random.random() < self.world.plan.mid_entry_pauses), 0
 
     def hears(self, speaker: SimulatedNode, process: int) -> bool:
         """Returns whether this node's handshake admits the process of `speaker` with the generation `process`."""
