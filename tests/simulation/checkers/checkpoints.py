@@ -268,7 +268,8 @@ class CheckedEngine(PagedEngine):
                 self._node.disk_space.on_commit_without_space()
             raise
         engine = self._node.engine
-        for replica in engine.replicas.values() if engine is not None else ():
+        # A shutdown cancels the tasks, and ends before their callbacks release the commits.
+        for replica in engine.replicas.values() if engine is not None and not engine._closed else ():
             tasks = len(replica.state._tasks._running) + len(replica.state.state_copies.streams)
             if replica.state._live is self and self.reference_count() > 1 + tasks:
                 self._checker.fail(

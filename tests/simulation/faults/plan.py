@@ -515,6 +515,9 @@ def filling_disks(seed: int, workload: str = "") -> Plan:
     settings = _scaled_down(with_settings(plan.settings, quiesce_after_ticks=draw.choice([0, 20])))
     smallest = int(settings.storage.disk_free_bytes_min * draw.choice([3, 4, 5]))
     factors = draw.sample(draw.choice([[1, 1, 1], [1, 1, 1], [1, 1.1, 1.2], [1, 1, 2], [1, 1.5, 1.5]]), 3)
+    if draw.random() < 0.3:
+        # This node returns to a full cluster, and needs a snapshot.
+        script.faults.append(Fault(draw.randrange(3_000, 9_000), "crash", draw.randint(1, 3), for_ms=5_000, how="cut"))
     return replace(
         plan,
         faults=tuple(sorted(script.faults, key=lambda fault: fault.at_ms)),

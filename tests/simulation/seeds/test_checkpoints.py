@@ -5,7 +5,7 @@ from functools import partial
 
 import pytest
 
-from tests.simulation.faults.plan import Fault, Plan, checkpointing, targeted
+from tests.simulation.faults.plan import Fault, Plan, checkpointing, filling_disks, targeted
 from tests.simulation.search import assert_caught, assert_passes_with
 from tests.simulation.zoo import BUGS
 
@@ -87,3 +87,35 @@ def test_a_refusal_counts_if_it_outlives_its_failed_sync() -> None:
         return replace(plan, faults=(Fault(refusal.at_ms - 1, "failed manifest sync", refusal.node), refusal))
 
     assert "states refused" not in assert_passes_with({"damaged states discarded"}, draw)
+
+
+@pytest.mark.slow
+def test_replicas_continue_from_checkpoints_inside_an_entry() -> None:
+    """Replicas stay equal when they restart from such a checkpoint, or receive it as a snapshot."""
+    events = {"restarts inside an entry", "snapshots inside an entry"}
+    assert_passes_with(events, partial(targeted, name="interrupted entries"), first_seed=3)
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+def test_repeating_a_part_of_an_entry_is_caught() -> None:
+    """A replica that ignores the stored progress of an entry ends up with another state."""
+    assert_caught(
+        "entry_progress_ignored", partial(targeted, name="interrupted entries"), by="state hashes", first_seed=3
+    )
+
+
+@pytest.mark.slow
+def test_full_disks_recover_from_a_large_delete() -> None:
+    """A large scattered delete always leaves space for a checkpoint, and writes resume once all keys are deleted."""
+    events = {"small disks: OOM", "small disks: large deletes", "small disks: recoveries"}
+    assert_passes_with(events, partial(filling_disks, workload="large calls"))
+
+
+@pytest.mark.long
+@pytest.mark.interpreted
+def test_applying_without_space_for_a_checkpoint_is_caught() -> None:
+    """A replica that never pauses fills its disk with copied pages."""
+    assert_caught(
+        "never_pauses_for_a_checkpoint", partial(filling_disks, workload="large calls"), by="checkpoint space"
+    )

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.simulation.faults.plan import targeted
+from tests.simulation.faults.plan import filling_disks, targeted
 from tests.simulation.search import assert_caught, assert_passes_with
 from tests.simulation.workloads.features import plan_with
 
@@ -17,6 +17,13 @@ def test_replicas_evict_alike_and_only_what_they_must() -> None:
 def test_a_cache_without_a_quota_evicts_only_what_does_not_fit() -> None:
     """Replicas evict alike for lack of memory, though their nodes know different reports."""
     assert_passes_with({"evictions applied": 21}, lambda seed: targeted(seed, "short memory"))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("workload", "event"), [("backlog", "OOM"), ("large values", "evictions")])
+def test_a_cache_on_small_disks_keeps_what_fits(workload: str, event: str) -> None:
+    """Permanent keys that are much larger or much smaller than the cached ones cause no needless eviction."""
+    assert_passes_with({f"small disks: {event}"}, lambda seed: filling_disks(seed, workload))
 
 
 @pytest.mark.long
