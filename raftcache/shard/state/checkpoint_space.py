@@ -17,6 +17,7 @@ reads are served. If that leaves it with data that would fit on the disk, it goe
 log again in short rounds.
 """
 
+from contextlib import suppress
 from typing import Final
 
 from raftcache.feature_level import MID_ENTRY_CHECKPOINTS
@@ -25,7 +26,7 @@ from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
 from raftcache.shard.raft_groups.ready_queue import ReadyQueue
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
-from raftcache.shard.raft_groups.space_guard import flush_bytes_max, has_room_to_flush, is_disk_starved, start_bytes
+from raftcache.shard.raft_groups.space_guard import flush_bytes_max, has_room_to_flush, start_bytes
 from raftcache.shard.replica.replica import Replica
 from raftcache.storage.state.store import StateLost
 
@@ -65,6 +66,22 @@ class CheckpointSpace:
         used, allowance = self._measure(replica)
         return used > allowance
 
+    def may_checkpoint(self, replica: Replica) -> bool:
+        """Returns whether the replica has room to flush, and need not keep its present checkpoint."""
+        return has_room_to_flush(self._env, replica) and not self.awaits_replay(replica)
+
+    def awaits_replay(self, replica: Replica) -> bool:
+        """Returns whether the replica must go back to its checkpoint, because the pages that it has copied since fill the
+        disk. A new checkpoint would make the file's size permanent, and the log would never get its space back.
+        """
+        if not self._is_nearly_starved():
+            return False
+        with suppress(StateLost):  # The replica meets the same error at its next step.
+            copied = min(replica.state.grown_bytes(), replica.state.retained_bytes())
+            reserve = self._env.settings.storage.disk_free_bytes_min
+            return copied >= reserve // 4 and self._replay_room_bytes(replica) > 0
+        return False
+
     def maybe_pause(self, replica: Replica, *, can_checkpoint: bool) -> bool:
         """Pauses a replica that is at a flush point if it has used up its allowance, and returns whether it did.
         Otherwise it requests the next flush point.
@@ -91,10 +108,10 @@ class CheckpointSpace:
 
     def tick(self) -> None:
         """Makes each active replica check its allowance again, because the free space may have changed."""
-        registry, is_starved = self._registry, is_disk_starved(self._env)
+        registry, is_short = self._registry, self._is_nearly_starved()
         for replica in registry.active.values():
             self._request_flush_point(replica, 0)
-        for replica in [each for each in self.paused if is_starved or not registry.has_state(each)]:
+        for replica in [each for each in self.paused if is_short or not registry.has_state(each)]:
             self.resume(replica)
         if not self._env.timers.is_due(REPLAY_EVERY_TICKS):
             return
@@ -102,7 +119,7 @@ class CheckpointSpace:
         self._flush_bytes = {each.replica_id: flush_bytes_max(each) for each in running}
         self._flush_bytes_total = sum(self._flush_bytes.values())
         self._replays = {key: each for key, each in self._replays.items() if key in registry.replicas}
-        for replica in running if is_starved and self._may_flush_mid_entry() else ():
+        for replica in running if is_short and self._may_flush_mid_entry() else ():
             try:
                 self._maybe_replay(replica)
             except StateLost as error:
@@ -121,6 +138,10 @@ class CheckpointSpace:
         inside_file = (retained + reusable) // 2 if reusable else 0
         return retained + own, max(outside_reserve, inside_reserve, inside_file)
 
+    def _is_nearly_starved(self) -> bool:
+        """Returns whether the disk has so little space that the next log segment could make `is_disk_starved` true."""
+        return self._env.disk_free() < self._env.settings.storage.disk_free_bytes_min // 4
+
     def _may_flush_mid_entry(self) -> bool:
         return self._registry.metadata.feature_level >= MID_ENTRY_CHECKPOINTS
 
@@ -129,20 +150,29 @@ class CheckpointSpace:
             replica.machine.request_flush_point(work_bytes, mid_entry=self._may_flush_mid_entry())
 
     def _maybe_replay(self, replica: Replica) -> None:
-        """Restarts a replica from its checkpoint if it cannot flush, and short rounds would free enough space.
+        """Restarts a replica from its checkpoint if it can take no new one, and short rounds would free enough space.
 
-        The replica serves nothing while it restarts. So a backup goes first, and a failed attempt is repeated only
-        with more space. Raises: `StateLost`.
+        The replica serves nothing while it restarts, so a backup goes first. Raises: `StateLost`.
+        """
+        checkpoint = replica.log.snapshot()
+        if checkpoint is None or replica.state.state_copies.streams or self.may_checkpoint(replica):
+            return
+        if room := self._replay_room_bytes(replica):
+            self._replays[replica.replica_id] = checkpoint.index, room
+            self._env.observer.event("state_replayed", shard=replica.shard, index=checkpoint.index)
+            self._lifecycle.restart(replica, "it applies its log again in smaller steps, because the disk is full")
+
+    def _replay_room_bytes(self, replica: Replica) -> int:
+        """Returns the free space and pages that the replica would have at its checkpoint, or 0 if going back there would
+        not help. A failed attempt is repeated only with more space. Raises: `StateLost`.
         """
         state, machine, checkpoint = replica.state, replica.machine, replica.log.snapshot()
-        if machine is None or checkpoint is None or state.state_copies.streams or has_room_to_flush(self._env, replica):
-            return
+        if machine is None or checkpoint is None:
+            return 0
         free, reserve = self._env.disk_free(), self._env.settings.storage.disk_free_bytes_min
         data_fits = free + state.allocated_bytes() - machine.namespaces.total_usage().record_bytes >= reserve
         free += state.grown_bytes()
         room = free + max(0, state.unused_bytes() - state.grown_bytes()) if free > start_bytes(self._env) else 0
         tried_index, tried_room = self._replays.get(replica.replica_id, (checkpoint.index, 0))
-        if data_fits and room >= reserve // 32 + (tried_room if tried_index == checkpoint.index else 0):
-            self._replays[replica.replica_id] = checkpoint.index, room
-            self._env.observer.event("state_replayed", shard=replica.shard, index=checkpoint.index)
-            self._lifecycle.restart(replica, "it applies its log again in smaller steps, because the disk is full")
+        room_min = reserve // 32 + (tried_room if tried_index == checkpoint.index else 0)
+        return room if data_fits and room >= room_min else 0

@@ -30,7 +30,7 @@ from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
 from raftcache.shard.raft_groups.log_writer import LogWriter
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
-from raftcache.shard.raft_groups.space_guard import flush_fits, has_room_to_flush
+from raftcache.shard.raft_groups.space_guard import flush_fits
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.state.checkpoint_space import CheckpointSpace
 from raftcache.shard.state.compaction import StateCompactor
@@ -160,7 +160,9 @@ class Checkpointer:
             with suppress(RaftCacheError, AssertionError):
                 replica.state.cancel_tasks()
                 machine.flush()
-                replica.state.checkpoint_now()
+                replica.state.flush()
+                if not self._space.awaits_replay(replica):
+                    replica.state.checkpoint_now()
 
     # --- Choosing the next one ----------------------------------------------------------------------------------------
 
@@ -218,7 +220,7 @@ class Checkpointer:
     def _may_begin(self, replica: Replica) -> bool:
         """Returns whether the replica has a state, has room to flush it, and is not backing off after a failure."""
         due = self._not_before.get(replica.replica_id, 0) <= self._timers.now
-        return due and self._registry.has_state(replica) and has_room_to_flush(self._env, replica)
+        return due and self._registry.has_state(replica) and self._space.may_checkpoint(replica)
 
     def _log_limit_bytes(self) -> int:
         """Returns `log_bytes_max`, or the room that caches leave to the log if that is less."""
@@ -253,11 +255,12 @@ class Checkpointer:
         self._flusher.flush(replica, partial(self._on_flushed, replica))
 
     def _on_flushed(self, replica: Replica) -> None:
-        """Makes the flushed state the next checkpoint, unless the flush failed or the replica has stopped."""
+        """Makes the flushed state the next checkpoint, unless the flush failed or filled the disk, or the replica stopped."""
         if (
             replica.machine is None
             or replica.machine.write_back.flushed is None
             or not self._registry.is_running(replica)
+            or self._space.awaits_replay(replica)
         ):
             self._set_running(NO_REPLICA)
             return

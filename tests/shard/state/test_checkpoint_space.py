@@ -6,6 +6,7 @@ import pytest
 
 from raftcache.errors import StorageFull
 from raftcache.feature_level import BASE, NEWEST
+from raftcache.shard.raft_groups.space_guard import flush_fits
 from raftcache.shard.request import Consistency, Request
 from raftcache.shard.settings import MIB
 from raftcache.shard.state.checkpoint_space import REPLAY_EVERY_TICKS
@@ -165,6 +166,22 @@ def test_a_node_that_filled_up_at_the_first_level_recovers_at_the_second() -> No
     administer(nodes, node.administration.raise_feature_level())
     nodes.until(lambda: is_writable(nodes), "writes")
     assert (1, len(SCATTERED) + 1) == (len(node.observer.of("state_replayed")), machine_of(node).key_count)
+
+
+@pytest.mark.slow
+def test_no_checkpoint_keeps_copied_pages_that_have_only_just_fit() -> None:
+    """The file could never shrink again, and would leave the log no space."""
+    nodes = filled(level=BASE, free_bytes=1680 << 10)
+    node = nodes[1]
+    delete_at_once(nodes)
+    nodes.tick(REPLAY_EVERY_TICKS)
+    assert (False, True) == (is_writable(nodes), flush_fits(node.server.env, node.replica()))
+    node.stop()
+    node.start()
+    nodes.tick(REPLAY_EVERY_TICKS)
+    administer(nodes, node.administration.raise_feature_level())
+    nodes.until(lambda: is_writable(nodes), "writes")
+    assert node.disk.free_bytes("") > RESERVE
 
 
 @pytest.mark.slow
