@@ -30,7 +30,7 @@ from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
 from raftcache.shard.raft_groups.log_writer import LogWriter
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
-from raftcache.shard.raft_groups.space_guard import flush_fits
+from raftcache.shard.raft_groups.space_guard import flush_fits, usable_bytes
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.state.checkpoint_space import CheckpointSpace
 from raftcache.shard.state.compaction import StateCompactor
@@ -291,6 +291,9 @@ class Checkpointer:
         meta = replica.state.newest()
         assert meta is not None, f"replica {replica.replica_id} has just taken a checkpoint"
         self.checkpoints += 1
+        if not usable_bytes(self._env):
+            # A verification retains the pages that this checkpoint was to release.
+            replica.state.cancel_live_verifications()
         self._requested.pop(replica.replica_id, None)
         replica.log.set_snapshot(meta)
         replica.on_checkpoint(meta.index)

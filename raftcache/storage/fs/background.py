@@ -175,6 +175,12 @@ class BackgroundTasks:
         task.cancel()
         self._running.pop(task, None)
 
+    def abort(self, task: BackgroundTask) -> None:
+        """Like `cancel`, but posts the task's `cancelled` callback, unless the task has already ended."""
+        if (cancelled := self._running.get(task)) is not None:
+            self.cancel(task)
+            self.post(cancelled)
+
     def cancel_all(self) -> None:
         """Cancels every task, blocks until their work has stopped, and posts each task's `cancelled` callback."""
         running, self._running = self._running, {}

@@ -539,6 +539,11 @@ class StateStore:
         state = Checkpoint.of(self._records, format=self._live.format, root=retained.root)
         self._tasks.run_reader("verification", retained, partial(self._verify, self.data_path, state), on_done)
 
+    def cancel_live_verifications(self) -> None:
+        """Ends each `begin_live_verification` with `Unavailable`, so that the pages of its commit can be reused."""
+        for task in list(self._tasks.readers):
+            self._tasks.abort(task)
+
     def file_check(self) -> FileCheck:
         """Returns a new `FileCheck`, which compares the database's file on the disk with its pages in the page cache."""
         return FileCheck(self._disk, self.data_path)

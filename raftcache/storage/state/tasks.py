@@ -32,8 +32,8 @@ class StateTasks(BackgroundTasks):
 
     def __init__(self, directory: str, disk: Disk, background: BackgroundRunner, post: Post) -> None:
         super().__init__(background, post)
-        self.readers = 0
-        """The number of running `run_reader` tasks. Each keeps the pages of one database commit from being reused."""
+        self.readers: list[BackgroundTask] = []
+        """The running `run_reader` tasks. Each keeps the pages of one database commit from being reused."""
         self._directory = directory
         self._disk = disk
         self._removal_lock = threading.Lock()
@@ -41,7 +41,7 @@ class StateTasks(BackgroundTasks):
 
     def run(
         self, name: str, work: Callable[[BackgroundTask], _Result], on_done: Callable[[_Result | RaftCacheError], None]
-    ) -> None:
+    ) -> BackgroundTask:
         """Runs `work` as the background task `name`, and passes its result or its error to `on_done` on the event loop.
 
         If the task is cancelled first, `on_done` receives `Unavailable`.
@@ -53,21 +53,23 @@ class StateTasks(BackgroundTasks):
             except (RaftCacheError, OSError) as error:
                 return partial(on_done, storage_error(error, action=f"the {name} of {self._directory}"))
 
-        cancelled = Unavailable(f"the {name} was cancelled, because the replica's state was closed or replaced")
-        self.start(name, guarded, partial(on_done, cancelled))
+        cancelled = Unavailable(
+            f"the {name} was cancelled, because the replica's state was closed, replaced or short of space"
+        )
+        return self.start(name, guarded, partial(on_done, cancelled))
 
     def run_reader(
         self, name: str, retained: RetainedCommit, read: Callable[[BackgroundTask], None], on_done: OnDone
     ) -> None:
         """Like `run`, for a task that reads the commit `retained`. The commit is released however the task ends."""
-        self.readers += 1
 
         def done(error: RaftCacheError | None) -> None:
             retained.release()
-            self.readers -= 1
+            self.readers.remove(task)
             on_done(error)
 
-        self.run(name, read, done)
+        task = self.run(name, read, done)
+        self.readers.append(task)
 
     def remove(self, path: str) -> None:
         """Deletes the directory `path` in the background. It ignores errors: the next start deletes what is left."""

@@ -1,10 +1,11 @@
 """No accepted command takes a node to where it cannot checkpoint, and a full node recovers once its data fits."""
 
 from functools import partial
+from unittest.mock import patch
 
 import pytest
 
-from raftcache.errors import StorageFull
+from raftcache.errors import StorageFull, Unavailable
 from raftcache.feature_level import BASE, NEWEST
 from raftcache.shard.raft_groups.space_guard import flush_fits
 from raftcache.shard.request import Consistency, Request
@@ -22,6 +23,7 @@ from raftcache.statemachine.operations import (
     Touch,
     WriteResult,
 )
+from tests.framework.fakes.background import DeferredBackground
 from tests.framework.fakes.btree import TreeDatabase
 from tests.framework.fakes.state import EngineProfile, simulated_state_store
 from tests.framework.nodes import cluster
@@ -110,6 +112,19 @@ def test_an_entry_may_copy_more_pages_than_the_disk_has(kind: str) -> None:
     assert node.disk.free_bytes("") > RESERVE // 2
     assert is_writable(nodes)
     assert not {"state_lost", "state_replayed"} & set(node.observer.names())
+
+
+@pytest.mark.slow
+def test_a_verification_ends_before_its_retained_pages_fill_the_disk() -> None:
+    """While it reads the live state, checkpoints release no pages."""
+    nodes = filled()
+    node, state, outcomes = nodes[1], nodes[1].replica().state, []
+    machine_of(node).flush()
+    with patch.object(state._tasks, "_background", DeferredBackground(node.scheduler.call_soon, lambda *_: None)):
+        state.begin_live_verification(outcomes.append)
+    assert delete_at_once(nodes).result.succeeded
+    assert node.disk.free_bytes("") > RESERVE // 4
+    assert [Unavailable] == [type(each) for each in outcomes]
 
 
 @pytest.mark.slow
