@@ -86,6 +86,8 @@ class EntryApplier:
         """Whether a command that must appear atomic is partly applied."""
         self.waits_for_pages = False
         """Whether the last step has ended because it has requested pages."""
+        self.probes = 0
+        """How often it has checked whether the pages of a record are cached."""
         self._cached: set[bytes] = set()
         """The record keys whose pages were found cached for the current entry."""
         self._shard = shard
@@ -216,6 +218,7 @@ class EntryApplier:
                     if table.work_bytes >= self.pause_at + COMMAND_STEP_BYTES:
                         yield from self._wait_for_pages()
                     table.work_bytes += PROBE_WORK_BYTES
+                    self.probes += 1
                     if not table.request_write(key, removes=removes):
                         missing.append(key)
                 if missing:

@@ -416,6 +416,7 @@ class Replica:
     def _apply_step(self, machine: StateMachine, budget: WorkBudget) -> None:
         """Applies the next entry, or a part of it if it is costly, and replies to the writes that this completes."""
         entry, before_bytes = self.unapplied[0], machine.table.work_bytes
+        probed_before_bytes = machine.probe_work_bytes
         results: list[Result] = []
         spans = self.traces.start_apply(entry) if self.traces is not None else None
         if machine.is_paused:
@@ -447,7 +448,9 @@ class Replica:
                 self._when_applied[1](machine)
             if self._pauses_between_entries:
                 budget.exhaust()
-        self.writes.on_applied(entry, results, complete=complete, work_bytes=work_bytes)
+        # Probes run ahead, for commands that only later steps complete.
+        probed_bytes = machine.probe_work_bytes - probed_before_bytes
+        self.writes.on_applied(entry, results, complete=complete, work_bytes=work_bytes - probed_bytes)
         if spans and self.traces is not None:
             for span in spans:
                 span.end()

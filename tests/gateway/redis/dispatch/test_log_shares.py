@@ -4,8 +4,12 @@ from dataclasses import replace
 
 import pytest
 
+from raftcache.statemachine.operations import Append
+from tests.framework.eviction.cache import CACHE, Cache
 from tests.framework.gateway.payloads import list_of_large_elements
 from tests.framework.gateway.redis_servers import LIMITS, RedisServers, Wire, Words
+from tests.framework.nodes.cluster import InProcessCluster
+from tests.framework.nodes.replica_state import make_cold
 
 LARGE = bytes(900_000)
 BUSY_TICKS = 4
@@ -97,3 +101,17 @@ def test_a_small_write_passes_many_expanding_ones() -> None:
         assert scene.node.scheduler.step()
     assert sum(bool(wire.unread) for wire in heavy) <= 2
     assert [len(LARGE) + 21] == heavy[-1].replies(1)
+
+
+def test_looking_for_cold_pages_is_not_an_expansion() -> None:
+    """One step probes the pages of 64 commands and then completes only the first, which must not be charged for all."""
+    nodes = InProcessCluster(1)
+    node, _ = nodes[1], Cache(nodes, "none")
+    make_cold(nodes)
+    nodes.put(node, b"neighbour")
+    for number in range(200):
+        nodes.ask(node, Append(b"%d" % number, b"x", namespace=CACHE), run=False)
+    shares, expanded = node.replica().writes._postponed._shares, set()
+    while node.scheduler.step():
+        expanded |= {share._expanded_bytes for share in shares.values()}
+    assert {0} == expanded
