@@ -7,8 +7,11 @@ import pytest
 
 from raftcache.errors import StorageFull, Unavailable
 from raftcache.feature_level import BASE, NEWEST
+from raftcache.ids import ShardId
+from raftcache.shard.raft_groups.peer_health import POLL_EVERY_TICKS
 from raftcache.shard.raft_groups.space_guard import flush_fits
 from raftcache.shard.request import Consistency, Request
+from raftcache.shard.rpc.messages import MakeBackupCopyRequest, ReleaseBackupCopyRequest
 from raftcache.shard.settings import MIB
 from raftcache.shard.state.checkpoint_space import REPLAY_EVERY_TICKS
 from raftcache.shard.state.commit_space import CommitSize
@@ -29,6 +32,7 @@ from tests.framework.fakes.state import EngineProfile, simulated_state_store
 from tests.framework.nodes import cluster
 from tests.framework.nodes.cluster import (
     SETTINGS,
+    SHARD,
     TIMEOUT_NS,
     InProcessCluster,
     InProcessNode,
@@ -162,6 +166,50 @@ def test_a_snapshot_from_inside_a_commit_is_completed_by_its_receiver() -> None:
     assert (True, len(SCATTERED)) == (has_half_a_commit(nodes[3]), machine_of(nodes[3]).key_count)
 
 
+@pytest.mark.parametrize("is_starved", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_a_backup_includes_no_half_of_a_commit(is_starved: bool) -> None:
+    """It uses neither the flush of a checkpoint inside the entry, nor the memtable if there is no space to flush."""
+    nodes = filled()
+    node = nodes[1]
+    with paused(node, lambda: has_half_a_commit(node) and node.replica().space.awaits_checkpoint):
+        asked = delete_at_once(nodes)
+    assert machine_of(node).mid_command
+    if is_starved:
+        leave_free(node, RESERVE // 9)
+    node.engine.backups.on_make(MakeBackupCopyRequest(1, SHARD, 0))
+    nodes.until(lambda: bool(asked.replies and node.observer.of("backup_copy_taken")), "the copy")
+    assert node.observer.of("backup_copy_taken")[0]["index"] >= asked.reply.index
+
+
+@pytest.mark.slow
+def test_a_replica_does_not_go_back_to_its_checkpoint_during_a_backup() -> None:
+    """The restart would destroy the backup's copy."""
+    nodes = filled(level=BASE)
+    node = nodes[1]
+    delete_at_once(nodes)
+    nodes.tick(REPLAY_EVERY_TICKS)
+    node.engine.backups.on_make(MakeBackupCopyRequest(1, SHARD, 0))
+    administer(nodes, node.administration.raise_feature_level())
+    nodes.tick(REPLAY_EVERY_TICKS)
+    assert not node.observer.of("state_replayed")
+    node.engine.backups.on_release(ReleaseBackupCopyRequest(1, SHARD))
+    nodes.until(lambda: bool(node.observer.of("state_replayed")), "the replay")
+
+
+@pytest.mark.slow
+def test_a_replica_whose_data_would_not_fit_keeps_serving() -> None:
+    """Going back to its checkpoint would interrupt its reads, and the disk would still be full."""
+    nodes = filled(level=BASE)
+    node = nodes[1]
+    nodes.ask(node, OptimisticCommit(SLOT, [], [Touch(key, 1 << 30) for key in SCATTERED], []), run=False)
+    leave_free(node, RESERVE // 2)
+    nodes.run()
+    nodes.tick(REPLAY_EVERY_TICKS)
+    administer(nodes, node.administration.raise_feature_level())
+    nodes.tick(REPLAY_EVERY_TICKS)
+    assert (False, []) == (is_writable(nodes), node.observer.of("state_replayed"))
+
+
 @pytest.mark.slow
 def test_a_node_that_filled_up_at_the_first_level_recovers_at_the_second() -> None:
     """That is the state in which 0.5.0 may have left it. Until then it serves reads, and can be stopped and started."""
@@ -236,11 +284,12 @@ def test_a_full_follower_does_not_fill_its_leaders_disk_with_log() -> None:
 
 @pytest.mark.slow
 def test_a_fast_writer_leaves_the_reserve_of_smaller_followers() -> None:
-    """It writes their whole reserve between two of the usual polls."""
+    """It writes twice their reserve between two of the usual polls."""
     nodes = filled(3)
     leave_free(nodes[1], 1 << 30)
+    nodes.until(lambda: nodes[1].server.env.timers.is_due(POLL_EVERY_TICKS), "a poll")
     for number in range(20):
-        asked = nodes.put(nodes[1], b"new %d" % number, bytes(RESERVE // 12))
+        asked = nodes.put(nodes[1], b"new %d" % number, bytes(RESERVE // 5))
         nodes.tick()
     assert isinstance(asked.result, StorageFull)
     assert all(node.disk.free_bytes("") > RESERVE // 4 for node in nodes)
@@ -274,3 +323,29 @@ def test_a_large_delete_needs_room_for_its_pages_at_the_first_level() -> None:
     reserve(CommitSize(1000, 20))
     with pytest.raises(StorageFull):
         reserve(CommitSize(25_000, len(SCATTERED)))
+
+
+@pytest.mark.parametrize("full", [1, 2], ids=["leader", "follower"])
+def test_a_shard_cannot_use_the_free_pages_of_another(full: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Those pages keep the node open for writes, but this shard's data would go into the disk's reserve."""
+    nodes = InProcessCluster(2, shards=2)
+    leader, node = nodes.make_leader(nodes[1]), nodes[full]
+    reserve = node.settings.storage.disk_free_bytes_min
+    monkeypatch.setattr(node.replica(ShardId(2)).state, "reusable_bytes", lambda **_: reserve)
+    node.disk_free = reserve // 3
+    nodes.tick(20)
+    results = [nodes.put(leader, key).result for key in (b"b", b"a")]  # These are keys of shards 1 and 2.
+    assert [StorageFull, WriteResult] == [*map(type, results)]
+
+
+@pytest.mark.slow
+def test_pages_that_only_the_checkpoint_retains_count_as_room() -> None:
+    """Otherwise a nearly full node would reject writes before each checkpoint, although its data has not grown."""
+    nodes = filled(free_bytes=10 * RESERVE)
+    node, guard = nodes[1], nodes[1].engine.space_guard
+    room = guard.room_bytes(SHARD)
+    nodes.ask(node, OptimisticCommit(SLOT, [], [Touch(key, 1 << 30) for key in SCATTERED[:100]], []))
+    node.engine.flusher.flush(node.replica(), lambda: None)
+    nodes.run()
+    guard.check_disk()
+    assert max(0, room - guard.room_bytes(SHARD)) < node.replica().state.retained_bytes() // 2

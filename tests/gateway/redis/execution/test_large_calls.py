@@ -243,6 +243,18 @@ def test_a_disk_that_fills_between_the_parts_refuses_all() -> None:
     assert 0 == machine_of(node).record_count
 
 
+def test_a_call_is_rejected_if_its_parts_together_exceed_the_disk() -> None:
+    """It changes nothing and releases its reservation, so smaller calls succeed."""
+    servers = tiny(1)
+    wire, node = servers.connect(servers.nodes.lead()), servers.nodes.lead()
+    words = [word for key in KEYS for word in (key, bytes(10_000))]
+    node.disk_free = node.settings.storage.disk_free_bytes_min + 400_000
+    reply = wire.call([b"MSET", *words])
+    assert (True, True, 0) == (reply.startswith("OOM"), "smaller commands" in reply, wire.call("DBSIZE"))
+    assert b"OK" == wire.call([b"MSET", *words[:30]])
+    assert {} == node.server.env.open_commits
+
+
 def test_a_full_disk_refuses_whatever_makes_a_collection_grow() -> None:
     """SMOVE lacks the flag `denyoom`."""
     servers = tiny(1)
