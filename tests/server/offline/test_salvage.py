@@ -56,7 +56,7 @@ from raftcache.statemachine.operations import (
     Transaction,
     TtlKind,
 )
-from raftcache.statemachine.tables.meta import OWNERSHIP_KEY, ShardPhase, SlotOwnership
+from raftcache.statemachine.tables.meta import OWNERSHIP_KEY, STATE_KEY, ShardPhase, SlotOwnership
 from raftcache.statemachine.tables.namespaces import (
     FIRST_ALLOCATION,
     Eviction,
@@ -601,10 +601,29 @@ def checkpoint_inside_commit(replica: Replica) -> StateFile:
 def test_a_checkpoint_inside_an_entry_repeats_none_of_its_commands(replica: Replica, is_damaged: bool) -> None:
     """An intact state completes the commit, and a damaged one leaves out all its keys."""
     state = checkpoint_inside_commit(replica)
+    replica.run(Put(KEYS[2], b"the next entry is replayed from its first command"))
     if is_damaged:
         overwrite(state, page_with(state, value(KEYS[100])), bytes(page_bytes(state)))
     saved, _ = replica.recover(state)
     assert (b"1", not is_damaged, not is_damaged) == (saved[b"{0}n"][0], KEYS[0] in saved, KEYS[1] in saved)
+
+
+@pytest.mark.slow
+def test_the_progress_of_an_earlier_checkpoint_in_the_same_entry_is_not_believed(replica: Replica) -> None:
+    """The disk has kept an older version of that record. Continuing from there would repeat an increment."""
+    machine, index = replica.machine, Index(replica.machine.applied_index + 1)
+    data = encode_batch([Command(Increment(b"n", 1), slot_of(b"n"))] * 3, proposed_ms=index)
+    machine.apply(index, TERM, data, 1)
+    replica.checkpoint()
+    older = replica.records.get(STATE_KEY)
+    machine.resume(1)
+    state = replica.checkpoint()
+    new, old = page_with(state, replica.records.get(STATE_KEY)), page_with(state, older)
+    overwrite(state, new + 8, Path(state.path).read_bytes()[old + 8 : old + page_bytes(state)])
+    machine.resume(1 << 40)
+    replica.log.append(LogEntry(TERM, index, EntryKind.COMMANDS, data))
+    listed = ClusterMetadata(ClusterId(1), 5, shards={SHARD: ShardMetadata(SHARD, ALL_SLOTS, ())})
+    assert b"n" not in replica.recover(state, metadata=listed)[0]
 
 
 @pytest.mark.slow

@@ -4,14 +4,16 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftcache.ids import Index
+from raftcache.ids import NO_USER, Index
 from raftcache.statemachine.codec import PutRun, encode_batch, encode_operation
 from raftcache.statemachine.collections.collection import new_collection
 from raftcache.statemachine.collections.field_map import FieldMap
+from raftcache.statemachine.idempotency.records import SEGMENT_BYTES, make_token
+from raftcache.statemachine.idempotency.table import EXPIRED_PER_ENTRY
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.layout import FIRST_NAMED_NAMESPACE
 from raftcache.statemachine.model.results import ValueType
-from raftcache.statemachine.model.slots import PINNED, pinned_slot
+from raftcache.statemachine.model.slots import PINNED, pinned_slot, slot_of
 from raftcache.statemachine.operations import (
     Command,
     CommitPart,
@@ -69,10 +71,11 @@ def before_entry() -> tuple[Shard, bytes]:
     last = [Delete(b"hash", namespace=DATABASE)]
     commit = OptimisticCommit(SLOT, [], last, replies, DATABASE, commit_id=COMMIT_ID, part_count=len(parts))
     run = PutRun(SMALL[:3], [b"run"] * 3, SessionStamp(third, 1, 1), namespace=DATABASE)
+    partly_retried = PutRun(SMALL[:6], [b"run"] * 6, SessionStamp(third, 1, 1), namespace=DATABASE)
     count = Increment(b"counter", 1, namespace=DATABASE)
     small_commit = OptimisticCommit(SLOT, [], [count], [], DATABASE)
-    commands = [Command(count, SLOT), run, run, Command(commit, SLOT), Command(small_commit, SLOT)]
-    return shard, encode_batch([*commands, Command(count, SLOT, SessionStamp(third, 4, 1))], proposed_ms=70)
+    commands = [Command(count, SLOT), run, partly_retried, Command(commit, SLOT), Command(small_commit, SLOT)]
+    return shard, encode_batch([*commands, Command(count, SLOT, SessionStamp(third, 7, 1))], proposed_ms=70)
 
 
 def stored_copies(shard: Shard, entry: bytes) -> Iterator[MemoryRecords]:
@@ -107,6 +110,20 @@ def test_every_stored_state_continues_to_the_same_records() -> None:
         assert (False, False, True) == (loaded.mid_entry, loaded.mid_command, expected == contents(records))
     assert {None, (0, 0, 0), (1, 1, 0), (2, 0, 1), (2, 0, 2), (3, 0, 0)} <= steps
     assert [] == [key for key, record in contents(flushed.records).items() if expected.get(key) != record]
+
+
+def test_a_continued_entry_removes_no_further_idempotency_keys() -> None:
+    """Each entry removes a limited number of expired segments, so doing that twice would make the replicas differ."""
+    shard, slot = Shard(), slot_of(b"k")
+    put = Put(b"k", bytes(SEGMENT_BYTES), return_previous=True)  # Its result fills a segment.
+    for number in range(EXPIRED_PER_ENTRY + 5):
+        token = make_token(NO_USER, b"%d" % number, b"", shard.limits)
+        shard.apply(encode_batch([Command(put, slot, None, token)], proposed_ms=number))
+    entry = encode_batch([Command(put, slot)] * 2, proposed_ms=2 * shard.limits.idempotency_ttl_ms)
+    (records,) = stored_copies(shard, entry)
+    loaded = StateMachine(records, shard.limits)
+    loaded.apply(Index(loaded.applied_index + 1), TERM, entry)
+    assert shard.machine.table.idempotency.index.order == loaded.table.idempotency.index.order != []
 
 
 @pytest.mark.parametrize("mid_entry", [False, True])
