@@ -8,7 +8,7 @@ from unittest.mock import patch
 import pytest
 from msgspec import structs
 
-from raftcache.errors import LeaseExpired, PermissionDenied
+from raftcache.errors import LeaseExpired, PermissionDenied, SessionExpired
 from raftcache.gateway.lease_access import CheckedLeaseRequest
 from raftcache.ids import NO_USER, UserId
 from raftcache.shard.request import Request
@@ -21,15 +21,18 @@ from raftcache.statemachine.operations import (
     KeepAlive,
     LeaseScope,
     Lock,
+    OpenSession,
     Operation,
     OptimisticCommit,
     Put,
     Requester,
     RevokeLease,
+    SessionStamp,
     SetNamespaces,
     Touch,
     TtlKind,
 )
+from raftcache.statemachine.tables.sessions import SHARD_BITS
 from tests.framework.auth import AuthBench, prefix_role
 from tests.framework.gateway.memory_node import MemoryNode, SignedInPeer
 from tests.framework.nodes.cluster import SHARD, InProcessCluster, PendingRequest
@@ -125,6 +128,17 @@ def test_a_keep_alive_that_will_fail_is_not_acknowledged(reason: str) -> None:
     assert isinstance(asked.result, LeaseExpired)
 
 
+def test_a_keep_alive_of_an_unknown_session_is_not_acknowledged() -> None:
+    """The lease is alive, but the shard will not execute the write."""
+    cluster = Cluster()
+    session = cluster.ask(OpenSession(), shard=SHARD).result.session
+    with cluster.stalled():
+        asked = cluster.ask(
+            KeepAlive(cluster.lease, ANYBODY), ticks=4, stamp=SessionStamp(session + (1 << SHARD_BITS), 1, 1)
+        )
+    assert isinstance(asked.result, SessionExpired)
+
+
 @pytest.mark.parametrize("renewal", [Get(b"k"), Touch(b"k", TTL_MS)], ids=["sliding", "touch"])
 def test_a_key_is_renewed_when_the_request_arrives(renewal: Operation) -> None:
     """The responses come after the stall, and all of them find the key."""
@@ -143,6 +157,17 @@ def test_an_ordered_touch_stays_behind_the_put_of_its_key() -> None:
     with cluster.stalled():
         cluster.ask(Touch(b"queued", 5 * TTL_MS), ticks=4, ordered=True)
     assert cluster.ask(Get(b"queued")).result.entry.ttl_ms > TTL_MS
+
+
+def test_a_touch_stays_behind_its_predecessor_in_a_session() -> None:
+    """The shard would reject a write that arrives before its predecessor."""
+    cluster = Cluster()
+    session = cluster.ask(OpenSession(), shard=SHARD).result.session
+    cluster.ask(Put(b"k", b"", ttl_ms=TTL_MS))
+    with cluster.stalled():
+        cluster.ask(Put(b"k", b"new"), stamp=SessionStamp(session, 1, 1))
+        cluster.ask(Touch(b"k", 5 * TTL_MS), ticks=4, stamp=SessionStamp(session, 2, 1, after=1))
+    assert cluster.ask(Get(b"k")).result.entry.ttl_ms > TTL_MS
 
 
 @pytest.mark.parametrize(("lock", "outcome"), [(b"a:lock", LeaseResult), (b"b:lock", PermissionDenied)])
