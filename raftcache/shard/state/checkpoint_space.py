@@ -127,7 +127,9 @@ class CheckpointSpace:
 
     def _measure(self, replica: Replica) -> tuple[int, int]:
         """Returns the bytes that the replica has used of its allowance, and the allowance. Raises: `StateLost`."""
-        retained, own = replica.state.retained_bytes(), flush_bytes_max(replica)
+        # While a snapshot or a backup is read, a checkpoint releases no pages. `WritePacer` limits them instead.
+        retained = 0 if replica.state.state_copies.streams else replica.state.retained_bytes()
+        own = flush_bytes_max(replica)
         others = self._flush_bytes_total - self._flush_bytes.get(replica.replica_id, 0)
         self._flush_bytes[replica.replica_id], self._flush_bytes_total = own, others + own
         free, reusable = self._env.disk_free(), replica.state.reusable_bytes()
