@@ -187,8 +187,8 @@ def check_string_read(size: int) -> None:
     """Raises `InvalidRequest` if a command needs more bytes of a bitmap in one piece than any value may have."""
     if size > VALUE_BYTES_CEILING:
         raise refusal(
-            f"ERR the command needs {size} bytes of a string in one piece, but the limit is {VALUE_BYTES_CEILING}: "
-            "read it in parts with GETRANGE"
+            f"ERR the command needs {size} bytes of a string in one piece: "
+            f"read it in parts of up to {VALUE_BYTES_CEILING >> 20} MiB with GETRANGE"
         )
 
 

@@ -166,8 +166,9 @@ def error_text(error: RaftCacheError) -> str:
         return error.message
     if isinstance(error, QuotaExceeded):
         return (
-            "OOM command not allowed when used memory > 'maxmemory'. CONFIG SET maxmemory changes this database's limit, "
-            f"and CONFIG SET maxmemory-policy allkeys-lru makes it evict. In detail: {error.message}"
+            "OOM command not allowed when used memory > 'maxmemory'. CONFIG SET maxmemory changes this database's limit. "
+            "If it is a cache without a policy, CONFIG SET maxmemory-policy allkeys-lru makes it evict. "
+            f"In detail: {error.message}"
         )
     if isinstance(error, StorageFull):
         return f"OOM {error.message}"

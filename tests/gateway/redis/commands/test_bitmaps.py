@@ -116,7 +116,7 @@ def test_a_bitmap_may_be_as_long_as_in_redis() -> None:
     assert [3, 2**31, 0, b"\0\1"] == wire.pipeline("BITCOUNT copy", "BITPOS k 1", "BITPOS k 0", "GETRANGE k -2 -1")
     assert [0, 512 << 20, 4] == wire.pipeline(f"SETBIT a {2**30} 1", "BITOP OR a a k", "BITCOUNT a")
     for command in ("GET k", "MGET k a", "GETDEL k", "SET k 1 GET", "DUMP k", "GETRANGE k 0 16777216", "LCS k a"):
-        assert "in parts with GETRANGE" in wire.call(command), command
+        assert "in parts of up to 16 MiB with GETRANGE" in wire.call(command), command
     for command in ("APPEND k x", f"SETRANGE k {512 << 20} x", f"BITFIELD k SET u2 {last} 0"):
         assert "exceeds maximum allowed size" in wire.call(command), command
     assert (1, True) == (wire.call(f"GETBIT k {last}"), wire.call("MEMORY USAGE k") < 4 * CHUNK_BYTES_MAX)

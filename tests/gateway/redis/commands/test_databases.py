@@ -418,4 +418,5 @@ def test_a_database_replies_oom_if_eviction_cannot_make_room() -> None:
     many = " ".join(f"k{number} v" for number in range(60))
     writes = [f"SET lock {value} NX EX 30", f"SET k {value} EX 30", f"HSET h f {value}", f"MSET {many}"]
     assert ["OOM"] * 4 == [reply.split()[0] for reply in wire.pipeline(*writes)]
+    assert "If it is a cache without a policy" in wire.call(writes[0])
     assert b"OK" == wire.pipeline("LPOP jobs 8", writes[0])[1]
