@@ -237,7 +237,9 @@ def test_an_administrator_sees_and_frees_the_libraries_of_a_user(cluster: AuthCl
     assert ["BYTES", "1400", "700", "0"] == [line.split()[-1] for line in command("auth user list").stdout.splitlines()]
     assert ["jobs", "700", "mail", "700"] == command("auth user show ada").stdout.split()[-4:]
     command("auth user unload ada", ExitCode.USAGE)
-    assert "frees 700 bytes" in command("auth user unload ada jobs").stdout
+    mistyped = command("auth user unload ada jobs mial")
+    assert "frees 700 bytes" in mistyped.stdout
+    assert "no library 'mial'" in mistyped.stderr
     assert "nothing to do" in command("auth user unload ada jobs").stdout
     assert [{"name": "mail", "size_bytes": 700}] == json.loads(command("auth user show ada -o json").stdout)[
         "libraries"

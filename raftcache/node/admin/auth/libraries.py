@@ -46,6 +46,11 @@ class LibraryAdmin:
         listed = (await self._peers.update_metadata(transform)).namespaces
         done = f"deleted {len(sizes)} of the libraries of user {user}, which frees {sum(sizes.values())} bytes"
         change = AuthChange(done if sizes else f"user {user} has no such library: nothing to do", bool(sizes), [])
+        if missing := sorted(names.difference(sizes)):
+            change.warnings.append(
+                f"user {user} has no library {', '.join(map(repr, missing))}: `raftcache auth user show {user}` lists "
+                "the user's own libraries, and FUNCTION DELETE deletes a shared one"
+            )
         sync, numbers = self._node.require_engine().namespace_sync, [each.number for each in listed.by_name.values()]
         deadline_ns = self._node.clock.monotonic_ns() + ADOPTION_TIMEOUT_NS
         try:
