@@ -403,7 +403,7 @@ def test_volatile_policies_are_replaced_only_until_the_feature_level_is_raised()
 
     assert [b"volatile-ttl"] * 4 == policies()
     assert {"namespace": "redis-0", "policy": "volatile-lru"} in node.observer.of("eviction_policy_substituted")
-    administer(servers.nodes, node.administration.raise_feature_level())
+    assert "expire first: redis-0." in administer(servers.nodes, node.administration.raise_feature_level())
     assert [b"volatile-lru", b"volatile-lfu", b"volatile-lfu", b"volatile-ttl"] == policies()
 
 
