@@ -135,7 +135,7 @@ class CheckpointSpace:
         free, reusable = self._env.disk_free(), replica.state.reusable_bytes()
         # A file keeps the size that it has once reached, so it grows into the reserve only for one short round.
         outside_reserve = (free - self._env.settings.storage.disk_free_bytes_min - others) // 2
-        inside_reserve = min(ROUND_BYTES, free // (16 + 2 * len(self._registry.active)))
+        inside_reserve = min(ROUND_BYTES, free // (14 + 2 * len(self._registry.replicas)))
         # The other half of the free pages is for the last step, which exceeds the allowance, and for the checkpoint.
         inside_file = (retained + reusable) // 2 if reusable else 0
         return retained + own, max(outside_reserve, inside_reserve, inside_file)

@@ -118,6 +118,14 @@ def test_an_entry_may_copy_more_pages_than_the_disk_has(kind: str) -> None:
     assert not {"state_lost", "state_replayed"} & set(node.observer.names())
 
 
+def test_idle_shards_have_a_share_of_the_reserve_too() -> None:
+    """Keys may be deleted in one shard after the other, and each file keeps what it has taken."""
+    nodes = InProcessCluster(1, shards=24, disk_free_bytes_min=16 * MIB, quiesce_after_ticks=2)
+    engine, nodes[1].disk_free = nodes[1].engine, 16 * MIB
+    nodes.tick(30)
+    assert sum(engine.checkpointer._space._measure(each)[1] for each in engine.replicas.values()) < 8 * MIB
+
+
 @pytest.mark.slow
 def test_a_verification_ends_before_its_retained_pages_fill_the_disk() -> None:
     """While it reads the live state, checkpoints release no pages."""
