@@ -43,6 +43,13 @@ def is_disk_starved(env: Env) -> bool:
     return env.disk_free() < env.settings.storage.disk_free_bytes_min // 8
 
 
+def margin_bytes(env: Env) -> int:
+    """Returns the disk space that large deletes and snapshots leave free. They may use the rest of the reserve, because
+    they free space afterwards. Below this margin, the next log segment could make `is_disk_starved` true.
+    """
+    return env.settings.storage.disk_free_bytes_min // 4
+
+
 def start_bytes(env: Env) -> int:
     """Returns the disk space that even a checkpoint leaves free, because a start may need a small log segment."""
     return env.settings.storage.disk_free_bytes_min // 48

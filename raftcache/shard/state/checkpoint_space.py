@@ -26,7 +26,7 @@ from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
 from raftcache.shard.raft_groups.ready_queue import ReadyQueue
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
-from raftcache.shard.raft_groups.space_guard import flush_bytes_max, has_room_to_flush, start_bytes
+from raftcache.shard.raft_groups.space_guard import flush_bytes_max, has_room_to_flush, margin_bytes, start_bytes
 from raftcache.shard.replica.replica import Replica
 from raftcache.storage.state.store import StateLost
 
@@ -74,12 +74,11 @@ class CheckpointSpace:
         """Returns whether the replica must go back to its checkpoint, because the pages that it has copied since fill the
         disk. A new checkpoint would make the file's size permanent, and the log would never get its space back.
         """
-        if not self._is_nearly_starved():
+        if self._env.disk_free() >= margin_bytes(self._env):
             return False
         with suppress(StateLost):  # The replica meets the same error at its next step.
             copied = min(replica.state.grown_bytes(), replica.state.retained_bytes())
-            reserve = self._env.settings.storage.disk_free_bytes_min
-            return copied >= reserve // 4 and self._replay_room_bytes(replica) > 0
+            return copied >= margin_bytes(self._env) and self._replay_room_bytes(replica) > 0
         return False
 
     def maybe_pause(self, replica: Replica, *, can_checkpoint: bool) -> bool:
@@ -108,7 +107,7 @@ class CheckpointSpace:
 
     def tick(self) -> None:
         """Makes each active replica check its allowance again, because the free space may have changed."""
-        registry, is_short = self._registry, self._is_nearly_starved()
+        registry, is_short = self._registry, self._env.disk_free() < margin_bytes(self._env)
         for replica in registry.active.values():
             self._request_flush_point(replica, 0)
         for replica in [each for each in self.paused if is_short or not registry.has_state(each)]:
@@ -139,10 +138,6 @@ class CheckpointSpace:
         # The other half of the free pages is for the last step, which exceeds the allowance, and for the checkpoint.
         inside_file = (retained + reusable) // 2 if reusable else 0
         return retained + own, max(outside_reserve, inside_reserve, inside_file)
-
-    def _is_nearly_starved(self) -> bool:
-        """Returns whether the disk has so little space that the next log segment could make `is_disk_starved` true."""
-        return self._env.disk_free() < self._env.settings.storage.disk_free_bytes_min // 4
 
     def _may_flush_mid_entry(self) -> bool:
         return self._registry.metadata.feature_level >= MID_ENTRY_CHECKPOINTS

@@ -11,7 +11,7 @@ from raftcache.feature_level import MID_ENTRY_CHECKPOINTS
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.peer_health import PeerHealthMonitor
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
-from raftcache.shard.raft_groups.space_guard import PAGE_BYTES_PER_BYTE, copied_page_bytes
+from raftcache.shard.raft_groups.space_guard import PAGE_BYTES_PER_BYTE, copied_page_bytes, margin_bytes
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.settings import MIB
 
@@ -43,7 +43,7 @@ class CommitSpace:
             needed += copied_page_bytes(leader, size.changed_records)
         if not grows:
             # The parts of a delete take space only until it is applied, so they may use most of the disk's reserve.
-            room += self._env.settings.storage.disk_free_bytes_min * 3 // 4
+            room += self._env.settings.storage.disk_free_bytes_min - margin_bytes(self._env)
         room -= sum([other for key, other in reserved.items() if key != commit_id])
         if needed > room:
             raise StorageFull(

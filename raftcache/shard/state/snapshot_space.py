@@ -20,7 +20,7 @@ from raftcache.raft.messages import SnapshotMeta
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
-from raftcache.shard.raft_groups.space_guard import usable_bytes
+from raftcache.shard.raft_groups.space_guard import margin_bytes, usable_bytes
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.rpc.messages import STORED_DATA, StoredData
 
@@ -77,7 +77,7 @@ class SnapshotSpace:
 
     def _room_bytes(self) -> int:
         """Returns the space for snapshots. It includes most of the reserve, or a full node could never catch up."""
-        return self._env.disk_free() - self._env.settings.storage.disk_free_bytes_min // 4
+        return self._env.disk_free() - margin_bytes(self._env)
 
     def _on_responses(
         self, replica: Replica, meta: SnapshotMeta, responses: dict[NodeId, StoredData | RaftCacheError | None]
