@@ -22,6 +22,8 @@ class CommitSize:
 
     encoded_bytes: int = 0
     changed_records: int = 0
+    pending_bytes: int = 0
+    """A lower bound for the size of the rest of the commit. The size of a collection's pages is not known in advance."""
 
 
 class CommitSpace:
@@ -44,6 +46,8 @@ class CommitSpace:
         if not grows:
             # The parts of a delete take space only until it is applied, so they may use most of the disk's reserve.
             room += self._env.settings.storage.disk_free_bytes_min - margin_bytes(self._env)
+        # A part that is not logged yet also needs the space in which it is stored until the commit.
+        needed += (PAGE_BYTES_PER_BYTE + 1) * size.pending_bytes
         room -= sum([other for key, other in reserved.items() if key != commit_id])
         if needed > room:
             raise StorageFull(

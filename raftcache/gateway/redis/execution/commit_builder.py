@@ -29,6 +29,8 @@ WHOLE_COMMIT_BYTES_MAX: Final = 4 << 20
 """A commit of up to this size has no parts."""
 PAGES_AT_ONCE: Final = 32
 """The most pages that are encoded without a pause, which takes about a millisecond."""
+KEYS_AT_ONCE: Final = 4096
+"""The most keys whose sizes are added up without a pause."""
 
 
 class CommitBuilder:
@@ -50,10 +52,13 @@ class CommitBuilder:
         commit does not fit on the disks.
         """
         view = self._view
-        for key in view.written:  # On a full disk, already the first part must be refused.
+        # If the values do not fit on the disk, already the first part must be rejected.
+        for count, key in enumerate(view.written, 1):
             if (item := view.changed[key]) is not None and item.collection is None:
                 view.grows = True
-                break
+                self._parts_size.pending_bytes += len(key) + len(item.value)
+            if not count % KEYS_AT_ONCE:
+                yield None
         for key, entry in view.stored.items():
             if self._needs_part(CONDITION_OVERHEAD_BYTES + len(key)):
                 yield self._take_part()
@@ -122,6 +127,7 @@ class CommitBuilder:
         part.check(self._limits)
         data = encode_operation(part)
         self._parts_size.encoded_bytes += len(data)
+        self._parts_size.pending_bytes = max(0, self._parts_size.pending_bytes - len(data))
         self._parts_size.changed_records += len(part.pages) + len(part.changes)
         view.reader.reserve_space(commit_id, self._parts_size, grows=view.grows)
         return (CommitPart if view.grows else DeleteOnlyPart)(view.slot, commit_id, number, data)

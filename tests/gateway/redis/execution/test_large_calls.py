@@ -251,8 +251,21 @@ def test_a_call_is_rejected_if_its_parts_together_exceed_the_disk() -> None:
     node.disk_free = node.settings.storage.disk_free_bytes_min + 400_000
     reply = wire.call([b"MSET", *words])
     assert (True, True, 0) == (reply.startswith("OOM"), "smaller commands" in reply, wire.call("DBSIZE"))
-    assert b"OK" == wire.call([b"MSET", *words[:30]])
+    assert b"OK" == wire.call([b"MSET", *words[:20]])
     assert {} == node.server.env.open_commits
+
+
+def test_values_that_do_not_fit_are_rejected_before_the_first_part() -> None:
+    """Otherwise each attempt would fill the remaining space with useless parts."""
+    servers = tiny(1)
+    wire, node = servers.connect(servers.nodes[1]), servers.nodes[1]
+    fill(wire)
+    wait_until_no_garbage(servers)
+    node.disk_free = node.engine.settings.storage.disk_free_bytes_min + 30_000 * len(KEYS)
+    logged = node.engine.log.wal.stats.bytes
+    assert "too full" in wire.call([b"MSET", *[word for key in KEYS for word in (key, bytes(30_000))]])
+    assert node.engine.log.wal.stats.bytes - logged < 1000
+    assert b"OK" == wire.call([b"MSET", *[word for key in KEYS for word in (key, bytes(9_000))]])
 
 
 def test_a_full_disk_refuses_whatever_makes_a_collection_grow() -> None:
