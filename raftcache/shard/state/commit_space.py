@@ -5,6 +5,7 @@ stay full for good. The disk's reserve covers ordinary entries, but a commit wit
 """
 
 from dataclasses import dataclass
+from typing import Final
 
 from raftcache.errors import StorageFull
 from raftcache.feature_level import MID_ENTRY_CHECKPOINTS
@@ -14,6 +15,9 @@ from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.raft_groups.space_guard import PAGE_BYTES_PER_BYTE, copied_page_bytes, margin_bytes
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.settings import MIB
+
+SMALL_DELETE_BYTES: Final = MIB
+"""A delete with parts of up to this size is accepted whenever ordinary deletes are. That is about 10,000 keys."""
 
 
 @dataclass(slots=True)
@@ -43,6 +47,8 @@ class CommitSpace:
         needed = PAGE_BYTES_PER_BYTE * size.encoded_bytes if grows else 0
         if self._registry.metadata.feature_level < MID_ENTRY_CHECKPOINTS:
             needed += copied_page_bytes(leader, size.changed_records)
+        elif not grows and size.encoded_bytes <= SMALL_DELETE_BYTES:
+            return
         if not grows:
             # The parts of a delete take space only until it is applied, so they may use most of the disk's reserve.
             room += self._env.settings.storage.disk_free_bytes_min - margin_bytes(self._env)
