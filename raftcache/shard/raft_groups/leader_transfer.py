@@ -28,7 +28,7 @@ from raftcache.shard.raft_groups.log_writer import LogWriter
 from raftcache.shard.raft_groups.peer_health import ASSUMED_HEALTH, PeerHealthMonitor
 from raftcache.shard.raft_groups.ready_queue import ReadyQueue
 from raftcache.shard.raft_groups.registry import VISIT_QUIESCED_EVERY_TICKS, ReplicaRegistry
-from raftcache.shard.raft_groups.space_guard import SpaceGuard
+from raftcache.shard.raft_groups.space_guard import SpaceGuard, margin_bytes
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.rpc.messages import PEER_HEALTH, PeerHealth, TransferLeaderRequest
 
@@ -356,9 +356,18 @@ class LeaderTransfers:
                 replica.raft.is_transfer_candidate(peer)
                 and not self._is_drained(node)
                 and self._stays_in_group(replica, peer)
+                and not self._would_circle(replica, node)
             ):
                 candidates.append((node, peer))
         return candidates
+
+    def _would_circle(self, replica: Replica, node: NodeId) -> bool:
+        """Returns whether a new leader on a full disk would hand over to a `node` that is about to be full too."""
+        if not self._space_guard.disk_low or self._disk_slow:
+            return False
+        is_new = self._env.clock.monotonic_ns() - replica.election.role_since_ns < LEAD_NS_MIN
+        there = self.health_monitor.peers.get(node, ASSUMED_HEALTH)
+        return is_new and there.room_bytes(replica.shard) < margin_bytes(self._env)
 
     def _offer_leadership(self, replica: Replica, candidates: list[tuple[NodeId, ReplicaId]]) -> None:
         """Asks the candidates' nodes in turn, and transfers the leadership to the first that accepts it."""

@@ -357,3 +357,27 @@ def test_pages_that_only_the_checkpoint_retains_count_as_room() -> None:
     nodes.run()
     guard.check_disk()
     assert max(0, room - guard.room_bytes(SHARD)) < node.replica().state.retained_bytes() // 2
+
+
+def test_a_delete_of_some_thousand_keys_needs_no_room() -> None:
+    """It has parts, but they take no more of the log than ordinary deletes do."""
+    nodes = InProcessCluster(1)
+    leader, nodes[1].disk_free = nodes.lead(), 0
+    reserve = partial(leader.engine.commit_space.reserve, leader.replica(), COMMIT_ID, grows=False)
+    reserve(CommitSize(200_000, 5000))
+    with pytest.raises(StorageFull):
+        reserve(CommitSize(8 * MIB, 200_000))
+
+
+def test_a_leadership_does_not_circle_between_nearly_full_disks() -> None:
+    """A new leader waits before it hands over to a node that has hardly more space."""
+    nodes = InProcessCluster(3)
+    leader = nodes.make_leader(nodes[1])
+    for node in nodes:
+        node.disk_free = node.settings.storage.disk_free_bytes_min + 1
+    nodes.tick(2 * POLL_EVERY_TICKS)
+    leader.disk_free -= 2
+    nodes.tick(30)
+    assert leader.replica().is_leader
+    nodes.tick(150)
+    assert is_writable(nodes)
