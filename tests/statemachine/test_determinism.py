@@ -54,6 +54,8 @@ PROJECT = (
     "raftcache.formats",
     "msgspec.Meta",
     "msgspec.Struct",
+    "msgspec.UNSET",
+    "msgspec.UnsetType",
     "raftcache.config.settings",
     "raftcache.dataclass_format",
 )

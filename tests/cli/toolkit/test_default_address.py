@@ -96,6 +96,7 @@ COMMANDS: dict[str, tuple[str, ExitCode]] = {
     "auth user revoke": ("ada m", ExitCode.OK),
     "auth user password": ("ada --generate-password", ExitCode.OK),
     "auth user show": ("ada", ExitCode.OK),
+    "auth user unload": ("ada reports", ExitCode.OK),
     "auth user list": ("", ExitCode.OK),
     "auth token create": ("ada", ExitCode.OK),
     "auth token list": ("", ExitCode.OK),

@@ -92,6 +92,7 @@ def contents(records: MemoryRecords) -> dict[bytes, bytes]:
     return dict(records.scan(b"", None))
 
 
+@pytest.mark.interpreted
 def test_every_stored_state_continues_to_the_same_records() -> None:
     """That includes sessions, revisions and garbage. The state machine that was flushed gets there too."""
     straight, entry = before_entry()
@@ -127,6 +128,7 @@ def test_a_continued_entry_removes_no_further_idempotency_keys() -> None:
 
 
 @pytest.mark.parametrize("mid_entry", [False, True])
+@pytest.mark.interpreted
 def test_an_entry_pauses_at_the_requested_flush_point(mid_entry: bool) -> None:
     """Without `mid_entry`, the stored state has nothing that release 0.5.0 does not know."""
     shard, entry = before_entry()
