@@ -2,7 +2,8 @@
 
 evicted value came back    a read found a value after one at a lower revision had missed it, or had found a newer one
 rewritten victim           a key was evicted though it was written after the leader chose it
-evicted without need       an entry evicted a key, and left the shard below its share, or well below what fits into memory
+evicted without need       an entry evicted a key, and left the shard below its share although the disks had room, or well
+                           below what fits into memory
 in the end                 every shard is within its share or has nothing to evict, and every ranking has exactly the
                            evictable keys
 """
@@ -17,6 +18,7 @@ from raftcache.feature_level import NEWEST
 from raftcache.ids import Index
 from raftcache.shard.replica.replica import Replica
 from raftcache.statemachine.machine import StateMachine
+from raftcache.statemachine.model.footprint import footprint
 from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, data_prefix, expiry_of
 from raftcache.statemachine.model.slots import SLOT_COUNT
 from raftcache.statemachine.operations import Evict, Get, GetResult, Put, SetNamespaces, TtlKind
@@ -140,4 +142,9 @@ class EvictionWorkload(Feature):
             if machine.keys_in(self._number) < fitting:
                 self.world.fail("evicted without need", f"shard {replica.shard} has space for {fitting} keys")
         elif SetNamespaces not in map(type, operations) and machine.namespaces.excess(self._number)[1] < 0:
-            self.world.fail("evicted without need", f"shard {replica.shard} at index {index}")
+            # A fault that fills a disk also limits the bytes. The workloads for small disks check that limit itself.
+            bytes_max = min(each.space[0] for each in operations if isinstance(each, Evict))
+            replaced = [each.before() for each in changes if each.namespace == self._number]
+            freed = sum(footprint(len(each.key), len(each.value)) for each in replaced if each is not None)
+            if machine.namespaces.usage(self._number).record_bytes + freed <= bytes_max:
+                self.world.fail("evicted without need", f"shard {replica.shard} at index {index}")
