@@ -19,11 +19,11 @@ def serve_admin_calls(
     """Makes every `AdminClient` call the first node of `servers`. `before` sees each request first."""
     node = servers.nodes[1]
     methods = admin_methods(node.administration, servers.by_node[node].env.gateway, servers.by_node[node].run_commands)
-    caller = AdminCaller(servers.authorizer, Login("nowhere"), "test")
 
     def ask(_: AdminClient, endpoint: str, request: Any, *rest: Any) -> Any:
         name = type(request).__name__.removesuffix("Request")
         before(request)
+        caller = AdminCaller(servers.authorizer, Login("nowhere"), f"admin.{name}")
         method = methods[f"/{SERVICE}/{name}"]
         return administer(servers.nodes, method._run(request, *[caller] * method._takes_caller))
 
