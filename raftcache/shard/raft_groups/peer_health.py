@@ -19,6 +19,7 @@ from functools import partial
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError
 from raftcache.ids import NO_REPLICA, NodeId, ReplicaId
+from raftcache.raft.progress import FollowerHealth
 from raftcache.raft.quorum import VoteResult, joint_index, joint_vote
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.ready_queue import ReadyQueue
@@ -75,17 +76,20 @@ class PeerHealthMonitor:
         own, configuration = self._space_guard.room_bytes(replica.shard), replica.raft.configuration
 
         def rooms(voters: Sequence[ReplicaId]) -> list[int]:
-            nodes = [
-                node for node in map(self._registry.node_of, voters) if node is not None and self._is_reachable(node)
-            ]
+            nodes = [node for voter in voters if (node := self._storing_node(replica, voter)) is not None]
             known = [min(own, self.peers.get(node, ASSUMED_HEALTH).room_bytes(replica.shard)) for node in nodes]
-            # A voter that is down adds nothing to a majority.
+            # The other voters add nothing to a majority.
             return known + [min(known, default=own)] * (len(voters) - len(known))
 
         return joint_index(rooms(configuration.voters), rooms(configuration.voters_outgoing))
 
-    def _is_reachable(self, node: NodeId) -> bool:
-        return node == self._registry.node or self._env.network.connected(node)
+    def _storing_node(self, replica: Replica, voter: ReplicaId) -> NodeId | None:
+        """Returns the voter's node, or None if it stores no new entries, because it is down or needs a snapshot."""
+        node = self._registry.node_of(voter)
+        if node is None or node == self._registry.node:
+            return node
+        is_left_behind = replica.is_leader and replica.raft.health_of(voter) >= FollowerHealth.NEEDS_SNAPSHOT
+        return node if self._env.network.connected(node) and not is_left_behind else None
 
     def _check_leaders(self) -> None:
         """Decides for each leader on this node whether it must refuse writes, going by the peers' last reports."""
@@ -182,8 +186,6 @@ class PeerHealthMonitor:
             return []
         registry, configuration = self._registry, replica.raft.configuration
         nodes = {peer: registry.node_of(peer) for peer in (*configuration.voters, *configuration.voters_outgoing)}
-        able = {
-            peer: node is not None and node not in unable and self._is_reachable(node) for peer, node in nodes.items()
-        }
+        able = {peer: self._storing_node(replica, peer) not in (None, *unable) for peer in nodes}
         lost = joint_vote(configuration.voters, configuration.voters_outgoing, able) is VoteResult.LOST
         return sorted(node for node in unable if node in nodes.values()) if lost else []

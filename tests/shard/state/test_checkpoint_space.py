@@ -381,3 +381,26 @@ def test_a_leadership_does_not_circle_between_nearly_full_disks() -> None:
     assert leader.replica().is_leader
     nodes.tick(150)
     assert is_writable(nodes)
+
+
+def test_a_voter_that_needs_a_snapshot_does_not_make_up_for_a_full_one() -> None:
+    """Every write would be stored on the full disk, until that had no room even for deletes."""
+    nodes = InProcessCluster(3, trailing_log_bytes=0)
+    leader = nodes.make_leader(nodes[1])
+    nodes.away(nodes[2])
+    for _ in range(30):
+        nodes.put(leader, b"k", VALUE)
+        nodes.tick()
+    checkpoint(nodes, leader)
+    nodes.hold_snapshots = True
+    nodes[2].start()
+    nodes.until(lambda: bool(nodes.held_snapshots), "a snapshot to be on its way")
+    nodes[3].disk_free = nodes[3].settings.storage.disk_free_bytes_min - 1
+    nodes.tick(3 * POLL_EVERY_TICKS)
+    assert (False, -1) == (
+        is_writable(nodes),
+        leader.engine.leader_transfers.health_monitor.room_bytes(leader.replica()),
+    )
+    nodes.held_snapshots.pop()()
+    nodes.tick(3 * POLL_EVERY_TICKS)
+    assert is_writable(nodes)
