@@ -53,7 +53,7 @@ def test_segments_leave_the_memtable_before_the_keys(nodes: InProcessCluster) ->
 def test_segments_wait_for_a_running_write_back(nodes: InProcessCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """The replica goes on applying while earlier segments wait for the disk."""
     write_back = machine_of(nodes[1]).write_back
-    monkeypatch.setattr(flusher, "is_disk_starved", lambda env: True)
+    monkeypatch.setattr(flusher, "has_room_to_flush", lambda env, replica: False)
     put = Put(b"hot", bytes(SEGMENT_BYTES), return_previous=True)
     for key in range(1, 2 * NEW_SEGMENTS_MAX + 4):
         assert key == nodes.ask(nodes[1], put, idempotency=token(key)).result.revision

@@ -151,9 +151,9 @@ def unchanged_batch_takes_no_read_index(patch: pytest.MonkeyPatch) -> None:
 def only_the_first_stamp_is_kept(patch: pytest.MonkeyPatch) -> None:
     """The sessions know nothing of the later calls of a batch."""
 
-    def commit_once(self: EntryApplier, command: object, commit: object, *position: int) -> object:
-        del commit.replies[1:]
-        return original(self, command, commit, *position)
+    def commit_once(self: EntryApplier, command: object, *rest: object) -> object:
+        del command.operation.replies[1:]
+        return original(self, command, *rest)
 
     original = EntryApplier._commit_once
     patch.setattr(EntryApplier, "_commit_once", commit_once)
