@@ -13,7 +13,9 @@ This module uses only atomic operations on dicts and sets, because a forked chil
 state. A child has a new `ClientCore`, so it never renews the claims of its parent.
 """
 
+import atexit
 import logging
+import os
 import sys
 import threading
 import time
@@ -67,6 +69,8 @@ _HEARTBEATS: set[ClaimHeartbeat] = set()
 """The heartbeats of all clients that were started and not stopped."""
 _THREADS: dict[ClientCore, object] = {}
 """The clients that have a thread. The caller that manages to insert its own marker starts the thread."""
+_GEVENT_THREADS: dict[object, int] = {}
+"""The threads that have a hub of gevent, each with the id of its process."""
 
 
 def _active_heartbeats(core: ClientCore) -> list[ClaimHeartbeat]:
@@ -129,5 +133,24 @@ def _start_native_thread(work: Callable[[], None]) -> None:
         finally:
             hub.join(TIMEOUT_SECONDS)
             hub.destroy(destroy_loop=True)
+            del _GEVENT_THREADS[work]
 
-    monkey.get_original("_thread", "start_new_thread")(work_with_hub, ())
+    _GEVENT_THREADS[work] = os.getpid()
+    try:
+        monkey.get_original("_thread", "start_new_thread")(work_with_hub, ())
+    except RuntimeError:
+        del _GEVENT_THREADS[work]
+        raise
+
+
+@atexit.register
+def _end_gevent_threads() -> None:
+    """Waits for these threads to end, because one that uses greenlets while Python shuts down can crash the process.
+
+    It is registered before any client's handler, so it runs after the last background refresh.
+    """
+    for _ in range(round(3 * TIMEOUT_SECONDS / POLL_SECONDS)):
+        if os.getpid() not in _GEVENT_THREADS.values():
+            return
+        _HEARTBEATS.clear()
+        sys.modules["gevent.monkey"].get_original("time", "sleep")(POLL_SECONDS)
