@@ -125,9 +125,14 @@ def _start_native_thread(work: Callable[[], None]) -> None:
         threading.Thread(target=work, name="raftcache-heartbeat", daemon=True).start()
         return
 
+    # Creating the first hub of a process imports a module, and waiting for an import lock needs a hub. Two threads
+    # that create their first hubs at the same time can therefore deadlock, so this thread creates its own first.
+    get_hub = sys.modules["gevent"].get_hub
+    get_hub()
+
     def work_with_hub() -> None:
         # gevent creates a hub for each thread, and does not close its file descriptors when the thread ends.
-        hub = sys.modules["gevent"].get_hub()
+        hub = get_hub()
         try:
             work()
         finally:
