@@ -16,7 +16,7 @@ from raftcache.errors import Corruption
 from raftcache.rdb.parts import CollectionPart
 from raftcache.rdb.stored import parts_of
 from raftcache.statemachine.collections.bitmap import Bitmap
-from raftcache.statemachine.collections.collection import decode_collection
+from raftcache.statemachine.collections.collection import Collection, decode_collection
 from raftcache.statemachine.collections.pager import ReadOnlyPages
 from raftcache.statemachine.model.collection_records import (
     PAGES,
@@ -71,13 +71,7 @@ def read_namespace(
             return pages.get(page_record_key(prefix_of(entry), number))
 
         collection = decode_collection(entry.root, ReadOnlyPages(read_page), 0)
-        if entry.value_type is ValueType.BITMAP and entry.sliding_ms:
-            # Only the write of a plain value can restore a sliding TTL.
-            if (bitmap := Bitmap(collection)).length <= VALUE_BYTES_CEILING:
-                return RestorableKey(entry.key, bitmap.read(0, bitmap.length), at_ms, entry.sliding_ms)
-        return RestorableKey(
-            entry.key, parts_of(entry.key, collection, shard.head.day_offset_ms or None), at_ms, entry.sliding_ms
-        )
+        return RestorableKey(entry.key, _content_of(entry, collection, shard), at_ms, entry.sliding_ms)
 
     roots, pages, prefixes = _FileBackedDict(), _FileBackedDict(), set()
     for key, record in records_in(namespace):
@@ -95,6 +89,15 @@ def read_namespace(
             pages.put(page.key, page.value)
     for key in roots:
         yield restorable(decode_record(key, roots.get(key)))
+
+
+def _content_of(entry: KeyEntry, collection: Collection, shard: SavedShard) -> bytes | Iterator[CollectionPart]:
+    """Returns the `RestorableKey.content` of a key that holds a collection."""
+    if entry.value_type is ValueType.BITMAP and entry.sliding_ms:
+        # Only the write of a plain value can restore a sliding TTL.
+        if (bitmap := Bitmap(collection)).length <= VALUE_BYTES_CEILING:
+            return bitmap.read(0, bitmap.length)
+    return parts_of(entry.key, collection, shard.head.day_offset_ms or None)
 
 
 class _FileBackedDict:

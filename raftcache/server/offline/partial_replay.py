@@ -126,19 +126,7 @@ def replay(records: LmdbRecords, state: SalvagedState, entries: Iterable[LogEntr
             records.flush()
     machine.flush()
     if partial is not None:
-        if not state.has_metadata and not machine.time_of_day_ms:
-            # Without the wall-clock time, nobody can tell when a key with a TTL expires.
-            stored = records.scan(TABLE_DATA, table_end(TABLE_DATA))
-            partial.lose(
-                [_whole_key(key, record) for key, record in stored if expiry_of(record) or field_times_of(record)]
-            )
-            machine.flush()
-        partial.lose(check_collections(machine.table))
-        machine.flush()
-        state.loss.keys = sorted(key for key in partial.lost if namespace_of(key) not in PAGE_NAMESPACES)
-        if partial.closed is not None:
-            partial.closed.store(records)
-        replace(AppliedState.load(records), applied_index=index, metadata_hash=hash_metadata(records)).store(records)
+        partial.finish(records, index)
 
 
 def _take_entry_progress(records: LmdbRecords, state: SalvagedState, *, has_entry: bool) -> int:
@@ -197,6 +185,23 @@ class _PartialReplay:
                 self._apply_split(command.operation, entry.index, position)
             else:
                 self._apply_command(command)
+
+    def finish(self, records: LmdbRecords, index: Index) -> None:
+        """Deletes the keys whose expiry or pages are lost, lists all lost keys, and stores the log's `index`."""
+        machine, state = self._machine, self._state
+        if not state.has_metadata and not machine.time_of_day_ms:
+            # Without the wall-clock time, nobody can tell when a key with a TTL expires.
+            stored = records.scan(TABLE_DATA, table_end(TABLE_DATA))
+            self.lose(
+                [_whole_key(key, record) for key, record in stored if expiry_of(record) or field_times_of(record)]
+            )
+            machine.flush()
+        self.lose(check_collections(machine.table))
+        machine.flush()
+        state.loss.keys = sorted(key for key in self.lost if namespace_of(key) not in PAGE_NAMESPACES)
+        if self.closed is not None:
+            self.closed.store(records)
+        replace(AppliedState.load(records), applied_index=index, metadata_hash=hash_metadata(records)).store(records)
 
     def _apply_split(self, operation: SplitOperation, index: Index, position: int) -> None:
         """Executes a command of a shard split, which is number `position` in the log entry `index`."""

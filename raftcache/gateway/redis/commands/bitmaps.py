@@ -167,17 +167,21 @@ def _bitop(view: SlotView, operation: bytes, target: bytes, sources: list[bytes]
         if not operands or (operation == b"AND" and len(operands) < len(strings)):
             break
         length = min(PIECE_BYTES, size - lo)
-        numbers = (int.from_bytes(strings[key].read(lo, lo + length), "little") for key in paced(operands))
-        if operation == b"NOT":
-            number = next(numbers) ^ ((1 << 8 * length) - 1)
-        else:
-            number = reduce(_BINARY_OPERATORS[operation], numbers)
+        number = _combine(operation, (strings[key].read(lo, lo + length) for key in paced(operands)), length)
         result.write(lo, number.to_bytes(length, "little"))
         lo += length
         if not number and operation != b"NOT":
             lo = max(lo, min(strings[key].skip_gap(lo) for key in paced(operands)))
     result.save(target, b"set")
     return size
+
+
+def _combine(operation: bytes, pieces: Iterator[bytes], length: int) -> int:
+    """Applies a BITOP `operation` to `pieces` of up to `length` bytes, and returns the result as a little-endian number."""
+    numbers = (int.from_bytes(piece, "little") for piece in pieces)
+    if operation == b"NOT":
+        return next(numbers) ^ ((1 << 8 * length) - 1)
+    return reduce(_BINARY_OPERATORS[operation], numbers)
 
 
 # --- Fields -----------------------------------------------------------------------------------------------------------
