@@ -120,7 +120,7 @@ class Gateway:
     """The node's metrics, for what happens inside batches and pipelines, which the gRPC server does not see."""
     on_event: Callable[..., None] | None = None
     """Records an event of `telemetry.names.EVENTS`, with its fields as keyword arguments."""
-    namespaces: NamespaceRefresher = field(default_factory=_refresher_without_catalog)
+    namespace_refresher: NamespaceRefresher = field(default_factory=_refresher_without_catalog)
     """Checks a `NamespaceNotFound` from `routes` before a client gets it."""
 
     def report_error(self, login: Login, command: str, namespace: str, error: RaftCacheError | bytes) -> None:

@@ -149,7 +149,7 @@ def build_listeners(
         budget=SharedBudget(clock, asyncio.get_running_loop().call_soon),
         metrics=telemetry.metrics,
         on_event=telemetry.observer.event,
-        namespaces=NamespaceRefresher(NamespaceUpdater(node).read),
+        namespace_refresher=NamespaceRefresher(NamespaceUpdater(node).read),
     )
     clients = ClientLimiter(
         config,

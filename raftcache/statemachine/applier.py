@@ -292,8 +292,8 @@ class EntryApplier:
             self._admit_commit(commit, index, position, [])
         self._keys.written_collections.clear()
         if type(result) is CommitResult and result.succeeded:
-            for at, session in enumerate(sessions):
-                stamp, reply = commit.replies[at]
+            for number, session in enumerate(sessions):
+                stamp, reply = commit.replies[number]
                 self._sessions.cache_reply(session, stamp.sequence, CommitResult(result.revision, True, reply))
         elif len(sessions) == 1 and type(result) is Failure and self._is_final(result):
             self._sessions.cache_reply(sessions[0], commit.replies[0][0].sequence, result)

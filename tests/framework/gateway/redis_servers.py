@@ -174,7 +174,7 @@ class RedisServers:
 
         gateway = Gateway(server, build_routes(server, ""), node.clock, self.limits, GatewaySettings(), self.authorizer)
         gateway = replace(
-            gateway, on_event=node.observer.event, namespaces=NamespaceRefresher(NamespaceUpdater(server).read)
+            gateway, on_event=node.observer.event, namespace_refresher=NamespaceRefresher(NamespaceUpdater(server).read)
         )
         clients = ClientLimiter(
             Config(limits=LimitsSection(redis_call_bytes_max=self.limits.redis_call_bytes_max)),

@@ -128,7 +128,7 @@ class _AdminMethod:
                     response = await self._run(*arguments)
                 except NamespaceNotFound:
                     # This node's list may be outdated. The error is definite, so the call can be repeated.
-                    await wait_for_callback(self._gateway.namespaces.refresh)
+                    await wait_for_callback(self._gateway.namespace_refresher.refresh)
                     response = await self._run(*arguments)
             return response.SerializeToString()
         finally:

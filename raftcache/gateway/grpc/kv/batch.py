@@ -250,7 +250,7 @@ class BatchRunner:
             if refreshed is None:
                 # The operation stays at the head of the queue, so that later ones cannot overtake it.
                 self._deferred = True
-                gateway.namespaces.refresh(partial(self._on_refreshed, len(self._queued)))
+                gateway.namespace_refresher.refresh(partial(self._on_refreshed, len(self._queued)))
             else:
                 self._reject_next(queued, refreshed if isinstance(refreshed, RaftCacheError) else missing, complete)
             return

@@ -92,7 +92,7 @@ class CacheStream:
                     self._on_request(self._client, request)
         except RaftCacheError as error:
             self._has_failed = True
-            self._gateway.namespaces.confirm(error, self._finish)
+            self._gateway.namespace_refresher.confirm(error, self._finish)
 
     def _on_hello(self, hello: cache_pb2.CacheHello) -> None:
         """Registers the client that has sent the stream's first message. Raises: `RaftCacheError` if it is refused."""

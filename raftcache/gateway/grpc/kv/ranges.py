@@ -142,7 +142,9 @@ class RetryAfterSplit:
         if isinstance(error, WrongShard) and shard >= 0:
             follow_split(self._gateway, ShardId(shard), self._deadline_ns, partial(self._on_split_known, fanout))
         else:
-            self._gateway.namespaces.confirm(error, lambda checked: self._respond(error_status_of(checked, shard)))
+            self._gateway.namespace_refresher.confirm(
+                error, lambda checked: self._respond(error_status_of(checked, shard))
+            )
 
     def _on_split_known(self, fanout: Fanout, error: RaftCacheError | None) -> None:
         """Begins the call again, unless the wait for the shard map has failed."""

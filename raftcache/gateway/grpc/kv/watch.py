@@ -253,7 +253,7 @@ class WatchStream:
             )
         except RaftCacheError as error:
             self._rejected.add(watch_id)
-            gateway.namespaces.confirm(error, lambda checked: sink.ended(checked, ""))
+            gateway.namespace_refresher.confirm(error, lambda checked: sink.ended(checked, ""))
 
     def _cursor_share(self) -> Share:
         """Returns the user's share of the node's cursors. A stream without a user has a share of its own."""
