@@ -26,11 +26,6 @@ class NamespaceUpdater:
         """Returns the list of namespaces from this node's copy of the cluster metadata, which may be out of date."""
         return self._node.require_engine().metadata.namespaces
 
-    def read(self, done: Callable[[NamespaceList | RaftCacheError], None]) -> None:
-        """Like `refresh`, but `done` gets the list, or the error."""
-        engine = self._node.require_engine()
-        engine.replicated_metadata.refresh(lambda error: done(error or engine.metadata.namespaces))
-
     def shard_slots(self) -> list[SlotRanges]:
         """Returns the slots of each shard, which `NamespaceList` needs to place a pinned namespace."""
         return self._node.require_engine().metadata.shard_slots()
@@ -52,6 +47,11 @@ class NamespaceUpdater:
     def refresh(self, done: Callable[[RaftCacheError | None], None]) -> None:
         """Fetches the current list from the catalog, then calls `done` with None or the error."""
         self._node.require_engine().replicated_metadata.refresh(done)
+
+    def read(self, done: Callable[[NamespaceList | RaftCacheError], None]) -> None:
+        """Like `refresh`, but `done` gets the list, or the error."""
+        engine = self._node.require_engine()
+        engine.replicated_metadata.refresh(lambda error: done(error or engine.metadata.namespaces))
 
     def update(
         self, change: Callable[[NamespaceList], NamespaceList], done: Callable[[RaftCacheError | None], None]

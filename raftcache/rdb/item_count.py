@@ -30,12 +30,12 @@ def count_items(reader: RdbReader, payload_bytes: int) -> Iterator[int]:
         reader.integer(8)
     if rdb_type in _STRINGS_PER_ELEMENT:
         yield min(reader.length() * _STRINGS_PER_ELEMENT[rdb_type], payload_bytes)
-    elif rdb_type == 9:
+    elif rdb_type == 9:  # A zipmap.
         yield from (2 * pairs for pairs in _skip_all(reader.string(), 1, _skip_zipmap_pair))
-    elif rdb_type == 11:
+    elif rdb_type == 11:  # An intset.
         intset = reader.string()
         yield min(int.from_bytes(intset[4:8], "little"), len(intset))
-    elif rdb_type in (10, 12, 13, 14):
+    elif rdb_type in (10, 12, 13, 14):  # One ziplist, or for type 14 a quicklist of them.
         for _ in range(reader.length() if rdb_type == 14 else 1):
             yield from _skip_all(reader.string(), 10, _skip_ziplist_item)
     else:
@@ -44,9 +44,9 @@ def count_items(reader: RdbReader, payload_bytes: int) -> Iterator[int]:
 
 
 def _listpacks(reader: RdbReader, rdb_type: int) -> Iterator[bytes]:
-    if rdb_type in (16, 17, 20, 25):
+    if rdb_type in (16, 17, 20, 25):  # A hash, sorted set or set in one listpack.
         yield reader.string()
-    elif rdb_type == 18:
+    elif rdb_type == 18:  # A quicklist, whose nodes are listpacks (container 2) or single elements.
         for _ in range(reader.length()):
             container, node = reader.length(), reader.string()
             yield node if container == 2 else b""

@@ -106,7 +106,9 @@ class CheckpointSpace:
                 self._ready_queue.add(replica)
 
     def tick(self) -> None:
-        """Makes each active replica check its allowance again, because the free space may have changed."""
+        """Makes each active replica check its allowance again, because the free space may have changed. On a full disk,
+        it also sends replicas back to their checkpoints if that helps.
+        """
         registry, is_short = self._registry, self._env.disk_free() < margin_bytes(self._env)
         for replica in registry.active.values():
             self._request_flush_point(replica, 0)
@@ -134,6 +136,7 @@ class CheckpointSpace:
         free, reusable = self._env.disk_free(), replica.state.reusable_bytes()
         # A file keeps the size that it has once reached, so it grows into the reserve only for one short round.
         outside_reserve = (free - self._env.settings.storage.disk_free_bytes_min - others) // 2
+        # A round takes 1/16 of the free space, or less with several replicas, so that their files together leave some.
         inside_reserve = min(ROUND_BYTES, free // (14 + 2 * len(self._registry.replicas)))
         # The other half of the free pages is for the last step, which exceeds the allowance, and for the checkpoint.
         inside_file = (retained + reusable) // 2 if reusable else 0

@@ -147,8 +147,8 @@ class Checkpointer:
     def close(self) -> None:
         """Takes a last checkpoint of each replica that has applied entries, so that the next start has none to replay.
 
-        It blocks until they are durable. A failure affects only that replica, which then replays its log. So does
-        a replica whose checkpoint might not fit on the disk.
+        It blocks until they are durable. A replica is skipped if its checkpoint fails or might not fit on the disk,
+        and then replays its log at the next start.
         """
         self._closed = True
         for replica in self._replicas.values():

@@ -201,7 +201,7 @@ class Flusher:
         self._schedule_slice()
 
     def _schedule_slice(self) -> None:
-        """Schedules the next slice, unless one is scheduled already, nothing is queued, or the disk is nearly full."""
+        """Schedules the next slice, unless one is scheduled already, nothing is queued, or it might not fit."""
         if not self._storing or self.is_out_of_space:
             # Forget the backlog: writing it later, all at once, would block the event loop.
             self._backlog_bytes = 0
