@@ -88,6 +88,8 @@ class Importer:
         """
         self._previous: CollectionPart | None = None
         """The collection part that was read last, or None if no further part of that collection is expected."""
+        self._left_out: bytes | None = None
+        """The key of a collection that was reported as incomplete. Its remaining parts cause no further errors."""
         self._skips = False
         """Whether the key of the latest line has expired, so that its lines are skipped."""
 
@@ -126,7 +128,9 @@ class Importer:
         """Reports line `number`, and drops the unfinished collection, to which it may belong."""
         previous, self._previous = self._previous, None
         self._collections.abandon()
-        lost = f"; left out the {previous.type} {printable(previous.key[:80])}" if previous else ""
+        lost = ""
+        if previous is not None:
+            self._left_out, lost = previous.key, f"; left out the {previous.type} {printable(previous.key[:80])}"
         self._on_rejected(CliError(f"line {number}: {reason}{lost}"))
 
     def _add(self, number: int, line: KeyLine) -> None:
@@ -134,6 +138,8 @@ class Importer:
         content, at_ms = line.content, line.expire_at_ms
         part = content if isinstance(content, CollectionPart) else None
         self._check_order(number, part)
+        if part is not None and part.key == self._left_out:
+            return
         _check_line(line)
         if part is None or not part.number:
             if line.key in self._recent or len(self._recent) >= BATCH_KEYS_MAX:
@@ -159,11 +165,13 @@ class Importer:
         if (previous := self._previous) is not None:
             if part is None or (part.key, part.type, part.number) != (previous.key, previous.type, previous.number + 1):
                 self._reject_line(number, f"part {previous.number + 1} is missing")
-        if self._previous is None and part is not None and part.number:
+        if part is None or not part.number or self._previous is not None:
+            self._previous, self._left_out = (part if part is not None and part.more else None), None
+        elif part.key != self._left_out:
+            self._left_out = part.key
             raise ValueError(
                 f"a line before part {part.number} of the {part.type} {printable(part.key[:80])} is missing"
             )
-        self._previous = part if part is not None and part.more else None
 
     def _flush(self) -> None:
         """Sends the buffered plain values and small collections."""

@@ -239,6 +239,17 @@ def test_bad_lines_are_named_and_stop_no_others(space: Space) -> None:
 
 
 @pytest.mark.slow
+def test_a_bad_part_of_a_collection_is_reported_once(space: Space) -> None:
+    """An error for each later part would use up the errors that are shown, and hide other bad keys."""
+    parts = [{"key": "l", "type": "list", "elements": ["a"], "part": at, "more": at < 29} for at in range(30)]
+    lines = [*map(json.dumps, parts), json.dumps({"key": "", "value": ""}), json.dumps({"key": "good", "value": ""})]
+    lines[1] = "{"
+    said = space.cli("import", stdin="\n".join(lines), code=ExitCode.FAILURE)
+    assert ["line 2", "line 31"] == re.findall(r"(line \d+): ", said), said
+    assert {b"good", b"h"} == set(space.keys())
+
+
+@pytest.mark.slow
 def test_lines_take_effect_in_order_and_get_the_default_ttl(space: Space) -> None:
     """A collection and a plain value of one key do not overtake each other, also across batches."""
     space.cli("namespace", "set", space.name, "--default-ttl", "1h")
