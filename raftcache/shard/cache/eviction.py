@@ -165,22 +165,20 @@ class Evictor:
     def _maybe_set_write_limit(
         self, replica: Replica, table: KeyTable, namespace: int, progress: EvictionProgress
     ) -> None:
-        """Keeps the write limit between 3/4 and all of the space for evictable keys. The range saves log entries."""
+        """Proposes a new write limit unless the present one is close to the space for evictable keys."""
         if progress.is_setting_write_limit or self._registry.metadata.feature_level < WRITE_LIMITS:
             return
-        room = wanted = UNLIMITED
-        if progress.space_limits[0] < UNLIMITED:
-            room = max(0, progress.space_limits[0] - progress.protected[0])
-            wanted = room - room // 8
-        is_in_range = room - room // 4 <= table.namespaces.write_limits.get(namespace, -1) <= room
-        if is_in_range or self._space.delete_refusal(replica):
+        present = table.namespaces.write_limits.get(namespace, (-1, -1))
+        bytes_max = _next_write_limit(present[0], space=progress.space_limits[0], protected=progress.protected[0])
+        keys_max = _next_write_limit(present[1], space=progress.space_limits[1], protected=progress.protected[1])
+        if (bytes_max, keys_max) == present or self._space.delete_refusal(replica):
             return
 
         def on_done(_: Result | RaftCacheError) -> None:
             progress.is_setting_write_limit = False
 
         progress.is_setting_write_limit = True
-        self._proposals.propose(replica.shard, SetWriteLimit(namespace, wanted), on_done)
+        self._proposals.propose(replica.shard, SetWriteLimit(namespace, bytes_max, keys_max), on_done)
 
     def _maybe_evict(
         self, replica: Replica, table: KeyTable, namespace: int, progress: EvictionProgress, *, at_once: bool
@@ -245,6 +243,16 @@ class Evictor:
         progress.in_flight, progress.failed = False, isinstance(outcome, RaftCacheError)
         if progress.evict_again or replica.writes.evictions_only:
             self._ready_queue.add(replica)
+
+
+def _next_write_limit(present: int, *, space: int, protected: int) -> int:
+    """Returns a limit between 3/4 and all of the `space` that the `protected` keys leave, in bytes or in keys. The
+    `present` limit stays while it is in that range, which saves log entries.
+    """
+    if space >= UNLIMITED:
+        return UNLIMITED
+    room = max(0, space - protected)
+    return present if room - room // 4 <= present <= room else room - room // 8
 
 
 def _choose_victims(table: KeyTable, namespace: int, most: int, *, urgent: bool) -> tuple[list[bytes], bool]:

@@ -39,13 +39,28 @@ class KeyMemory:
         expiring, evictable = self._namespaces.usage(namespace).volatile, self._namespaces.evictable(namespace)
         return self._of_records(evictable) + _of_expiries(expiring) + self._of_order(namespace)
 
+    def keys_in(self, namespace: int, size: int) -> int:
+        """Returns how many evictable keys the namespace can add with `size` more bytes of memory. If `size` is negative,
+        so is the result, which is then how many it must evict.
+
+        New keys are expected to have no pages, because one large collection says nothing about the keys that follow it.
+        If they do have pages, the next count includes them.
+        """
+        totals, memory = self._namespaces.evictable(namespace), self.evictable(namespace)
+        if size > 0:
+            memory -= self._of_pages(totals)
+        return size * max(1, totals.keys) // max(KEY_BYTES, memory)
+
     def dropped(self) -> int:
         """Returns the memory that the keys of dropped namespaces take until they are removed."""
         return sum(map(self.total, self._namespaces.dropped_with_keys()))
 
     def _of_records(self, totals: KeyTotals) -> int:
+        return KEY_BYTES * totals.keys + self._of_pages(totals)
+
+    def _of_pages(self, totals: KeyTotals) -> int:
         # A page does not name its namespace, so the collections that have pages share them by size.
-        return KEY_BYTES * (totals.keys + self._pages.keys * totals.paged_bytes // self._paged_bytes)
+        return KEY_BYTES * (self._pages.keys * totals.paged_bytes // self._paged_bytes)
 
     def _of_order(self, namespace: int) -> int:
         if self._namespaces.evicting.get(namespace) is Eviction.TTL:

@@ -18,7 +18,7 @@ from typing import Final
 
 from raftcache.errors import RaftCacheError
 from raftcache.ids import CATALOG_SHARD, NodeId, ShardId
-from raftcache.shard.cache.key_memory import KEY_BYTES, KeyMemory
+from raftcache.shard.cache.key_memory import KeyMemory
 from raftcache.shard.cache.space_budgets import CacheHolding, DelayedBudget, PageOverhead, disk_budget, divide_budget
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
@@ -283,8 +283,7 @@ class SpaceLimiter:
             for number in state.evictable
         ]
         for (shard, number), growth in divide_budget(budget, holdings, used=used).items():
-            keys = states[shard].evictable[number].keys
-            added = growth * max(1, keys) // max(KEY_BYTES, memory[shard].evictable(number))
+            keys, added = states[shard].evictable[number].keys, memory[shard].keys_in(number, growth)
             # One key always fits, so that no key is evicted to make room for itself.
             report.keys_max[shard, number] = states[shard].table.namespaces.protected(number)[1] + max(1, keys + added)
             _note_if_reached(report, number, "memory", evictable=keys, growth=added)

@@ -78,11 +78,12 @@ class QuotaDemand:
 class QuotaCharge:
     """What one atomic write needs from the limits of its namespace."""
 
-    def __init__(self, added_bytes: int = 0, added_keys: int = 0, evictable_bytes: int = 0) -> None:
+    def __init__(self, added_bytes: int = 0, added_keys: int = 0) -> None:
         self.added_bytes = added_bytes
         self.added_keys = added_keys
-        self.evictable_bytes = evictable_bytes
+        self.evictable_bytes = 0
         """The new size of those written keys that the policy may evict."""
+        self.evictable_keys = 0
         self.replaced_bytes = 0
         """The old size of the evictable keys that the write replaces or deletes. They cannot be evicted to make room for it."""
         self.replaced_keys = 0
@@ -98,8 +99,13 @@ class QuotaCharge:
     def exceeds_keys(self, room: int) -> bool:
         return (self.added_keys > 0 or self.sets_evictable_value) and self.added_keys + self.replaced_keys > room
 
-    def exceeds_write_limit(self, bytes_max: int) -> bool:
+    def exceeds_disk(self, bytes_max: int) -> bool:
+        """Returns whether the write exceeds the bytes of a write limit."""
         return self.evictable_bytes > bytes_max and self.exceeds_bytes(bytes_max)
+
+    def exceeds_memory(self, keys_max: int) -> bool:
+        """Returns whether the write exceeds the keys of a write limit."""
+        return self.evictable_keys > keys_max and self.exceeds_keys(keys_max)
 
 
 class NamespaceTable:
@@ -122,8 +128,8 @@ class NamespaceTable:
         """The name of each namespace, by number. It is replaced by another object when a name changes."""
         self.limited: set[int] = set()
         """The numbers of the namespaces that have a quota or a finite write limit."""
-        self.write_limits: dict[int, int] = {}
-        """The last `SetWriteLimit.bytes_max` of each namespace with an eviction policy, by number."""
+        self.write_limits: dict[int, tuple[int, int]] = {}
+        """The `(bytes, keys)` of the last `SetWriteLimit` of each namespace with an eviction policy, by number."""
         self.evicting: dict[int, Eviction] = {}
         """The eviction policy of each namespace that has one, by number."""
         self.volatile: set[int] = set()
@@ -149,11 +155,11 @@ class NamespaceTable:
         self.volatile = {each.number for each in listed if each.eviction.is_volatile}
         self.set_write_limits(self.write_limits)
 
-    def set_write_limits(self, limits: dict[int, int]) -> None:
+    def set_write_limits(self, limits: dict[int, tuple[int, int]]) -> None:
         """Replaces the write limits. Those of namespaces without an eviction policy are dropped."""
         self.write_limits = {number: limits[number] for number in self.evicting if number in limits}
         self.limited = {number for number, of in self.shares.items() if min(of.bytes_max, of.keys_max) < UNLIMITED}
-        self.limited |= {number for number, bytes_max in self.write_limits.items() if bytes_max < UNLIMITED}
+        self.limited |= {number for number, limit in self.write_limits.items() if limit != NO_SPACE_LIMIT}
 
     # --- Usage --------------------------------------------------------------------------------------------------------
 
@@ -284,7 +290,8 @@ class NamespaceTable:
         if (write_limit := self.write_limits.get(number)) is not None:
             room_bytes, room_keys = self.room(number)
             if (
-                charge.exceeds_write_limit(write_limit)
+                charge.exceeds_disk(write_limit[0])
+                or charge.exceeds_memory(write_limit[1])
                 or charge.exceeds_bytes(room_bytes)
                 or charge.exceeds_keys(room_keys)
             ):
@@ -304,12 +311,8 @@ class NamespaceTable:
         """Returns the `Failure` for a write that exceeds a limit. If more quota would help, it records that demand."""
         share, used = self.shares[number], self.usage(number)
         name, added_bytes, added_keys = share.namespace.name, charge.added_bytes, charge.added_keys
-        if charge.exceeds_write_limit(write_limit := self.write_limits.get(number, UNLIMITED)):
-            return Failure(
-                QuotaExceeded.reason,
-                f"after this write, its keys would take {charge.evictable_bytes} bytes, but the nodes of this shard have space "
-                f"for only {write_limit} evictable bytes of namespace {name}. Delete keys that cannot be evicted, or add disk space",
-            )
+        if failure := self._write_limit_failure(number, charge):
+            return failure
         if added_bytes > share.namespace.bytes_max:
             return Failure(
                 QuotaExceeded.reason,
@@ -341,6 +344,23 @@ class NamespaceTable:
             f"have unused quota, it moves here: try again in a second. Otherwise delete keys, or use `raftcache namespace set {name}` "
             f"with a higher --max-{unit} or with --evict s3fifo",
         )
+
+    def _write_limit_failure(self, number: int, charge: QuotaCharge) -> Failure | None:
+        name = self.shares[number].namespace.name
+        bytes_max, keys_max = self.write_limits.get(number, NO_SPACE_LIMIT)
+        if charge.exceeds_disk(bytes_max):
+            return Failure(
+                QuotaExceeded.reason,
+                f"after this write, its keys would take {charge.evictable_bytes} bytes, but the nodes of this shard have space "
+                f"for only {bytes_max} evictable bytes of namespace {name}. Delete keys that cannot be evicted, or add disk space",
+            )
+        if charge.exceeds_memory(keys_max):
+            return Failure(
+                QuotaExceeded.reason,
+                f"this write stores {charge.evictable_keys} evictable keys, but the nodes of this shard have memory for only "
+                f"{keys_max} in namespace {name}. Write fewer keys at a time, delete keys that cannot be evicted, or add memory",
+            )
+        return None
 
     def _no_room_failure(self, number: int, charge: QuotaCharge) -> Failure:
         share, (size, keys) = self.shares[number], self.protected(number)

@@ -20,7 +20,7 @@ from raftcache.statemachine.collections.collection import new_collection
 from raftcache.statemachine.collections.field_map import FieldMap
 from raftcache.statemachine.model.results import ValueType
 from raftcache.statemachine.model.slots import pinned_slot
-from raftcache.statemachine.operations import Put, PutMany, WriteResult
+from raftcache.statemachine.operations import OptimisticCommit, Put, PutMany, WriteResult
 from raftcache.statemachine.tables.namespaces import Eviction
 from raftcache.storage.state.incoming_snapshot import IncomingSnapshotFile
 from tests.framework.nodes.cluster import SETTINGS, SHARD, InProcessCluster, InProcessNode, administer
@@ -185,6 +185,34 @@ def test_the_memory_of_large_collections_is_not_charged_to_sessions() -> None:
     cluster.disk_bytes *= 100
     cache_with_sessions(cluster, 10)
     assert 35 == cluster.write_hashes("cache", 25, fields=80)
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+def test_new_keys_are_not_expected_to_need_the_memory_of_a_large_collection() -> None:
+    """Many small keys fit beside it, although a few more keys of the average size would not."""
+    cluster = SmallNodes(memory_bytes_max=EngineSettings().memory_reserve_bytes + PROCESS_BYTES + 20_000)
+    cluster.disk_bytes *= 100
+    cluster.create("cache")
+    cluster.write_hashes("cache", 1, fields=600)
+    assert 41 == cluster.write("cache", 40, per_tick=40)
+
+
+def test_a_write_of_more_keys_than_fit_into_memory_is_rejected() -> None:
+    """It would displace all sessions, and then most of its own keys would be evicted."""
+    cluster = SmallNodes(memory_bytes_max=EngineSettings().memory_reserve_bytes + PROCESS_BYTES + 4_000)
+    number = cache_with_sessions(cluster, 10)
+    cluster.tick(20)
+
+    def commit(keys: int) -> OptimisticCommit:
+        puts = [Put(b"k%d" % each, b"v", ttl_ms=1 << 31, namespace=number) for each in range(keys)]
+        return OptimisticCommit(pinned_slot(number), [], puts, [], number)
+
+    rejected = cluster.nodes.ask(cluster.small, commit(100)).result
+    assert isinstance(rejected, QuotaExceeded)
+    assert "memory" in rejected.message
+    assert cluster.nodes.ask(cluster.small, commit(5)).result.succeeded
+    assert 15 == cluster.keys("cache")
 
 
 def test_a_value_that_exceeds_the_space_of_its_cache_is_rejected() -> None:
