@@ -18,6 +18,7 @@ from raftcache import AsyncClient, Client, DeadlineExceeded, cached
 from raftcache.client.caching import cached_call, heartbeat
 from raftcache.client.caching.cached_call import OVERDUE_SECONDS
 from raftcache.client.flows.steps import Flow, Pause, WaitFor
+from raftcache.client.flows.unary import run_operation
 from raftcache.errors import StorageFull
 from tests.framework.client.shared_cluster import TIMEOUT_SECONDS
 from tests.framework.processes.cluster import Cluster
@@ -248,3 +249,63 @@ async def test_no_waiter_is_stuck_behind_a_caller_that_fails(
     assert {expected: len(tasks)} == Counter(map(type, await asyncio.gather(*tasks, return_exceptions=True)))
     assert calls.count("grant_lease") <= 3
     assert {} == cached_call._POLLS
+
+
+def test_a_heartbeat_does_not_renew_the_claim_of_another_caller(client: Client) -> None:
+    """After an invalidation, the next holder's death must be noticed although the first computation continues."""
+    driver = client._driver
+
+    @cached(client, **OPTIONS)
+    def load() -> float:
+        (own,) = heartbeat._active_heartbeats(driver.core)
+        client.put(CLAIM, b"token", ttl=OVERDUE_SECONDS - 1)
+        driver.run(run_operation(driver.core, own.operation, TIMEOUT_SECONDS))
+        return seconds_until_overdue(client)
+
+    assert load() < 0
+
+
+def test_the_loser_of_a_takeover_sends_no_heartbeats(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It has the same token as the winner, so it would keep the claim alive after the winner's death."""
+    grant_lease, heartbeats = cached_call.grant_lease, []
+
+    def lose_race(*args: Any, **options: Any) -> Flow[int]:
+        client.put(CLAIM, b"token", ttl=HOUR + OVERDUE_SECONDS)
+        return grant_lease(*args, **options)
+
+    def end_wait(_: float) -> Pause:
+        heartbeats.append(heartbeat._active_heartbeats(client._driver.core))
+        client.delete(CLAIM)
+        return Pause(0)
+
+    client.put(CLAIM, b"token", ttl=OVERDUE_SECONDS - 1)
+    monkeypatch.setattr(cached_call, "grant_lease", lose_race)
+    monkeypatch.setattr(cached_call, "Pause", end_wait)
+    cached(client, **OPTIONS)(lambda: 1)()
+    assert [[]] == heartbeats
+
+
+async def test_calls_that_differ_only_in_their_variant_share_no_poll(
+    rc: AsyncClient, client: Client, calls: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The arguments 1 and "1" give the same key, but one caller must not get the other's result."""
+    options, paused, proceed = OPTIONS | {"key": "{number}"}, [], asyncio.Event()
+
+    def wait(_: float) -> WaitFor:
+        paused.append(True)
+        return WaitFor(proceed, TIMEOUT_SECONDS)
+
+    @cached(rc, **options)
+    async def load(number: int | str) -> str:
+        return repr(number)
+
+    client.put("{cached:1}:claim", b"token")
+    monkeypatch.setattr(cached_call, "Pause", wait)
+    tasks = []
+    for number in (1, "1"):
+        tasks.append(asyncio.create_task(load(number)))
+        await asyncio.to_thread(until, lambda: len(paused) + calls.count("WaitFor") == len(tasks))
+    client.delete("{cached:1}:claim")
+    cached(client, **options)(lambda number: f"{number!r}")(1)
+    proceed.set()
+    assert ["1", "'1'"] == await asyncio.gather(*tasks)
