@@ -11,6 +11,7 @@ from msgspec import structs
 from raftcache.errors import LeaseExpired, PermissionDenied, SessionExpired
 from raftcache.gateway.lease_access import CheckedLeaseRequest
 from raftcache.ids import NO_USER, UserId
+from raftcache.shard.replica.write_gates import PACE_TICKS, PaceGate
 from raftcache.shard.request import Request
 from raftcache.statemachine.model.lease_records import slot_of_lease
 from raftcache.statemachine.model.results import LeaseResult
@@ -196,3 +197,28 @@ def test_a_replica_declines_the_leadership_during_a_large_call() -> None:
     with cluster.stalled():
         assert not transfers.on_health_request(replica_id).accepts_leadership
     assert transfers.on_health_request(replica_id).accepts_leadership
+
+
+def test_an_acknowledged_keep_alive_gives_only_one_ttl() -> None:
+    """The time that the lease had left is not added, so a keep-alive that comes too late is not acknowledged."""
+    cluster = Cluster()
+    with cluster.stalled():
+        assert TTL_MS == cluster.keep_alive().result.granted_ms
+        cluster.nodes.tick(9)
+        late = cluster.keep_alive()
+        assert not late.replies
+    assert isinstance(late.result, LeaseExpired)
+
+
+def test_a_keep_alive_that_a_gate_blocks_stays_queued() -> None:
+    """It is proposed when the gate opens, while the stall still lasts."""
+    cluster = Cluster()
+    replica = cluster.leader.replica()
+    with cluster.stalled():
+        gate = PaceGate(replica.raft, cluster.leader.server.env.timers)
+        gate.allow(0)
+        replica.writes.add_gate(gate)
+        asked = cluster.keep_alive()
+        assert not asked.replies
+        cluster.nodes.tick(PACE_TICKS)
+        assert TTL_MS == asked.result.granted_ms
