@@ -8,6 +8,7 @@ import pytest
 
 from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.shard.cache.expiry import REMOVALS_PER_TICK
+from raftcache.shard.cache.removal_pacer import NOTICE_TICKS
 from raftcache.shard.cache.space_limits import PROCESS_BYTES
 from raftcache.shard.replica.write_gates import REFILL_SLACK_BYTES, REFILL_WAIT_TICKS, RemovalGate
 from raftcache.shard.request import Request
@@ -156,3 +157,13 @@ def test_a_purge_leaves_the_watch_history_to_other_namespaces() -> None:
     cluster.nodes.tick()
     page = cluster.leader.engine.watches.histories.current(SHARD).page(revision)
     assert (1, cluster.machine.revision) == (len(page.changes), page.through)
+
+
+def test_removals_lose_their_priority_once_the_shortage_is_over() -> None:
+    """Otherwise one shortage would slow down the writes after every later flush."""
+    cluster = Cluster()
+    pacer, replica = cluster.leader.engine.namespace_gc._pacer, cluster.leader.replica()
+    cluster.make_short("disk")
+    assert pacer.is_urgent(replica)
+    cluster.leader.disk_free = 1 << 40
+    cluster.nodes.until(lambda: not pacer.is_urgent(replica), "the end of the notice", 2 * NOTICE_TICKS)

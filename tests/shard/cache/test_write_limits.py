@@ -68,3 +68,12 @@ def test_the_old_rule_applies_until_the_feature_level_is_raised() -> None:
     administer(nodes, nodes[1].administration.raise_feature_level())
     nodes.tick(2)
     assert is_rejected(cache, LOCK)
+
+
+@pytest.mark.parametrize("policy", ["lru", "volatile_lru"])
+def test_a_leased_key_makes_no_room_even_if_it_has_a_ttl(policy: str) -> None:
+    """The claims of `@cached` have both, and are never evicted."""
+    cache = Cache(InProcessCluster(1), policy, keys_max=1)
+    lease = cache.nodes.ask(cache.nodes[1], GrantLease(b"k", 600_000)).result.lease
+    writes = [Put(b"k", b"v", ttl_ms=30_000, lease=lease, namespace=CACHE), LOCK]
+    assert [False, True] == [is_rejected(cache, each) for each in writes]

@@ -404,3 +404,14 @@ def test_a_voter_that_needs_a_snapshot_does_not_make_up_for_a_full_one() -> None
     nodes.held_snapshots.pop()()
     nodes.tick(3 * POLL_EVERY_TICKS)
     assert is_writable(nodes)
+
+
+def test_an_allowance_leaves_room_for_the_memtables_of_other_shards() -> None:
+    """All of them are flushed to the same disk."""
+    nodes = InProcessCluster(1, shards=2)
+    node, space = nodes.lead(ShardId(2)), nodes[1].engine.checkpointer._space
+    node.disk_free = node.settings.storage.disk_free_bytes_min + 100 * MIB
+    before = space._measure(node.replica())[1]
+    nodes.put(node, b"a", bytes(100_000))  # This is a key of shard 2.
+    assert space._measure(node.replica(ShardId(2)))[0] >= 200_000
+    assert space._measure(node.replica())[1] <= before - 100_000

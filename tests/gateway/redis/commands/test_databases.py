@@ -17,6 +17,7 @@ from raftcache.ids import ShardId
 from raftcache.shard.rpc.messages import FORWARD, NAMESPACE_USAGE
 from raftcache.shard.watch.watcher import WatchFilter
 from raftcache.statemachine.indexes import slot_index
+from raftcache.statemachine.model.ttl import FOREVER
 from raftcache.statemachine.tables.keys import KeyTable
 from tests.framework.gateway.redis_servers import BOTH_KINDS, RedisServers, SlowScripts, Wire, script
 from tests.framework.nodes.cluster import administer
@@ -420,3 +421,15 @@ def test_a_database_replies_oom_if_eviction_cannot_make_room() -> None:
     assert ["OOM"] * 4 == [reply.split()[0] for reply in wire.pipeline(*writes)]
     assert "If it is a cache without a policy" in wire.call(writes[0])
     assert b"OK" == wire.pipeline("LPOP jobs 8", writes[0])[1]
+
+
+def test_the_write_limit_covers_a_hash_whose_fields_all_expire() -> None:
+    """A volatile policy may evict such a hash, although its key has no TTL."""
+    servers = RedisServers(1, kind="pinned")
+    wire, (table,) = servers.connect(servers.nodes[1]), tables(servers)
+    wire.pipeline("CONFIG SET maxmemory-policy volatile-lru", "HSET kept f v", "HSETEX expiring EX 30 FIELDS 1 f v")
+    (number,) = table.namespaces.evicting
+    table.namespaces.set_write_limits({number: (1, 1)})
+    roots = [table.get(key, number).root for key in (b"kept", b"expiring")]
+    refusals = [table.over_quota({b"copy": root}, {b"copy": FOREVER}, number, {b"copy"}) for root in roots]
+    assert [False, True] == [each is not None for each in refusals]

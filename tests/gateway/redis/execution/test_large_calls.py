@@ -7,6 +7,7 @@ from unittest.mock import patch
 import pytest
 
 from raftcache.config.settings import LimitsSection
+from raftcache.feature_level import BASE
 from raftcache.gateway.redis.blocking.messages import UPDATE_WAITERS
 from raftcache.gateway.redis.blocking.queues import ShardWaiters
 from raftcache.gateway.redis.execution.batch import CallBatch
@@ -421,3 +422,13 @@ def test_a_large_commit_does_not_displace_the_watch_history() -> None:
     history = servers.nodes.lead().engine.watches.histories.of(SHARD)
     assert history is not None
     assert (0, True) == (history.floor, history.held_bytes > 2 * CHUNK_BYTES)
+
+
+def test_a_large_delete_counts_its_keys_at_the_first_level() -> None:
+    """No checkpoint can be taken inside it, so the disk needs room for the pages that all of them copy."""
+    servers = RedisServers(1, kind="pinned", limits=TINY, feature_level=BASE)
+    wire, node = servers.connect(servers.nodes[1]), servers.nodes[1]
+    assert b"OK" == wire.call([b"MSET", *[word for key in KEYS for word in (key, b"0")]])
+    with patch.object(node.engine.commit_space, "reserve", wraps=node.engine.commit_space.reserve) as reserve:
+        assert len(KEYS) == wire.call([b"DEL", *KEYS])
+    assert len(KEYS) - TINY.step_records <= reserve.call_args.args[2].changed_records <= len(KEYS)
