@@ -84,3 +84,13 @@ def test_the_queue_is_bounded_in_length_and_time() -> None:
     clock.advance_ns(WAIT_NS_MAX)
     queue.tick()
     assert {Unavailable} == {type(outcomes[number]) for number in range(2, WAITING_MAX + 1)}
+
+
+def test_a_finished_change_of_another_node_holds_up_no_other() -> None:
+    """The leader's queue is told of its end, so the next change needs no tick."""
+    nodes, completed = InProcessCluster(2), []
+    nodes.make_leader(nodes[1], CATALOG)
+    for node, author in (nodes[2], ADA), (nodes[1], BOB):
+        change(node, author, completed)
+        nodes.run()
+    assert [ADA, BOB] == completed

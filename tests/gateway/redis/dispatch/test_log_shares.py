@@ -115,3 +115,16 @@ def test_looking_for_cold_pages_is_not_an_expansion() -> None:
     while node.scheduler.step():
         expanded |= {share._expanded_bytes for share in shares.values()}
     assert {0} == expanded
+
+
+def test_a_pause_ends_with_the_term() -> None:
+    """The write that waits for it is due immediately, although the shares were emptied."""
+    scene = Neighbours()
+    scene.send_with_slow_log("APPEND large x")
+    assert 0 == scene.ticks_for(scene.heavy)
+    scene.heavy.send("APPEND large x")
+    scene.servers.nodes.run()
+    postponed = scene.node.replica().writes._postponed
+    assert (1, False) == (len(postponed.writes), postponed.is_due())
+    postponed.forget_proposals()
+    assert postponed.is_due()
