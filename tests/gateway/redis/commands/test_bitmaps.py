@@ -185,3 +185,11 @@ def test_other_clients_read_a_bitmap_as_a_plain_value() -> None:
     assert [entry] == machine.read(Scan(b"", None, 10, 60_000, namespace=namespace), SHARD_WIDE).entries
     listed = machine.read(Scan(b"", None, 10, 60_000, keys_only=True, namespace=namespace), SHARD_WIDE).entries
     assert [(ValueType.STRING, b"")] * 2 == [(each.value_type, each.value) for each in listed]
+
+
+def test_bitop_not_fills_a_gap_that_follows_set_bits() -> None:
+    """A piece of zeros in its result does not mean that the source's gap may be skipped."""
+    servers, size = RedisServers(1, kind="pinned"), 3 * bitmaps.PIECE_BYTES
+    wire = servers.connect(servers.nodes[1])
+    wire.pipeline(f"SETBIT k {8 * size - 1} 1", [b"SETRANGE", b"k", b"0", b"\xff" * bitmaps.PIECE_BYTES])
+    assert [size, 16 * bitmaps.PIECE_BYTES - 1] == wire.pipeline("BITOP NOT inverse k", "BITCOUNT inverse")

@@ -11,6 +11,7 @@ from raftcache.config.settings import RedisSection
 from raftcache.gateway.redis.execution.executor import TURN_BYTES_MAX
 from raftcache.gateway.redis.execution.pacing import LIGHT_AT_ONCE
 from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
+from raftcache.shard.request import Consistency
 from raftcache.shard.routing.hot_keys import KeySampler
 from raftcache.shard.rpc.messages import FORWARD
 from raftcache.statemachine.model.slots import slot_of
@@ -369,3 +370,12 @@ def test_reads_wait_while_their_client_is_far_behind_with_reading(kind: str, mon
         wire.send("GET k", "HGET h f")
         assert (b"v", b"") == (servers.connect(follower).call("GET k"), wire.received)
     assert [b"v", b"old"] == wire.replies(2)
+
+
+@pytest.mark.parametrize("command", ["READONLY", "READWRITE"])
+def test_stale_reads_end_with_the_next_choice(command: str) -> None:
+    """Otherwise a follower or a deposed leader would continue to serve old values."""
+    servers = RedisServers(1)
+    (wire,) = opened(servers, servers.nodes[1])
+    assert [b"OK"] * 2 == wire.pipeline("READONLY STALE", command)
+    assert Consistency.LINEARIZABLE is wire.connection.client.consistency
