@@ -436,6 +436,19 @@ class ReplicaLifecycle:
         except (StateLost, SyncFailed) as error:
             self.on_error(replica, error)
 
+    def discard_entries(self, replica: Replica, index: Index) -> None:
+        """Restarts a replica that has no state, and drops its committed entries up to `index` meanwhile."""
+
+        def compact_and_reopen() -> None:
+            if self._registry.replicas.get(replica.replica_id) is replica:
+                with suppress(StorageFull):  # The next offer of a snapshot repeats the attempt.
+                    self._wal.write([ReplicaWrite(replica.replica_id, compact_to=index)], use_reserve=True)
+                    self._wal.sync()
+            self._reopen(replica)
+
+        self._stop_for_rebuild(replica, "its old log entries make room for a snapshot")
+        self._log.between_syncs(f"reopen {replica.replica_id}", compact_and_reopen)
+
     def _stop_for_rebuild(self, replica: Replica, reason: str, *, from_peers: bool = False) -> None:
         """Stops a replica that is about to be opened again, and fails its requests so that they go to another node."""
         replica.stop_for_rebuild(reason, from_peers=from_peers)

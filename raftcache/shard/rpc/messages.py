@@ -473,6 +473,8 @@ class StoredData(Struct):
     has_state: bool
     start_index: Index
     last_index: Index
+    checkpoint_index: Index = Index(0)
+    """The last entry that the checkpoint of a usable state includes. Release 0.5.0 does not send it."""
 
 
 STORED_DATA: Final = Rpc(37, ShardId, StoredData | None, timeout_ms=2000)

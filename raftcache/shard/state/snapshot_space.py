@@ -3,11 +3,13 @@
 A replica is *outdated* if its group has committed an entry without it. A majority then has all that its state holds.
 docs/how-it-works/storage.md explains why these rules keep every guarantee:
 
-- a state is discarded only if the snapshot fits in its place, and not beside it. The log and the vote always stay;
+- a state is discarded only if the snapshot fits in its place, and not beside it. The vote and the log's end stay;
 - an outdated replica discards its state, unless a voter that has lost its own could continue it with its log. It then
   accepts no entries until it has a state again, so that it is part of no majority on which another replica relies;
 - any other state that needs a snapshot is damaged, or its log is. It stays for `raftcache debug recover` until
-  `OTHER_STATES_MIN` other voters have a state.
+  `OTHER_STATES_MIN` other voters have a state;
+- a replica without a state takes no checkpoints, so its log grows until the snapshot arrives. If that leaves no room for
+  the snapshot, it drops the entries that `OTHER_STATES_MIN` other voters have in their checkpoints.
 """
 
 from functools import partial
@@ -15,7 +17,7 @@ from typing import Final
 
 from raftcache.config.quantities import MIB
 from raftcache.errors import RaftCacheError, StorageFull
-from raftcache.ids import NodeId, ReplicaId, ShardId
+from raftcache.ids import Index, NodeId, ReplicaId, ShardId
 from raftcache.raft.messages import SnapshotMeta
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
@@ -57,10 +59,12 @@ class SnapshotSpace:
 
     def admit(self, replica: Replica, meta: SnapshotMeta, *, size: int, promised: int) -> None:
         """Raises `StorageFull` unless the snapshot fits beside the `promised` bytes that other transfers will still
-        write. It may then discard the replica's state, so that one of the leader's next offers fits.
+        write. It may then discard the replica's state or old entries, so that one of the leader's next offers fits.
         """
-        room = self._room_bytes()
-        if replica.replica_id not in self._asking and room < size <= room - promised + replica.state.file_bytes():
+        room, discardable = self._room_bytes(), replica.state.file_bytes()
+        if replica.has_lost_state:
+            discardable += replica.log.bytes_between(Index(0), meta.index)
+        if replica.replica_id not in self._asking and room < size <= room - promised + discardable:
             self._asking.add(replica.replica_id)
             listed = self._registry.metadata.shards.get(replica.shard)
             others = [each.node for each in listed.voters() if each.node != self._registry.node] if listed else []
@@ -73,7 +77,9 @@ class SnapshotSpace:
         if replica is None:
             return None
         has_state = self._registry.has_state(replica) and not replica.raft.snapshot_wanted
-        return StoredData(has_state, replica.log.start_index, replica.log.last_index())
+        checkpoint = replica.log.snapshot() if has_state else None
+        checkpoint_index = Index(0) if checkpoint is None else checkpoint.index
+        return StoredData(has_state, replica.log.start_index, replica.log.last_index(), checkpoint_index)
 
     def _room_bytes(self) -> int:
         """Returns the space for snapshots. It includes most of the reserve, or a full node could never catch up."""
@@ -84,9 +90,25 @@ class SnapshotSpace:
     ) -> None:
         self._asking.remove(replica.replica_id)
         others = [each for each in responses.values() if isinstance(each, StoredData)]
+        if not self._registry.is_running(replica):
+            return
+        if replica.has_lost_state and not replica.state.file_bytes():
+            if (index := _last_unneeded_index(replica, meta, others)) > replica.log.start_index:
+                self._lifecycle.discard_entries(replica, index)
+            return
         is_able = replica.has_lost_state or self._env.disk_free() >= MANIFEST_BYTES
-        if is_able and self._registry.is_running(replica) and _may_discard(replica, meta, others):
+        if is_able and _may_discard(replica, meta, others):
             self._lifecycle.discard_state(replica, outdated=_lacks(replica, meta))
+
+
+def _last_unneeded_index(replica: Replica, meta: SnapshotMeta, others: list[StoredData]) -> Index:
+    """Returns the index up to which a replica without a state may drop its log, so that the snapshot `meta` fits."""
+    raft = replica.raft
+    covered = sorted([each.checkpoint_index for each in others], reverse=True)
+    if len(covered) < OTHER_STATES_MIN or raft.log.restoring or raft.log_incomplete or replica.log.unreadable:
+        return Index(0)
+    # Beyond its own commit index, the log may hold entries that a leader has yet to overwrite.
+    return min(covered[OTHER_STATES_MIN - 1], meta.index, raft.commit, raft.log.durable)
 
 
 def _may_discard(replica: Replica, meta: SnapshotMeta, others: list[StoredData]) -> bool:

@@ -195,6 +195,28 @@ def test_outdated_state_stays_while_the_log_of_a_damaged_voter_continues_it() ->
     assert (1, 1) == (discards(nodes[2]), discards(nodes[3]))
 
 
+@pytest.mark.slow
+def test_log_of_a_replica_without_a_state_makes_room_for_the_snapshot() -> None:
+    """It has grown meanwhile. Its entries stay until two other voters have them in their checkpoints."""
+    nodes = filled()
+    node = nodes[3]
+    restart_without_state(node)
+    node.measure_disk_free = lambda: 5 * STATE_BYTES - node.replica().log.data_bytes - node.replica().state.file_bytes()
+    nodes.hold_snapshots = True
+    for _ in range(35):
+        nodes.put(nodes[1], KEY, bytes(STATE_BYTES // 10))
+    compact(nodes, nodes[1])
+    nodes.hold_snapshots = False
+    for start in nodes.held_snapshots:
+        start()
+    start_index = node.replica().log.start_index
+    nodes.tick(100)
+    assert (True, 1, start_index) == (node.replica().has_lost_state, discards(node), node.replica().log.start_index)
+    compact(nodes, nodes[2])
+    nodes.until(nodes.caught_up, "the snapshot")
+    assert bytes(STATE_BYTES // 10) == value(nodes, node)
+
+
 def offer(node: InProcessNode, shard: ShardId, *, ahead: int, size: int) -> object:
     """Offers the node a snapshot that ends `ahead` entries after its log, and returns the transfer."""
     raft = node.replica(shard).raft

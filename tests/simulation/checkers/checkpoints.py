@@ -115,7 +115,7 @@ class CheckpointChecker:
         self._log_starts[replica.replica_id] = start
         # Damage may cost a log its beginning, too.
         for manifest in () if self._node.disk.damaged else self._surviving_manifests(directory):
-            if manifest.checkpoint.index < start:
+            if manifest.checkpoint.index < start and not (manifest.refused or manifest.outdated):
                 self.fail(
                     "log compaction",
                     f"the log begins after {start}, and a power cut may leave {directory} at {manifest.checkpoint.index}",
