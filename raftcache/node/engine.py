@@ -188,7 +188,7 @@ class Engine:
         )
         self.leader_transfers.is_sending = self.snapshots.is_sending
         self.compactor = StateCompactor(env, self.registry, self.lifecycle, self.leader_transfers)
-        self.checkpoint_space = CheckpointSpace(env, self.registry, self.lifecycle, self.ready_queue)
+        self.checkpoint_space = CheckpointSpace(env, self.registry, self.lifecycle, self.ready_queue, pacer)
         self.checkpointer = Checkpointer(
             env,
             self.registry,

@@ -28,6 +28,7 @@ from raftcache.shard.raft_groups.ready_queue import ReadyQueue
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.raft_groups.space_guard import flush_bytes_max, has_room_to_flush, margin_bytes, start_bytes
 from raftcache.shard.replica.replica import Replica
+from raftcache.shard.state.write_pacer import WritePacer
 from raftcache.storage.state.store import StateLost
 
 ROUND_BYTES: Final = 8 << 20
@@ -42,7 +43,12 @@ class CheckpointSpace:
     """Keeps the replicas of this node within their allowances. `Checkpointer` takes the checkpoints that they wait for."""
 
     def __init__(
-        self, env: Env, registry: ReplicaRegistry, lifecycle: ReplicaLifecycle, ready_queue: ReadyQueue
+        self,
+        env: Env,
+        registry: ReplicaRegistry,
+        lifecycle: ReplicaLifecycle,
+        ready_queue: ReadyQueue,
+        pacer: WritePacer,
     ) -> None:
         self.paused: dict[Replica, None] = {}
         """The replicas that apply nothing until they have taken a checkpoint, in the order in which they stopped."""
@@ -50,6 +56,7 @@ class CheckpointSpace:
         self._registry = registry
         self._lifecycle = lifecycle
         self._ready_queue = ready_queue
+        self._pacer = pacer
         self._flush_bytes: dict[ReplicaId, int] = {}
         """The last known `flush_bytes_max` of each replica."""
         self._flush_bytes_total = 0
@@ -87,6 +94,7 @@ class CheckpointSpace:
 
         Raises: `StateLost`.
         """
+        self._pacer.maybe_give_up(replica)
         used, allowance = self._measure(replica)
         if used > allowance and can_checkpoint:
             self.paused[replica] = None

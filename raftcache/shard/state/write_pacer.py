@@ -20,7 +20,7 @@ from raftcache.ids import CATALOG_SHARD, NodeId, ShardId
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.ready_queue import ReadyQueue
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
-from raftcache.shard.raft_groups.space_guard import flush_bytes_max, is_disk_starved, usable_bytes
+from raftcache.shard.raft_groups.space_guard import flush_bytes_max, is_disk_starved, margin_bytes, usable_bytes
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.replica.write_gates import PaceGate
 from raftcache.shard.rpc.messages import LIMIT_WRITES
@@ -37,8 +37,12 @@ STALLED_BYTES_MAX: Final = 1 << 30
 """The most pages that writes may replace during one stall, however large the disk is. A file seldom shrinks again."""
 ALLOWANCE_DIVISOR: Final = 32
 """The requests of one tick may have this fraction of an allowance: small ones take so many times their size in pages."""
+GROWTH_DIVISOR: Final = 16
+"""Once the disk is down to its margin, a database may grow by this fraction of the free space during a transfer."""
 UNLIMITED_BYTES: Final = 16 << 20
 """No shard writes this much in a tick, so such a limit is not sent."""
+
+_DISK_FULL: Final = "the disk is nearly full"
 
 
 @dataclass(slots=True)
@@ -69,8 +73,14 @@ class _PacedStream:
     stream: CommitStream
     written_before: int
     """The state's `written_bytes` when the transfer began."""
+    allocated_before: int
+    """Its `allocated_bytes` at that time."""
     pages: _Allowance = field(default_factory=_Allowance)
     retained_before_stall: int = 0
+
+
+def _paced(replica: Replica, stream: CommitStream) -> _PacedStream:
+    return _PacedStream(replica, stream, replica.state.written_bytes(), replica.state.allocated_bytes())
 
 
 @dataclass(slots=True)
@@ -127,16 +137,29 @@ class WritePacer:
 
         Raises: `StateLost`.
         """
-        now, paced = self._env.timers.now, _PacedStream(replica, reader, replica.state.written_bytes())
-        self._transfers[reader] = _Transfer(now, now, _Allowance(), [paced])
+        now = self._env.timers.now
+        self._transfers[reader] = _Transfer(now, now, _Allowance(), [_paced(replica, reader)])
 
     def add_backup(self, backup: int, replica: Replica, reader: BackupReader) -> None:
         """Paces writes for one more shard of a backup until `remove`. The pacer may close `reader`.
 
         Raises: `StateLost`.
         """
-        now, paced = self._env.timers.now, _PacedStream(replica, reader, replica.state.written_bytes())
-        self._transfers.setdefault(backup, _Transfer(now, now, None)).streams.append(paced)
+        now = self._env.timers.now
+        self._transfers.setdefault(backup, _Transfer(now, now, None)).streams.append(_paced(replica, reader))
+
+    def maybe_give_up(self, replica: Replica) -> None:
+        """Closes the replica's streams if they make its file grow into the space that the log needs. The file would keep
+        that size. Limits cannot prevent this, because one small request can replace many pages.
+
+        Raises: `StateLost`.
+        """
+        if not replica.state.state_copies.streams or (free := self._env.disk_free()) >= margin_bytes(self._env):
+            return
+        allocated = replica.state.allocated_bytes()
+        for paced in [each for transfer in self._transfers.values() for each in transfer.streams]:
+            if paced.replica is replica and allocated - paced.allocated_before > free // GROWTH_DIVISOR:
+                paced.stream.close(_DISK_FULL)
 
     def remove(self, transfer: SnapshotReader | int) -> None:
         """Forgets a snapshot or a backup that has ended."""
@@ -211,7 +234,7 @@ class WritePacer:
         if retained - paced.retained_before_stall > min(room // 2, STALLED_BYTES_MAX):
             stream.close("it was not read for a while, and kept too much disk space from being reused")
         elif retained > 4 * (growth + reusable):
-            stream.close("the disk is nearly full")
+            stream.close(_DISK_FULL)
 
     def on_limit(self, request: tuple[NodeId, dict[ShardId, int]]) -> None:
         """Serves `LIMIT_WRITES`."""

@@ -56,10 +56,12 @@ def real_page_sizes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cluster, "simulated_state_store", partial(simulated_state_store, profile=profile))
 
 
-def filled(count: int = 1, *, level: int = NEWEST, free_bytes: int = RESERVE * 5 // 4) -> InProcessCluster:
+def filled(
+    count: int = 1, *, level: int = NEWEST, free_bytes: int = RESERVE * 5 // 4, **limits: int
+) -> InProcessCluster:
     """Returns a cluster that stores `KEYS`, and has `free_bytes` left on each disk. Its first node leads."""
     sizes = {"disk_free_bytes_min": RESERVE, "segment_bytes": RESERVE // 8, "trailing_log_bytes": RESERVE // 16}
-    settings = with_settings(SETTINGS, **sizes)
+    settings = with_settings(SETTINGS, **sizes, **limits)
     nodes = InProcessCluster(count, settings=settings, segment_bytes=RESERVE // 8, init=False)
     nodes.init(1, feature_level=level)
     nodes.make_leader(nodes[1])
@@ -415,3 +417,18 @@ def test_an_allowance_leaves_room_for_the_memtables_of_other_shards() -> None:
     nodes.put(node, b"a", bytes(100_000))  # This is a key of shard 2.
     assert space._measure(node.replica(ShardId(2)))[0] >= 200_000
     assert space._measure(node.replica())[1] <= before - 100_000
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("free_bytes", [RESERVE * 9 // 10, RESERVE // 5])
+def test_a_backup_ends_before_a_delete_fills_the_disk_with_its_pages(free_bytes: int) -> None:
+    """The file would keep its size, and leave the log no space. The whole delete is applied between two ticks."""
+    nodes = filled(free_bytes=free_bytes)
+    nodes[1].engine.backups.on_make(MakeBackupCopyRequest(1, SHARD, 0))
+    nodes.tick(3)
+    assert nodes[1].replica().state.state_copies.streams
+    for key in KEYS[100:]:
+        nodes.ask(nodes[1], Delete(key), run=False)
+    nodes.run()
+    assert not nodes[1].replica().state.state_copies.streams
+    nodes.until(lambda: is_writable(nodes), "writes", 300)
