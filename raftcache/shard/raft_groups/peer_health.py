@@ -95,7 +95,8 @@ class PeerHealthMonitor:
         """Decides for each leader on this node whether it must refuse writes, going by the peers' last reports."""
         registry = self._registry
         before, self._probes = self._probes, {}
-        blocked = {key: size for there in self.peers.values() for key, size in there.blocked.items()}
+        connected = [there for node, there in self.peers.items() if self._env.network.connected(node)]
+        blocked = {key: size for there in connected for key, size in there.blocked.items()}
         for replica in registry.replicas.values():
             followers = replica.raft.progress if replica.is_leader else ()
             replica.space.blocked_followers = {key: blocked[key] for key in followers if key in blocked}

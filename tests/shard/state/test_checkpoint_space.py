@@ -432,3 +432,14 @@ def test_a_backup_ends_before_a_delete_fills_the_disk_with_its_pages(free_bytes:
     nodes.run()
     assert not nodes[1].replica().state.state_copies.streams
     nodes.until(lambda: is_writable(nodes), "writes", 300)
+
+
+@pytest.mark.slow
+def test_a_dead_follower_causes_no_checkpoints() -> None:
+    """Its last report said that its disk was full, but no snapshot can help it now."""
+    nodes = filled(3, free_bytes=1 << 30)
+    leave_free(nodes[3], RESERVE // 9)
+    nodes.until(lambda: is_writable(nodes) and bool(nodes[1].replica().space.blocked_followers), "the report")
+    nodes.away(nodes[3])
+    nodes.tick(2 * POLL_EVERY_TICKS)
+    assert not nodes[1].replica().space.blocked_followers
