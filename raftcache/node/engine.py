@@ -589,6 +589,8 @@ class Engine:
         """Tells each Raft core that its `Ready` is durable, and sends the messages that waited for that."""
         if self._closed:
             return
+        if self.space_guard.disk_low:
+            self.space_guard.tick()  # A full follower still logs entries, which could use up its disk within one tick.
         for replica, ready in group:
             if not self.registry.is_running(replica):
                 continue

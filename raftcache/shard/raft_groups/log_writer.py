@@ -23,7 +23,7 @@ from collections.abc import Callable
 from functools import partial
 
 from raftcache.errors import StorageFull
-from raftcache.ids import ReplicaId
+from raftcache.ids import Index, ReplicaId
 from raftcache.raft.ready import Ready, data_bytes_of
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.log_latency import LogLatency
@@ -106,6 +106,13 @@ class LogWriter:
     def is_impaired(self) -> bool:
         """Returns whether new entries would wait long to become durable, because the log is full or slow."""
         return bool(self.full_reason or self.starved_reason) or self.latency.is_slow()
+
+    def unwritten_bytes(self, replica: Replica, *, upto: Index) -> int:
+        """Returns the payload bytes of the replica's entries up to `upto` that wait to be written, as on a full disk."""
+        if upto <= replica.log.last_index():
+            return 0
+        waiting = [entry for each, ready in self._batch if each is replica for entry in ready.entries]
+        return data_bytes_of([entry for entry in waiting if entry.index <= upto])
 
     # --- Collecting the batch -----------------------------------------------------------------------------------------
 

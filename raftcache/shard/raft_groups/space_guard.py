@@ -12,6 +12,9 @@ Deleting keys frees pages inside the databases, and seldom disk space. So writes
 up for what the disk lacks. A shard can only use the pages of its own database, so each has its own *room*:
 
     room = free disk space + free pages of its database - storage.disk_free_bytes_min
+
+A replica on a full disk applies entries more slowly than it can log them, and cannot reject them once they are committed.
+So the space that its unapplied entries will take does not count as free.
 """
 
 from contextlib import suppress
@@ -34,13 +37,15 @@ RECORD_PAGE_BYTES: Final = 8 << 10
 """Writing even a small record to a large database can take two new pages."""
 RECORD_COMMIT_BYTES: Final = 1 << 10
 """A record's share of the branch pages and the free list, which each commit of about 24 records writes again."""
+STARVED_DIVISOR: Final = 8
+"""This fraction of `storage.disk_free_bytes_min` is kept for checkpoints."""
 AMPLE_BYTES: Final = 8 << 30
 """With this much usable disk space any command fits, so the free pages of the databases need not be counted."""
 
 
 def is_disk_starved(env: Env) -> bool:
     """Returns whether the free disk space is down to the part that is kept for checkpoints."""
-    return env.disk_free() < env.settings.storage.disk_free_bytes_min // 8
+    return env.disk_free() < env.settings.storage.disk_free_bytes_min // STARVED_DIVISOR
 
 
 def margin_bytes(env: Env) -> int:
@@ -118,9 +123,12 @@ class SpaceGuard:
         """Whether this node refuses even deletes, because the log has used up the space that it reserves for them."""
         self._env = env
         self._idempotency_budget = IdempotencyBudget()
+        self._registry = registry
         self._replicas = registry.replicas
         self._log = log
         self._disk_starved = ""
+        self._unapplied_bytes = 0
+        """The disk space that the committed but unapplied entries may take, beyond the free pages of their databases."""
         self.reusable_bytes: dict[ShardId, int] = {}
         """The bytes of free pages in each shard's database after its next checkpoint. It is empty above `AMPLE_BYTES`."""
         self._shard_refusals: dict[ShardId, str] = {}
@@ -132,7 +140,7 @@ class SpaceGuard:
 
     def spare_bytes(self) -> int:
         """Returns the free disk space minus `storage.disk_free_bytes_min`, which is negative on a full disk."""
-        return self._env.disk_free() - self._env.settings.storage.disk_free_bytes_min
+        return self._env.disk_free() - self._unapplied_bytes - self._env.settings.storage.disk_free_bytes_min
 
     def room_bytes(self, shard: ShardId) -> int:
         """Returns the room of a shard on this node."""
@@ -143,7 +151,8 @@ class SpaceGuard:
         snapshot that could replace its database and leave the disk's reserve free.
         """
         blocked = self._log.held_back & self._replicas.keys() if self.disk_low else set()
-        return {key: self.spare_bytes() + self._replicas[key].state.file_bytes() for key in sorted(blocked)}
+        spare = self.spare_bytes() + self._unapplied_bytes  # The snapshot replaces those entries.
+        return {key: spare + self._replicas[key].state.file_bytes() for key in sorted(blocked)}
 
     def delete_refusal(self, replica: Replica) -> str:
         """Returns why the leader `replica` must refuse even deletes, or "" if it may propose them."""
@@ -161,6 +170,7 @@ class SpaceGuard:
         """Makes the node refuse writes as soon as its memory or disk space runs low. The periodic `check_disk` would
         come too late, because a fast client can use up the remaining space in a second.
         """
+        self._count_unapplied()
         if self.spare_bytes() < 0 and not self._disk_starved:
             self.check_disk()
         else:
@@ -169,8 +179,9 @@ class SpaceGuard:
     def check_disk(self) -> None:
         """Measures the free disk space and memory, and starts or stops refusing writes. It is called once a second."""
         env, log = self._env, self._log
-        free, floor = env.disk_free(), env.settings.storage.disk_free_bytes_min
-        self._disk_starved = f"{free} bytes are free" if is_disk_starved(env) else ""
+        self._count_unapplied()
+        free, floor = max(0, env.disk_free() - self._unapplied_bytes), env.settings.storage.disk_free_bytes_min
+        self._disk_starved = f"{free} bytes are free" if free < floor // STARVED_DIVISOR else ""
         # A log that refuses entries only for lack of memory says nothing about the disk.
         low = ("" if log.full_reason == log.starved_reason else log.full_reason) or (
             "the log has no free space" if log.wal.full else ""
@@ -188,6 +199,18 @@ class SpaceGuard:
             env.observer.event("disk_recovered")
         self._limit_idempotency_keys()
         self.check_memory()
+
+    def _count_unapplied(self) -> None:
+        logged = unwritten = 0
+        for replica in self._registry.active.values():
+            applied, commit = replica.raft.applied, replica.raft.commit
+            if replica.machine is not None and applied < commit:
+                size = PAGE_BYTES_PER_BYTE * replica.log.bytes_between(applied, commit)
+                logged += max(0, size - self.reusable_bytes.get(replica.shard, 0))
+                unwritten += PAGE_BYTES_PER_BYTE * self._log.unwritten_bytes(replica, upto=commit)
+        # Entries that wait for the log must not keep it closed once the whole reserve is free, or they would wait for ever.
+        floor = self._env.settings.storage.disk_free_bytes_min
+        self._unapplied_bytes = logged + min(unwritten, floor - floor // STARVED_DIVISOR)
 
     def _limit_idempotency_keys(self) -> None:
         """Gives the idempotency keys of all shards together an eighth of the room for databases, and at most a third of

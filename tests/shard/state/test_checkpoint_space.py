@@ -1,5 +1,6 @@
 """No accepted command takes a node to where it cannot checkpoint, and a full node recovers once its data fits."""
 
+from collections.abc import Callable
 from functools import partial
 from unittest.mock import patch
 
@@ -14,6 +15,7 @@ from raftcache.shard.request import Consistency, Request
 from raftcache.shard.rpc.messages import MakeBackupCopyRequest, ReleaseBackupCopyRequest
 from raftcache.shard.settings import MIB
 from raftcache.shard.state.checkpoint_space import REPLAY_EVERY_TICKS
+from raftcache.shard.state.checkpoints import FULL_DISK_EVERY_TICKS
 from raftcache.shard.state.commit_space import CommitSize
 from raftcache.statemachine.codec import encode_operation
 from raftcache.statemachine.model.slots import slot_of
@@ -443,3 +445,25 @@ def test_a_dead_follower_causes_no_checkpoints() -> None:
     nodes.away(nodes[3])
     nodes.tick(2 * POLL_EVERY_TICKS)
     assert not nodes[1].replica().space.blocked_followers
+
+
+@pytest.mark.slow
+def test_a_full_follower_logs_no_more_than_it_can_apply() -> None:
+    """Its checkpoints are slow, so it applies the entries long after it has logged them. The others have space."""
+    nodes = filled(3, free_bytes=1 << 30, inflight_bytes_max=RESERVE // 4, append_bytes_max=RESERVE // 16)
+    full = nodes[3]
+    leave_free(full, 2 * RESERVE)
+    delayed: list[Callable[[], None]] = []
+    background = DeferredBackground(full.scheduler.call_soon, lambda _, work: delayed.append(work))
+    with patch.object(full.replica().state._tasks, "_background", background):
+        for number in range(100):
+            nodes.put(nodes[1], b"new %d" % number, bytes(RESERVE // 50))
+            nodes.tick()
+    assert full.replica().raft.applied + 10 < full.replica().log.last_index()
+    for work in delayed:
+        work()
+    nodes.tick(2 * FULL_DISK_EVERY_TICKS)
+    assert full.disk.free_bytes("") > RESERVE // 16
+    assert full.replica().log.last_index() == full.replica().log.snapshot().index
+    leave_free(full, 8 * RESERVE)
+    nodes.until(nodes.caught_up, "the remaining entries")
