@@ -30,7 +30,7 @@ from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
 from raftcache.shard.raft_groups.log_writer import LogWriter
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
-from raftcache.shard.raft_groups.space_guard import flush_fits, usable_bytes
+from raftcache.shard.raft_groups.space_guard import flush_fits, is_disk_starved, usable_bytes
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.state.checkpoint_space import CheckpointSpace
 from raftcache.shard.state.compaction import StateCompactor
@@ -49,7 +49,9 @@ VISIT_ALL_EVERY_TICKS = 10
 FULL_DISK_EVERY_TICKS = 50
 """The ticks (5 s) between two checkpoints of a replica that applies entries while its disk is full."""
 LOG_SEGMENTS_MIN = 3
-"""Even on a full disk, the log may keep its current segment, the one before it and the spare."""
+"""Even on a full disk, the log may keep its current segment, the one before it and the spare. It gives up the older one
+if the disk is starved, because no write would be accepted to move the log on.
+"""
 
 
 class Checkpointer:
@@ -230,7 +232,8 @@ class Checkpointer:
         """Returns the size to which checkpoints keep the log: its limit, or what fits outside the disk's reserve."""
         storage = self._settings.storage
         fitting = self._wal.log_bytes + self._env.disk_free() - storage.disk_free_bytes_min
-        return min(self._log_limit_bytes(), max(fitting, LOG_SEGMENTS_MIN * storage.segment_bytes))
+        segments_min = LOG_SEGMENTS_MIN - 1 if is_disk_starved(self._env) else LOG_SEGMENTS_MIN
+        return min(self._log_limit_bytes(), max(fitting, segments_min * storage.segment_bytes))
 
     def _log_exceeds(self, size_bytes: int) -> bool:
         """Returns whether the log is larger than `size_bytes`, not counting segments that can already be deleted."""

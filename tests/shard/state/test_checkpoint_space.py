@@ -467,3 +467,23 @@ def test_a_full_follower_logs_no_more_than_it_can_apply() -> None:
     assert full.replica().log.last_index() == full.replica().log.snapshot().index
     leave_free(full, 8 * RESERVE)
     nodes.until(nodes.caught_up, "the remaining entries")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("segments", [1.1, 1.6, 1.9])
+def test_the_log_gives_back_the_space_that_writes_need(segments: float) -> None:
+    """A restart takes a new segment, and so do further writes. That leaves less than an eighth of the reserve."""
+    nodes = filled()
+    for key in KEYS[:600]:
+        nodes.ask(nodes[1], Delete(key), run=False)
+    nodes.tick(2 * FULL_DISK_EVERY_TICKS)
+    for _ in range(3):
+        nodes[1].stop()
+        leave_free(nodes[1], int(segments * RESERVE / 8))
+        nodes[1].start()
+        nodes.until(nodes[1].leads, "an election")
+        nodes.tick(30)
+        for _ in range(10):
+            nodes.until(
+                lambda: isinstance(nodes.put(nodes[1], b"hot", bytes(20_000)).result, WriteResult), "writes", 200
+            )
