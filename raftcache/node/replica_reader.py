@@ -370,6 +370,10 @@ class ReplicaReader:
         exceeds_quota = namespace in namespaces.limited and size > namespaces.room(namespace)[0]
         return not (exceeds_quota or self._engine.space_guard.growth_refusal(self._replica))
 
+    def refuses_new_ttls(self) -> bool:
+        """Returns whether the disks are too full to give a TTL to a key that has none."""
+        return self._replica.space.refuses_new_ttls
+
     def reserve_space(self, commit_id: bytes, size: CommitSize, *, grows: bool) -> None:
         """See `CommitSpace.reserve`."""
         self._engine.commit_space.reserve(self._replica, commit_id, size, grows=grows)

@@ -108,7 +108,8 @@ class PeerHealthMonitor:
                 self._check_quorum_space(replica, before.get(replica.replica_id))
             else:
                 # Otherwise it would refuse writes for an old reason when it leads again.
-                replica.space.quorum_refusal, replica.space.refuses_deletes = "", False
+                replica.space.quorum_refusal = ""
+                replica.space.refuses_deletes = replica.space.refuses_new_ttls = False
 
     def _maybe_poll_peers(self) -> None:
         """Polls once a second, and sooner while writes could use up the reserve of a nearly full node in that time."""
@@ -151,6 +152,8 @@ class PeerHealthMonitor:
         replica.space.quorum_refusal = (
             f"no majority of the shard's voters has free space: disk or memory is full on {where}" if full else ""
         )
+        is_refusing = bool(self._space_guard.growth_refusal(replica))
+        replica.space.refuses_new_ttls = is_refusing and is_out_of_room(self._env, self.room_bytes(replica))
         replica.space.refuses_deletes = False
         if full or self._space_guard.write_refusal:
             refusing_deletes = self._needed_for_quorum(

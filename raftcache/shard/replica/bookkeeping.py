@@ -25,6 +25,8 @@ class ReplicaSpace:
     """Why writes that add data are refused because this replica's state is nearly full, or "". `flusher` sets it."""
     quorum_refusal: str = ""
     """Why writes that add data are refused because no majority has space for them, or "". `peer_health` sets it."""
+    refuses_new_ttls: bool = False
+    """Whether a key without a TTL may not get one either, because the shard is out of room. `peer_health` sets it."""
     refuses_deletes: bool = False
     """Whether deletes are refused too, because no majority has space even for them. `peer_health` sets it."""
     blocked_followers: dict[ReplicaId, int] = field(default_factory=dict)

@@ -15,6 +15,7 @@ from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.raft_groups.space_guard import PAGE_BYTES_PER_BYTE, copied_page_bytes, margin_bytes
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.settings import MIB
+from raftcache.statemachine.model.footprint import PAGE_BYTES
 
 SMALL_DELETE_BYTES: Final = MIB
 """A delete with parts of up to this size is accepted whenever ordinary deletes are. That is about 10,000 keys."""
@@ -26,6 +27,8 @@ class CommitSize:
 
     encoded_bytes: int = 0
     changed_records: int = 0
+    new_ttls: int = 0
+    """The existing keys that get their first TTL. Each record becomes longer, and may split its page."""
     pending_bytes: int = 0
     """A lower bound for the size of the rest of the commit. The size of a collection's pages is not known in advance."""
 
@@ -45,6 +48,7 @@ class CommitSpace:
         """
         reserved, room = self._env.open_commits, self._peers.room_bytes(leader)
         needed = PAGE_BYTES_PER_BYTE * size.encoded_bytes if grows else 0
+        needed += min(PAGE_BYTES * size.new_ttls, leader.space.state_bytes)
         if self._registry.metadata.feature_level < MID_ENTRY_CHECKPOINTS:
             needed += copied_page_bytes(leader, size.changed_records)
         elif not grows and size.encoded_bytes <= SMALL_DELETE_BYTES:

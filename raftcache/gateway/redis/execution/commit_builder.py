@@ -95,7 +95,10 @@ class CommitBuilder:
         view = self._view
         if item is None:
             return Delete(key, namespace=view.namespace)
-        expiry = item.expiry
+        expiry, stored = item.expiry, view.stored.get(key)
+        if expiry.left_ms and stored is not None and not stored.expiry_ms:
+            self._parts_size.new_ttls += 1
+            view.grows = view.grows or view.reader.refuses_new_ttls()
         if key not in view.written:
             return Touch(key, expiry.ttl_ms, expiry.kind, namespace=view.namespace)
         if item.collection is None:

@@ -7,7 +7,7 @@ from raftcache.errors import InvalidRequest
 from raftcache.formats import U32
 from raftcache.ids import Slot
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
-from raftcache.statemachine.model.results import GetResult, WriteResult
+from raftcache.statemachine.model.results import GetResult, KeyEntry, WriteResult
 from raftcache.statemachine.model.ttl import TtlKind
 from raftcache.statemachine.operations.keys.timed_write import TimedWrite
 from raftcache.statemachine.operations.operation import KeyOperation
@@ -31,8 +31,14 @@ class Touch(TimedWrite):
 
     @staticmethod
     def grows() -> bool:
-        # A TTL adds at most 32 bytes, and setting one is a way to free space in a full shard.
+        # Setting a TTL is a way to free space in a full shard. It is rejected later than other writes, if it `lengthens`.
         return False
+
+    def lengthens(self, entry: KeyEntry) -> bool:
+        """Returns whether it would add a field to the record of `entry`. That takes few bytes, but can split a page."""
+        if self.ttl_kind is TtlKind.SLIDING:
+            return not entry.sliding_ms
+        return bool(self.ttl_ms) and not entry.expiry_ms
 
     def reads(self) -> bool:
         return self.return_entry

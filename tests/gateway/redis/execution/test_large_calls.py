@@ -7,6 +7,7 @@ from unittest.mock import patch
 import pytest
 
 from raftcache.config.settings import LimitsSection
+from raftcache.errors import StorageFull
 from raftcache.feature_level import BASE
 from raftcache.gateway.redis.blocking.messages import UPDATE_WAITERS
 from raftcache.gateway.redis.blocking.queues import ShardWaiters
@@ -17,6 +18,7 @@ from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
 from raftcache.ids import Slot
 from raftcache.node.replica_reader import ReplicaReader
 from raftcache.shard.request import Consistency
+from raftcache.shard.state.commit_space import CommitSize
 from raftcache.shard.state.flusher import REMOVED_KEYS_MAX
 from raftcache.shard.watch.history import CHUNK_BYTES
 from raftcache.statemachine.machine import StateMachine
@@ -432,3 +434,20 @@ def test_a_large_delete_counts_its_keys_at_the_first_level() -> None:
     with patch.object(node.engine.commit_space, "reserve", wraps=node.engine.commit_space.reserve) as reserve:
         assert len(KEYS) == wire.call([b"DEL", *KEYS])
     assert len(KEYS) - TINY.step_records <= reserve.call_args.args[2].changed_records <= len(KEYS)
+
+
+def test_a_large_call_needs_room_for_the_ttls_that_it_adds() -> None:
+    """Each of them may split a page. Renewing the same keys needs no room."""
+    servers = RedisServers(1, kind="pinned", limits=TINY)
+    wire, node = servers.connect(servers.nodes[1]), servers.nodes[1]
+    wire.call([b"MSET", *[word for key in KEYS for word in (key, b"0")]])
+    expire_all = script("for _, key in ipairs(KEYS) do redis.call('expire', key, 600) end", *map(bytes.decode, KEYS))
+    with patch.object(node.engine.commit_space, "reserve", wraps=node.engine.commit_space.reserve) as reserve:
+        wire.call(expire_all)
+        first = reserve.call_args.args[2]
+        wire.call(expire_all)
+        assert (len(KEYS), 0) == (first.new_ttls, reserve.call_args.args[2].new_ttls)
+    node.replica().space.state_bytes, node.disk_free = 1 << 30, node.settings.storage.disk_free_bytes_min
+    node.engine.commit_space.reserve(node.replica(), b"id", CommitSize(8 << 20, 100_000), grows=False)
+    with pytest.raises(StorageFull):
+        node.engine.commit_space.reserve(node.replica(), b"id", CommitSize(8 << 20, 100_000, 100_000), grows=False)

@@ -1,5 +1,7 @@
 """A refusal that Redis does not have leaves nothing behind: not in a script, not in MULTI, and not after WATCH."""
 
+from collections.abc import Callable
+
 import pytest
 
 from tests.framework.gateway.redis_servers import RedisServers, Wire, Words, script
@@ -134,3 +136,31 @@ def test_an_old_connection_stays_after_a_refused_watch(wire: Wire) -> None:
     wire.connection.close_gracefully(1)
     wire.call("GET a")
     assert not wire.closed
+
+
+@pytest.mark.parametrize(
+    "expire",
+    [
+        lambda key: f"EXPIRE {key} 600",
+        lambda key: f"GETEX {key} EX 600",
+        lambda key: script("return redis.call('expire', KEYS[1], 600)", key),
+    ],
+    ids=["command", "read", "script"],
+)
+def test_a_first_ttl_is_rejected_once_half_of_the_reserve_is_used(expire: Callable[[str], Words]) -> None:
+    """It lengthens the record, so a TTL for every key could fill the disk. Renewals and deletes continue."""
+    servers = RedisServers(1, kind="pinned")
+    node, wire = servers.nodes[1], servers.connect(servers.nodes[1])
+    wire.call("MSET early 1 late 1 deleted 1")
+
+    def is_rejected(command: Words, *, free_eighths: int) -> bool:
+        node.disk_free = node.settings.storage.disk_free_bytes_min * free_eighths // 8
+        servers.nodes.tick(20)
+        return str(wire.call(command)).startswith("OOM")
+
+    assert is_rejected("SET new 1", free_eighths=5)
+    assert not is_rejected(expire("early"), free_eighths=5)
+    assert is_rejected(expire("late"), free_eighths=3)
+    assert not is_rejected(expire("early"), free_eighths=3)
+    assert [1, -1, 1] == wire.pipeline(expire("late"), "DEL deleted", "TTL late", "PERSIST early")[1:]
+    assert not is_rejected(expire("late"), free_eighths=9)
