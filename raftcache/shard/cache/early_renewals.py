@@ -12,11 +12,17 @@ would give it up for lack of a response. So a stalled leader does two things:
 Neither changes what an entry does, so the lease of a dead holder expires on time. Stopping the shard time during a
 stall would be simpler, but would let one client extend the TTLs of all others, and would not reassure the holder.
 
+Renewals that have passed the queue stay in memory until the stall ends, so their number is limited. An early response
+lets the sender send the next keep-alive, and one client could reach any limit that way. Therefore a lease passes the
+queue only as often as it needs to, and users and namespaces have shares of the limits (`raftcache.shares`).
+
 Caveats: the renewal of a key gets its response only when it is applied, because the large call may change that key. A
 script or a transaction cannot run during a stall, so it renews nothing before the end.
 """
 
+from collections.abc import Iterator
 from contextlib import suppress
+from itertools import chain, islice, zip_longest
 from typing import Final
 
 from raftcache.errors import NotCached
@@ -30,6 +36,7 @@ from raftcache.shard.replica.pending_requests import PendingRequests
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.replica.write_gates import is_renewal
 from raftcache.shard.request import NO_NAMESPACE, CallbackSink, Request
+from raftcache.shares import Resource, Share
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.long_keys import stored_key
 from raftcache.statemachine.model.results import LeaseResult
@@ -57,10 +64,12 @@ from raftcache.statemachine.operations import (
 from raftcache.statemachine.tables.lease_terms import LEASE_TERMS
 from raftcache.time_budget import TURN_BUDGET_NS, TimeBudget
 
-UNAPPLIED_WRITES_MAX: Final = 32_768
-"""No renewal passes the queue of a shard with this many unapplied writes, which take about 20 MiB of memory. Renewals of
-keys stop at half of that, so that they leave room for keep-alives.
-"""
+KEEP_ALIVES_MAX: Final = 32_768
+"""No keep-alive passes the queue of a shard with this many unapplied ones, which take about 20 MiB of memory."""
+KEY_RENEWALS_MAX: Final = 16_384
+"""The same limit for the renewals of keys. It is separate, so that neither kind can keep the other waiting."""
+KEEP_ALIVES_PER_TTL_MAX: Final = 4
+"""How often a lease may pass the queue within its TTL. Clients send three keep-alives in that time."""
 EXPIRES_SOON_MS: Final = 60_000
 """The renewal of a key with more time left waits like any other write."""
 _ENDS_NO_LIVE_LEASE: Final = (
@@ -83,6 +92,8 @@ class LeaseForecast:
         self._machine = machine
         self._expiries_ms: dict[int, int] = {}
         """The earliest expiry of each lease that the writes so far have renewed, or 0 if one may have revoked it."""
+        self._due_ms: dict[int, int] = {}
+        """The shard time from which each of the renewed leases needs another keep-alive."""
         self._stable = {number: share.namespace for number, share in machine.namespaces.shares.items()}
         """The namespaces whose leases can be predicted, because none of the writes so far changes or drops them."""
 
@@ -101,6 +112,10 @@ class LeaseForecast:
             self._stable = {}
         return None
 
+    def is_due(self, lease: int, now_ms: int) -> bool:
+        """Returns whether `lease` needs a keep-alive at this shard time, because none is known to have just renewed it."""
+        return self._due_ms.get(lease, 0) <= now_ms
+
     def _renew(self, write: Request, operation: KeepAlive) -> LeaseResult | None:
         machine, lease = self._machine, operation.lease
         found = machine.read(GetLease(lease, operation.requester), write.slot, nonblocking=True)
@@ -116,7 +131,37 @@ class LeaseForecast:
         ):
             return None
         self._expiries_ms[lease] = write.shard_time_ms + terms.ttl_ms
+        self._due_ms[lease] = write.shard_time_ms + terms.ttl_ms // KEEP_ALIVES_PER_TTL_MAX
         return LeaseResult(found.revision, lease, terms.ttl_ms, terms.ttl_ms, [])
+
+
+class _RenewalShares:
+    """Counts a shard's unapplied renewals: keep-alives for each user, and the renewals of keys for each namespace."""
+
+    def __init__(self, unapplied: list[list[Request]]) -> None:
+        self._keep_alives = Resource()
+        self._key_renewals = Resource()
+        for write in filter(is_renewal, chain.from_iterable(unapplied)):
+            self._share_of(write).add(1)
+
+    def admit(self, renewals: list[Request]) -> Iterator[Request]:
+        """Yields the `renewals` that fit into their shares. The owners take turns, because an entry may not hold all."""
+        by_share: dict[Share, list[Request]] = {}
+        for write in renewals:
+            by_share.setdefault(self._share_of(write), []).append(write)
+        for write in filter(None, chain.from_iterable(zip_longest(*by_share.values()))):
+            share = self._share_of(write)
+            if share.allows(1, KEEP_ALIVES_MAX if share.resource is self._keep_alives else KEY_RENEWALS_MAX):
+                share.add(1)
+                yield write
+
+    def _share_of(self, write: Request) -> Share:
+        operation = write.operation
+        if isinstance(operation, KeepAlive):
+            return self._keep_alives.share_of(operation.requester.user)
+        assert isinstance(operation, (Touch, Renew)), f"{type(operation).__name__} is not a renewal"
+        # The default namespace has the number of `NO_OWNER`, who may take everything.
+        return self._key_renewals.share_of(operation.namespace + 1)
 
 
 class _Stall:
@@ -128,7 +173,9 @@ class _Stall:
         self.forecast_writes: set[Request] = set()
         """The writes that `forecast` has been shown."""
         self.examined: set[Request] = set()
-        """The waiting reads and touches that need no early renewal, or for which a `Renew` has been queued."""
+        """The waiting reads and touches whose keys have been looked up."""
+        self.urgent_touches: set[Request] = set()
+        """Those of the `examined` touches whose keys expire soon."""
 
 
 class EarlyRenewals:
@@ -201,24 +248,27 @@ class EarlyRenewals:
     def _propose(self, replica: Replica, stall: _Stall, waiting: list[Request], budget: TimeBudget) -> None:
         """Proposes one entry with the renewals among the `waiting` requests."""
         batches = [batch for _, batch in replica.writes.unapplied_batches()]
-        room = UNAPPLIED_WRITES_MAX - sum(map(len, batches))
         # If renewals themselves are slow to apply, more of them would keep all other writes out of the log.
-        if room <= 0 or not batches or all(map(is_renewal, batches[0])) or self._space.delete_refusal(replica):
+        if not batches or all(map(is_renewal, batches[0])) or self._space.delete_refusal(replica):
             return
         waiting = [each for each in waiting if _may_overtake(each)]
-        renewals = {each for each in waiting if isinstance(each.operation, KeepAlive)}
-        if room > UNAPPLIED_WRITES_MAX // 2:
-            renewals |= self._key_renewals(replica, stall, waiting, budget)
-        if renewals:
-            replica.writes.propose_ahead(renewals, stall.machine, self._env.clock.monotonic_ns())
+        now_ns = self._env.clock.monotonic_ns()
+        wanted = _due_keep_alives(waiting, stall.forecast, replica.clock.now_ms(now_ns))
+        wanted += self._key_renewals(replica, stall, waiting, budget)
+        if not wanted:
+            return
+        admitted = _RenewalShares(batches).admit(wanted)
+        if renewals := set(islice(admitted, self._env.settings.raft.entry_commands_max)):
+            replica.writes.propose_ahead(renewals, stall.machine, now_ns)
             self._ready_queue.add(replica)
 
     def _key_renewals(
         self, replica: Replica, stall: _Stall, waiting: list[Request], budget: TimeBudget
-    ) -> set[Request]:
+    ) -> list[Request]:
         """Returns the queued writes that renew keys which expire soon. It queues a `Renew` for reads of sliding keys."""
         soon_ms = replica.clock.now_ms(self._env.clock.monotonic_ns()) + EXPIRES_SOON_MS
-        renewals = {each for each in waiting if isinstance(each.operation, Renew)}
+        stall.urgent_touches &= set(waiting)
+        renewals = [each for each in waiting if isinstance(each.operation, Renew) or each in stall.urgent_touches]
         sliding: dict[tuple[int, bytes], Request] = {}
         stall.examined &= set(waiting)
         for request in waiting:
@@ -232,9 +282,9 @@ class EarlyRenewals:
                 found = stall.machine.read(read, request.slot, 0, request.namespaces_epoch, nonblocking=True)
                 if isinstance(found, GetResult) and found.entry is not None and 0 < found.entry.expiry_ms <= soon_ms:
                     if isinstance(operation, Touch):
-                        renewals.add(request)
-                        continue
-                    if found.entry.sliding_ms and not request.repeated:
+                        renewals.append(request)
+                        stall.urgent_touches.add(request)
+                    elif found.entry.sliding_ms and not request.repeated:
                         sliding[operation.namespace, stored_key(operation.key)] = request
                 stall.examined.add(request)
         for (namespace, key), request in sliding.items():
@@ -242,8 +292,19 @@ class EarlyRenewals:
             write = Request(None, renew, SHARD_WIDE, request.deadline_ns, replica.shard, local_only=True)
             self._pending.add(write, CallbackSink(lambda _: None))
             replica.enqueue([write])
-            renewals.add(write)
+            renewals.append(write)
         return renewals
+
+
+def _due_keep_alives(waiting: list[Request], forecast: LeaseForecast, now_ms: int) -> list[Request]:
+    """Returns the first waiting keep-alive of each user for each lease that needs one."""
+    first: dict[tuple[int, int], Request] = {}
+    for request in waiting:
+        operation = request.operation
+        if isinstance(operation, KeepAlive) and forecast.is_due(operation.lease, now_ms):
+            # The keep-alive of a user who may not renew the lease must not replace that of the holder.
+            first.setdefault((operation.lease, operation.requester.user), request)
+    return list(first.values())
 
 
 def _may_overtake(request: Request) -> bool:

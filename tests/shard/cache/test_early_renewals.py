@@ -11,6 +11,7 @@ from msgspec import structs
 from raftcache.errors import LeaseExpired, PermissionDenied, SessionExpired
 from raftcache.gateway.lease_access import CheckedLeaseRequest
 from raftcache.ids import NO_USER, UserId
+from raftcache.shard.cache import early_renewals
 from raftcache.shard.replica.write_gates import PACE_TICKS, PaceGate
 from raftcache.shard.request import Request
 from raftcache.statemachine.model.lease_records import slot_of_lease
@@ -46,8 +47,8 @@ MINUTE_NS = 60 * 10**9
 class Cluster:
     """A cluster that node 1 leads, in which `holder` has a lock."""
 
-    def __init__(self, nodes: int = 1, holder: Requester = ANYBODY, lock: bytes = b"a:lock") -> None:
-        self.nodes = InProcessCluster(nodes)
+    def __init__(self, nodes: int = 1, holder: Requester = ANYBODY, lock: bytes = b"a:lock", **settings: int) -> None:
+        self.nodes = InProcessCluster(nodes, **settings)
         self.leader = self.nodes.make_leader(self.nodes[1])
         self.nodes.tick(2)
         self.lease = self.ask(Lock(lock, TTL_MS, requester=holder)).result.claim
@@ -222,3 +223,48 @@ def test_a_keep_alive_that_a_gate_blocks_stays_queued() -> None:
         assert not asked.replies
         cluster.nodes.tick(PACE_TICKS)
         assert TTL_MS == asked.result.granted_ms
+
+
+def test_a_lease_passes_the_queue_only_when_it_needs_to() -> None:
+    """Its other keep-alives wait, so a client that sends them in a loop takes no room from others."""
+    cluster = Cluster()
+    with cluster.stalled():
+        asked = [cluster.ask(KeepAlive(cluster.lease, ANYBODY)) for _ in range(20)]
+        cluster.nodes.tick(20)
+        assert 3 <= sum(bool(each.replies) for each in asked) <= 8
+    assert cluster.is_held()
+
+
+@pytest.mark.parametrize("flood", ["many leases", "the same lease", "touches"])
+def test_a_flood_of_renewals_leaves_room_for_another_user(monkeypatch: pytest.MonkeyPatch, flood: str) -> None:
+    """The flood is ahead in the queue, and exceeds both the limit on unapplied renewals and the size of an entry."""
+    monkeypatch.setattr(early_renewals, "KEEP_ALIVES_MAX", 64)
+    monkeypatch.setattr(early_renewals, "KEY_RENEWALS_MAX", 64)
+    holder, other = Requester(UserId(7)), Requester(UserId(8))
+    cluster = Cluster(holder=holder, entry_commands_max=4)
+    cluster.ask(Put(b"k", b"", ttl_ms=TTL_MS))
+    renewals: list[Operation] = [Touch(b"k", TTL_MS) if flood == "touches" else KeepAlive(cluster.lease, other)] * 80
+    if flood == "many leases":
+        leases = [cluster.ask(Lock(b"%d" % each, 60_000, requester=other)).result.claim for each in range(80)]
+        renewals = [KeepAlive(lease, other) for lease in leases]
+    with cluster.stalled():
+        for renewal in renewals:
+            cluster.ask(renewal)
+        for _ in range(6):
+            assert TTL_MS == cluster.ask(KeepAlive(cluster.lease, holder), ticks=4).result.granted_ms
+        assert sum(len(batch) for _, batch in cluster.leader.replica().writes.unapplied_batches()) < 75
+    assert cluster.is_held()
+
+
+def test_a_flood_of_keep_alives_does_not_delay_the_renewal_of_a_key(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Without access control, one client can reach the limit on keep-alives."""
+    monkeypatch.setattr(early_renewals, "KEEP_ALIVES_MAX", 8)
+    cluster = Cluster()
+    leases = [cluster.ask(Lock(b"%d" % each, 60_000)).result.claim for each in range(10)]
+    cluster.ask(Put(b"k", b"", ttl_ms=TTL_MS))
+    with cluster.stalled():
+        flood = [cluster.ask(KeepAlive(lease, ANYBODY)) for lease in leases]
+        cluster.nodes.tick(4)
+        assert 8 == sum(bool(each.replies) for each in flood)
+        touch = cluster.ask(Touch(b"k", 5 * TTL_MS), ticks=10)
+    assert touch.result.succeeded
