@@ -29,6 +29,7 @@ from raftcache.cli.toolkit.output import note
 from raftcache.cli.toolkit.progress import TransferProgress
 from raftcache.config.quantities import parse_size
 from raftcache.errors import PermissionDenied, Unauthenticated, ValueTooLarge
+from raftcache.feature_level import FIRST_RELEASES, LARGE_BITMAPS
 from raftcache.statemachine.model.collection_records import (
     GARBAGE,
     PAGES,
@@ -124,6 +125,7 @@ def restore_backup(
     with AdminClient(target) as admin, _explain_refusals():
         status = admin.cluster()
         cluster, largest = status.cluster, _LargestRecord()
+        _require_feature_level(archive, status.feature_level)
         _warn_of_few_shards(archive.manifest(), sum(bool(shard.ranges) for shard in status.shards))
         manifest = verify_backup(archive, largest.consider)
         revision = max([shard.head.revision for shard in manifest.shards.values()], default=0)
@@ -163,6 +165,17 @@ def restore_backup(
             _restore_settings(admin, manifest)
         admin.call_with_retries(admin_pb2.FinishRestoreRequest(backup=manifest.id))
     return cluster, begun
+
+
+def _require_feature_level(archive: BackupArchive, level: int) -> None:
+    """Raises `CliError` if a cluster with this feature level cannot hold the backup's keys."""
+    if level < LARGE_BITMAPS and archive.manifest().has_large_bitmap:
+        raise CliError(
+            f"{archive.name} has a bitmap of more than 16 MiB, which needs feature level {LARGE_BITMAPS}, "
+            f"but the cluster has level {level}",
+            code=ExitCode.PRECONDITION,
+            hint=f"start release {FIRST_RELEASES[LARGE_BITMAPS]} or later on all nodes, and run `raftcache cluster upgrade`",
+        )
 
 
 def _warn_of_few_shards(manifest: BackupManifest, shards: int) -> None:

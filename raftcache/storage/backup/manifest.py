@@ -17,7 +17,7 @@ from raftcache.storage.backup.stream import BackupShardHeader
 FORMAT = 6
 """The format version of a backup, which covers its manifest, its shard streams and its users. Version 2 added the
 users, version 3 collections, long keys and pinned namespaces, version 4 the data types and functions of Redis 7.4,
-version 5 encryption, and version 6 the volatile eviction policies.
+version 5 encryption, and version 6 the volatile eviction policies and large bitmaps.
 """
 BASE_FORMAT = 5
 """The version of a backup that needs nothing newer, so that release 0.5 can still restore it."""
@@ -44,6 +44,8 @@ class BackupPart:
     records: int
     encryption_bytes: int = 0
     """How many of the `stored_bytes` encryption has added to the shard's stream."""
+    has_large_bitmap: bool = False
+    """Whether it holds a bitmap that only a cluster with the feature level `LARGE_BITMAPS` can have."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -103,6 +105,10 @@ class BackupManifest:
     def parts(self) -> list[BackupPart]:
         """The part files of all shards."""
         return [part for shard in self.shards.values() for part in shard.parts]
+
+    @property
+    def has_large_bitmap(self) -> bool:
+        return any(part.has_large_bitmap for part in self.parts)
 
     @property
     def records(self) -> int:
@@ -185,7 +191,7 @@ class BackupManifest:
     def encode(self) -> bytes:
         """Returns the content of the backup's `manifest.json`, with its format version and a SHA-256 checksum."""
         policies = {each.eviction for shard in self.shards.values() for each in shard.head.namespaces}
-        is_base = all(each.at_level(BASE) is each for each in policies)
+        is_base = not self.has_large_bitmap and all(each.at_level(BASE) is each for each in policies)
         return encode_fields(asdict(self), BASE_FORMAT if is_base else FORMAT)
 
     @staticmethod

@@ -23,11 +23,20 @@ from operator import add, itemgetter
 import zstandard
 from xxhash import xxh3_64_digest
 
+from raftcache.config.settings import VALUE_BYTES_CEILING
 from raftcache.errors import Corruption
 from raftcache.formats import Format, JsonFormat
 from raftcache.statemachine.indexes.memtable import Memtable
-from raftcache.statemachine.model.layout import HASH_BYTES, TABLE_DATA, table_end
+from raftcache.statemachine.model.layout import (
+    COLLECTION,
+    HASH_BYTES,
+    TABLE_DATA,
+    decode_record,
+    namespace_of,
+    table_end,
+)
 from raftcache.statemachine.model.records import Records
+from raftcache.statemachine.scan import string_bytes
 from raftcache.statemachine.tables.meta import AppliedState, ShardUsage, SlotOwnership
 from raftcache.statemachine.tables.namespace_table import NamespaceTable
 from raftcache.statemachine.tables.namespaces import Namespace
@@ -46,6 +55,8 @@ BLOCK_RECORDS_MAX = BLOCK_BYTES // HASH_BYTES
 
 _BLOCK = struct.Struct(">III")
 END = _BLOCK.pack(0, 0, 0)
+_FLAGS_AT = 1
+"""The position of the flags in a record (`RECORD_HEAD`)."""
 _body_of, _seal_of = itemgetter(slice(-HASH_BYTES)), itemgetter(slice(-HASH_BYTES, None))
 
 Columns = tuple[list[bytes], list[bytes]]
@@ -135,6 +146,19 @@ class BackupBlock:
         except struct.error as error:
             raise Corruption(f"a block is too short for its {self.records} records") from error
         return [plain[lo:hi] for lo, hi in pairwise(key_ends)], [plain[lo:hi] for lo, hi in pairwise(ends)]
+
+    def has_large_bitmap(self, head: BackupShardHeader) -> bool:
+        """Returns whether the block holds a bitmap that is longer than any value may be. The keys of flushed and dropped
+        namespaces do not count, because they are not restored. Raises: `Corruption`.
+        """
+        if not self.records:
+            return False
+        listed = {each.number for each in head.namespaces}
+        return any(
+            namespace_of(key) in listed and string_bytes(decode_record(key, record)) > VALUE_BYTES_CEILING
+            for key, record in zip(*self.columns(), strict=True)
+            if record[_FLAGS_AT] & COLLECTION
+        )
 
     def _plain(self) -> bytes:
         """Returns the block's decompressed content. Raises: `Corruption` if it cannot be decompressed."""

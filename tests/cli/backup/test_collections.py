@@ -1,5 +1,6 @@
 """A restore brings back each collection whole or not at all, and leaves no page without an owner."""
 
+import json
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -9,6 +10,7 @@ import pytest
 from raftcache.auth.table import AuthTable
 from raftcache.cli.backup import restore
 from raftcache.config.settings import LimitsSection
+from raftcache.feature_level import BASE, NEWEST
 from raftcache.ids import ShardId
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.collection_records import GARBAGE, PAGES
@@ -152,3 +154,38 @@ def test_function_libraries_are_saved_and_restored(run: Run, tmp_path: Path, mon
     serve_admin_calls(new, monkeypatch, lambda _: None)
     assert 0 == run("backup", "restore", str(tmp_path), "--allow-empty").exit_code
     assert b"\xff" == new.connect(new.nodes[1]).call("FCALL f 0")
+
+
+@pytest.mark.parametrize(
+    ("commands", "level", "version", "is_restored"),
+    [
+        ([f"SETBIT bits {2**27} 1"], BASE, 6, False),
+        ([f"SETBIT bits {2**27} 1"], NEWEST, 6, True),
+        ([f"SETBIT bits {2**27 - 1} 1", "HSET h f v"], BASE, 5, True),
+        ([f"SETBIT bits {2**27} 1", "FLUSHDB", "SET k v"], BASE, 5, True),
+    ],
+)
+def test_a_large_bitmap_needs_its_feature_level(
+    run: Run,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    commands: list[str],
+    level: int,
+    version: int,
+    is_restored: bool,
+) -> None:
+    """Release 0.5 rejects the format of such a backup, and a restore into a cluster of its level does not begin."""
+    old = RedisServers(1)
+    monkeypatch.setattr(old.nodes[1].engine.namespace_gc, "_remove_some", lambda _: None)
+    old.connect(old.nodes[1]).pipeline(*commands)
+    (machine,) = machines(old, 1)
+    machine.flush()
+    archive = BackupArchive(str(tmp_path), "one")
+    archive.save_states([machine.table.records.stored], cluster=1, settings={}, auth=AuthTable(), now_ms=0)
+    assert version == json.loads((tmp_path / "one/manifest.json").read_bytes())["format"]
+    new = RedisServers(1, feature_level=level)
+    monkeypatch.setattr(restore, "THREADS", 1)
+    serve_admin_calls(new, monkeypatch)
+    result = run("backup", "restore", str(tmp_path))
+    assert (is_restored, not is_restored) == (result.exit_code == 0, "cluster upgrade" in result.output), result.output
+    assert not new.nodes[1].engine.metadata.restoring
