@@ -47,6 +47,11 @@ def change_author(client: RedisClient) -> ChangeAuthor:
     return user_author(permissions.user) if permissions.user_id else ChangeAuthor(f"namespace {client.namespace}")
 
 
+def rights_check(client: RedisClient, command: list[bytes]) -> Callable[[], None]:
+    """Returns a function that raises unless the client may still run `command`, which has no keys."""
+    return partial(client.access.require_again, CommandCall(client.table.find(command), command, []), client.namespace)
+
+
 class DatabaseChange:
     """One change of Redis databases in progress, such as a flush or a new quota. It changes their namespaces in the
     cluster metadata, and then waits until their shards have adopted the new list of namespaces.
@@ -68,8 +73,7 @@ class DatabaseChange:
 
         The client's right to run `command` is checked before each attempt, because a revocation overtakes queued changes.
         """
-        call = CommandCall(client.table.find(command), command, [])
-        self._authorize = partial(client.access.require_again, call, client.namespace)
+        self._authorize = rights_check(client, command)
         self._client = client
         self._env = client.env
         self._catalog = client.services.databases.catalog

@@ -7,6 +7,7 @@ import pytest
 
 from raftcache.gateway.redis.dispatch import call_transfer
 from raftcache.gateway.redis.execution.batch import CallBatch
+from raftcache.shard.reconcile.change_queue import user_author
 from raftcache.shard.replica.log_share import SHARE_BYTES
 from raftcache.shard.replica.postponed_writes import PostponedWrites
 from raftcache.shard.request import CallbackSink, Latch, Request
@@ -292,3 +293,15 @@ def test_a_flush_passes_the_queued_flushes_of_another_user() -> None:
     servers.auth.set_roles("ada", "readonly")
     assert [b"OK"] == quiet.unread
     assert sum("NOPERM" in str(wire.replies(1)) for wire in heavy) > 10
+
+
+def test_queued_event_flags_need_the_right_when_their_turn_comes() -> None:
+    """The revocation has overtaken the CONFIG SET."""
+    servers = SecuredServers()
+    wire = servers.signed_in("ada", "admin")
+    servers.nodes[1].engine.replicated_metadata._queue.add((9, 9), user_author("ada"), lambda _: None)
+    wire.send("CONFIG SET notify-keyspace-events KEA")
+    servers.tick()
+    servers.auth.set_roles("ada", "readonly")
+    assert "NOPERM" in str(wire.replies(1))
+    assert 0 == servers.nodes[1].engine.metadata.settings.keyspace_events

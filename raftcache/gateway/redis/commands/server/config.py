@@ -15,7 +15,7 @@ from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.catalog.settings import EVENT_FLAGS, KEYSPACE_EVENTS, SETTINGS
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import OutcomeUnknown, RaftCacheError
-from raftcache.gateway.redis.commands.databases import DatabaseChange, change_author
+from raftcache.gateway.redis.commands.databases import DatabaseChange, change_author, rights_check
 from raftcache.gateway.redis.commands.server.info import visible_memory_limit
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.execution.command_table import DeferredReply, Done, RedisCommand, RequiredRight
@@ -114,7 +114,8 @@ def _node_change(client: RedisClient, name: str, value: str) -> Callable[[Done],
     if name == _EVENTS:
         if value.strip("A" + EVENT_FLAGS):
             raise _invalid(name, "Invalid event class character. Use 'Ag$lshzxeKEtmdn'.")
-        return partial(client.services.notifier.set_event_flags, value, change_author(client))
+        authorize = rights_check(client, [b"config", b"set", name.encode(), value.encode()])
+        return partial(client.services.notifier.set_event_flags, value, change_author(client), authorize)
     no_integer = str(_invalid(name, "argument couldn't be parsed into an integer"))
     number, (lo, hi) = parse_integer(value.encode("utf-8", "surrogateescape"), no_integer), SETTING_RANGES[name]
     if not lo <= number <= hi:

@@ -68,11 +68,18 @@ class KeyspaceNotifier:
         env.node.metadata_subscribers.append(self._on_metadata)
         self._on_metadata()
 
-    def set_event_flags(self, flags: str, author: ChangeAuthor, done: Callable[[object], None]) -> None:
+    def set_event_flags(
+        self, flags: str, author: ChangeAuthor, authorize: Callable[[], None], done: Callable[[object], None]
+    ) -> None:
         """Stores valid `flags` in the cluster metadata. `done` gets OK once the running nodes obey them, or an error.
+        `authorize` is called before each attempt and raises to reject it, because a revocation overtakes queued changes.
 
         Raises: `Unavailable` if this node belongs to no cluster.
         """
+
+        def change(metadata: ClusterMetadata) -> ClusterMetadata:
+            authorize()
+            return with_setting(metadata, KEYSPACE_EVENTS, flags)
 
         def on_stored(outcome: ClusterMetadata | RaftCacheError) -> None:
             if isinstance(outcome, RaftCacheError):
@@ -81,7 +88,6 @@ class KeyspaceNotifier:
                 request = outcome.epoch, outcome.settings.keyspace_events
                 self._env.rpc.call_all(outcome.nodes, ADOPT_EVENT_FLAGS, request, lambda _: done("OK"))
 
-        change = partial(with_setting, name=KEYSPACE_EVENTS, value=flags)
         self._env.node.require_engine().replicated_metadata.update(change, on_stored, author=author)
 
     def _on_metadata(self) -> None:
