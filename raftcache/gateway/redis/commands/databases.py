@@ -95,11 +95,13 @@ class DatabaseChange:
     def attempt(self) -> None:
         """Starts or retries the change in the catalog."""
         try:
-            self._catalog.update_metadata(
-                self._apply, self._on_updated, self.on_doubt, author=change_author(self._client)
-            )
+            self._catalog.update_metadata(self._apply, self._on_updated, self.on_doubt, author=self.author())
         except RaftCacheError as error:
             self._on_updated(error)
+
+    def author(self) -> ChangeAuthor:
+        """Returns the author under which the next attempt is queued."""
+        return change_author(self._client)
 
     def on_doubt(self) -> None:
         """Notes that the last result of `changed` may have taken effect, although the catalog has not confirmed it."""
@@ -180,6 +182,11 @@ class _DatabaseSwap(DatabaseChange):
         self._after: list[tuple[int, int]] = []
         self._outcome: object = None
         """The reply, if the last proposed list ends the command."""
+
+    def author(self) -> ChangeAuthor:
+        """The exchange has a queue of its own, because the suspension might end behind the user's other changes."""
+        author = super().author()
+        return author if self._parts is None else ChangeAuthor(f"swaps of {author.name}")
 
     def _identities(self, listed: NamespaceList) -> list[tuple[int, int]]:
         return [(each.number, each.renamed_epoch) for each in map(listed.named, self._names)]

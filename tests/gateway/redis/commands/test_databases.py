@@ -2,6 +2,7 @@
 
 import random
 from collections.abc import Callable
+from itertools import count
 from unittest.mock import Mock
 
 import pytest
@@ -14,7 +15,7 @@ from raftcache.feature_level import BASE
 from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
 from raftcache.gateway.redis.state.pubsub.notifications import QUEUED_BYTES_MAX
 from raftcache.ids import ShardId
-from raftcache.shard.rpc.messages import FORWARD, NAMESPACE_USAGE
+from raftcache.shard.rpc.messages import FORWARD, NAMESPACE_USAGE, ChangeAuthor
 from raftcache.shard.watch.watcher import WatchFilter
 from raftcache.statemachine.indexes import slot_index
 from raftcache.statemachine.model.ttl import FOREVER
@@ -209,6 +210,20 @@ def test_swapdb_exchanges_the_keys_for_all_clients(kind: str) -> None:
     assert ([[b"jobs", b"a"]], None) == (blocked.replies(1), watching.call("EXEC"))
     servers.until(lambda: b"invalidate" in tracking.received)
     assert [b"OK", b"OK", 0] == zero.pipeline("SWAPDB 0 0", "SWAPDB 9 0", "DBSIZE")
+
+
+def test_a_swap_does_not_wait_twice_behind_its_authors_changes() -> None:
+    """They always take 7 s, which is longer than the suspension of the databases lasts."""
+    servers = RedisServers(1)
+    wire, queue = servers.connect(servers.nodes[1]), servers.nodes[1].engine.replicated_metadata._queue
+    numbers = count()
+    for tick in range(120):
+        while len(queue._waiting) < 7:
+            queue.add((9, next(numbers)), ChangeAuthor("namespace redis-0"), lambda _: None)
+        if not tick:
+            wire.send("SWAPDB 0 1")
+        servers.tick()
+    assert [b"OK"] == wire.unread
 
 
 def test_swapdb_move_and_copy_say_what_they_cannot_do() -> None:
