@@ -99,7 +99,17 @@ def _eviction(
         return ""
     share, excess = max(excesses)
     amount = f"{'about' if _reach(settings) == _ANY_KEY and not added_keys else 'up to'} {excess} ({share:.0%})"
-    return f"this evicts {amount} of namespace {namespace.name}, which holds {_content(namespace)}"
+    warning = f"this evicts {amount} of namespace {namespace.name}, which holds {_content(namespace)}"
+    return warning if _reach(settings) == _ANY_KEY else f"{warning}; it {over_limit_outcome(settings)}"
+
+
+def over_limit_outcome(settings: admin_pb2.NamespaceSettings) -> str:
+    """Returns what a namespace with `settings` does while it exceeds its limit, as a phrase without its subject."""
+    if _reach(settings) == _ANY_KEY:
+        return "evicts the excess"
+    if _reach(settings):
+        return "evicts only keys with a TTL, and rejects writes while the other keys exceed the limit"
+    return "refuses writes"
 
 
 def _reach(settings: admin_pb2.NamespaceSettings) -> int:

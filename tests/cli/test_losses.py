@@ -63,6 +63,14 @@ def test_a_loss_needs_yes(run: Run, admin: FakeAdmin, command: str, loss: str) -
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("policy", ["ttl", "volatile-lru", "volatile-s3fifo", "lru"])
+def test_a_volatile_policy_is_not_said_to_evict_any_key(run: Run, policy: str) -> None:
+    """The namespace may have no key with a TTL, in which case it evicts nothing and rejects writes."""
+    said = " ".join(run("namespace", "set", "pages", "--max-bytes", "1M", "--evict", policy).stderr.split())
+    assert (policy != "lru") == ("only keys with a TTL, and rejects writes" in said), said
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command",
     [

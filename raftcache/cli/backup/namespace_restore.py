@@ -186,8 +186,7 @@ class NamespaceRestorer:
         """Gives `name` to the namespace `temporary`, and returns `RestoredNamespace.replaced_namespace`."""
         (filled,) = admin.with_retries(lambda: admin.namespaces(temporary))
         if 0 < settings.bytes_max < filled.used_bytes or 0 < settings.keys_max < filled.keys:
-            outcome = "refuses writes" if settings.eviction == admin_pb2.EVICTION_NONE else "evicts the excess"
-            note(f"the restored keys exceed the limit of {name}, so it {outcome}")
+            note(f"the restored keys exceed the limit of {name}, so it {losses.over_limit_outcome(settings)}")
         # Dividing a quota among the shards takes time, and clients would wait for that if it came with the name.
         change_namespace(admin, temporary, settings)
         # Clients may have created or filled the namespace meanwhile.

@@ -106,8 +106,8 @@ class NamespaceAdmin:
         shares, excess = self._info(namespace, reports).shares, ""
         size, keys = sum([share.used_bytes for share in shares]), sum([share.keys for share in shares])
         if size > namespace.bytes_max or keys > namespace.keys_max:
-            outcome = "refuses writes that add to it" if namespace.eviction is Eviction.NONE else "evicts the excess"
-            excess = f"; with {keys} keys of {size} bytes it is over its limit, and {outcome}"
+            held = f"{keys} {'key' if keys == 1 else 'keys'} of {size} bytes"
+            excess = f"; with {held} it is over its limit, {_over_limit_outcome(namespace.eviction)}"
         return await self._wait_until_propagated(
             listed, name, f"namespace {name} is changed{excess}{_policy_note(namespace, change)}"
         )
@@ -330,6 +330,13 @@ def _check_unused(namespace: Namespace, version: str, parts: list[SuspendedPart]
     if locked_ms := max([part.locked_for_ms for part in parts], default=0):
         advice = f"stop the clients that use them, and try again after {locked_ms // 1000 + 1} s"
         raise PreconditionFailed(f"locks of {namespace.name} are in use, and would get a second holder: {advice}")
+
+
+def _over_limit_outcome(policy: Eviction) -> str:
+    """Returns the end of a sentence that says what a namespace with `policy` does while it exceeds its limit."""
+    if policy.is_volatile:
+        return "but evicts only keys with a TTL, and rejects writes while the other keys exceed the limit"
+    return "and refuses writes that add to it" if policy is Eviction.NONE else "and evicts the excess"
 
 
 def _policy_note(namespace: Namespace, requested: NamespaceChange) -> str:

@@ -124,6 +124,13 @@ def test_values_come_back_with_their_ttls_and_limits(
 
 
 @pytest.mark.slow
+def test_a_restore_beyond_a_volatile_limit_says_which_keys_are_evicted(cluster: Cluster) -> None:
+    """Most of the restored keys have no TTL, so they stay."""
+    command(cluster, "namespace", "create", "tight", "--max-keys", 5, "--evict", "volatile-lru")
+    assert "only keys with a TTL, and rejects writes" in " ".join(restore(cluster, "hot", "tight").split())
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["default", "queue"])
 def test_collections_come_back_whole(cluster: Cluster, name: str) -> None:
     """A backup has the keys of the default namespace before their pages, and those of a pinned one after them."""

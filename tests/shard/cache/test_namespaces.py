@@ -195,6 +195,16 @@ def test_keys_that_cannot_be_evicted_keep_their_space() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("policy", [Eviction.TTL, Eviction.VOLATILE_LRU, Eviction.VOLATILE_S3FIFO])
+def test_a_limit_below_keys_without_a_ttl_promises_no_eviction(policy: Eviction) -> None:
+    """A volatile policy cannot evict them, so the message says that writes are rejected."""
+    cluster = Cluster()
+    cluster.fill(1)
+    said = cluster.admin("change", NamespaceChange(bytes_max=1, eviction=policy))
+    assert ("with 1 key of" in said, "only keys with a TTL, and rejects writes" in said) == (True, True), said
+
+
+@pytest.mark.slow
 def test_a_limit_below_what_is_stored_loses_nothing_until_it_evicts() -> None:
     """Lowering a limit below the usage warns and refuses new keys, and removes none until eviction is switched on."""
     cluster = Cluster()
