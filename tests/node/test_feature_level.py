@@ -25,6 +25,7 @@ from raftcache.statemachine.operations import (
 )
 from raftcache.storage.data_directory import DataDirectory
 from tests.framework.nodes.cluster import DATA, InProcessCluster, InProcessNode, administer
+from tests.framework.nodes.metadata import cluster_info
 from tests.framework.processes.releases import NEXT_LEVEL
 
 pytestmark = pytest.mark.usefixtures("next_level")
@@ -61,6 +62,24 @@ def test_level_is_raised_once_and_everywhere(nodes: InProcessCluster) -> None:
     assert {NEXT_LEVEL} == {required(node) for node in nodes}
     nodes.until(lambda: {NEXT_LEVEL} == {node.engine.feature_level for node in nodes}, "all to know the level")
     assert "nothing to do" in raise_level(nodes, 2)
+
+
+def test_full_disks_are_advised_to_finish_the_upgrade_first(nodes: InProcessCluster) -> None:
+    """That advice needs full disks, a level that is too low, and no node that is too old for the next one."""
+
+    def advised(*, oldest: int = NEXT_LEVEL) -> set[str]:
+        statuses = {node.node: node.server.status() for node in nodes}
+        statuses[nodes[3].node].feature_level = oldest
+        findings = cluster_info(nodes[1].engine.metadata, statuses).findings
+        return {each.code for each in findings if "upgrade --force" in each.advice.partition("delete keys")[0]}
+
+    for node in nodes:
+        node.disk_free = 64 << 20
+    nodes.until(lambda: {"disk_full", "shard_full"} == advised(), "the advice for the disks and the shard")
+    assert set() == advised(oldest=BASE)
+    raise_level(nodes)
+    nodes.tick(3)
+    assert (True, set()) == (nodes[1].server.status().disk_full, advised())
 
 
 @pytest.mark.slow

@@ -60,6 +60,9 @@ NOTICES: Final = {
 }
 """The advice for each code of a notice. A notice needs attention, but the cluster still counts as healthy."""
 
+UPGRADE_FREES_DISKS: Final = "if a large command filled the disks under 0.5.0, `raftcache cluster upgrade --force` repairs that without deleting keys"
+"""What to try first for full disks, if only the last step of the upgrade from 0.5 remains."""
+
 
 @dataclass(slots=True)
 class Finding:
@@ -71,6 +74,8 @@ class Finding:
     shard: int = -1
     since_ms: int = 0
     """The wall-clock time at which a node first saw the condition, or 0 if unknown. Only nodes that still run count."""
+    first_advice: str = ""
+    """What to consider in this cluster before the usual advice for `code`, or ""."""
 
     @property
     def severity(self) -> str:
@@ -80,4 +85,5 @@ class Finding:
     @property
     def advice(self) -> str:
         """What an operator should do about the finding, or "" if its text says so already."""
-        return PROBLEMS.get(self.code) or NOTICES[self.code]
+        usual = PROBLEMS.get(self.code) or NOTICES[self.code]
+        return f"{self.first_advice}; otherwise {usual}" if self.first_advice else usual

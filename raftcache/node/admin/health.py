@@ -15,9 +15,10 @@ from raftcache.catalog.restore import RESTORING_MESSAGE, RestoreSpec
 from raftcache.clock import NS_PER_MS
 from raftcache.config.quantities import format_duration
 from raftcache.controller.balancer.planner import dead_node_reason
+from raftcache.feature_level import MID_ENTRY_CHECKPOINTS
 from raftcache.ids import CATALOG_SHARD, NO_REPLICA, NodeId, ReplicaId
 from raftcache.node.admin.failure_domains import label_findings, replica_count_findings, spread_findings
-from raftcache.node.admin.findings import NOTICES, PROBLEMS, Finding
+from raftcache.node.admin.findings import NOTICES, PROBLEMS, UPGRADE_FREES_DISKS, Finding
 from raftcache.node.admin.model import ClusterInfo, ShardInfo
 from raftcache.node.status import LeaderStatus, NodeStatus, ReplicaStatus
 from raftcache.raft.progress import FollowerHealth
@@ -64,8 +65,12 @@ def find_problems(
     found.extend(label_findings(metadata))
     found.extend(spread_findings(metadata))
     found.extend(replica_count_findings(metadata))
+    can_upgrade = info.feature_level < MID_ENTRY_CHECKPOINTS <= _common_feature_level(info)
+    upgrade_may_help = can_upgrade and any(status.disk_full for status in statuses.values())
     for finding in found:
         finding.text = redact_keys(finding.text)
+        if upgrade_may_help and finding.code in ("disk_full", "shard_full"):
+            finding.first_advice = UPGRADE_FREES_DISKS
     return found
 
 
@@ -347,11 +352,16 @@ def _backup_findings(backups: BackupStatus, now_ms: int) -> Iterator[Finding]:
         yield Finding("backup_overdue", text, since_ms=backups.deadline_ms)
 
 
+def _common_feature_level(info: ClusterInfo) -> int:
+    """Returns the highest feature level that all nodes are known to support."""
+    return min([node.feature_level for node in info.nodes], default=0)
+
+
 def _cluster_findings(metadata: ClusterMetadata, info: ClusterInfo) -> Iterator[Finding]:
     """Yields the findings about the cluster as a whole."""
     for text in uneven_timeouts(info):
         yield Finding("uneven_timeouts", text)
-    known = min([node.feature_level for node in info.nodes], default=0)
+    known = _common_feature_level(info)
     if known > info.feature_level:
         text = f"all nodes know feature level {known}, and the cluster has {info.feature_level}: `raftcache cluster upgrade` raises it"
         yield Finding("upgrade_unfinished", text)
