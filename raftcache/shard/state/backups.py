@@ -143,7 +143,9 @@ class BackupCopies:
             raise held.outcome
         if held.outcome is None:
             return BackupCopyStatus(copy=0, age_ms=0)
-        return BackupCopyStatus(copy=held.taken_ns, age_ms=(now_ns - held.taken_ns) // NS_PER_MS)
+        # Not `now_ns`: this call may have taken the copy since then.
+        age_ns = self._clock.monotonic_ns() - held.taken_ns
+        return BackupCopyStatus(copy=held.taken_ns, age_ms=age_ns // NS_PER_MS)
 
     def on_read(self, request: ReadBackupCopyRequest) -> tuple[bytes, bool]:
         """Serves `READ_BACKUP_COPY`.

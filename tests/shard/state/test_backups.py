@@ -7,6 +7,7 @@ import pytest
 from raftcache.auth.table import AuthTable
 from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.catalog.restore import RESTORING_MESSAGE
+from raftcache.clock import NS_PER_MS
 from raftcache.errors import PreconditionFailed, SessionExpired, Unavailable
 from raftcache.ids import ShardId
 from raftcache.shard.rpc.messages import MakeBackupCopyRequest, ReleaseBackupCopyRequest
@@ -183,6 +184,24 @@ def test_a_disk_too_full_for_a_flush_is_saved(during_the_flush: bool) -> None:
         stream += ask(nodes, "read", SHARD, node.node, copy=copy, offset=len(stream))[0]
     saved = zip(*list(blocks_of([stream]))[1].columns(), strict=True)
     assert [(b"a", True), (b"c", False), (b"d", True)] == [(key[-1:], b"new" in record) for key, record in saved]
+
+
+def test_a_copy_that_its_request_takes_has_no_negative_age(monkeypatch: pytest.MonkeyPatch) -> None:
+    """On a full disk the copy is taken without a flush, so the clock advances between the request and the response."""
+    nodes = InProcessCluster(1)
+    node = nodes.lead()
+    node.disk_free = 0
+    nodes.tick()
+    copies = node.replica().state.state_copies
+    open_backup = copies.open_backup
+
+    def open_slowly(recent: bytes) -> object:
+        node.clock.advance_ns(19 * NS_PER_MS)
+        return open_backup(recent)
+
+    monkeypatch.setattr(copies, "open_backup", open_slowly)
+    status = node.engine.backups.on_make(MakeBackupCopyRequest(BACKUP, SHARD, 0))
+    assert (node.clock.monotonic_ns(), 0) == (status.copy, status.age_ms)
 
 
 def test_damage_that_a_backup_finds_is_repaired(nodes: InProcessCluster) -> None:
