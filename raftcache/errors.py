@@ -441,6 +441,12 @@ class ScriptKilled(RedisRefusal):
     case = "SCRIPT_KILLED"
 
 
+class CacheQuotaExceeded(QuotaExceeded):
+    """The Redis database that has rejected a write has an eviction policy, so the reply need not suggest one."""
+
+    case = "CACHE_QUOTA_EXCEEDED"
+
+
 class DatabaseKindChanged(Unavailable):
     """A Redis request was made for a pinned database and finds a sharded one, or the reverse."""
 

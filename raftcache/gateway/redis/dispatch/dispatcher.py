@@ -30,6 +30,7 @@ from raftcache.errors import (
     NamespaceNotFound,
     OutcomeUnknown,
     Overloaded,
+    QuotaExceeded,
     RaftCacheError,
     SessionExpired,
     SessionWindow,
@@ -409,6 +410,8 @@ class Dispatcher(SenderContext):
         _release_sequence(slot_request)
         if self.tracking and slot_request.writes:
             self.tracker.on_written(slot_request.client, slot_request.commands, [])
+        if isinstance(error, QuotaExceeded):
+            error = self.quota_error(slot_request, error.message)
         slot_request.fail(OutcomeUnknown(error.message) if slot_request.in_doubt else error)
         slot_request.owner.on_finished(slot_request.slot)
 

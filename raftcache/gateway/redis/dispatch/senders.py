@@ -130,7 +130,7 @@ class _PutManySender(Sender):
             replies, failure = [OK] * result.count, result.failure
             for at in result.refused:
                 assert failure is not None, "puts with a session are refused in part only for a quota"
-                replies[at] = encode(QuotaExceeded(failure.message), 2)
+                replies[at] = encode(context.quota_error(request, failure.message), 2)
             self._on_applied(context, request, replies)
         else:
             error = failure_of(reply)

@@ -8,7 +8,7 @@ A slot request holds commands of one client on one slot that take effect togethe
 from typing import Final
 
 from raftcache.config.settings import LimitsSection
-from raftcache.errors import InvalidRequest, NamespaceNotFound, QuotaExceeded, RaftCacheError
+from raftcache.errors import CacheQuotaExceeded, InvalidRequest, NamespaceNotFound, QuotaExceeded, RaftCacheError
 from raftcache.gateway.redis.execution.command_table import FastPath
 from raftcache.gateway.redis.execution.leader_call import LeaderCall
 from raftcache.gateway.redis.execution.limits import commands_memory
@@ -22,6 +22,7 @@ from raftcache.ids import ShardId, Slot
 from raftcache.node.replica_reader import ReadIndex
 from raftcache.shard.request import Consistency, Reply, Request
 from raftcache.statemachine.operations import KeyOperation, Put, SessionStamp
+from raftcache.statemachine.tables.namespaces import Eviction
 
 MERGED_MAX: Final = 1024
 """The most requests that are merged into one. Their puts fit into the default `limits.session_window`."""
@@ -300,6 +301,12 @@ class SenderContext:
     def succeed(self, slot_request: SlotRequest, replies: list[bytes]) -> None:
         """Completes a request with the encoded `replies` of its commands, and lets the next for its slot start."""
         raise NotImplementedError
+
+    def quota_error(self, slot_request: SlotRequest, message: str) -> QuotaExceeded:
+        """Returns the error for a request that exceeds a quota. Its class says whether the database has a policy."""
+        namespace = self.services.databases.find(slot_request.client.namespace)
+        evicts = namespace is not None and namespace.eviction is not Eviction.NONE
+        return CacheQuotaExceeded(message) if evicts else QuotaExceeded(message)
 
     def fail(self, slot_request: SlotRequest, error: RaftCacheError) -> None:
         """Ends a request with `error`, or with `OutcomeUnknown` if one of its attempts may have taken effect."""

@@ -10,6 +10,7 @@ from decimal import Decimal
 from typing import Final, cast
 
 from raftcache.errors import (
+    CacheQuotaExceeded,
     DeadlineExpired,
     PermissionDenied,
     QuotaExceeded,
@@ -165,10 +166,10 @@ def error_text(error: RaftCacheError) -> str:
     if isinstance(error, RedisRefusal):
         return error.message
     if isinstance(error, QuotaExceeded):
+        advice = "If it is a cache without a policy, CONFIG SET maxmemory-policy allkeys-lru makes it evict. "
         return (
             "OOM command not allowed when used memory > 'maxmemory'. CONFIG SET maxmemory changes this database's limit. "
-            "If it is a cache without a policy, CONFIG SET maxmemory-policy allkeys-lru makes it evict. "
-            f"In detail: {error.message}"
+            f"{'' if isinstance(error, CacheQuotaExceeded) else advice}In detail: {error.message}"
         )
     if isinstance(error, StorageFull):
         return f"OOM {error.message}"

@@ -434,8 +434,19 @@ def test_a_database_replies_oom_if_eviction_cannot_make_room() -> None:
     many = " ".join(f"k{number} v" for number in range(60))
     writes = [f"SET lock {value} NX EX 30", f"SET k {value} EX 30", f"HSET h f {value}", f"MSET {many}"]
     assert ["OOM"] * 4 == [reply.split()[0] for reply in wire.pipeline(*writes)]
-    assert "If it is a cache without a policy" in wire.call(writes[0])
     assert b"OK" == wire.pipeline("LPOP jobs 8", writes[0])[1]
+
+
+@pytest.mark.parametrize("policy", ["noeviction", "volatile-lru"])
+def test_oom_suggests_a_policy_only_to_a_database_without_one(policy: str) -> None:
+    """That holds for single and grouped puts, for commands that run at the leader, and for transactions."""
+    servers = RedisServers(1, kind="pinned")
+    wire, value = servers.connect(servers.nodes[1]), "v" * 1500
+    wire.pipeline(f"CONFIG SET maxmemory 2kb maxmemory-policy {policy}", f"SET kept {value}")
+    replies = [wire.call(f"SET k {value}"), wire.call(f"HSET h f {value}")]
+    replies += wire.pipeline(*[f"SET {number} {value}" for number in range(3)])
+    replies += wire.pipeline("MULTI", f"SET k {value}", "EXEC")[-1:]
+    assert {("OOM", policy == "noeviction")} == {(each.split()[0], "without a policy" in each) for each in replies}
 
 
 def test_the_write_limit_covers_a_hash_whose_fields_all_expire() -> None:
