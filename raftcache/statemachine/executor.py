@@ -20,7 +20,7 @@ from raftcache.statemachine.model.layout import (
 )
 from raftcache.statemachine.model.limits import CEILINGS, LOOKUP_KEY_BYTES_MAX, describe_key
 from raftcache.statemachine.model.restore_revisions import session_number_min
-from raftcache.statemachine.model.results import ValueType
+from raftcache.statemachine.model.results import KeyEntry, ValueType
 from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT, slot_in
 from raftcache.statemachine.operations import (
     SYSTEM_NAMESPACE,
@@ -54,7 +54,7 @@ from raftcache.statemachine.operations import (
     WriteResult,
     value_bytes,
 )
-from raftcache.statemachine.scan import make_plain, scan
+from raftcache.statemachine.scan import ASSEMBLED_BYTES_MAX, make_plain, scan, string_bytes
 from raftcache.statemachine.tables.keys import NO_PAUSE, KeyTable
 from raftcache.statemachine.tables.meta import (
     ShardPhase,
@@ -201,7 +201,7 @@ class OperationExecutor:
                     if entry.value_type is ValueType.BITMAP:
                         make_plain(self._keys, entry, namespace, with_value=True)
                     if entry.root:
-                        return Failure(WrongType.reason, wrong_type_error(entry).message)
+                        return _not_plain_failure(entry)
                 if self._keys.eviction_policies and entry is not None:
                     self._keys.count_use(entry, namespace, in_log=False)
                 return GetResult(self._keys.revision, entry)
@@ -253,6 +253,19 @@ class OperationExecutor:
 
 
 _KEYLESS_MISROUTED = Failure(InvalidRequest.reason, "it was sent as of another slot: a defect of the sender")
+
+
+def _not_plain_failure(entry: KeyEntry) -> Failure:
+    """Returns the failure of a read that cannot return `entry` as a plain value. Its text is not the result of a log
+    entry, so it may differ between releases.
+    """
+    if entry.value_type is ValueType.BITMAP and string_bytes(entry) > ASSEMBLED_BYTES_MAX:
+        return Failure(
+            WrongType.reason,
+            f"the key {describe_key(entry.key)} holds a Redis bitmap of {string_bytes(entry)} bytes, which is too long "
+            "for a get: read it in parts with GETRANGE from a Redis client",
+        )
+    return Failure(WrongType.reason, wrong_type_error(entry).message)
 
 
 def _misrouted_failure(key: bytes, claimed: Slot) -> Failure:

@@ -202,6 +202,14 @@ def test_long_bitmaps_are_copied_without_their_gaps(space: Space, tmp_path: Path
         assert space.redis(f"MEMORY USAGE {key}") < 2 * len(data)
 
 
+@pytest.mark.slow
+def test_get_says_how_to_read_a_long_bitmap(space: Space) -> None:
+    """It is a string to Redis clients, so it has no elements to ask for."""
+    space.redis(f"SETBIT k {2**32 - 1} 1")
+    said = " ".join(space.cli("get", "k", code=ExitCode.PRECONDITION).split())
+    assert ("too long" in said, "GETRANGE" in said) == (True, True), said
+
+
 @pytest.mark.long
 def test_a_conversion_copies_a_long_bitmap(space: Space) -> None:
     """GET cannot read it."""
