@@ -25,7 +25,15 @@ from raftcache.gateway.redis.execution.pausing import (
 )
 from raftcache.gateway.redis.execution.slot_view import REMOVED_FIELDS_MAX, SlotView
 from raftcache.gateway.redis.execution.syntax import NO_ARGUMENTS, STRINGS, CommandParser, Syntax, Ts, wrong_arity
-from raftcache.gateway.redis.protocol.replies import SHARDED_HINT, CommandError, UnknownCommand, keyword, refusal, text
+from raftcache.gateway.redis.protocol.replies import (
+    SHARDED_HINT,
+    CommandError,
+    UnknownCommand,
+    WrongArity,
+    keyword,
+    refusal,
+    text,
+)
 from raftcache.ids import Slot
 from raftcache.statemachine.model.limits import check_key, check_lookup_key
 from raftcache.statemachine.model.results import ValueType
@@ -363,6 +371,8 @@ class CommandTable:
                 raise CommandError(f"ERR unknown subcommand '{name}'. Try {command.name.upper()} HELP. {hint}".rstrip())
             command = subcommand
         if count != command.arity and not 0 < -command.arity <= count:
+            if command.name == "readonly" and count == 2 and keyword(arguments[1]) == b"STALE":
+                raise WrongArity("ERR READONLY STALE works only on the cluster port, listen.redis_cluster")
             raise wrong_arity(command.name)
         return command
 

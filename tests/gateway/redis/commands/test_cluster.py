@@ -15,6 +15,16 @@ def ports(wire: Wire) -> list[list[int]]:
     return [[node[1] for node in row[2:]] for row in wire.call("CLUSTER SLOTS")]
 
 
+def test_readonly_stale_names_the_cluster_port() -> None:
+    """On the standalone port, all other forms of READONLY get the replies of Redis."""
+    servers = RedisServers(1)
+    wire = servers.connect(servers.nodes[1])
+    assert "only on the cluster port" in wire.call("readonly stale")
+    arity = "ERR wrong number of arguments for 'readonly' command"
+    expected = ["ERR This instance has cluster support disabled", arity, arity]
+    assert expected == wire.pipeline("READONLY", "READONLY x", "READONLY STALE x")
+
+
 @pytest.mark.slow
 def test_clients_are_sent_to_the_leader() -> None:
     """After READONLY a follower serves reads."""
