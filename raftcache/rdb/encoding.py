@@ -35,6 +35,10 @@ class RdbError(Exception):
     """Raised for RDB data that is malformed, or that raftcache cannot read. The text says why."""
 
 
+class TruncatedRdb(RdbError):
+    """Raised if RDB data ends although more must follow."""
+
+
 class RdbReader:
     """Reads RDB data from `data`, and then from `file`. It charges a string before it allocates that. Its methods raise
     `RdbError`.
@@ -67,7 +71,7 @@ class RdbReader:
                 self._crc, rest = self.checksum(), self._data[self._at :]
                 self._data, self._at = rest + self._file.read(max(size - len(rest), _READ_AHEAD_BYTES)), 0
             if self._at + size > len(self._data):
-                raise RdbError("the data ends too early")
+                raise TruncatedRdb("the data ends too early")
         self._at += size
         return self._data[self._at - size : self._at]
 

@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import IO, Final
 
-from raftcache.rdb.encoding import LIBRARY_OPCODE, RdbError, RdbReader, is_known_version
+from raftcache.rdb.encoding import LIBRARY_OPCODE, RdbError, RdbReader, TruncatedRdb, is_known_version
 from raftcache.rdb.parts import CollectionPart
 from raftcache.rdb.values import read_value
 
@@ -107,7 +107,8 @@ def _valid_parts(reader: RdbReader, key: bytes, parts: Iterator[CollectionPart])
 
 
 def _error_at(key: bytes, error: RdbError) -> RdbError:
-    return RdbError(f"{error}, at the key {key[:80].decode(errors='replace')!r}")
+    kind = TruncatedRdb if isinstance(error, TruncatedRdb) else RdbError
+    return kind(f"{error}, at the key {key[:80].decode(errors='replace')!r}")
 
 
 def _skip_hint(reader: RdbReader, opcode: int) -> bool:

@@ -15,7 +15,7 @@ from raftcache.cli.transfer.collection_writer import KeyTtl
 from raftcache.cli.transfer.migration.libraries import copy_library
 from raftcache.cli.transfer.migration.loader import DatabaseImport, NamespaceLoader
 from raftcache.cli.transfer.migration.report import MigrationReport
-from raftcache.rdb.encoding import RdbError
+from raftcache.rdb.encoding import RdbError, TruncatedRdb
 from raftcache.rdb.files import FileKey, InvalidRdbValue, read_file
 
 
@@ -42,7 +42,8 @@ def import_rdb(head: bytes, file: IO[bytes], database: int | None, target: Targe
         except RdbError as error:
             raise CliError(
                 f"the RDB file cannot be read: {error}; stopped after {plural(run.written(), 'key')}",
-                hint="if the file is damaged, imported keys may be wrong too\n" * bool(run.written())
+                hint="the file is incomplete: copy it again, and repeat the import\n" * isinstance(error, TruncatedRdb)
+                + "if the file is damaged, imported keys may be wrong too\n" * bool(run.written())
                 + "if Redis can load it, import from that Redis: raftcache import redis://HOST",
             ) from error
         for code in libraries if run.only is None else ():

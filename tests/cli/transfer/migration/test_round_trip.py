@@ -131,9 +131,10 @@ def test_a_file_is_imported_from_a_pipe_and_losses_are_named(node: Node, monkeyp
     )
     node.run("import", "--database", 16, "--namespace", "redis-2", stdin=data)
     assert expected == held(node.port, 1) == held(node.port, 2)
-    assert "ends too early" in node.run("import", stdin=data[:40], code=ExitCode.FAILURE)
+    incomplete = r"(?s)ends too early.*the file is incomplete: copy it again"
+    assert re.search(incomplete, node.run("import", stdin=data[:40], code=ExitCode.FAILURE))
     cut_list = b"REDIS0012\x01\x01k" + encode_length(3000) + b"\x01a" * 2999
-    assert "ends too early" in node.run("import", stdin=cut_list, code=ExitCode.FAILURE)
+    assert re.search(incomplete, node.run("import", stdin=cut_list, code=ExitCode.FAILURE))
     assert len(expected) == call(node.port, 0, "DBSIZE"), "no part of the list is left"
 
 
