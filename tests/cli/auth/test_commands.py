@@ -240,7 +240,8 @@ def test_an_administrator_sees_and_frees_the_libraries_of_a_user(cluster: AuthCl
     mistyped = command("auth user unload ada jobs mial")
     assert "frees 700 bytes" in mistyped.stdout
     assert "no library 'mial'" in mistyped.stderr
-    assert "nothing to do" in command("auth user unload ada jobs").stdout
+    repeated = command("auth user unload ada jobs")
+    assert ("nothing to do" in repeated.stdout, 1) == (True, repeated.output.count("has no"))
     assert [{"name": "mail", "size_bytes": 700}] == json.loads(command("auth user show ada -o json").stdout)[
         "libraries"
     ]

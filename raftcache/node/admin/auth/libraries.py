@@ -45,7 +45,9 @@ class LibraryAdmin:
 
         listed = (await self._peers.update_metadata(transform)).namespaces
         done = f"deleted {len(sizes)} of the libraries of user {user}, which frees {sum(sizes.values())} bytes"
-        change = AuthChange(done if sizes else f"user {user} has no such library: nothing to do", bool(sizes), [])
+        # A warning lists the names that were not found.
+        unchanged = "nothing to do" if names else f"user {user} has no libraries: nothing to do"
+        change = AuthChange(done if sizes else unchanged, bool(sizes), [])
         if missing := sorted(names.difference(sizes)):
             change.warnings.append(
                 f"user {user} has no library {', '.join(map(repr, missing))}: `raftcache auth user show {user}` lists "
