@@ -28,6 +28,8 @@ NAME_PATTERN: Final = r"^[A-Za-z0-9_]{1,1024}\Z"
 
 _Name = Annotated[str, Meta(pattern=NAME_PATTERN)]
 
+_DELETE_ADVICE: Final = ": FUNCTION DELETE frees space"
+
 
 @dataclass(slots=True, frozen=True)
 class LibraryFunction:
@@ -94,24 +96,24 @@ def check_sizes(libraries: dict[str, Library], owner: int, *, earlier_bytes: int
     size = bytes_of_owner(libraries, owner)
     if owner == SHARED:
         if size > LIBRARIES_BYTES_MAX:
-            raise too_large("of all administrators")
+            raise too_large("of all administrators", advice=_DELETE_ADVICE)
         return
     if size > USER_BYTES_MAX:
-        raise too_large("of a user who is no administrator", USER_BYTES_MAX)
+        raise too_large("of a user who is no administrator", USER_BYTES_MAX, advice=_DELETE_ADVICE)
     of_others = sum([each.size for each in libraries.values() if each.owner not in (SHARED, owner)])
     # `is_admin` only leaves out the reserve for administrators, whose libraries have a separate limit.
     share = max(earlier_bytes, allowance(LIBRARIES_BYTES_MAX, of_others, owner, is_admin=True))
     if size > share:
         raise InvalidRequest(
-            f"the libraries of other users leave you {share} bytes, and yours would take {size}: an administrator can "
-            "free space with `raftcache auth user unload`"
+            f"the libraries of other users leave you {share} bytes, and yours would take {size}{_DELETE_ADVICE}, "
+            "and an administrator can delete the libraries of others with `raftcache auth user unload`"
         )
 
 
-def too_large(whose: str, bytes_max: int = LIBRARIES_BYTES_MAX) -> InvalidRequest:
+def too_large(whose: str, bytes_max: int = LIBRARIES_BYTES_MAX, *, advice: str = "") -> InvalidRequest:
     """Returns the error for libraries beyond a limit."""
     return InvalidRequest(
-        f"the libraries {whose} may take {bytes_max} bytes, of which a function takes {FUNCTION_BYTES}"
+        f"the libraries {whose} may take {bytes_max} bytes, of which a function takes {FUNCTION_BYTES}{advice}"
     )
 
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+import re
 import socket
 from dataclasses import replace
 from unittest.mock import patch
@@ -198,10 +199,11 @@ def test_libraries_are_bounded() -> None:
     root, users = servers.signed_in("root", "admin"), [servers.signed_in(f"u{n}", "readwrite") for n in range(5)]
     quarter = library().ljust(limits.USER_BYTES_MAX - 2 * limits.FUNCTION_BYTES)
     assert [b"lib"] * 3 == [user.call(load(quarter)) for user in users[:3]]
-    assert "other users leave you" in users[3].call(load(quarter))
+    assert re.search("other users leave you.*FUNCTION DELETE", users[3].call(load(quarter)))
     assert [b"lib"] * 2 == [users[3].call(load(quarter[:450_000])), users[4].call(load(quarter[:60_000]))]
     assert b"lib" == users[0].call(load(quarter.replace(b"return 1", b"return 2")))
-    assert "no administrator may take" in users[0].call(load(library(name="more", function="g")))
+    refused = users[0].call(load(library(name="more", function="g")))
+    assert re.search("no administrator may take.*FUNCTION DELETE", refused)
     assert b"lib" == root.call(load(quarter))
     for code in (
         b"for i = 1, 3000 do redis.register_function('g' .. i, function() end) end",
