@@ -564,7 +564,8 @@ class LimitsSection:
             1,
             VALUE_BYTES_CEILING,
             description="The maximum size of a value, an element of a collection or a published message. A node "
-            "with less than 1 GiB of memory accepts at most 1/64 of its memory.",
+            "with less than 1 GiB of memory accepts at most 1/64 of its memory. From feature level 2, this does not "
+            "limit the length of a string that SETBIT, SETRANGE or BITFIELD has changed, which is stored in chunks.",
         ),
     )
     batch_reply_bytes_max: int = field(
