@@ -21,6 +21,8 @@ DATABASE = 5
 """A database that no other workload uses."""
 RECOVERY_MS = 60_000
 """The time for deleting everything and writing again. A compaction or a snapshot takes several periods of 5 s."""
+DEADLINE_MS = 20_000
+"""A write with an unknown outcome is retried until its deadline if the disks are full, and the client waits that long."""
 BATCH_BYTES = 128 << 10
 """About how much disk space one call of `fill` takes."""
 
@@ -32,7 +34,8 @@ class SmallDiskWorkload(SequentialWorkload):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        world.redis_settings = RedisSection(database_kind=self.random.choice(self.database_kinds))
+        kind = self.random.choice(self.database_kinds)
+        world.redis_settings = RedisSection(database_kind=kind, deadline_ms=DEADLINE_MS)
         self.reserve_bytes = world.settings.storage.disk_free_bytes_min
         self.room_bytes = min(world.plan.disk_bytes) - self.reserve_bytes
         """What the smallest disk has for its log and its databases."""
