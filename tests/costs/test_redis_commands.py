@@ -77,10 +77,12 @@ SCALED = {
     "BATCH_BYTES": (1 << 20) // SCALE,
     "PAGE_KEYS_MAX": 16,
     "EXTEND_KEYS": 16,
+    "BACKLOG_KEYS_IN_FLIGHT": 16,
 }
 """Constants of the modules in `PATCHED`, by name."""
 PATCHED = (
     "raftcache.gateway.redis.",
+    "raftcache.shard.cache.expiry",
     "raftcache.shard.cache.page_gc",
     "raftcache.statemachine.tables.",
     "raftcache.statemachine.indexes.slot_index",
@@ -264,6 +266,19 @@ def test_the_full_sizes_are_the_real_limits() -> None:
         command_bytes=limits.redis_call_bytes_max,
         reply_bytes=limits.batch_reply_bytes_max,
     )
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+def test_flushed_keys_are_removed_in_short_steps(scaled: None) -> None:
+    """The removal begins at a later tick, so it counts for whichever load follows a flush on the same node."""
+    servers = one_node(TURN_US)
+    namespaces, wire = servers.nodes[1].replica().machine.namespaces, servers.connect(servers.nodes[1])
+    wire.pipeline(*[f"SET {number} v" for number in range(600)], "FLUSHALL")
+    wire.close()
+    assert namespaces.dropped_with_keys()
+    assert {} == too_costly(servers, loads_of("eval", SIZES))
+    assert not namespaces.dropped_with_keys()
 
 
 @pytest.mark.slow
