@@ -59,7 +59,8 @@ class FlushedCache:
 
     def measure_refill(self, *, old_bytes: int, new_bytes: int) -> None:
         """Prints the rate of a purge and the disk's peak, while a client writes as fast as it can."""
-        while not self._evicted():
+        evicted_before = self._evicted()  # A flush does not reset this counter.
+        while self._evicted() == evicted_before:
             self._write(old_bytes)
         flushed, began, rejected = self._client.dbsize(), time.monotonic(), 0
         before = peak = self._disk_used()
