@@ -12,7 +12,7 @@ import redis
 
 from raftcache.admin.v1 import admin_pb2
 from tests.compatibility import next_release, sample_data
-from tests.compatibility.baselines import FOLDER, RELEASES, THIS_RELEASE, Baseline
+from tests.compatibility.baselines import RELEASES, THIS_RELEASE, Baseline
 from tests.framework.processes.background_clients import BackgroundClient, Counting, PutClient
 from tests.framework.processes.checked_writers import lost
 from tests.framework.processes.cluster import Cluster, Node, wait_until
@@ -159,13 +159,11 @@ def _git(*words: str) -> bytes:
 
 
 def _older_commit() -> str:
-    """Returns `UPGRADE_FROM`, or else the tag of the previous release, or else the commit of the first baselines."""
-    earlier = [f"v{release.name}" for release in RELEASES if release.name != THIS_RELEASE]
-    return (
-        os.environ.get("UPGRADE_FROM")
-        or "".join(earlier[-1:])
-        or _git("log", "-1", "--format=%h", "--", str(FOLDER)).decode().strip()
-    )
+    """Returns `UPGRADE_FROM`, or else the commit of the previous release. A clone need not have its tag."""
+    previous = [release.name for release in RELEASES if release.name != THIS_RELEASE][-1]
+    commit = os.environ.get("UPGRADE_FROM") or _git("log", "-1", "--format=%h", f"--grep=^Release {previous}$").decode()
+    assert commit, f"this clone has no commit `Release {previous}`: name another with `make test-upgrade FROM=COMMIT`"
+    return commit.strip()
 
 
 def test_nodes_of_an_earlier_commit_are_upgraded_and_go_back(cluster: Cluster, tmp_path: Path) -> None:
