@@ -74,7 +74,7 @@ class _PacedStream:
     written_before: int
     """The state's `written_bytes` when the transfer began."""
     allocated_before: int
-    """Its `allocated_bytes` at that time."""
+    """The state's `allocated_bytes` when the transfer began."""
     pages: _Allowance = field(default_factory=_Allowance)
     retained_before_stall: int = 0
 

@@ -100,11 +100,11 @@ class QuotaCharge:
         return (self.added_keys > 0 or self.sets_evictable_value) and self.added_keys + self.replaced_keys > room
 
     def exceeds_disk(self, bytes_max: int) -> bool:
-        """Returns whether the write exceeds the bytes of a write limit."""
+        """Returns whether the write stores more evictable bytes than the `bytes_max` for which the disks have space."""
         return self.evictable_bytes > bytes_max and self.exceeds_bytes(bytes_max)
 
     def exceeds_memory(self, keys_max: int) -> bool:
-        """Returns whether the write exceeds the keys of a write limit."""
+        """Returns whether the write stores more evictable keys than the `keys_max` for which the nodes have memory."""
         return self.evictable_keys > keys_max and self.exceeds_keys(keys_max)
 
 
