@@ -293,7 +293,6 @@ class NodeProcess:
                 ),
                 config=StateConfig(
                     free_bytes_min=config.storage.disk_free_bytes_min,
-                    has_memory=self._memory.has_half_reserve,
                     has_spare_memory=self._memory.has_spare,
                 ),
                 disk=self._disk,

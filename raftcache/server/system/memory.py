@@ -67,9 +67,6 @@ class MemoryMonitor:
             self._read_cgroups()
         return max(0, self._own_bytes_max - self.own_bytes())
 
-    def has_half_reserve(self) -> bool:
-        return 2 * self.free_bytes() > memory_reserve(self.limit_bytes)
-
     def has_spare(self) -> bool:
         """Returns whether optional work may take more memory, and still causes no eviction or refused write."""
         return self.free_bytes() > 2 * memory_reserve(self.limit_bytes)

@@ -1,12 +1,10 @@
 """Warms up a replica's eviction order, so that any replica can take over as leader and evict the right keys.
 
-Every replica keeps an `EvictionPolicy` in memory for each LRU or S3-FIFO namespace. After a split or a change of
-policy, it lacks the keys that are already stored. It gets them from two sources:
+Every replica keeps an `EvictionPolicy` in memory for each LRU or S3-FIFO namespace. After a restart, a snapshot,
+a split or a change of policy, it lacks the keys that are already stored. It gets them from two sources:
 
     1. a replica whose order is complete      order and use counts,  the next victims first
     2. the stored records                     all remaining keys, by the time of their last write
-
-After a restart or a snapshot, the verification has supplied the keys (`LoadedKeys`), and no record is read.
 
 Rules of this file:
 - an order is created only when its replica has caught up, because replayed entries would look like recent use;
@@ -32,8 +30,7 @@ from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.rpc.endpoint import OnResponse
 from raftcache.shard.rpc.messages import EVICTION_ORDER, EvictionOrderRequest
-from raftcache.statemachine.indexes.eviction_policy import AGES, EvictionPolicy, LoadedKeys, S3FifoPolicy
-from raftcache.statemachine.indexes.key_queues import NO_HANDLE
+from raftcache.statemachine.indexes.eviction_policy import AGES, EvictionPolicy, S3FifoPolicy
 from raftcache.statemachine.indexes.memtable import require_cached
 from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, data_prefix, decode_record
 from raftcache.statemachine.tables.keys import KeyTable, is_tracked_by
@@ -124,15 +121,12 @@ class EvictionWarmup:
         }
         for number, policy in list(policies.items()):
             has_same_keys = number in wanted and policy.is_volatile == (number in namespaces.volatile)
-            if not has_same_keys or type(policy) not in (wanted[number], LoadedKeys):
+            if not has_same_keys or type(policy) is not wanted[number]:
                 del policies[number]
         is_caught_up = replica.is_clock_synced or replica.staleness.caught_up_ns is not None
         for number, kind in wanted.items():
-            present = policies.get(number)
-            if type(present) is not kind and is_caught_up and replica.is_open:
-                policies[number] = kind(
-                    None if present is None else present.queues, is_volatile=number in namespaces.volatile
-                )
+            if number not in policies and is_caught_up and replica.is_open:
+                policies[number] = kind(is_volatile=number in namespaces.volatile)
                 self._begin(replica, table, number)
 
     # --- Warming up ---------------------------------------------------------------------------------------------------
@@ -260,19 +254,13 @@ def _add_received(task: WarmupTask) -> None:
     here or may not be evicted. Raises: `NotCached`, `Corruption`, `StateLost`.
     """
     policy, size = task.policy, 0
-    most = len(task.received)
-    if not policy.is_loaded:
-        most = min(most, task.table.namespaces.keys_within(task.namespace, STEP_BYTES))
-        prefix = data_prefix(task.namespace)
-        task.table.records.require([prefix + key for key, _ in islice(task.received, most)])
+    most = min(len(task.received), task.table.namespaces.keys_within(task.namespace, STEP_BYTES))
+    prefix = data_prefix(task.namespace)
+    task.table.records.require([prefix + key for key, _ in islice(task.received, most)])
     for _ in range(most):
         if size >= STEP_BYTES:
             return
         key, score = task.received.popleft()
-        if policy.is_loaded:
-            if policy.queues.handle_of(key) != NO_HANDLE:
-                policy.add_from_peer(key, score)
-            continue
         entry = task.table.get_by_stored_key(key, task.namespace)
         if entry is not None and is_tracked_by(policy, entry):
             size += len(entry.key) + len(entry.value)
@@ -286,7 +274,7 @@ def _add_stored(task: WarmupTask) -> None:
     policy, namespace, size = task.policy, task.namespace, 0
     used = task.table.namespaces.usage(namespace)
     keys_to_track = used.volatile.keys + (0 if policy.is_volatile else used.permanent.keys)
-    if not policy.is_loaded and policy.queues.count < keys_to_track:
+    if policy.queues.count < keys_to_track:
         lo, hi = data_prefix(namespace) + task.next_key, data_prefix(namespace + 1)
         require_cached(task.table.records.request_range(lo, hi, STEP_KEYS + 1, 2 * STEP_BYTES))
         records = task.table.records.scan(lo, hi)

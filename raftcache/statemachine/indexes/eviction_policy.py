@@ -53,13 +53,10 @@ _QUEUE_SHIFT: Final = 2
 class EvictionPolicy:
     """The order in which to evict the keys of one namespace. This base class is LRU."""
 
-    def __init__(self, loaded: KeyQueues | None = None, *, is_volatile: bool = False) -> None:
-        """`loaded` are the queues of the namespace's `LoadedKeys`, if it has any."""
-        self.queues = loaded or KeyQueues(MAIN + 1)
+    def __init__(self, *, is_volatile: bool = False) -> None:
+        self.queues = KeyQueues(MAIN + 1)
         self.is_volatile = is_volatile
         """Whether the policy tracks only keys with a TTL."""
-        self.is_loaded = loaded is not None
-        """Whether the policy has tracked every key from its start, so that a backfill only improves their order."""
         self.complete = False
         """Whether the backfill has finished, so that the policy tracks every key that may be evicted."""
         self.backfilled = 0
@@ -93,11 +90,7 @@ class EvictionPolicy:
 
     def victims(self, most: int) -> list[bytes]:
         """Returns the next `most` keys to evict, in order, or all keys if there are fewer. It does not remove them."""
-        return self.queues.first(most, begin=self._first_victim_queue(), end=MAIN + 1)
-
-    def _first_victim_queue(self) -> int:
-        """Returns the first queue with victims. Loaded keys are spared while a peer may yet report them as used."""
-        return AGES if self.is_loaded and not self.complete else 0
+        return self.queues.first(most, end=MAIN + 1)
 
     # --- Backfill -----------------------------------------------------------------------------------------------------
 
@@ -115,30 +108,9 @@ class EvictionPolicy:
 
     def _backfill(self, key: bytes, queue: int) -> None:
         """Puts a key that is older than this policy into `queue`, unless it is already ranked by its use."""
-        queues = self.queues
-        handle = queues.handle_of(key)
-        if handle == NO_HANDLE:
-            queues.add(key, queue)
+        if self.queues.handle_of(key) == NO_HANDLE:
+            self.queues.add(key, queue)
             self.backfilled += 1
-        elif queues.queue_of(handle) < AGES <= queue:
-            queues.move(handle, queue)
-            self.backfilled += 1
-
-
-class LoadedKeys(EvictionPolicy):
-    """Holds a namespace's keys by age, from the load of the state until the replica has caught up and creates the real
-    policy. Replayed entries would look like recent use, so they only make a key the youngest. It names no victims.
-    """
-
-    def on_write(self, key: bytes) -> None:
-        self.queues.discard(key)
-        self.queues.add(key, AGES - 1)
-
-    def on_read(self, key: bytes) -> bool:
-        return False
-
-    def victims(self, most: int) -> list[bytes]:
-        return []
 
 
 class S3FifoPolicy(EvictionPolicy):
@@ -152,8 +124,8 @@ class S3FifoPolicy(EvictionPolicy):
     rate is the same or higher.
     """
 
-    def __init__(self, loaded: KeyQueues | None = None, *, is_volatile: bool = False) -> None:
-        super().__init__(loaded, is_volatile=is_volatile)
+    def __init__(self, *, is_volatile: bool = False) -> None:
+        super().__init__(is_volatile=is_volatile)
         self._ghosts = GhostQueue()
         """The keys that were lately evicted from the small queue, as many as the main queue holds when it is full."""
         self._moves_left = MOVES_SAVED_MAX
@@ -194,12 +166,11 @@ class S3FifoPolicy(EvictionPolicy):
 
     def victims(self, most: int) -> list[bytes]:
         """Returns up to `most` keys to evict. Later calls return a key again until it is accessed or removed."""
-        queues, begin = self.queues, self._first_victim_queue()
-        count = queues.count - sum(queues.lengths[:begin])
-        chosen = count - queues.lengths[SMALL] - queues.lengths[MAIN]
-        for _ in range(min(most, count) - chosen):
+        queues = self.queues
+        chosen = queues.count - queues.lengths[SMALL] - queues.lengths[MAIN]
+        for _ in range(min(most, queues.count) - chosen):
             self._choose_victim()
-        return queues.first(most, begin=begin, end=SMALL)
+        return queues.first(most, end=SMALL)
 
     def _choose_victim(self) -> None:
         """Moves the oldest unused key of the small or the main queue to `CHOSEN`. Used keys that it skips go to the end

@@ -114,10 +114,10 @@ class KeyQueues:
         self._unlink(handle)
         self.count -= 1
 
-    def first(self, most: int, *, begin: int = 0, end: int) -> list[bytes]:
-        """Returns up to `most` keys of the queues `[begin, end)`, queue by queue and oldest first within each."""
+    def first(self, most: int, *, end: int) -> list[bytes]:
+        """Returns up to `most` keys of the queues `[0, end)`, queue by queue and oldest first within each."""
         keys: list[bytes] = []
-        for queue in range(begin, end):
+        for queue in range(end):
             if self.lengths[queue]:
                 handle = queue
                 for _ in range(min(self.lengths[queue], most - len(keys))):

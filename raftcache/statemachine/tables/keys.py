@@ -170,7 +170,7 @@ class KeyTable:
         self.expiries = indexes.expiries
         self.expiring = sum([used.expiring for used in usage.values()])
         """The number of keys with a TTL, in all namespaces."""
-        self.eviction_policies = indexes.eviction_policies
+        self.eviction_policies: dict[int, EvictionPolicy] = {}
         """The policy of each namespace that evicts by LRU or S3-FIFO. The node adds and removes them."""
         self.evicted: dict[int, int] = {}
         """The number of keys evicted from each namespace since the node last collected these counts for its metrics."""

@@ -9,7 +9,6 @@ from typing import Final
 
 from raftcache.statemachine.idempotency.index import IdempotencyIndex
 from raftcache.statemachine.indexes.checksums import RecordChecksums
-from raftcache.statemachine.indexes.eviction_policy import EvictionPolicy, LoadedKeys
 from raftcache.statemachine.indexes.expiry import ExpiryIndex
 from raftcache.statemachine.indexes.fingerprints import BLOCK_KEYS, KEYS_END, blocks_of
 from raftcache.statemachine.model.layout import (
@@ -20,7 +19,6 @@ from raftcache.statemachine.model.layout import (
     expiry_of,
     field_times_of,
     lease_of,
-    mod_revision_of,
     namespace_of,
     table_end,
     unseal,
@@ -29,12 +27,10 @@ from raftcache.statemachine.model.layout import (
 )
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.tables.meta import AppliedState
-from raftcache.statemachine.tables.namespace_table import NamespaceTable
-from raftcache.statemachine.tables.namespaces import Eviction
 from raftcache.statemachine.tables.usage import UsageBreakdown, breakdown_of, count_usage
 
 STEP_RECORDS: Final = 4 * BLOCK_KEYS
-"""The number of records that one step indexes. That takes 0.2 ms, or 3 ms with TTLs and an eviction order."""
+"""The number of records that one step indexes. That takes 0.2 ms, or 2 ms with TTLs."""
 
 IndexStep = list[tuple[bytes, bytes]] | UsageBreakdown
 """The next `(record key, record)` of one table in key order, or after the last record the totals of all keys."""
@@ -43,12 +39,8 @@ IndexStep = list[tuple[bytes, bytes]] | UsageBreakdown
 class StateIndexes:
     """The indexes of one stored state, until a `StateMachine` takes them over. Call `begin`, and then `add`."""
 
-    def __init__(
-        self, *, is_wanted: Callable[[], bool] = lambda: True, has_memory: Callable[[], bool] = lambda: True
-    ) -> None:
-        """All indexes are abandoned once `is_wanted` returns False. Once `has_memory` does, only the eviction orders
-        are: a running replica can rebuild them, and evict meanwhile.
-        """
+    def __init__(self, *, is_wanted: Callable[[], bool] = lambda: True) -> None:
+        """All indexes are abandoned once `is_wanted` returns False."""
         self.abandoned = False
         self.count = 0
         """The number of records that were added."""
@@ -60,11 +52,9 @@ class StateIndexes:
         self.fingerprints: list[str] = []
         self.expiries = ExpiryIndex()
         self.idempotency = IdempotencyIndex()
-        self.eviction_policies: dict[int, EvictionPolicy] = {}
         self.usage: UsageBreakdown = {}
         self._is_wanted = is_wanted
-        self._has_memory = has_memory
-        self._record_count = self._revision = 0
+        self._record_count = 0
 
     @staticmethod
     def read(records: Records) -> "StateIndexes":
@@ -86,14 +76,9 @@ class StateIndexes:
         return 100 * self.count // max(1, self.count, self._record_count)
 
     def begin(self, records: Records) -> None:
-        """Reads the state's totals and eviction policies. Raises: `Corruption`, `UnsupportedVersion`."""
-        state, namespaces = AppliedState.load(records), NamespaceTable({})
-        namespaces.load(records)
-        self._record_count, self._revision = state.record_count, state.revision
-        self.checksums = RecordChecksums(state.record_count)
-        for namespace, eviction in namespaces.evicting.items():
-            if eviction is not Eviction.TTL:
-                self.eviction_policies[namespace] = LoadedKeys(is_volatile=eviction.is_volatile)
+        """Reads the state's totals. Raises: `Corruption`, `UnsupportedVersion`."""
+        self._record_count = AppliedState.load(records).record_count
+        self.checksums = RecordChecksums(self._record_count)
 
     def on_preloaded(self, percent: int) -> None:
         self.preloaded_percent = percent
@@ -113,8 +98,6 @@ class StateIndexes:
             for record_key, record in records:
                 self.idempotency.update(record_key, record)
             return
-        if self.eviction_policies and not self._has_memory():
-            self.eviction_policies = {}
         starts, prints = blocks_of(records[0][0] if self.count else TABLE_DATA, [key for key, _ in records])
         self.block_starts += starts
         self.fingerprints += prints
@@ -124,17 +107,17 @@ class StateIndexes:
                 self.checksums.add(record_key, record)
                 if was_large(record):
                     self.keys_of_large.add(record_key)
-                if record[1] or self.eviction_policies:
+                if record[1]:
                     self._add_key(namespace_of(record_key), record_key[DATA_PREFIX_BYTES:], record)
 
     def abandon(self) -> None:
         """Frees the indexes at once, even if the traceback of a failed verification still refers to this object."""
         self.abandoned = True
         self.checksums, self.expiries, self.idempotency = RecordChecksums(), ExpiryIndex(), IdempotencyIndex()
-        self.block_starts, self.fingerprints, self.eviction_policies = [], [], {}
+        self.block_starts, self.fingerprints = [], []
 
     def _add_key(self, namespace: int, key: bytes, record: bytes) -> None:
-        """Adds a key to the expiry index and to its namespace's eviction order, if it belongs there."""
+        """Adds a key to the expiry index, if it belongs there."""
         expiry_ms, lease = expiry_of(record), lease_of(record)
         if expiry_ms:
             self.expiries.of(namespace).add(expiry_ms, key)
@@ -142,6 +125,3 @@ class StateIndexes:
                 self.expiries.leased[namespace, key] = expiry_ms
         if (times := field_times_of(record)) is not None:
             self.expiries.update_hash(namespace, key, old=None, new=times)
-        policy = self.eviction_policies.get(namespace)
-        if policy is not None and policy.tracks(expiry_ms=expiry_ms, lease=lease):
-            policy.add_by_age(key, max(0, self._revision - mod_revision_of(record)))

@@ -33,8 +33,6 @@ class StateConfig:
     """
     free_bytes_min: int = StorageSection().disk_free_bytes_min
     """The disk space that a copy or a received snapshot must leave free, so that the WAL can go on."""
-    has_memory: Callable[[], bool] = lambda: True
-    """Returns whether indexes may take more memory without endangering the process."""
     has_spare_memory: Callable[[], bool] = lambda: True
     """Returns whether the indexes of a snapshot may take more memory, beside those of the state that it will replace."""
 

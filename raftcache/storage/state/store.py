@@ -101,7 +101,7 @@ class StateStore:
             verifier=verifier,
             tasks=self._tasks,
             config=config,
-            new_indexes=partial(StateIndexes, is_wanted=self._may_index_copy, has_memory=config.has_memory),
+            new_indexes=partial(StateIndexes, is_wanted=self._may_index_copy),
         )
         self._on_damage: OnDamage = lambda path, found: None
         self._manifest: CheckpointManifest | None = None
@@ -505,7 +505,7 @@ class StateStore:
         page cache in advance.
         """
         manifest, retained = self._require_manifest(), self._retained
-        self._building = indexes = StateIndexes(has_memory=self._config.has_memory) if retained is None else None
+        self._building = indexes = StateIndexes() if retained is None else None
 
         def done(error: RaftCacheError | None) -> None:
             if self._building is indexes:

@@ -76,8 +76,6 @@ class EngineProfile:
     """The smallest size limit of the file. The database asks to grow when it has filled half of its limit."""
     closes_when_idle: bool = False
     """Whether the database asks for a checkpoint, so that it could be closed, whenever it has a newer commit."""
-    has_memory: bool = True
-    """Whether a verification in the background also builds the eviction orders."""
     has_spare_memory: bool = True
     """Whether a snapshot can be indexed while the state that it replaces is still open."""
     database: "type[PagedDatabase]" = field(default_factory=lambda: PagedDatabase)
@@ -112,7 +110,6 @@ def simulated_state_store(
         config=StateConfig(
             copy_bytes_per_second=0,
             free_bytes_min=free_bytes_min,
-            has_memory=lambda: engine.profile.has_memory,
             has_spare_memory=lambda: engine.profile.has_spare_memory,
         ),
     )

@@ -18,11 +18,6 @@ def reloaded(policy: str) -> Shard:
     return shard
 
 
-def test_leased_key_is_not_in_the_loaded_eviction_order() -> None:
-    """A restart must not make a lock evictable."""
-    assert 1 == reloaded("lru").machine.table.eviction_policies[CACHE].queues.count
-
-
 def test_eviction_by_ttl_gets_no_order_and_knows_the_leased_keys() -> None:
     """It uses the expiry index, which the scrub compares with the records."""
     table = reloaded("ttl").machine.table
