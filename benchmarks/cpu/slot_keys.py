@@ -12,7 +12,6 @@ from pathlib import Path
 from random import Random
 from typing import TypeVar
 
-from raftcache.statemachine.indexes.fingerprints import BLOCK_KEYS
 from raftcache.statemachine.model.slots import SLOT_COUNT, slot_of
 from raftcache.storage.lmdb.records import LmdbConfig, LmdbRecords
 
@@ -20,6 +19,7 @@ T = TypeVar("T")
 
 KEYS = 1_000_000
 KEYS_PER_COMMIT = 20_000
+BLOCK_KEYS = 32
 LO, HI = b"user:", b"user;"
 
 
@@ -55,7 +55,7 @@ def compare(records: LmdbRecords) -> None:
     again, seconds = timed(lambda: [key for block in marked for key in block if slot_of(key) == slot])
     assert found == again
     size = sum(map(sys.getsizeof, marks.values())) / KEYS
-    print(f"slots beside the fingerprints: {seconds * 1000:.1f} ms a slot, {size:.1f} bytes a key")
+    print(f"slots of each block in memory: {seconds * 1000:.1f} ms a slot, {size:.1f} bytes a key")
 
 
 def store(records: LmdbRecords, keys: list[bytes], value: bytes) -> None:

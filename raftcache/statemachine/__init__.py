@@ -19,6 +19,7 @@ same state. A *record* is one stored key-value pair with a checksum. A log entry
 - `tables`: the replicated state: keys, leases, sessions, namespaces and the state hash.
 - `idempotency`: the table of idempotency keys.
 - `indexes`: in-memory structures that are derived from the records, such as the expiry index and the eviction policies.
+- `merkle`: the Merkle tree over the stored keys, against which every read is verified.
 - `model`: plain data types, limits and the format of records.
 
 Imports point down this list.

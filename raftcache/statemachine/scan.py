@@ -1,6 +1,6 @@
 """Reads one page of a range scan over a shard's keys.
 
-Every record is verified, even if only keys or their count are requested, and the fingerprints confirm that no key is
+Every record is verified, even if only keys or their count are requested, and the Merkle tree confirms that no key is
 missing. A page has at least one entry, or has skipped keys, so paging always makes progress. It skips expired keys, and
 long keys that lie outside the range although they begin like one of its bounds.
 """
@@ -10,7 +10,6 @@ from raftcache.errors import InvalidRequest, NotCached
 from raftcache.statemachine.collections.bitmap import Bitmap, value_of_root
 from raftcache.statemachine.collections.collection import decode_collection
 from raftcache.statemachine.collections.pager import PageSource
-from raftcache.statemachine.indexes.memtable import require_cached
 from raftcache.statemachine.model.collection_records import (
     PAGES,
     id_of_root,
@@ -24,6 +23,7 @@ from raftcache.statemachine.model.layout import (
     decode_record,
 )
 from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX, stored_range
+from raftcache.statemachine.model.records import require_cached
 from raftcache.statemachine.model.results import ValueType
 from raftcache.statemachine.model.slots import slot_in
 from raftcache.statemachine.operations import KeyEntry, Scan, ScanResult
@@ -51,8 +51,7 @@ def scan(keys: KeyTable, operation: Scan, limits: LimitsSection) -> ScanResult:
     entries_max = max(1, min(operation.limit, limits.scan_entries_max))
     bytes_max = min(operation.bytes_max, limits.scan_bytes_max)
     entries: list[KeyEntry] = []
-    visited: list[bytes] = []
-    count = size = skipped = skipped_bytes = 0
+    visited = count = size = skipped = skipped_bytes = 0
     is_cached = True
     begin = prefix + max(stored_lo, operation.start)
     expected_bytes = SKIPPED_BYTES_MAX if operation.keys_only or operation.count_only else 2 * bytes_max + 1
@@ -73,12 +72,11 @@ def scan(keys: KeyTable, operation: Scan, limits: LimitsSection) -> ScanResult:
                 skipped += 1
             elif not operation.count_only:
                 size += len(entry.key) if operation.keys_only else len(entry.key) + string_bytes(entry)
-        skipped_enough = skipped > SKIPPED_KEYS_MAX or (len(visited) > 0 and skipped_bytes > SKIPPED_BYTES_MAX)
+        skipped_enough = skipped > SKIPPED_KEYS_MAX or (visited > 0 and skipped_bytes > SKIPPED_BYTES_MAX)
         if count >= entries_max or (count and size > bytes_max) or skipped_enough:
             require_cached(is_cached)
-            keys.fingerprints.check_range(begin, record_key, visited)
             return ScanResult(keys.revision, entries, count, True, key)
-        visited.append(record_key)
+        visited += 1
         if entry is None:
             continue
         count += 1
@@ -90,7 +88,6 @@ def scan(keys: KeyTable, operation: Scan, limits: LimitsSection) -> ScanResult:
             make_plain(keys, entry, operation.namespace, with_value=not operation.keys_only)
         entries.append(entry)
     require_cached(is_cached)
-    keys.fingerprints.check_range(begin, end, visited)
     return ScanResult(keys.revision, entries, count)
 
 

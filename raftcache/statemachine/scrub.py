@@ -1,7 +1,7 @@
 """The scrub of a running replica's records: one pass, a few records at a time, while entries are applied in between.
 
     each record     is intact and current, is found by a lookup, and is in the expiry index if it has a TTL
-    each range      has all the keys that the fingerprints know
+    each range      has all the keys that the Merkle tree lists
 
 Caveat: ascending keys may arrive faster than the pass reads. The pass then ends before the last record, and says so
 (`is_complete`). Its caller must then verify a retained commit instead.
@@ -11,10 +11,10 @@ from collections.abc import Callable
 from typing import Final
 
 from raftcache.errors import Corruption
-from raftcache.statemachine.indexes.fingerprints import KEYS_END
 from raftcache.statemachine.model.layout import (
     DATA_PREFIX_BYTES,
     HAS_LIFETIME,
+    KEYS_END,
     TABLE_DATA,
     TABLE_IDEMPOTENCY,
     damaged_record_error,
@@ -43,7 +43,7 @@ class LiveStateCheck:
 
     def request_pages(self) -> bool:
         """Requests the pages that the next `step` reads, and returns whether they are cached."""
-        return self._table.request_scan(self._cursor, None, STEP_RECORDS + 1, 2 * STEP_BYTES)
+        return self._table.records.request_range(self._cursor, None, STEP_RECORDS + 1, 2 * STEP_BYTES)
 
     def step(self, late: Callable[[], bool] = lambda: False) -> tuple[int, int]:
         """Checks the next records, and returns how many it checked and their size in bytes.
@@ -82,7 +82,6 @@ class LiveStateCheck:
                 break
         if end == begin:
             raise Corruption("a scan of the live state leads in a circle")
-        table.fingerprints.check_range(begin, end or KEYS_END, keys)
         table.idempotency.check_range(begin, end or b"\xff", others)
         if not end:
             self._check_totals()

@@ -5,7 +5,6 @@ open the two new shards. Nothing here changes the replicated state.
 from dataclasses import dataclass
 
 from raftcache.ids import ShardId, Slot
-from raftcache.statemachine.indexes.memtable import require_cached
 from raftcache.statemachine.indexes.split_copy_tracker import RECORD_COST_BYTES, SplitCopyTracker
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.layout import (
@@ -15,6 +14,7 @@ from raftcache.statemachine.model.layout import (
     table_end,
     verify_record,
 )
+from raftcache.statemachine.model.records import require_cached
 from raftcache.statemachine.operations.internal.split import OpenShard
 from raftcache.statemachine.tables.keys import KeyTable
 
@@ -55,8 +55,6 @@ class SplitCopyBatch:
             record = self._table.records.get(record_key)
             if record_key.startswith(TABLE_IDEMPOTENCY):
                 self._table.idempotency.check_range(record_key, record_key + b"\0", [(record_key, record or b"")])
-            elif record is None:
-                self._table.fingerprints.check_absent(record_key)
             self._add(record_key, record or b"")
         return before - self._tracker.changed_bytes
 
@@ -67,9 +65,8 @@ class SplitCopyBatch:
         Raises: `NotCached`, before it has any effect; `Corruption`; `UnsupportedVersion`.
         """
         end, bytes_max = table_end(self._tracker.cursor), min(bytes_max, self._bytes_max)
-        require_cached(
-            self._table.request_scan(self._tracker.cursor, end, 2 + bytes_max // RECORD_COST_BYTES, 2 * bytes_max)
-        )
+        most = 2 + bytes_max // RECORD_COST_BYTES
+        require_cached(self._table.records.request_range(self._tracker.cursor, end, most, 2 * bytes_max))
         found: list[tuple[bytes, bytes]] = []
         size = 0
         for record_key, record in self._table.records.scan(self._tracker.cursor, end):
@@ -79,7 +76,6 @@ class SplitCopyBatch:
             self._add(record_key, record)
             found.append((record_key, record))
             size += len(record_key) + len(record)
-        self._table.fingerprints.check_range(self._tracker.cursor, end, [key for key, _ in found])
         self._table.idempotency.check_range(self._tracker.cursor, end, found)
         if end == table_end(TABLE_DATA):
             end = TABLE_IDEMPOTENCY if self._table.idempotency.index.segments else table_end(TABLE_IDEMPOTENCY)

@@ -78,11 +78,11 @@ class WriteBack:
         return self._records.removed
 
     @property
-    def tombstone_run_max(self) -> int:
-        """The most keys deleted from one block of adjacent keys since the memtable was last frozen. A high value means
-        an emptied range, whose tombstones slow scans down. Scattered deletions keep it low.
+    def adjacent_removals(self) -> int:
+        """How many of the `unstored_removals` lie in nearly emptied ranges, where they slow scans down. Scattered
+        deletions keep it low.
         """
-        return self._keys.fingerprints.tombstone_run_max
+        return self._records.removed_together
 
     @property
     def storing(self) -> bool:
@@ -99,7 +99,6 @@ class WriteBack:
         if only_segments:
             self._records.freeze_from(TABLE_IDEMPOTENCY)
         else:
-            self._keys.fingerprints.forget_removals()
             self._records.freeze()
         self.flushed, self._keys.idempotency.new_segments = None, 0
         self._is_first_step, self._unrequested_records = True, len(self._records.frozen)

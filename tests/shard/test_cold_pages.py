@@ -6,6 +6,7 @@ from raftcache.errors import DeadlineExpired
 from raftcache.gateway.grpc.kv.sequencer import SlotSequencer
 from raftcache.shard.request import Request
 from raftcache.statemachine.indexes.memtable import PAGES_PER_CHECK
+from raftcache.statemachine.merkle.tree import LEAF_RECORDS_MAX
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import DeleteMany, Get, GrantLease, ListKeys, Put, PutMany, RevokeLease, Scan
 from raftcache.storage.fs.prefetch import READS_IN_FLIGHT_MAX
@@ -45,12 +46,14 @@ def test_reads_overwrites_and_their_flush_wait_for_no_page() -> None:
     assert nodes.caught_up()
 
 
-def test_a_new_key_that_divides_a_block_of_fingerprints_waits_for_no_page() -> None:
-    """That reads all keys of the block."""
+def test_a_new_key_that_splits_a_leaf_of_the_tree_waits_for_no_page() -> None:
+    """That reads all keys of the leaf."""
     nodes = InProcessCluster(1)
-    leader = fill(nodes, KEYS[:128])
+    leader = fill(nodes, KEYS[:LEAF_RECORDS_MAX])
     with cold_pages(nodes):
         nodes.put(leader, b"new")
+        checkpoint(nodes, leader)
+    assert 2 == len(leader.replica().machine.table.records.tree._root.children)
 
 
 @pytest.mark.parametrize(

@@ -139,9 +139,9 @@ from raftcache.statemachine.collections.consumer_groups import ConsumerGroup
 from raftcache.statemachine.collections.hash import Hash
 from raftcache.statemachine.idempotency.records import IdempotencyToken
 from raftcache.statemachine.idempotency.table import IdempotencyTable
-from raftcache.statemachine.indexes.checksums import RecordChecksums
 from raftcache.statemachine.indexes.split_copy_tracker import SplitCopyTracker
 from raftcache.statemachine.machine import StateMachine
+from raftcache.statemachine.merkle import verified_records
 from raftcache.statemachine.model import layout, splices
 from raftcache.statemachine.model.collection_records import PAGES
 from raftcache.statemachine.model.lease_records import LEASES
@@ -2285,7 +2285,8 @@ def entry_progress_ignored(patch: Patches) -> None:
 
 @_bug("a record with a valid checksum counts as current, and splices fit any page", "release 0.4.0", "outdated pages")
 def outdated_record_trusted(patch: Patches) -> None:
-    patch.set(RecordChecksums, "check", lambda self, key, record: None)
+    patch.set(verified_records.VerifiedRecords, "get", lambda self, key, nonblocking=False: self.store.get(key))
+    patch.set(verified_records.VerifiedRecords, "scan", lambda self, lo, hi: self.store.scan(lo, hi))
     patch.set(splices, "xxh32_digest", lambda old: bytes(4))
 
 

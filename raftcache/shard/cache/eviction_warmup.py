@@ -31,8 +31,8 @@ from raftcache.shard.replica.replica import Replica
 from raftcache.shard.rpc.endpoint import OnResponse
 from raftcache.shard.rpc.messages import EVICTION_ORDER, EvictionOrderRequest
 from raftcache.statemachine.indexes.eviction_policy import AGES, EvictionPolicy, S3FifoPolicy
-from raftcache.statemachine.indexes.memtable import require_cached
 from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, data_prefix, decode_record
+from raftcache.statemachine.model.records import require_cached
 from raftcache.statemachine.tables.keys import KeyTable, is_tracked_by
 from raftcache.statemachine.tables.namespaces import Eviction
 

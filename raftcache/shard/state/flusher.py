@@ -59,8 +59,8 @@ REMOVED_KEYS_MAX = 1024
 does not apply if the tombstones are scattered among live keys.
 """
 REMOVED_TOGETHER_MAX = 256
-"""A memtable is flushed early for its tombstones only if one block of adjacent keys has at least this many. With fewer,
-the tombstones are so scattered that a scan skips at most 16 for each key that it finds.
+"""A memtable is flushed early for its tombstones only if at least this many lie in nearly emptied ranges. Elsewhere
+a scan skips at most 7 tombstones for each key that it finds.
 """
 NEW_SEGMENTS_MAX = 32
 """How many segments of idempotency keys are written together. Their 128 KB take one or two slices."""
@@ -70,7 +70,7 @@ def _has_emptied_range(machine: StateMachine) -> bool:
     """Returns whether the memtable of `machine` has so many adjacent removed keys that it should be written early."""
     return (
         machine.write_back.unstored_removals >= REMOVED_KEYS_MAX
-        and machine.write_back.tombstone_run_max >= REMOVED_TOGETHER_MAX
+        and machine.write_back.adjacent_removals >= REMOVED_TOGETHER_MAX
     )
 
 

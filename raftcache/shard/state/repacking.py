@@ -135,7 +135,7 @@ class Repacker:
             self._checkpointer.request(replica)
             return
         bytes_max = min(STEP_BYTES, self._env.disk_free() // 32)
-        if not running.machine.table.records.request_range(running.next_key, _DATA_END, STEP_RECORDS, bytes_max):
+        if not running.machine.table.records.stored.request_range(running.next_key, _DATA_END, STEP_RECORDS, bytes_max):
             self._is_scheduled = True
             self._env.prefetcher.wait_in_background(self._continue)
             return

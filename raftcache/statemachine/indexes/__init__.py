@@ -1,8 +1,6 @@
 """In-memory structures over a shard's records. None of them is replicated, and each can be rebuilt.
 
 - `memtable`: buffers recent writes in front of the stored records.
-- `fingerprints`: 16 bits of every key, which detect keys that a damaged B-tree hides.
-- `checksums`: 48 bits of every stored record, which detect an outdated version that a lost disk write brings back.
 - `expiry`: the keys with a TTL, soonest first, from which the leader picks expired keys to remove.
 - `eviction_policy`: the LRU and S3-FIFO orders, from which the leader picks keys to evict.
 - `key_queues`: the linked lists under the eviction policies.

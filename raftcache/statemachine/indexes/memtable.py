@@ -11,8 +11,7 @@ Rules of this file:
   only this process may use it.
 - There are at most two tables, and only the frozen one is written back. So the caller of `freeze` bounds the memory.
 - A removed key stays in its table as a tombstone (None) until it is removed from the store as well.
-- Every record that a reader gets from the store is confirmed to be current (`checksums.py`), or the read raises
-  `Corruption`.
+- Every answer of the store is verified against the Merkle tree (`merkle/`), or the read raises `Corruption`.
 - A read that is `nonblocking` raises `NotCached` rather than wait for the disk. It must have no effect up to there.
 """
 
@@ -21,11 +20,13 @@ from collections.abc import Callable, Iterator
 from heapq import heapify, heappop, heapreplace
 from typing import Final, TypeVar
 
-from raftcache.errors import NotCached
-from raftcache.statemachine.indexes.checksums import RecordChecksums
+from xxhash import xxh3_64_intdigest
+
+from raftcache.statemachine.merkle.tree import MerkleTree
+from raftcache.statemachine.merkle.verified_records import VerifiedRecords
 from raftcache.statemachine.model.footprint import records_per_leaf
-from raftcache.statemachine.model.layout import PROBED_RECORD_BYTES
-from raftcache.statemachine.model.records import RecordAccess, Records
+from raftcache.statemachine.model.layout import KEYS_END, TABLE_DATA
+from raftcache.statemachine.model.records import RecordAccess, Records, require_cached
 
 ENTRY_OVERHEAD_BYTES: Final = 150
 """The measured memory of a memtable entry beyond its key and record: two objects, a dict slot and a list slot."""
@@ -39,7 +40,10 @@ PAGES_PER_CHECK: Final = 32
 """The store is asked whether it is cold after about this many pages were read, because that takes a system call."""
 UNPROBED_KEYS_MAX: Final = 160
 """A longer list of keys is probed even if the store is not cold. It is read in one step, and may be the first to miss."""
+PICK_ATTEMPTS: Final = 8
+"""How often `pick_random` draws again when it hits a deleted key, before it takes the next key instead."""
 
+_DATA: Final[int] = TABLE_DATA[0]
 _T = TypeVar("_T")
 
 
@@ -76,6 +80,21 @@ class SortedKeyRuns:
             found += run[begin : end if hi is None else bisect_left(run, hi, begin, end)]
         found.sort()
         return found[:most]
+
+    def count(self, lo: bytes, hi: bytes) -> int:
+        """Returns the number of keys in `[lo, hi)`. `lo` must not be empty."""
+        if self._new:
+            self._end_run()
+        return sum([bisect_left(run, hi) - bisect_left(run, lo) for run in self._runs])
+
+    def nth(self, lo: bytes, hi: bytes, number: int) -> bytes:
+        """Returns another key in `[lo, hi)` for each `number` below their `count`, in no particular order."""
+        for run in self._runs:
+            begin, end = bisect_left(run, lo), bisect_left(run, hi)
+            if number < end - begin:
+                return run[begin + number]
+            number -= end - begin
+        raise AssertionError("the range has fewer keys")
 
     def take(self) -> bytes:
         """Removes and returns the smallest key. The set must not be empty."""
@@ -119,25 +138,31 @@ class SortedKeyRuns:
 class Memtable:
     """A write buffer in front of a `Records` store, with the same interface."""
 
-    def __init__(
-        self, stored: Records, checksums: RecordChecksums | None = None, keys_of_large: set[bytes] | None = None
-    ) -> None:
-        """The indexes may be left out if `stored` has no records of keys yet."""
+    def __init__(self, stored: Records, tree: MerkleTree) -> None:
+        """`tree` is the Merkle tree over the keys in `stored`."""
         self.stored = stored
-        self.checksums = checksums or RecordChecksums()
-        self._keys_of_large: set[bytes] = keys_of_large or set()
-        """The keys whose stored records have at least `PROBED_RECORD_BYTES`."""
+        """The store itself, which verifies nothing. It must not be used to read or write keys of `TABLE_DATA`."""
+        self.tree = tree
+        self._verified = VerifiedRecords(stored, tree)
         self.active: dict[bytes, bytes | None] = {}
         """The records written since the last `freeze`, by key. None is the tombstone of a removed key."""
         self.active_bytes = 0
         """The approximate memory of the active table."""
         self.removed = 0
         """The number of tombstones in the active table. Range reads have to skip each of them."""
+        self.removed_together = 0
+        """How many of these tombstones lie in leaves of the tree that have lost nearly all their keys."""
+        self._removed_by_leaf: dict[bytes, int] = {}
         self.frozen: dict[bytes, bytes | None] = {}
         """The frozen records that `write_back` has not stored yet."""
         self.frozen_bytes = 0
         self._active_order = SortedKeyRuns()
         self._frozen_order = SortedKeyRuns()
+        self._active_new: set[bytes] = set()
+        self._frozen_new: set[bytes] = set()
+        """The keys of `TABLE_DATA` in each table that have no record below it. The tree cannot tell that by itself,
+        because it knows keys only by their hashes.
+        """
         self.nonblocking = False
         """Whether reads raise `NotCached` for pages that are not cached. Whoever sets it must reset it before yielding."""
         self._is_cold = False
@@ -152,13 +177,13 @@ class Memtable:
         return self._is_cold
 
     def request(self, key: bytes, access: RecordAccess = RecordAccess.GET) -> bool:
-        if key in self.active or key in self.frozen or self.stored.request(key, access):
+        if key in self.active or key in self.frozen or self._verified.request(key, access):
             return True
         self._is_cold = True
         return False
 
     def request_range(self, lo: bytes, hi: bytes | None, most: int, bytes_max: int) -> bool:
-        return self.stored.request_range(lo, hi, most, bytes_max)
+        return self._verified.request_range(lo, hi, most, bytes_max)
 
     def require(self, keys: list[bytes]) -> None:
         """Requests the pages of all `keys`, even if the store is not cold. Raises: `NotCached` unless all are cached."""
@@ -178,17 +203,19 @@ class Memtable:
 
     def request_frozen(self, key: bytes) -> bool:
         """Requests the pages for writing a frozen record back, and returns whether they are cached."""
-        return self.stored.request(key, RecordAccess.DELETE if self.frozen.get(key) is None else RecordAccess.PUT)
+        if self.frozen.get(key) is not None:
+            return self._verified.request(key, RecordAccess.PUT)
+        return key in self._frozen_new or self._verified.request(key, RecordAccess.DELETE)
 
     def _scan_cached(self, lo: bytes, hi: bytes | None, most: int, bytes_max: int) -> Iterator[tuple[bytes, bytes]]:
         """Scans the store, and probes each stretch of `most` records or `bytes_max` bytes before it reads it. Each
         stretch is twice as long as the last. Raises: `NotCached`.
         """
-        records = self.stored.scan(lo, hi)
+        records = self._verified.scan(lo, hi)
         last, records_left, bytes_left = b"", 0, 0
         while True:
             if (records_left <= 0 or bytes_left <= 0) and self.is_cold():
-                require_cached(self.stored.request_range(last + b"\0" if last else lo, hi, most, bytes_max))
+                require_cached(self._verified.request_range(last + b"\0" if last else lo, hi, most, bytes_max))
                 records_left, bytes_left, most, bytes_max = most, bytes_max, 2 * most, 2 * bytes_max
             item = next(records, None)
             if item is None:
@@ -199,9 +226,9 @@ class Memtable:
 
     def _stored_keys(self, lo: bytes, hi: bytes, most: int) -> list[bytes]:
         if self.nonblocking and (most > UNPROBED_KEYS_MAX or self.is_cold()):
-            require_cached(self.stored.request_range(lo, hi, most, 0))
+            require_cached(self._verified.request_range(lo, hi, most, 0))
         self._unchecked_pages += most
-        return self.stored.keys(lo, hi, most)
+        return self._verified.keys(lo, hi, most)
 
     # --- Records ------------------------------------------------------------------------------------------------------
 
@@ -216,18 +243,10 @@ class Memtable:
             return None
         if key in self.frozen:
             return self.frozen[key]
-        if self.nonblocking:
-            if self.is_cold() or key in self._keys_of_large:
-                require_cached(self.stored.request(key, RecordAccess.GET))
-        elif key in self._keys_of_large:
-            # The disk then reads all its pages at once. A probe finds them only below a cached leaf.
-            self.stored.keys(key, key + b"\0", 1)
-            self.stored.request(key, RecordAccess.GET)
-        record = self.stored.get(key)
-        self._unchecked_pages += 1
-        if record is not None:
-            self._unchecked_pages += len(record) >> 12
-            self.checksums.check(key, record)
+        if self.nonblocking and self.is_cold():
+            require_cached(self._verified.request(key, RecordAccess.GET))
+        record = self._verified.get(key, self.nonblocking)
+        self._unchecked_pages += 1 if record is None else 1 + (len(record) >> 12)
         return record
 
     def warm_cpu_cache(self, keys: list[bytes]) -> None:
@@ -241,13 +260,13 @@ class Memtable:
                 _ = record[-1]
 
     def put(self, key: bytes, value: bytes) -> None:
-        self.set(key, value)
+        self.set(key, value, self.get(key) if key[0] == _DATA else None)
 
     def delete(self, key: bytes) -> bool:
-        found = self.get(key) is not None
-        if found:
-            self.set(key, None)
-        return found
+        replaced = self.get(key)
+        if replaced is not None:
+            self.set(key, None, replaced)
+        return replaced is not None
 
     def set(self, key: bytes, record: bytes | None, replaced: bytes | None = None) -> None:
         """Writes `record`, or a tombstone if it is None, to the active table. For a key of the data table, `replaced`
@@ -261,23 +280,31 @@ class Memtable:
         else:
             self._active_order.add(key)
             self.active_bytes += ENTRY_OVERHEAD_BYTES + len(key)
-            if replaced is not None and key not in self.frozen:
-                self.checksums.remove(key, replaced)
+            if replaced is None and key[0] == _DATA:
+                self._active_new.add(key)
         if record is None:
-            self.removed += 1
+            self._count_tombstone(key)
         else:
             self.active_bytes += len(record)
         self.active[key] = record
+
+    def _count_tombstone(self, key: bytes) -> None:
+        self.removed += 1
+        if key[0] == _DATA:
+            start, stored = self.tree.leaf_size(key)
+            count = self._removed_by_leaf[start] = self._removed_by_leaf.get(start, 0) + 1
+            threshold = stored * 7 // 8 + 1
+            if count >= threshold:
+                self.removed_together += count if count == threshold else 1
 
     def scan(
         self, lo: bytes, hi: bytes | None, most: int = 64, bytes_max: int = 256 << 10
     ) -> Iterator[tuple[bytes, bytes]]:
         """`most` and `bytes_max` say how far a `nonblocking` caller expects to read."""
-        stored = self._scan_cached(lo, hi, most, bytes_max) if self.nonblocking else self.stored.scan(lo, hi)
+        stored = self._scan_cached(lo, hi, most, bytes_max) if self.nonblocking else self._verified.scan(lo, hi)
         following = next(stored, None)
         for key in self._recent_keys(lo, hi):
             while following is not None and following[0] < key:
-                self.checksums.check(following[0], following[1])
                 yield following
                 following = next(stored, None)
             if following is not None and following[0] == key:
@@ -286,7 +313,6 @@ class Memtable:
             if record is not None:
                 yield key, record
         while following is not None:
-            self.checksums.check(following[0], following[1])
             yield following
             following = next(stored, None)
 
@@ -310,6 +336,32 @@ class Memtable:
             lo = through + b"\0"
             step = max(step, min(2 * step, RUN_KEYS))
         return found[:most]
+
+    def pick_random(self, lo: bytes, hi: bytes, draw: int) -> bytes | None:
+        """Returns a nearly uniformly chosen key in the range `[lo, hi)` of `TABLE_DATA`, or None if there is none.
+
+        `draw` is a large random number that decides the choice. It reads the keys of a few leaves, and no records.
+        """
+        probe = self.nonblocking and self.is_cold()
+        first = self._verified.rank_of(lo, probe=probe)
+        stored = self._verified.rank_of(hi, probe=probe) - first if lo < hi else 0
+        active, frozen = self._active_order.count(lo, hi), self._frozen_order.count(lo, hi)
+        key = lo
+        for attempt in range(PICK_ATTEMPTS if lo < hi and stored + active + frozen else 0):
+            number = xxh3_64_intdigest(b"%d" % draw, attempt) % (stored + active + frozen)
+            # A key may be in the store and in both tables. It counts only at the lowest of these.
+            if number < stored:
+                key, counts = self._verified.key_at(first + number, probe=probe), True
+            elif number < stored + active:
+                key = self._active_order.nth(lo, hi, number - stored)
+                counts = key in self._active_new
+            else:
+                key = self._frozen_order.nth(lo, hi, number - stored - active)
+                counts = key in self._frozen_new
+            if counts and self.active.get(key, self.frozen.get(key, key)) is not None:
+                return key
+        found = self.keys(key, hi, 1) or self.keys(lo, key, 1)
+        return found[0] if found else None
 
     def _recent(self, key: bytes) -> bytes | None:
         """Returns the newest record of a key that is known to be buffered in memory, or None if that is a tombstone."""
@@ -340,9 +392,12 @@ class Memtable:
         assert not self.frozen, f"{len(self.frozen)} records of the frozen table are not stored yet"
         self.frozen, self.frozen_bytes, self._frozen_order = self.active, self.active_bytes, self._active_order
         self.active, self.active_bytes, self.removed, self._active_order = {}, 0, 0, SortedKeyRuns()
+        self._frozen_new, self._active_new = self._active_new, set()
+        self.removed_together, self._removed_by_leaf = 0, {}
 
     def freeze_from(self, lo: bytes) -> None:
         """Like `freeze`, but the keys below `lo` stay active. It takes time for each frozen key."""
+        assert lo >= KEYS_END, "the keys of the data table are frozen together"
         assert not self.frozen, f"{len(self.frozen)} records of the frozen table are not stored yet"
         self._frozen_order = SortedKeyRuns()
         for key in self._active_order.take_from(lo):
@@ -360,40 +415,33 @@ class Memtable:
         of each page with values of 1 KiB, and half with 1.5 KiB. So one record of each page is stored after the others,
         into the space that they have left.
         """
-        frozen, stored = self.frozen, self.stored
+        frozen, new, verified = self.frozen, self._frozen_new, self._verified
         written = position = 0
+        key = b""
         last: list[tuple[bytes, bytes]] = []
         for _ in range(min(records_max, len(frozen))):
             key = self._frozen_order.take()
             record = frozen.pop(key)
             self._unchecked_pages += 1
             written += ENTRY_OVERHEAD_BYTES + len(key)
-            if record is not None and len(record) >= PROBED_RECORD_BYTES:
-                self._keys_of_large.add(key)
-            elif self._keys_of_large:
-                self._keys_of_large.discard(key)
             if record is None:
-                stored.delete(key)
+                if key not in new:
+                    verified.delete(key)
             else:
-                if key not in self.active:
-                    self.checksums.add(key, record)
                 written += len(record)
                 position += 1
                 fit = records_per_leaf(len(key), len(record))
                 if 1 < fit <= FEW_PER_LEAF and position % fit == 0:
                     last.append((key, record))
                 else:
-                    stored.put(key, record)
+                    verified.put(key, record, is_new=key in new)
             if written >= bytes_max:
                 break
-        for key, record in last:
-            stored.put(key, record)
+        for held_key, held in last:
+            verified.put(held_key, held, is_new=held_key in new)
+        self.tree.store_nodes(key if frozen else KEYS_END)
+        if not frozen:
+            new.clear()
         self.frozen_bytes -= written
         assert frozen or not self.frozen_bytes, f"{self.frozen_bytes} bytes of an empty table"
         return written
-
-
-def require_cached(is_cached: bool) -> None:
-    """Raises `NotCached` unless `is_cached`, which is the answer to a request for pages."""
-    if not is_cached:
-        raise NotCached("the read needs pages that are being read from the disk")

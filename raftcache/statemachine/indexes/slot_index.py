@@ -12,7 +12,7 @@ from typing import Final
 
 from xxhash import xxh3_64_intdigest
 
-from raftcache.statemachine.indexes.fingerprints import Fingerprints
+from raftcache.statemachine.indexes.memtable import Memtable
 from raftcache.statemachine.indexes.scored_keys import ScoredKeySet
 from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, data_prefix
 from raftcache.statemachine.model.slots import slot_of
@@ -43,10 +43,10 @@ class SlotIndex:
         self._next = data_prefix(namespace)
         self._end = data_prefix(namespace + 1)
 
-    def extend(self, fingerprints: Fingerprints) -> bool:
+    def extend(self, records: Memtable) -> bool:
         """Indexes up to `EXTEND_KEYS` more keys, and returns whether it now has all. Raises: `Corruption`."""
         if self._next != self._end:
-            found = fingerprints.checked_keys(self._next, self._end, EXTEND_KEYS)
+            found = records.keys(self._next, self._end, EXTEND_KEYS)
             for record_key in found:
                 self.update(record_key[DATA_PREFIX_BYTES:], exists=True)
             self._next = found[-1] + b"\0" if len(found) == EXTEND_KEYS else self._end

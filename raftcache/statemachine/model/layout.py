@@ -7,6 +7,7 @@ which is LMDB's limit, so a long key is folded (`long_keys.py`). The tables, in 
     H   hashes      H page               -> counts and hashes of a page of slots (`tables/state_hash.py`)
     M   meta        M name               -> the state machine's own state (`tables/meta.py`)
     S   sessions    S session id         -> a session and its cached replies (`tables/sessions.py`)
+    V   Merkle tree V level, first key   -> a node of the tree over table D, from feature level 2 on (`merkle/`)
     W   idempotency W expiry             -> the results of writes with idempotency keys (`idempotency/`)
 
 Rules of this file:
@@ -40,6 +41,7 @@ TABLE_DATA: Final = b"D"
 TABLE_HASHES = b"H"
 TABLE_META = b"M"
 TABLE_SESSIONS = b"S"
+TABLE_TREE: Final = b"V"
 TABLE_IDEMPOTENCY = b"W"
 """It must stay the last table, because `WriteBack` treats all records from here on as segments."""
 
@@ -85,6 +87,10 @@ LARGE_RECORD_BYTES: Final = 16 << 10
 def table_end(table: bytes) -> bytes:
     """Returns the exclusive upper bound of the record keys that start with the one-byte prefix `table`."""
     return bytes([table[0] + 1])
+
+
+KEYS_END: Final = table_end(TABLE_DATA)
+"""The exclusive upper bound of the record keys of `TABLE_DATA`."""
 
 
 def data_prefix(namespace: int) -> bytes:

@@ -12,6 +12,8 @@ from collections.abc import Iterator
 from enum import IntEnum
 from typing import Protocol
 
+from raftcache.errors import NotCached
+
 
 class RecordAccess(IntEnum):
     """What is about to be done with a stored record, which decides the pages that are needed."""
@@ -55,3 +57,9 @@ class Records(Protocol):
         `bytes_max`. A `bytes_max` of 0 asks only for their keys.
         """
         ...
+
+
+def require_cached(is_cached: bool) -> None:
+    """Raises `NotCached` unless `is_cached`, which is the answer to a request for pages."""
+    if not is_cached:
+        raise NotCached("the read needs pages that are being read from the disk")

@@ -2,7 +2,7 @@
 
 Rules of this file:
 - Every change of a record goes through `_replace`. It also updates everything that depends on the records: the state
-  hash, the fingerprints, the usage of namespaces, the expiry index, the eviction policies, the slot indexes, the key
+  hash, the usage of namespaces, the expiry index, the eviction policies, the slot indexes, the key
   lists of leases, the pages of collections, and the list of changes for subscribers.
 - A `key` is the whole key unless it is called a stored key. The two differ for long keys (`model/long_keys.py`), and
   all indexes hold stored keys.
@@ -24,10 +24,8 @@ from raftcache.config.settings import KEY_BYTES_CEILING
 from raftcache.ids import Revision, Slot
 from raftcache.statemachine.idempotency.index import IdempotencyIndex
 from raftcache.statemachine.idempotency.table import IdempotencyTable
-from raftcache.statemachine.indexes.checksums import RecordChecksums
 from raftcache.statemachine.indexes.eviction_policy import EvictionPolicy
 from raftcache.statemachine.indexes.expiry import ExpiryIndex
-from raftcache.statemachine.indexes.fingerprints import BLOCK_KEYS_MAX, Fingerprints
 from raftcache.statemachine.indexes.memtable import Memtable
 from raftcache.statemachine.indexes.slot_index import IDLE_TICKS_MAX, SlotIndex
 from raftcache.statemachine.indexes.split_copy_tracker import SplitCopyTracker
@@ -153,7 +151,6 @@ class KeyTable:
     ) -> None:
         self.records = records
         self.hashes = hashes
-        self.fingerprints = Fingerprints(records, indexes.block_starts, indexes.fingerprints)
         self.revision = revision
         """The revision of the shard's last write."""
         self.compacted_revision = Revision(0)
@@ -245,7 +242,7 @@ class KeyTable:
         """Frees the indexes of a table that is never used again. Its successor needs that memory, and reference cycles
         keep the table itself until the garbage collector runs.
         """
-        self.fingerprints, self.records.checksums = Fingerprints(self.records, [], []), RecordChecksums()
+        self.records.tree.free()
         self.expiries, self.eviction_policies, self.slot_indexes = ExpiryIndex(), {}, {}
         self.idempotency.index = IdempotencyIndex()
 
@@ -274,10 +271,7 @@ class KeyTable:
         record_key = (DEFAULT_PREFIX if namespace == DEFAULT_NAMESPACE else data_prefix(namespace)) + key
         record = self.records.get(record_key)
         self.work_bytes += RECORD_WORK_BYTES if record is None else RECORD_WORK_BYTES + len(record)
-        if record is None:
-            self.fingerprints.check_absent(record_key)
-            return None
-        return decode_record(record_key, record)
+        return None if record is None else decode_record(record_key, record)
 
     def request_write(self, record_key: bytes, *, removes: bool = False) -> bool:
         """Requests the pages that a write of this record would read, and returns whether they are cached."""
@@ -288,7 +282,7 @@ class KeyTable:
             return True
         record = records.get(record_key)
         if record is None:
-            return self.fingerprints.request_block(record_key)
+            return True
         self.work_bytes += len(record)
         head = root_head_of(self._verified_record(record_key)) if removes else b""
         if head and last_page_number_of(head):  # Removing this collection writes a garbage record.
@@ -296,13 +290,6 @@ class KeyTable:
                 return False
         lease = lease_of(record) if len(record) > 1 else 0  # The write itself verifies the record.
         return not lease or all(records.request(data_prefix(each) + key_of(lease)) for each in (LEASES, MEMBERS))
-
-    def request_scan(self, lo: bytes, hi: bytes | None, most: int, bytes_max: int) -> bool:
-        """Is `Records.request_range` for the next step of a pass over the records. It includes the keys beyond them
-        that `Fingerprints.check_range` reads.
-        """
-        has_values = self.records.request_range(lo, hi, most, bytes_max)
-        return self.records.request_range(lo, hi, most + BLOCK_KEYS_MAX, 0) and has_values
 
     def if_alive(self, entry: KeyEntry) -> KeyEntry | None:
         """Returns `entry` with its remaining `ttl_ms`, or None if it, its lease or all its fields have expired."""
@@ -380,8 +367,6 @@ class KeyTable:
         for key, value in writes.items():
             record_key = prefix + stored_key(key)
             old = self._verified_record(record_key)
-            if old is None:
-                self.fingerprints.check_absent(record_key)
             before = 0 if old is None else record_footprint(len(key), old)
             after = 0
             if value is not None:
@@ -452,7 +437,6 @@ class KeyTable:
             record_key = prefix + key
             old = self._verified_record(record_key)
             if old is None:
-                self.fingerprints.check_absent(record_key)
                 continue
             read_bytes += len(old)
             expiry_ms = expiry_of(old)
@@ -609,9 +593,7 @@ class KeyTable:
     def import_record(self, record_key: bytes, record: bytes | None) -> None:
         """Stores a verified record that a split copies from the parent, or deletes the key if it is None."""
         old = self._verified_record(record_key)
-        if old is None and record is None:
-            self.fingerprints.check_absent(record_key)
-        else:
+        if old is not None or record is not None:
             namespace, key = namespace_of(record_key), record_key[DATA_PREFIX_BYTES:]
             kind = ChangeKind.DELETED if record is None else ChangeKind.PUT
             self._replace(kind, namespace, key, record_key, slot_in(namespace, key), old, record)
@@ -630,7 +612,6 @@ class KeyTable:
         old = self._verified_record(record_key)
         self.work_bytes += RECORD_WORK_BYTES + len(old or b"")
         if old is None:
-            self.fingerprints.check_absent(record_key)
             return 0
         self._replace(ChangeKind.DELETED, PAGES, key, record_key, slot_in(PAGES, key), old, None)
         return len(old) - value_offset(old) - HASH_BYTES
@@ -657,9 +638,7 @@ class KeyTable:
             record_key = prefix + key
             old = self._verified_record(record_key)
             self.work_bytes += RECORD_WORK_BYTES
-            if old is None:
-                self.fingerprints.check_absent(record_key)
-            else:
+            if old is not None:
                 self.revision, size = revision, size + len(old)
                 self._replace(ChangeKind.DELETED, namespace, key, record_key, slot_in(namespace, key), old, None)
 
@@ -718,7 +697,6 @@ class KeyTable:
         old_times: FieldTimes | None = None
         new_times: FieldTimes | None = None
         if old is None:
-            self.fingerprints.add(record_key)  # First, because a key that the store hides is damage, and no bug.
             assert new is not None, f"{key[:80]!r} is removed, and was not there"
             added = 1
         else:
@@ -729,7 +707,6 @@ class KeyTable:
                     self._maybe_release_pages(slot, old, new)
             used.count(len(key), old, -1, old_expiry_ms, old_lease)
         if new is None:
-            self.fingerprints.remove(record_key)
             added = -1
             self._count_removal(kind, namespace)
         else:

@@ -9,7 +9,6 @@ Rules of this file:
 from typing import Final
 
 from raftcache.errors import NotCached
-from raftcache.statemachine.indexes.memtable import require_cached
 from raftcache.statemachine.model.collection_records import (
     GARBAGE,
     PAGES,
@@ -21,6 +20,7 @@ from raftcache.statemachine.model.collection_records import (
 )
 from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, data_prefix
 from raftcache.statemachine.model.limits import MAINTENANCE_RECORD_BYTES_MAX
+from raftcache.statemachine.model.records import require_cached
 from raftcache.statemachine.tables.changes import ChangeKind
 from raftcache.statemachine.tables.keys import KeyTable
 
@@ -108,7 +108,7 @@ def _pages_in(table: KeyTable, prefix: bytes, lo: int, hi: int, most: int) -> li
     if hi - lo <= SHORT_RANGE_PAGES:
         return [data_prefix(PAGES) + page_record_key(prefix, number) for number in range(lo, min(hi, lo + most))]
     first, end = [data_prefix(PAGES) + page_record_key(prefix, number) for number in (lo, hi)]
-    return table.fingerprints.checked_keys(first, end, most)
+    return table.records.keys(first, end, most)
 
 
 def garbage_pages(table: KeyTable, garbage_keys: list[bytes], most: int) -> list[bytes]:

@@ -8,11 +8,12 @@ from itertools import islice
 from typing import Final
 
 from raftcache.statemachine.idempotency.index import IdempotencyIndex
-from raftcache.statemachine.indexes.checksums import RecordChecksums
 from raftcache.statemachine.indexes.expiry import ExpiryIndex
-from raftcache.statemachine.indexes.fingerprints import BLOCK_KEYS, KEYS_END, blocks_of
+from raftcache.statemachine.merkle.node import Leaf, entry_of
+from raftcache.statemachine.merkle.tree import BUILT_LEAF_RECORDS
 from raftcache.statemachine.model.layout import (
     DATA_PREFIX_BYTES,
+    KEYS_END,
     RECORD_BYTES_MIN,
     TABLE_DATA,
     TABLE_IDEMPOTENCY,
@@ -29,7 +30,7 @@ from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.tables.meta import AppliedState
 from raftcache.statemachine.tables.usage import UsageBreakdown, breakdown_of, count_usage
 
-STEP_RECORDS: Final = 4 * BLOCK_KEYS
+STEP_RECORDS: Final = BUILT_LEAF_RECORDS
 """The number of records that one step indexes. That takes 0.2 ms, or 2 ms with TTLs."""
 
 IndexStep = list[tuple[bytes, bytes]] | UsageBreakdown
@@ -46,10 +47,8 @@ class StateIndexes:
         """The number of records that were added."""
         self.preloaded_percent = 0
         """How much of the state's file was read into the page cache before the first record."""
-        self.checksums = RecordChecksums()
-        self.keys_of_large: set[bytes] = set()
-        self.block_starts: list[bytes] = []
-        self.fingerprints: list[str] = []
+        self.leaf_starts: list[bytes] = []
+        self.leaves: list[Leaf] = []
         self.expiries = ExpiryIndex()
         self.idempotency = IdempotencyIndex()
         self.usage: UsageBreakdown = {}
@@ -78,7 +77,6 @@ class StateIndexes:
     def begin(self, records: Records) -> None:
         """Reads the state's totals. Raises: `Corruption`, `UnsupportedVersion`."""
         self._record_count = AppliedState.load(records).record_count
-        self.checksums = RecordChecksums(self._record_count)
 
     def on_preloaded(self, percent: int) -> None:
         self.preloaded_percent = percent
@@ -98,23 +96,18 @@ class StateIndexes:
             for record_key, record in records:
                 self.idempotency.update(record_key, record)
             return
-        starts, prints = blocks_of(records[0][0] if self.count else TABLE_DATA, [key for key, _ in records])
-        self.block_starts += starts
-        self.fingerprints += prints
+        self.leaf_starts.append(records[0][0])
+        self.leaves.append(Leaf(b"".join([entry_of(key, cut)[:-1] + bytes([was_large(cut)]) for key, cut in records])))
         self.count += len(records)
         for record_key, record in records:
-            if len(record) >= RECORD_BYTES_MIN:  # A shorter one is damaged, which its reader finds out.
-                self.checksums.add(record_key, record)
-                if was_large(record):
-                    self.keys_of_large.add(record_key)
-                if record[1]:
-                    self._add_key(namespace_of(record_key), record_key[DATA_PREFIX_BYTES:], record)
+            if len(record) >= RECORD_BYTES_MIN and record[1]:  # A shorter one is damaged, which its reader finds out.
+                self._add_key(namespace_of(record_key), record_key[DATA_PREFIX_BYTES:], record)
 
     def abandon(self) -> None:
         """Frees the indexes at once, even if the traceback of a failed verification still refers to this object."""
         self.abandoned = True
-        self.checksums, self.expiries, self.idempotency = RecordChecksums(), ExpiryIndex(), IdempotencyIndex()
-        self.block_starts, self.fingerprints = [], []
+        self.expiries, self.idempotency = ExpiryIndex(), IdempotencyIndex()
+        self.leaf_starts, self.leaves = [], []
 
     def _add_key(self, namespace: int, key: bytes, record: bytes) -> None:
         """Adds a key to the expiry index, if it belongs there."""

@@ -98,7 +98,7 @@ def main(first: int, last: int) -> None:
 
 if __name__ == "__main__":
     if os.environ.get("BELIEVE_MISSES"):
-        from raftcache.statemachine.indexes.fingerprints import Fingerprints
+        from raftcache.statemachine.merkle import verified_records
 
-        Fingerprints.check_absent = Fingerprints.check_range = lambda *_: None  # type: ignore[method-assign]
+        verified_records.VerifiedRecords.get = lambda self, key, _: self.store.get(key)
     main(int(sys.argv[1]), int(sys.argv[2]))

@@ -153,13 +153,10 @@ def test_replaced_indexes_are_freed(monkeypatch: pytest.MonkeyPatch, load: Load,
     node.observer.events.clear()
     monkeypatch.setattr(node.replica().state, "begin_verification", lambda *_: None)
     table = table_of(node)
-    indexes = [
-        weakref.ref(each)
-        for each in (table.expiries, table.fingerprints, table.records.checksums, table.eviction_policies[CACHE])
-    ]
+    indexes = [weakref.ref(each) for each in (table.expiries, table.records.tree._root, table.eviction_policies[CACHE])]
     load(cache.nodes, node)
     cache.nodes.tick(3)
-    assert [None] * 4 == [each() for each in indexes]
+    assert [None] * 3 == [each() for each in indexes]
 
 
 @pytest.mark.slow

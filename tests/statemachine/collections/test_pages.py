@@ -236,7 +236,7 @@ def test_scattered_pages_are_deleted_without_a_scan_for_each(monkeypatch: pytest
         shard.machine.table.put_record(page_record_key(prefix, number), PAGES, b"page")
     PageDeleter(shard.machine.table, 0).free(prefix, list(range(1, 200, 2)))
     garbage_keys = shard.machine.first_keys(GARBAGE, 9)
-    monkeypatch.setattr(shard.machine.table.fingerprints, "checked_keys", None)
+    monkeypatch.setattr(shard.records, "keys", None)
     shard.one(CollectGarbage(TERM, garbage_keys, 4096))
     assert (0, 0) == (shard.machine.keys_in(PAGES), shard.machine.keys_in(GARBAGE))
 

@@ -8,14 +8,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftcache.statemachine.indexes.checksums import RecordChecksums
 from raftcache.statemachine.indexes.eviction_policy import S3FifoPolicy
-from raftcache.statemachine.indexes.fingerprints import Fingerprints
 from raftcache.statemachine.indexes.ghost_queue import GhostQueue
 from raftcache.statemachine.indexes.key_queues import NO_HANDLE, KeyQueues
 from raftcache.statemachine.indexes.packed_keys import SEPARATOR, escape, unescape
 from raftcache.statemachine.indexes.scored_keys import ScoredKeySet
-from tests.framework.fakes.records import MemoryRecords
 
 AWKWARD_BYTES = b"\x00\x01\xfd\xfe\xff"
 """The bytes that escaping replaces or writes, and their neighbour."""
@@ -113,9 +110,9 @@ def test_due_keys_stay_due_until_they_are_removed() -> None:
 
 def test_the_garbage_collector_skips_the_lists_that_grow_with_the_keys() -> None:
     """A full collection would otherwise block the event loop for a second at 70 million keys."""
-    queues, scored, prints = KeyQueues(1), ScoredKeySet(), Fingerprints(MemoryRecords(), [], [])
+    queues, scored = KeyQueues(1), ScoredKeySet()
     for number in range(1000):
         queues.add(b"%d" % number, 0)
         scored.add(number, b"%d" % number)
-    lists = queues._pages, scored._blocks, scored._borders, prints._starts, prints._fingerprints
-    assert not any(gc.is_tracked(each) for each in (*lists, RecordChecksums()._buckets))
+    lists = queues._pages, scored._blocks, scored._borders
+    assert not any(gc.is_tracked(each) for each in lists)

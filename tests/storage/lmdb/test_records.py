@@ -15,7 +15,6 @@ from raftcache.errors import Corruption
 from raftcache.ids import Index, ShardId, Slot, Term
 from raftcache.server.offline.unsafe_recovery import SCRATCH
 from raftcache.statemachine.codec import encode_batch
-from raftcache.statemachine.indexes.memtable import Memtable
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT
 from raftcache.statemachine.operations import Command, PutMany
@@ -26,6 +25,7 @@ from raftcache.storage.lmdb.pages import CommitReader
 from raftcache.storage.lmdb.records import KEY_BYTES_MAX, LmdbConfig, LmdbRecords
 from raftcache.storage.state.engine import StateLost
 from raftcache.storage.state.manifest import DATA_FILE
+from tests.framework.fakes.records import empty_memtable
 
 SMALL = LmdbConfig(map_bytes_min=1 << 20)
 LARGE = LmdbConfig(map_bytes_min=1 << 30)
@@ -230,7 +230,7 @@ def test_ascending_keys_with_large_values_fill_their_pages(
     records: LmdbRecords, value_bytes: int, per_page: int
 ) -> None:
     """Records of which few fit into a page of 4 KiB take at most a fifth more than full pages would."""
-    memtable = Memtable(records)
+    memtable = empty_memtable(records)
     for number in range(2400):
         memtable.put(b"user:%09d" % number, bytes(value_bytes))
     memtable.freeze()

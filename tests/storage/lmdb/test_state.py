@@ -179,8 +179,8 @@ def test_child_process_supplies_the_indexes_in_steps(home: Home) -> None:
     assert records is not None
     assert found is not None
     expected = StateIndexes.read(records)
-    assert (expected.block_starts, expected.fingerprints) == (found.block_starts, found.fingerprints)
-    assert expected.checksums._buckets == found.checksums._buckets
+    assert expected.leaf_starts == found.leaf_starts
+    assert [leaf.entries for leaf in expected.leaves] == [leaf.entries for leaf in found.leaves]
 
 
 def test_verifier_that_hangs_is_ended_with_its_replica(

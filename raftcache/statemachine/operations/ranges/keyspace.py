@@ -9,12 +9,12 @@ from raftcache.config.settings import LimitsSection
 from raftcache.errors import NotCached
 from raftcache.formats import U32
 from raftcache.ids import Slot
-from raftcache.statemachine.indexes.memtable import require_cached
 from raftcache.statemachine.indexes.slot_index import SlotIndex
 from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, DEFAULT_NAMESPACE, data_prefix
 from raftcache.statemachine.model.lease_records import LEASES
 from raftcache.statemachine.model.limits import check_namespace
 from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX, stored_range
+from raftcache.statemachine.model.records import require_cached
 from raftcache.statemachine.model.results import (
     TYPE_NAMES,
     KeyCountResult,
@@ -90,7 +90,7 @@ class ListKeys(KeyspaceRead):
             order = table.slot_indexes[self.namespace] = SlotIndex(self.namespace)
         order.idle_ticks = 0
         page = ListKeysResult(table.revision, [], self.lo)
-        if order.extend(table.fingerprints):
+        if order.extend(table.records):
             page.next_cursor = self._fill(page, order, table)
         return page
 
@@ -166,9 +166,9 @@ class PickKey(KeyspaceRead):
         prefix = data_prefix(self.namespace)
         lo, hi = stored_range(self.lo, self.hi)
         begin, end = prefix + lo, data_prefix(self.namespace + 1) if hi is None else prefix + hi
-        if used is None or not table.fingerprints.checked_keys(begin, end, 1):
+        key = table.records.pick_random(begin, end, self.draw)
+        if used is None or key is None:
             return PickKeyResult(table.revision, b"", 0)
-        key = table.fingerprints.pick_random(begin, end, self.draw)
         return PickKeyResult(table.revision, key[DATA_PREFIX_BYTES:], used.keys)
 
     def accesses(self) -> Sequence[KeyAccess]:

@@ -14,7 +14,6 @@ from raftcache.gateway.grpc.kv.page_tokens import DELETE_RANGE_TOKEN, DeleteRang
 from raftcache.ids import Index, Term
 from raftcache.statemachine import scan
 from raftcache.statemachine.codec import encode_batch
-from raftcache.statemachine.indexes import fingerprints
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations import (
     SYSTEM_NAMESPACE,
@@ -170,13 +169,8 @@ def test_random_keys_are_even_though_shards_are_not() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.interpreted
-@pytest.mark.parametrize("blocks_max", [4, 256])
-def test_a_shard_picks_every_key_of_the_namespace_and_no_other(
-    blocks_max: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A shard's random key can be any key of the namespace and no other, also if only some blocks are sampled."""
-    monkeypatch.setattr(fingerprints, "PICK_BLOCKS_MAX", blocks_max)
+def test_a_shard_picks_every_key_of_the_namespace_and_no_other() -> None:
+    """A shard's random key can be any key of the namespace and no other, although they share leaves of the tree."""
     shard, random, keys = Shard(), Random(1), [b"%d" % number for number in range(170)]
     shard.run(PutMany(keys, keys), Put(b"other", b"", namespace=SYSTEM_NAMESPACE))
     shard.reload()

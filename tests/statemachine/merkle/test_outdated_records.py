@@ -7,8 +7,8 @@ import pytest
 
 from raftcache.errors import Corruption
 from raftcache.ids import Slot
-from raftcache.statemachine.indexes.checksums import KEPT_BYTES
 from raftcache.statemachine.indexes.split_copy_tracker import SplitCopyTracker
+from raftcache.statemachine.merkle.node import CHECKSUM_BYTES
 from raftcache.statemachine.model.layout import DEFAULT_PREFIX
 from raftcache.statemachine.operations import Delete, Expire, Increment, Put, Scan, Touch
 from raftcache.statemachine.split import SplitCopyBatch
@@ -43,12 +43,19 @@ def replace_key(shard: Shard, write: Put | Delete) -> bytes:
 @pytest.mark.parametrize("lost", [Put(KEY, b"2"), Delete(KEY)], ids=["put", "delete"])
 @pytest.mark.parametrize("use", USES)
 def test_outdated_record_is_never_used(use: str, lost: Put | Delete) -> None:
-    """Whatever meets the earlier record of an overwritten or deleted key raises `Corruption`."""
-    shard = Shard()
+    """Whatever meets the earlier record of an overwritten or deleted key raises `Corruption`. A lookup of a deleted key
+    does not meet it, because the tree already proves that the key is absent.
+    """
+    shard, intact = Shard(), Shard()
     older = replace_key(shard, lost)
+    replace_key(intact, lost)
     shard.records.put(STORED, older)
-    with pytest.raises(Corruption, match="outdated version"):
-        USES[use](shard)
+    if isinstance(lost, Delete) and not use.startswith(("scan", "split")):
+        assert USES[use](intact) == USES[use](shard)
+        assert intact.machine.state_hash == shard.machine.state_hash
+    else:
+        with pytest.raises(Corruption, match=r"outdated version|are found where"):
+            USES[use](shard)
 
 
 def test_record_from_before_the_load_is_refused() -> None:
@@ -88,7 +95,7 @@ def test_writes_after_a_load_are_no_damage(seed: int) -> None:
         machine.write_back.store_some(50)
     machine.flush()
     records = machine.table.records
-    assert machine.record_count == len(list(records.scan(DEFAULT_PREFIX, b"E"))) == records.checksums._count
+    assert machine.record_count == len(list(records.scan(DEFAULT_PREFIX, b"E"))) == records.tree.record_count
 
 
 @pytest.mark.parametrize("deleted", [b"none", b"a"])
@@ -100,6 +107,6 @@ def test_records_with_equal_checksums_are_no_damage(loaded: int, deleted: bytes)
         shard.one(put)
         if number == loaded:
             shard.reload()
-    assert 1 == len({record[-KEPT_BYTES:] for _, record in shard.records.scan(DEFAULT_PREFIX, b"E")})
+    assert 1 == len({record[-CHECKSUM_BYTES:] for _, record in shard.records.scan(DEFAULT_PREFIX, b"E")})
     shard.one(Delete(deleted))
     assert [put.key for put in puts if put.key != deleted] == [each.key for each in shard.scan(Scan(b"", None)).entries]

@@ -1,13 +1,11 @@
 """A key that the records have lost is never reported as absent: not to reads, nor to conditions, nor to scans."""
 
-import random
 from collections.abc import Callable
 
 import pytest
 
 from raftcache.errors import Corruption
 from raftcache.ids import Slot
-from raftcache.statemachine.indexes.fingerprints import BLOCK_KEYS, BLOCK_KEYS_MAX, Fingerprints, blocks_of
 from raftcache.statemachine.indexes.split_copy_tracker import SplitCopyTracker
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.layout import DEFAULT_PREFIX
@@ -105,12 +103,16 @@ def test_a_scan_misses_no_hidden_key(scan: Scan) -> None:
 @pytest.mark.parametrize(
     "met", [[2, 1, 3], [1, 2, 2], [1, 2, 4], [0, 1, 2]], ids=["order", "twice", "behind", "before"]
 )
-def test_a_scan_with_misplaced_keys_is_refused(met: list[int]) -> None:
-    """A scan that returns keys out of order, twice or outside its range raises `Corruption`."""
-    shard = written(scans_find_it=False)
-    found = [PREFIX + KEYS[at] for at in met]
+@pytest.mark.parametrize("method", ["keys", "scan"])
+def test_a_scan_with_misplaced_keys_is_refused(met: list[int], method: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A store that lists or returns keys out of order, twice or outside their range causes `Corruption`."""
+    shard = Shard()
+    shard.run(*(Put(key, b"value") for key in KEYS[1:4]))
+    records, found = shard.records, [PREFIX + KEYS[at] for at in met]
+    answers = {"keys": lambda *_: found, "scan": lambda *_: iter([(key, records.get(key) or b"") for key in found])}
+    monkeypatch.setattr(records, method, answers[method])
     with pytest.raises(Corruption, match="hides keys"):
-        shard.machine._keys.fingerprints.check_range(PREFIX + KEYS[1], PREFIX + KEYS[4], found)
+        shard.scan(Scan(b""))
 
 
 def test_scans_elsewhere_and_other_misses_go_on() -> None:
@@ -118,48 +120,6 @@ def test_scans_elsewhere_and_other_misses_go_on() -> None:
     shard = written(scans_find_it=False)
     assert KEYS[:5] == [entry.key for entry in shard.scan(Scan(b"", limit=5)).entries]
     assert shard.get(b"never written") is None
-
-
-@pytest.mark.slow
-def test_random_history_raises_no_false_alarm() -> None:
-    """Lookups, scans and counts raise no false alarm during 20,000 random writes and deletes."""
-    chance = random.Random(4)
-    records = MemoryRecords()
-    for _ in range(300):
-        records.put(PREFIX + b"%d" % chance.randrange(3000), b"")
-    fingerprints = Fingerprints(records, *blocks_of(b"D", records.keys(b"D", b"E", 300)))
-    for number in range(20_000):
-        key = PREFIX + b"%d" % chance.randrange(3000)
-        # Grows for a while, then shrinks.
-        if records.get(key) is None:
-            fingerprints.check_absent(key)
-            if chance.random() < (0.9 if number < 12_000 else 0.2):
-                fingerprints.add(key)
-                records.put(key, b"")
-        elif chance.random() < (0.3 if number < 12_000 else 0.9):
-            fingerprints.remove(key)
-            records.delete(key)
-        if number % 50 == 0:
-            lo, hi = sorted(PREFIX + b"%d" % chance.randrange(3000) for _ in range(2))
-            fingerprints.check_range(lo, hi, records.keys(lo, hi, 10_000))
-    assert len(records) == sum(map(len, fingerprints._fingerprints))
-    assert len(fingerprints._starts) <= 1 + 4 * len(records) // BLOCK_KEYS
-
-
-def test_blocks_stay_small_and_few() -> None:
-    """Ascending keys fill the blocks of fingerprints, and deleting all keys removes nearly all blocks."""
-    records = MemoryRecords()
-    fingerprints = Fingerprints(records, [], [])
-    keys = [PREFIX + b"%05d" % number for number in range(3000)]
-    for key in keys:
-        fingerprints.add(key)
-        records.put(key, b"")
-    assert max(map(len, fingerprints._fingerprints)) <= BLOCK_KEYS_MAX
-    assert len(fingerprints._fingerprints) <= 1 + len(keys) // BLOCK_KEYS
-    for key in reversed(keys):
-        fingerprints.remove(key)
-        records.delete(key)
-    assert len(fingerprints._fingerprints) <= 2
 
 
 def test_loaded_state_is_covered_at_once() -> None:
