@@ -627,6 +627,27 @@ class KeyTable:
                 kind, namespace, key, record_key, slot_in(namespace, key), self._verified_record(record_key), None
             )
 
+    def expire(self, keys: list[bytes], namespace: int) -> None:
+        """Removes those of the stored `keys` that have expired, at one new revision, and reads each record only once.
+        It looks at the keys that `limit_by_record_bytes` returns.
+        """
+        prefix, size = data_prefix(namespace), 0
+        expired: list[tuple[bytes, bytes]] = []
+        for key in dict.fromkeys(keys):
+            if size >= MAINTENANCE_RECORD_BYTES_MAX:
+                break
+            record = self.records.get(prefix + key)
+            self.work_bytes += RECORD_WORK_BYTES
+            if record is not None:
+                size += len(record)
+                if self.if_alive(decode_record(prefix + key, record)) is None:
+                    expired.append((key, record))
+        self.work_bytes += size
+        if expired:
+            self.next_revision()
+        for key, record in expired:
+            self._replace(ChangeKind.EXPIRED, namespace, key, prefix + key, slot_in(namespace, key), record, None)
+
     def purge(self, keys: list[bytes], namespace: int) -> None:
         """Removes those of the stored `keys` that have a record, at one new revision, and reads each record only once.
         It stops when the records add up to `MAINTENANCE_RECORD_BYTES_MAX` or more.

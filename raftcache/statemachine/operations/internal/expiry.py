@@ -13,7 +13,6 @@ from raftcache.statemachine.model.lease_records import LEASE_KEYS_MAX, LEASES, M
 from raftcache.statemachine.model.ttl import lifetime_after_use
 from raftcache.statemachine.operations.internal.maintenance import MaintenanceOperation
 from raftcache.statemachine.tables import leases
-from raftcache.statemachine.tables.changes import ChangeKind
 from raftcache.statemachine.tables.keys import KeyTable
 
 
@@ -38,12 +37,11 @@ class Expire(MaintenanceOperation):
 
     def execute(self, table: KeyTable) -> None:
         """Removes the expired keys. Expired leases are left to `table.pending_work`, which the state machine runs next."""
-        keys = table.limit_by_record_bytes(self.keys, self.namespace)
-        expired = [key for key in keys if table.is_expired(key, self.namespace)]
         if self.namespace == LEASES:
-            table.pending_work = leases.expire(table, expired)
+            keys = table.limit_by_record_bytes(self.keys, LEASES)
+            table.pending_work = leases.expire(table, [key for key in keys if table.is_expired(key, LEASES)])
         else:
-            table.remove(expired, self.namespace, ChangeKind.EXPIRED)
+            table.expire(self.keys, self.namespace)
 
 
 @dataclass(slots=True)
