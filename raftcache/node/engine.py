@@ -90,6 +90,7 @@ from raftcache.shard.state.checkpoint_space import CheckpointSpace
 from raftcache.shard.state.checkpoints import Checkpointer
 from raftcache.shard.state.commit_space import CommitSpace
 from raftcache.shard.state.compaction import StateCompactor
+from raftcache.shard.state.expiry_indexer import ExpiryIndexer
 from raftcache.shard.state.flusher import Flusher
 from raftcache.shard.state.repacking import Repacker
 from raftcache.shard.state.snapshots import SnapshotTransfers
@@ -150,15 +151,6 @@ class Engine:
         self.client_caches = ClientCacheHub(cache_context, self.lifecycle, self.read_gossip.collect)
         self.clock_sync = ClockSync(env, self.registry, self.ready_queue, self.client_caches)
         self.removal_pacer = RemovalPacer(env, self.registry, self.ready_queue)
-        self.expiry = KeyExpirer(
-            env,
-            self.registry,
-            self.ready_queue,
-            self.space_guard,
-            self.pending,
-            self.internal_proposals,
-            self.removal_pacer,
-        )
         self.early_renewals = EarlyRenewals(
             env, self.registry, self.ready_queue, self.lifecycle, self.space_guard, self.pending
         )
@@ -202,12 +194,26 @@ class Engine:
         self.repacker = Repacker(
             env, self.registry, self.lifecycle, self.space_guard, self.checkpoint_space, self.checkpointer
         )
+        self.expiry_indexer = ExpiryIndexer(
+            env, self.registry, self.lifecycle, self.space_guard, self.flusher, self.checkpoint_space, self.checkpointer
+        )
         self.commit_space = CommitSpace(env, self.registry, self.leader_transfers.health_monitor)
         self.space_limiter = SpaceLimiter(env, self.registry, self.wal, self.checkpointer, self.compactor, pacer)
 
     def _build_background_work(self, save_metadata: Callable[[ClusterMetadata], bool], files: SmallFiles) -> None:
         """Builds the other components that maintain the replicas, such as eviction, repairs and splits."""
         env = self._env
+        self.expiry = KeyExpirer(
+            env,
+            self.registry,
+            self.ready_queue,
+            self.space_guard,
+            self.pending,
+            self.internal_proposals,
+            self.removal_pacer,
+            self.lifecycle,
+            self.flusher,
+        )
         self.log_repair = LogRepair(env, self.registry, self.log, self.lifecycle)
         self.log_refill = LogRefill(env, self.registry, self.ready_queue, self.log, self.lifecycle)
         self.evictions = Evictor(
@@ -333,6 +339,7 @@ class Engine:
         self.pending.close()
         self.flusher.close()
         self.repacker.close()
+        self.expiry_indexer.close()
         self.backups.close()
         self.scrub.close()
         self.controller.stop()
@@ -677,6 +684,7 @@ class Engine:
         every(1, self.clock_sync.tick)
         every(1, self.client_caches.tick)
         every(1, self.early_renewals.tick)
+        every(1, self.expiry_indexer.tick)
         every(1, self.expiry.tick)
         every(1, self.read_gossip.tick)
         every(1, self.space_limiter.tick_if_outrun)

@@ -25,6 +25,7 @@ from raftcache.ids import Index, ShardId, Slot
 from raftcache.node.engine import Engine
 from raftcache.shard.state.commit_space import CommitSize
 from raftcache.statemachine.collections.pager import ReadOnlyPages
+from raftcache.statemachine.indexes.expiry_queues import FIELDS
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.collection_records import ID_BYTES, PAGES, id_of_root, page_prefix, page_record_key
 from raftcache.statemachine.model.limits import describe_key
@@ -221,12 +222,16 @@ class ReplicaReader:
         The namespaces get equal shares, in random order.
         """
         machine = self._machine
-        orders = machine.expiries.hashes
-        due = [each for each in orders if orders[each].first(due_ms, 1) and not machine.namespaces.is_dropped(each)]
+        namespaces = machine.expiries.namespaces_with_fields_due(due_ms)
+        due = [each for each in namespaces if not machine.namespaces.is_dropped(each)]
         self.random.shuffle(due)
         found: list[tuple[int, bytes]] = []
         for namespace in due[:most]:
-            for key in orders[namespace].first(due_ms, max(1, most // len(due))):
+            try:
+                keys = machine.expiries.soonest(namespace, FIELDS, due_ms, max(1, most // len(due)))[0]
+            except (Corruption, StateLost, UnsupportedVersion) as error:
+                raise self._stop_replica(error) from error
+            for key in keys:
                 entry = self.peek(key, namespace, is_stored_key=True) if len(key) > PLAIN_KEY_BYTES_MAX else None
                 found.append((namespace, key if entry is None else entry.key))
         return found

@@ -8,6 +8,7 @@ same state. A *record* is one stored key-value pair with a checksum. A log entry
 - `stepped_commit`: applies a large Redis commit atomically, in many steps.
 - `executor`: checks and executes one command or read.
 - `write_back`: writes the changes from memory to the store.
+- `expiry_maintenance`: fills, trims and rebuilds the expiry index, a few records at a time.
 - `codec`: the binary format of log entries and of forwarded operations.
 - `retries`: tells a true retry from another write under the same session stamp.
 - `scan`: reads one page of a range scan.
@@ -18,7 +19,7 @@ same state. A *record* is one stored key-value pair with a checksum. A log entry
 - `operations`: one class for each read and write, including expiry and eviction.
 - `tables`: the replicated state: keys, leases, sessions, namespaces and the state hash.
 - `idempotency`: the table of idempotency keys.
-- `indexes`: in-memory structures that are derived from the records, such as the expiry index and the eviction policies.
+- `indexes`: structures that are derived from the records, such as the expiry index and the eviction policies.
 - `merkle`: the Merkle tree over the stored keys, against which every read is verified.
 - `model`: plain data types, limits and the format of records.
 

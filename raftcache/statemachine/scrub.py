@@ -3,6 +3,8 @@
     each record     is intact and current, is found by a lookup, and is in the expiry index if it has a TTL
     each range      has all the keys that the Merkle tree lists
 
+Damage to the expiry index raises no error. It has the index rebuilt from the records.
+
 Caveat: ascending keys may arrive faster than the pass reads. The pass then ends before the last record, and says so
 (`is_complete`). Its caller must then verify a retained commit instead.
 """
@@ -12,15 +14,12 @@ from typing import Final
 
 from raftcache.errors import Corruption
 from raftcache.statemachine.model.layout import (
-    DATA_PREFIX_BYTES,
-    HAS_LIFETIME,
     KEYS_END,
     TABLE_DATA,
+    TABLE_EXPIRY,
     TABLE_IDEMPOTENCY,
     damaged_record_error,
-    expiry_of,
     is_sealed,
-    lease_of,
     namespace_of,
 )
 from raftcache.statemachine.tables.keys import KeyTable
@@ -59,7 +58,9 @@ class LiveStateCheck:
         count = size = 0
         for key, record in table.records.scan(begin, None):
             if not is_sealed(key, record):
-                raise damaged_record_error(key, record)
+                if not key.startswith(TABLE_EXPIRY):
+                    raise damaged_record_error(key, record)
+                table.expiries.of(namespace_of(key)).set_damaged("a segment fails its checksum")
             if key < begin:
                 raise damaged_record_error(key, record, "is out of order")
             if count == STEP_RECORDS or size >= STEP_BYTES or (count and late()):
@@ -72,8 +73,8 @@ class LiveStateCheck:
             size += len(record)
             if key < KEYS_END:
                 keys.append(key)
-                if record[1] & HAS_LIFETIME:
-                    self._check_indexed(key, record)
+                if record[1]:
+                    table.expiries.check(namespace_of(key), record)
             else:
                 others.append((key, record))
             if len(record) > 4 * STEP_BYTES:
@@ -91,20 +92,8 @@ class LiveStateCheck:
         self._cursor = end
         return count, size
 
-    def _check_indexed(self, record_key: bytes, record: bytes) -> None:
-        """Raises `Corruption` if the expiry index lacks this record's TTL or lists it wrongly."""
-        index, expiry_ms = self._table.expiries, expiry_of(record)
-        if expiry_ms:
-            namespace, key = namespace_of(record_key), record_key[DATA_PREFIX_BYTES:]
-            leased_ms = expiry_ms if lease_of(record) else None
-            if not index.of(namespace).has(expiry_ms, key) or index.leased.get((namespace, key)) != leased_ms:
-                raise damaged_record_error(record_key, record, "disagrees with the expiry index")
-
     def _check_totals(self) -> None:
-        """Raises `Corruption` if the namespaces' key counts disagree with the shard's or with the expiry index."""
+        """Raises `Corruption` if the namespaces' key counts disagree with the shard's."""
         table = self._table
         if sum([used.keys for used in table.usage.values()]) != table.hashes.record_count():
             raise Corruption("the key counts of the namespaces differ from the live state's")
-        for namespace, used in table.usage.items():
-            if (indexed := table.expiries.count(namespace)) != used.expiring:
-                raise Corruption(f"the expiry index has {indexed} keys of namespace {namespace}, not {used.expiring}")

@@ -154,6 +154,10 @@ EVENTS: Mapping[str, tuple[EventLevel, str]] = {
         "A compact copy of a database could not be made; the old one stays.",
     ),
     "state_discarded": (EventLevel.WARNING, "An outdated or damaged state was deleted to make room for a snapshot."),
+    "expiry_index_damaged": (
+        EventLevel.WARNING,
+        "A replica's expiry index is damaged, and is rebuilt from its keys. Until then, some expired keys keep their space.",
+    ),
     "state_repacked": (
         EventLevel.INFO,
         "The disk is nearly full, so a replica has moved its records closer together to free the space of deleted keys.",

@@ -12,7 +12,7 @@ from raftcache.controller.job_runner import GIVE_UP_AFTER_NS
 from tests.simulation.checkers.convergence import miscounted, not_converged, run_until
 from tests.simulation.checkers.history import violations
 from tests.simulation.checkers.liveness import heal_a_majority
-from tests.simulation.checkers.space_counts import wrong_counts
+from tests.simulation.checkers.space_counts import unindexed_keys, wrong_counts
 from tests.simulation.checkers.tolerance import check_tolerance
 from tests.simulation.faults.inject import inject
 from tests.simulation.faults.plan import Plan
@@ -192,6 +192,7 @@ def _phases(world: World, actors: _Actors, verdict: Verdict) -> None:
         ("linearizability", violations(actors.history)),
         ("exactly once", actors.miscounted()),
         ("space counts", [] if world.problems else wrong_counts(world)),
+        ("expiry index", [] if world.problems else unindexed_keys(world)),
     ):
         if found:
             world.fail(kind, f"{found[0]} ({len(found)} in all)")

@@ -110,11 +110,11 @@ class Expiring(RuleBasedStateMachine):
 
     @rule()
     def remove_what_the_index_names(self) -> None:
-        self.do(Expire(TERM, self.shard.machine.expiries.of(0).first(self.now_ms, 10)))
+        self.do(Expire(TERM, self.shard.expiring(self.now_ms, 10)))
         machine = self.shard.machine
         expiring = sorted((stored.left_ms, key) for key, stored in self.model.items() if stored.left_ms)
         assert (len(self.model), len(expiring)) == (machine.record_count, machine.table.expiring)
-        assert [key for _, key in expiring] == machine.expiries.of(0).first(1 << 60, 10)
+        assert [key for _, key in expiring] == self.shard.expiring(1 << 60, 10)
 
     @rule(key=KEYS, value=DIGITS, ttl=TTLS, inside=st.booleans())
     def put(self, key: bytes, value: bytes, ttl: Ttl, inside: bool) -> None:
@@ -199,9 +199,8 @@ def test_expiry_index_is_complete_after_a_load() -> None:
     shard, keys = Shard(), [b"%05d" % number for number in range(2 * STEP_RECORDS)]
     shard.run(PutMany(keys, keys, 100))
     shard.reload()
-    index = shard.machine.expiries
     shard.run(Delete(keys[0]), Put(keys[-1], b""), Touch(keys[1], 5), Touch(keys[-2], 6))
-    assert [keys[1], keys[-2], *keys[2:-2]] == index.of(0).first(100, len(keys))
+    assert [keys[1], keys[-2], *keys[2:-2]] == shard.expiring(100, len(keys))
 
 
 def test_page_ends_after_many_expired_keys() -> None:

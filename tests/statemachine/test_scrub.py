@@ -7,7 +7,7 @@ import pytest
 
 from raftcache.errors import Corruption
 from raftcache.statemachine.machine import StateMachine
-from raftcache.statemachine.model.layout import DEFAULT_PREFIX, expiry_of
+from raftcache.statemachine.model.layout import DEFAULT_PREFIX
 from raftcache.statemachine.operations import Delete, Put
 from raftcache.statemachine.scrub import STEP_BYTES, STEP_RECORDS, LiveStateCheck
 from raftcache.statemachine.tables.sessions import SessionStamp, session_key
@@ -79,9 +79,6 @@ def test_pass_ends_though_keys_arrive_faster_than_it_reads() -> None:
         ("session", "checksum"),
         ("vanished", "hides keys"),
         ("older version", "outdated version"),
-        ("not indexed", "disagrees with the expiry index"),
-        ("indexed twice", "the expiry index has"),
-        ("leased", "disagrees with the expiry index"),
         ("separator", "by a scan only"),
         ("count", "key counts of the namespaces"),
     ],
@@ -91,16 +88,13 @@ def test_damage_is_found(damage: str, finding: str) -> None:
     shard = filled()
     session, older = shard.open(), shard.records.get(STORED) or b""
     shard.one(Put(KEY, b"w", ttl_ms=1000))
-    records, index = shard.records, shard.machine.expiries.of(0)
+    records = shard.records
     audit_all(shard.machine)
     harms: dict[str, Callable[[], object]] = {
         "value": lambda: records.put(STORED, older[::-1]),
         "session": lambda: records.put(session_key(session), older),
         "vanished": lambda: records.delete(STORED),
         "older version": lambda: records.put(STORED, older),
-        "not indexed": lambda: index.discard(expiry_of(older), KEY),
-        "indexed twice": lambda: index.add(1, KEY),
-        "leased": lambda: shard.machine.expiries.leased.update({(0, KEY): expiry_of(older)}),
         "separator": lambda: setattr(records, "get", lambda _: None),
         "count": lambda: setattr(shard.machine.table.usage[0], "keys", 1),
     }

@@ -32,6 +32,7 @@ from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.raft_groups.space_guard import SpaceGuard
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.routing.internal_proposals import InternalProposals
+from raftcache.statemachine.indexes.expiry_queues import NEVER, VOLATILE
 from raftcache.statemachine.operations import Evict, Result, SetWriteLimit
 from raftcache.statemachine.tables.keys import KeyTable
 from raftcache.statemachine.tables.namespaces import NO_SPACE_LIMIT, UNLIMITED, Eviction
@@ -114,6 +115,7 @@ class Evictor:
         self._caches = caches
         self._limiter = limiter
         self._clock = env.clock
+        self._prefetcher = env.prefetcher
         self._progress: dict[tuple[Replica, int], EvictionProgress] = {}
 
     def tick(self) -> None:
@@ -212,7 +214,10 @@ class Evictor:
         grown = max(0, grown_keys, grown_bytes // mean_bytes)
         # More than the excess, because victims may be smaller than the mean. Those that are not needed stay.
         wanted = min(needed + needed // 8, grown + BACKLOG_VICTIMS, VICTIMS_MAX, 1 + VICTIMS_BYTES_MAX // mean_bytes)
-        keys, knows_all = _choose_victims(table, namespace, wanted, urgent=behind and at_once)
+        if by_ttl := namespaces.evicting[namespace] is Eviction.TTL:
+            keys, knows_all = _choose_soonest(table, namespace, wanted, is_behind=behind)
+        else:
+            keys, knows_all = _choose_victims(table, namespace, wanted, urgent=behind and at_once)
         progress.evict_again = (len(keys) < excess or not replica.writes.has_queued) and not exhausted
         progress.lacked_victims = knows_all and len(keys) < min(wanted, excess)
         if keys and not (keys := self._without_cached(replica, namespace, keys)):
@@ -229,6 +234,10 @@ class Evictor:
             # Nothing can be evicted, so writes must not wait for that.
             progress.base_keys, progress.base_bytes = used.keys, used.record_bytes
             behind = progress.lacked_victims = False
+        elif by_ttl and behind and table.expiries.is_complete(namespace):
+            # The search has met only stale entries, or waits for their pages.
+            progress.in_flight = True
+            self._prefetcher.wait_to_write(partial(self._on_evicted, replica, progress, None))
         return behind
 
     def _without_cached(self, replica: Replica, namespace: int, victims: list[bytes]) -> list[bytes]:
@@ -239,7 +248,9 @@ class Evictor:
         leader.copies.recall(namespace, victims, self._clock.monotonic_ns())
         return [key for key in victims if not leader.gate.is_cached(namespace, key)]
 
-    def _on_evicted(self, replica: Replica, progress: EvictionProgress, outcome: Result | RaftCacheError) -> None:
+    def _on_evicted(
+        self, replica: Replica, progress: EvictionProgress, outcome: Result | RaftCacheError | None
+    ) -> None:
         progress.in_flight, progress.failed = False, isinstance(outcome, RaftCacheError)
         if progress.evict_again or replica.writes.evictions_only:
             self._ready_queue.add(replica)
@@ -255,13 +266,21 @@ def _next_write_limit(present: int, *, space: int, protected: int) -> int:
     return present if room - room // 4 <= present <= room else room - room // 8
 
 
+def _choose_soonest(table: KeyTable, namespace: int, most: int, *, is_behind: bool) -> tuple[list[bytes], bool]:
+    """Is `_choose_victims` for the policy `ttl`. While the expiry index is incomplete or is catching up with renewed
+    keys, it cannot tell which key expires soonest. If writes stall meanwhile, the soonest known keys are chosen.
+    """
+    is_complete = table.expiries.is_complete(namespace)
+    through_ms = NEVER if is_complete or is_behind else table.clock_ms
+    keys, is_finished = table.expiries.soonest(namespace, VOLATILE, through_ms, most, may_sample=is_behind)
+    return keys, is_complete and is_finished
+
+
 def _choose_victims(table: KeyTable, namespace: int, most: int, *, urgent: bool) -> tuple[list[bytes], bool]:
     """Chooses up to `most` keys to evict, expired ones first. Returns `(keys, whether all keys of the namespace were
     considered)`. `urgent` lifts the limit `LEARNED_PER_VICTIM`, which applies while the eviction order is warming up.
     """
-    if table.namespaces.evicting[namespace] is Eviction.TTL:
-        return table.expiries.evictable(namespace, UNLIMITED, most), True
-    keys = table.expiries.evictable(namespace, table.clock_ms, most)
+    keys = table.expiries.soonest(namespace, VOLATILE, table.clock_ms, most)[0]
     policy = table.eviction_policies.get(namespace)
     if policy is None or policy.is_volatile != (namespace in table.namespaces.volatile):  # The next tick replaces it.
         return keys, False

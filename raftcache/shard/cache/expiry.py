@@ -20,12 +20,14 @@ from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError, StorageFull, Unavailable
 from raftcache.shard.cache.removal_pacer import RemovalPacer
 from raftcache.shard.env import Env
+from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
 from raftcache.shard.raft_groups.ready_queue import ReadyQueue
 from raftcache.shard.raft_groups.registry import VISIT_QUIESCED_EVERY_TICKS, ReplicaRegistry
 from raftcache.shard.raft_groups.space_guard import SpaceGuard
 from raftcache.shard.replica.pending_requests import PendingRequests
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.routing.internal_proposals import InternalProposals
+from raftcache.shard.state.flusher import Flusher
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.lease_records import LEASES
 from raftcache.statemachine.model.long_keys import stored_key
@@ -90,7 +92,12 @@ class KeyExpirer:
         requests: PendingRequests,
         proposals: InternalProposals,
         pacer: RemovalPacer,
+        lifecycle: ReplicaLifecycle,
+        flusher: Flusher,
     ) -> None:
+        self._lifecycle = lifecycle
+        self._flusher = flusher
+        self._prefetcher = env.prefetcher
         self._pacer = pacer
         self._field_expirers = env.field_expirers
         self._clock = env.clock
@@ -121,7 +128,8 @@ class KeyExpirer:
                 removal = self._removals[replica] = before.get(replica) or ExpiryProgress(added)
                 removal.budget_keys, removal.added = max(0, added - removal.added), added
                 expiries, now_ms = machine.expiries, replica.clock.now_ms(now_ns)
-                if expiries.namespaces_due(now_ms + self._soon_ms) or expiries.has_fields_due(now_ms + self._soon_ms):
+                soon_ms = now_ms + self._soon_ms
+                if expiries.namespaces_due(soon_ms) or expiries.namespaces_with_fields_due(soon_ms):
                     self._due_soon.append(replica)
                     shards_due += bool(expiries.namespaces_due(now_ms))
                     self._maybe_expire_fields(replica, machine, now_ms)
@@ -131,7 +139,7 @@ class KeyExpirer:
 
     def _maybe_expire_fields(self, replica: Replica, machine: StateMachine, now_ms: int) -> None:
         """Has the Redis server remove the expired fields of hashes. During a restore their pages may be missing."""
-        if machine.expiries.has_fields_due(now_ms) and not (
+        if machine.expiries.namespaces_with_fields_due(now_ms) and not (
             self._registry.restoring or self._space.delete_refusal(replica)
         ):
             for on_due in self._field_expirers:
@@ -142,7 +150,7 @@ class KeyExpirer:
         machine = replica.machine
         if machine is None or removal.in_flight or not replica.is_clock_synced:
             return
-        if self._space.delete_refusal(replica):
+        if self._space.delete_refusal(replica) or not self._registry.is_running(replica):
             return
         now_ms = replica.clock.now_ms(self._clock.monotonic_ns())
         expire = Expire(replica.raft.term, [])
@@ -159,7 +167,7 @@ class KeyExpirer:
                 most = max(most, backlog_keys_per_entry(shards=max(1, len(self._due_soon))))
                 self._pacer.begin(replica, self)
             most = min(most, machine.namespaces.keys_within(expire.namespace, BYTES_PER_ENTRY))
-            expire.keys = machine.expiries.of(expire.namespace).first(now_ms, most)
+            expire.keys = self._find_expired(replica, machine, expire.namespace, now_ms, most)
         elif _has_expired_results(machine, now_ms):
             removal.budget_keys = 0
         elif now_ms - machine.clock_ms < PROPOSE_TIME_EVERY_MS or (
@@ -169,7 +177,24 @@ class KeyExpirer:
         removal.budget_keys = max(0, removal.budget_keys - len(expire.keys))
         removal.entries += 1
         removal.in_flight = True
-        self._proposals.propose(replica.shard, expire, partial(self._on_removed, replica, removal))
+        if due and not expire.keys:
+            # The entries were stale, or their pages are being read.
+            self._prefetcher.wait_in_background(partial(self._on_removed, replica, removal, None))
+        else:
+            self._proposals.propose(replica.shard, expire, partial(self._on_removed, replica, removal))
+
+    def _find_expired(
+        self, replica: Replica, machine: StateMachine, namespace: int, now_ms: int, most: int
+    ) -> list[bytes]:
+        """Returns up to `most` expired keys. An error affects only this replica."""
+        before_bytes = machine.write_back.unstored_bytes
+        try:
+            keys = machine.expiries.expired(namespace, now_ms, most)
+            self._flusher.on_memtable_changed(replica, before_bytes)
+        except Exception as error:  # noqa: BLE001 - the supervisor of replicas
+            self._lifecycle.on_error(replica, error)
+            return []
+        return keys
 
     def _has_urgent_backlog(self, replica: Replica, machine: StateMachine, namespace: int, now_ms: int) -> bool:
         """Returns whether the namespace has enough expired keys to fill an entry, and their space is needed."""
@@ -179,7 +204,7 @@ class KeyExpirer:
         is_near_quota = used.record_bytes > share.bytes_max // 8 * 7 or used.keys > share.keys_max // 8 * 7
         if not (is_near_quota or self._pacer.is_urgent(replica)):
             return False
-        return len(machine.expiries.of(namespace).first(now_ms, KEYS_PER_ENTRY)) == KEYS_PER_ENTRY
+        return machine.expiries.has_backlog(namespace, now_ms, KEYS_PER_ENTRY)
 
     def _log_time_of_day_is_current(self, replica: Replica, machine: StateMachine) -> bool:
         """Returns whether the wall-clock time in the log is still right: the last entry's time, plus the time elapsed
@@ -192,7 +217,7 @@ class KeyExpirer:
         # If the log were behind the wall clocks, an outage would look longer than it was, and keys would expire early.
         return earliest_ms <= carried_ms + 1 < latest_ms + TIME_OF_DAY_AHEAD_MS_MAX
 
-    def _on_removed(self, replica: Replica, removal: ExpiryProgress, outcome: Result | RaftCacheError) -> None:
+    def _on_removed(self, replica: Replica, removal: ExpiryProgress, outcome: Result | RaftCacheError | None) -> None:
         removal.in_flight = False
         self._pacer.end(replica, self)
         if not isinstance(outcome, RaftCacheError):

@@ -7,7 +7,6 @@ if it holds the key (`benchmarks/features/key_memory.py`).
 from typing import Final
 
 from raftcache.statemachine.indexes.key_queues import HANDLE_BYTES
-from raftcache.statemachine.indexes.scored_keys import SCORE_BYTES
 from raftcache.statemachine.model.collection_records import PAGES
 from raftcache.statemachine.tables.keys import KeyTable
 from raftcache.statemachine.tables.namespaces import Eviction
@@ -15,8 +14,6 @@ from raftcache.statemachine.tables.usage import KeyTotals
 
 KEY_BYTES: Final = 40
 """The memory of a page of a collection, or of a key without a TTL or an eviction policy."""
-EXPIRY_BYTES: Final = SCORE_BYTES + 1
-"""The memory of a key in the expiry index, beyond its length."""
 
 
 class KeyMemory:
@@ -24,6 +21,7 @@ class KeyMemory:
 
     def __init__(self, table: KeyTable) -> None:
         self._namespaces = table.namespaces
+        self._expiries = table.expiries
         self._pages = table.namespaces.usage(PAGES)
         # Pages that await garbage collection must not be charged to the remaining collections.
         self._paged_bytes = max(1, self._pages.record_bytes, sum([each.paged_bytes() for each in table.usage.values()]))
@@ -32,12 +30,12 @@ class KeyMemory:
         """Returns the memory of all keys of a namespace. Each leased key is charged as if it also had a TTL."""
         used = self._namespaces.usage(namespace)
         expiring = used.volatile.plus(used.leased)
-        return self._of_records(expiring.plus(used.permanent)) + _of_expiries(expiring) + self._of_order(namespace)
+        return self._of_records(expiring.plus(used.permanent)) + self._of_expiries(expiring) + self._of_order(namespace)
 
     def evictable(self, namespace: int) -> int:
         """Returns the memory of the keys that the namespace's policy may evict."""
         expiring, evictable = self._namespaces.usage(namespace).volatile, self._namespaces.evictable(namespace)
-        return self._of_records(evictable) + _of_expiries(expiring) + self._of_order(namespace)
+        return self._of_records(evictable) + self._of_expiries(expiring) + self._of_order(namespace)
 
     def keys_in(self, namespace: int, size: int) -> int:
         """Returns how many evictable keys the namespace can add with `size` more bytes of memory. If `size` is negative,
@@ -68,6 +66,5 @@ class KeyMemory:
         evictable = self._namespaces.evictable(namespace)
         return HANDLE_BYTES * evictable.keys + evictable.key_bytes
 
-
-def _of_expiries(totals: KeyTotals) -> int:
-    return EXPIRY_BYTES * totals.keys + totals.key_bytes
+    def _of_expiries(self, totals: KeyTotals) -> int:
+        return self._expiries.memory_bytes(keys=totals.keys, key_bytes=totals.key_bytes)

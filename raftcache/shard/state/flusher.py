@@ -160,6 +160,11 @@ class Flusher:
         elif machine.table.idempotency.new_segments >= NEW_SEGMENTS_MAX and not self._storing:
             self._begin(replica, partial(machine.write_back.begin_storing, only_segments=True))
 
+    def on_memtable_changed(self, replica: Replica, before_bytes: int) -> None:
+        """Is `on_applied` for background work, which may have written to the replica's memtable."""
+        if replica.machine is not None and replica.machine.write_back.unstored_bytes != before_bytes:
+            self.on_applied(replica, before_bytes)
+
     def flush(self, replica: Replica, then: Callable[[], None]) -> None:
         """Starts writing the replica's whole state to LMDB. Entries that it applies in the meantime may be included. A
         second caller joins the flush in progress.

@@ -1,7 +1,9 @@
-"""In-memory structures over a shard's records. None of them is replicated, and each can be rebuilt.
+"""Structures over a shard's records. None of them is replicated, and each can be rebuilt.
 
 - `memtable`: buffers recent writes in front of the stored records.
 - `expiry`: the keys with a TTL, soonest first, from which the leader picks expired keys to remove.
+- `expiry_queues`: the buffers and stored segments under the expiry index.
+- `leased_expiries`: a cache of the expiries of large values that have a lease.
 - `eviction_policy`: the LRU and S3-FIFO orders, from which the leader picks keys to evict.
 - `key_queues`: the linked lists under the eviction policies.
 - `ghost_queue`: S3-FIFO's memory of the keys that it has evicted lately.

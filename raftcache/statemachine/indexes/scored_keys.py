@@ -12,10 +12,13 @@ from typing import Final
 from raftcache.statemachine.indexes.packed_keys import SEPARATOR, escape, unescape, untracked
 
 SCORE_BYTES: Final = 8
+NO_SCORE: Final = 1 << 61
+"""A number above every score."""
 BLOCK_BYTES_MAX: Final = 4096
 """A block is split at this size. Larger ones are slower to search and copy, and smaller ones make long lists."""
-BLOCK_BYTES_MIN: Final = BLOCK_BYTES_MAX // 4
-"""The size below which a block is merged with a neighbour, because each block takes 120 bytes beside its items."""
+SMALL_BLOCK_BYTES_MAX: Final = 768
+"""The same size for a set of up to `SMALL_SET_KEYS`, where speed matters more than the 120 bytes that each block takes."""
+SMALL_SET_KEYS: Final = 8192
 
 
 class ScoredKeySet:
@@ -29,38 +32,82 @@ class ScoredKeySet:
 
         Invariant: block `n` holds the items in `[_borders[n - 1], _borders[n])`.
         """
-        self._score_min = 0
-        """No key in the set has a lower score than this. So a search for lower scores can end without reading a block."""
+        self._score_min = NO_SCORE
+        """The result of `score_min`, or -1 if it must be searched again."""
 
     def has(self, score: int, key: bytes) -> bool:
         item = _item(score, key)
         return SEPARATOR + item + SEPARATOR in self._blocks[bisect_right(self._borders, item)]
 
-    def add(self, score: int, key: bytes) -> None:
-        """Adds `key` with this score. The set must not contain that pair yet."""
-        item = _item(score, key)
+    def add(self, score: int, key: bytes, is_new: bool = False) -> bool:
+        """Adds `key` with this score, and returns whether the set lacked that pair. `is_new` saves the search for it."""
+        self._score_min = min(self._score_min, score)
+        return self._insert(_item(score, key), is_new)
+
+    def add_item(self, item: bytes) -> None:
+        """Is `add` for an item that `pop_last` has returned."""
+        self._score_min = -1
+        self._insert(item, False)
+
+    def _insert(self, item: bytes, is_new: bool) -> bool:
         number = len(self._borders)
         if number and item < self._borders[-1]:  # With one TTL for all keys it belongs to the last block.
             number = bisect_right(self._borders, item)
-        self._set_block(number, self._blocks[number] + (item + SEPARATOR))
-        self._score_min = min(self._score_min, score)
+        block, item = self._blocks[number], item + SEPARATOR
+        if not is_new and SEPARATOR + item in block:
+            return False
+        self._set_block(number, block + item)
         self.count += 1
+        return True
 
-    def discard(self, score: int, key: bytes) -> None:
-        """Removes `key` with this score, if the set contains that pair."""
+    def discard(self, score: int, key: bytes) -> bool:
+        """Removes `key` with this score, and returns whether the set contained that pair."""
         item = _item(score, key)
         number = bisect_right(self._borders, item)
         before, found, after = self._blocks[number].partition(SEPARATOR + item + SEPARATOR)
         if not found:
-            return
+            return False
+        if score == self._score_min:
+            self._score_min = -1
         self.count -= 1
         block = SEPARATOR.join([before, after])
-        if len(block) < BLOCK_BYTES_MIN and self._borders:
+        if len(block) < self._block_bytes_max() // 4 and self._borders:
             del self._blocks[number]
             number = max(0, number - 1)
             del self._borders[number]
             block += self._blocks[number][1:]
         self._set_block(number, block)
+        return True
+
+    def pop_last(self, count: int) -> list[bytes]:
+        """Removes the last `count` items, which must exist, and returns them in ascending order."""
+        items: list[bytes] = []
+        while len(items) < count:
+            items += reversed(_sorted_items(self._blocks.pop()))
+        del self._borders[len(self._blocks) :]
+        self._blocks.append(SEPARATOR.join([b"", *items[count:], b""]))
+        self.count, self._score_min = self.count - count, -1
+        return items[:count][::-1]
+
+    def score_min(self) -> int:
+        """Returns the lowest score, or `NO_SCORE` if the set is empty."""
+        if self._score_min < 0:
+            self._score_min = NO_SCORE
+            for block in self._blocks:
+                if block != SEPARATOR:
+                    self._score_min = score_of(min(block.split(SEPARATOR)[1:-1]))
+                    break
+        return self._score_min
+
+    def count_through(self, score_max: int, most: int) -> int:
+        """Returns how many keys have a score of at most `score_max`. It may stop counting at `most`."""
+        end, count = _item(score_max + 1, b""), 0
+        last = bisect_right(self._borders, end)
+        for number in range(last):
+            count += self._blocks[number].count(SEPARATOR) - 1
+            if count >= most:
+                return count
+        return count + len([item for item in self._blocks[last].split(SEPARATOR)[1:-1] if item < end])
 
     def since(self, score: int) -> Iterator[tuple[int, bytes]]:
         """Yields `(score, key)` in ascending order, starting at the given score. The set must not change meanwhile."""
@@ -74,18 +121,20 @@ class ScoredKeySet:
     def first(self, score_max: int, most: int) -> list[bytes]:
         """Returns up to `most` keys whose score is at most `score_max`, lowest first."""
         keys: list[bytes] = []
-        if score_max >= self._score_min:
+        if score_max >= self.score_min():
             for score, key in self.since(0):
-                if not keys:
-                    self._score_min = score
                 if score > score_max or len(keys) >= most:
                     break
                 keys.append(key)
         return keys
 
+    def _block_bytes_max(self) -> int:
+        """Returns the size at which a block is split. One with less than a quarter of it is merged with a neighbour."""
+        return SMALL_BLOCK_BYTES_MAX if self.count <= SMALL_SET_KEYS else BLOCK_BYTES_MAX
+
     def _set_block(self, number: int, block: bytes) -> None:
         """Replaces the block with this number by `block`, or by its two halves if it is too large."""
-        if len(block) <= BLOCK_BYTES_MAX:
+        if len(block) <= self._block_bytes_max() or block.count(SEPARATOR) < 3:
             self._blocks[number] = block
             return
         items = _sorted_items(block)
@@ -93,6 +142,10 @@ class ScoredKeySet:
         self._blocks[number] = SEPARATOR.join([b"", *items[:half], b""])
         self._blocks.insert(number + 1, SEPARATOR.join([b"", *items[half:], b""]))
         self._borders.insert(number, items[half])
+
+
+def score_of(item: bytes) -> int:
+    return int.from_bytes(unescape(item[: 2 * SCORE_BYTES])[:SCORE_BYTES], "big")
 
 
 def _item(score: int, key: bytes) -> bytes:

@@ -7,6 +7,7 @@ which is LMDB's limit, so a long key is folded (`long_keys.py`). The tables, in 
     H   hashes      H page               -> counts and hashes of a page of slots (`tables/state_hash.py`)
     M   meta        M name               -> the state machine's own state (`tables/meta.py`)
     S   sessions    S session id         -> a session and its cached replies (`tables/sessions.py`)
+    T   expiry      T namespace ...      -> a segment of the replica's own expiry index (`indexes/expiry_queues.py`)
     V   Merkle tree V level, first key   -> a node of the tree over table D, from feature level 2 on (`merkle/`)
     W   idempotency W expiry             -> the results of writes with idempotency keys (`idempotency/`)
 
@@ -41,6 +42,7 @@ TABLE_DATA: Final = b"D"
 TABLE_HASHES = b"H"
 TABLE_META = b"M"
 TABLE_SESSIONS = b"S"
+TABLE_EXPIRY: Final = b"T"
 TABLE_TREE: Final = b"V"
 TABLE_IDEMPOTENCY = b"W"
 """It must stay the last table, because `WriteBack` treats all records from here on as segments."""

@@ -11,12 +11,13 @@ from raftcache.config.settings import LimitsSection
 from raftcache.errors import InvalidRequest, ValueTooLarge
 from raftcache.formats import U32, Local
 from raftcache.ids import NO_USER, Slot
-from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
+from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, data_prefix
 from raftcache.statemachine.model.lease_records import (
     LEASES,
     LOCK_CLAIMS_MAX,
     LOCK_VALUE_BYTES_MAX,
     LOCKS,
+    LeasedKey,
     check_lease,
     decode_members,
     key_of,
@@ -168,11 +169,7 @@ class GetLease(_LeaseIdOperation):
         if found is None:
             return LeaseResult(table.revision, 0, 0, 0, [])
         terms, left_ms = found
-        members = [
-            (namespace, key)
-            for namespace, key in decode_members(table.lease_members(self.lease))
-            if namespace in table.namespaces.shares and not _is_expired(table, stored_key(key), namespace)
-        ]
+        members = _live_members(table, self.lease)
         keys, namespaces = [member[1] for member in members], [member[0] for member in members]
         return LeaseResult(
             table.revision, self.lease, terms.ttl_ms, left_ms, keys, namespaces, LEASE_TERMS.encode(terms)
@@ -278,10 +275,19 @@ class ObserveLock(LeaseOperation):
         return _lock_result(table, lock_key(self.namespace, self.name), self.lease if usable else 0)
 
 
-def _is_expired(table: KeyTable, key: bytes, namespace: int) -> bool:
-    """Returns whether a key that is attached to a live lease has expired by its own TTL. `key` is its stored key."""
-    expiry_ms = table.expiries.leased.get((namespace, key))
-    return expiry_ms is not None and table.has_passed(expiry_ms)
+def _live_members(table: KeyTable, lease: int) -> list[LeasedKey]:
+    """Returns the keys of a live lease, without those whose namespace is gone or whose own TTL has passed."""
+    namespaces = table.namespaces
+    members = [each for each in decode_members(table.lease_members(lease)) if each[0] in namespaces.shares]
+    may_expire = {
+        data_prefix(namespace) + stored_key(key): (namespace, key)
+        for namespace, key in members
+        if namespaces.usage(namespace).expiring > namespaces.usage(namespace).volatile.keys
+    }
+    expiries_ms, read_bytes = table.leased_expiries.read(list(may_expire))
+    table.work_bytes += read_bytes
+    expired = {may_expire[key] for key, expiry_ms in expiries_ms.items() if expiry_ms and table.has_passed(expiry_ms)}
+    return [each for each in members if each not in expired]
 
 
 def _lock_result(table: KeyTable, lock: bytes, lease: int) -> LockResult:

@@ -26,6 +26,8 @@ from raftcache.statemachine.idempotency.index import IdempotencyIndex
 from raftcache.statemachine.idempotency.table import IdempotencyTable
 from raftcache.statemachine.indexes.eviction_policy import EvictionPolicy
 from raftcache.statemachine.indexes.expiry import ExpiryIndex
+from raftcache.statemachine.indexes.expiry_queues import LEASED, VOLATILE
+from raftcache.statemachine.indexes.leased_expiries import LeasedExpiries
 from raftcache.statemachine.indexes.memtable import Memtable
 from raftcache.statemachine.indexes.slot_index import IDLE_TICKS_MAX, SlotIndex
 from raftcache.statemachine.indexes.split_copy_tracker import SplitCopyTracker
@@ -164,9 +166,12 @@ class KeyTable:
         self.namespaces = NamespaceTable(usage)
         self.namespaces.load(records.stored)
         self.idempotency = IdempotencyTable(records, indexes.idempotency, self._on_segment_written)
-        self.expiries = indexes.expiries
+        self.expiries = ExpiryIndex(records)
         self.expiring = sum([used.expiring for used in usage.values()])
         """The number of keys with a TTL, in all namespaces."""
+        self.expiring_hashes = sum([used.expiring_hashes.keys for used in usage.values()])
+        """The number of hashes whose fields have TTLs, in all namespaces."""
+        self.leased_expiries = LeasedExpiries(records)
         self.eviction_policies: dict[int, EvictionPolicy] = {}
         """The policy of each namespace that evicts by LRU or S3-FIFO. The node adds and removes them."""
         self.evicted: dict[int, int] = {}
@@ -236,14 +241,13 @@ class KeyTable:
         for namespace, used in list(self.usage.items()):
             if not used.keys and self.namespaces.is_dropped(namespace):
                 del self.usage[namespace]
-                self.expiries.forget(namespace)
 
     def free_indexes(self) -> None:
         """Frees the indexes of a table that is never used again. Its successor needs that memory, and reference cycles
         keep the table itself until the garbage collector runs.
         """
         self.records.tree.free()
-        self.expiries, self.eviction_policies, self.slot_indexes = ExpiryIndex(), {}, {}
+        self.expiries, self.eviction_policies, self.slot_indexes = ExpiryIndex(self.records), {}, {}
         self.idempotency.index = IdempotencyIndex()
 
     def _on_segment_written(self, record_key: bytes, size: int, is_new: bool) -> None:
@@ -744,14 +748,13 @@ class KeyTable:
                 stats.creations += 1
             if namespace in self.slot_indexes:
                 self.slot_indexes[namespace].update(key, exists=added > 0)
-        if old_expiry_ms != new_expiry_ms:
-            self._reindex(namespace, key, old_ms=old_expiry_ms, new_ms=new_expiry_ms)
+        if old_expiry_ms or new_expiry_ms:
+            self._reindex(namespace, key, old_expiry_ms, new_expiry_ms, old_lease != 0, new_lease != 0)
         if old_times is not None or new_times is not None:
             self.expiries.update_hash(namespace, key, old=old_times, new=new_times)
-        if new_expiry_ms and new_lease:
-            self.expiries.leased[namespace, key] = new_expiry_ms
-        elif old_expiry_ms and self.expiries.leased:
-            self.expiries.leased.pop((namespace, key), None)
+            self.expiring_hashes += int(old_times is None) - int(new_times is None)
+        if old_lease or new_lease:
+            self.leased_expiries.update(record_key, new if new_lease else None)
         if self.eviction_policies and (policy := self.eviction_policies.get(namespace)) is not None:
             if kind is ChangeKind.EVICTED:
                 policy.on_evicted(key)
@@ -785,17 +788,16 @@ class KeyTable:
                 stats.expirations += 1
                 self.expired[namespace] = self.expired.get(namespace, 0) + 1
 
-    def _reindex(self, namespace: int, key: bytes, *, old_ms: int, new_ms: int) -> None:
+    def _reindex(self, namespace: int, key: bytes, old_ms: int, new_ms: int, was_leased: bool, is_leased: bool) -> None:
         """Moves a key in the expiry index from the expiry `old_ms` to `new_ms`, where 0 means no TTL."""
-        order = self.expiries.of(namespace)
-        if old_ms:
-            order.discard(old_ms, key)
-        else:
-            self.expiries.added += 1
-        if new_ms:
-            order.add(new_ms, key)
         if not (old_ms and new_ms):
             self.expiring += 1 if new_ms else -1
+            self.expiries.added += 1 if new_ms else 0
+        if was_leased != is_leased:
+            self.expiries.move(namespace, LEASED if was_leased else VOLATILE, key, old_ms=old_ms, new_ms=0)
+            old_ms = 0
+        if old_ms != new_ms:
+            self.expiries.move(namespace, LEASED if is_leased else VOLATILE, key, old_ms=old_ms, new_ms=new_ms)
 
     # --- Collections --------------------------------------------------------------------------------------------------
 

@@ -1,6 +1,7 @@
 """Builds the in-memory indexes of a stored state from the one pass that verifies it.
 
-A state machine is loaded only afterwards. So its indexes are always complete, and it reads no record to fill them.
+A state machine is loaded only afterwards. So these indexes are always complete. The expiry index is filled later
+(`expiry_maintenance`).
 """
 
 from collections.abc import Callable
@@ -8,19 +9,12 @@ from itertools import islice
 from typing import Final
 
 from raftcache.statemachine.idempotency.index import IdempotencyIndex
-from raftcache.statemachine.indexes.expiry import ExpiryIndex
 from raftcache.statemachine.merkle.node import Leaf, entry_of
 from raftcache.statemachine.merkle.tree import BUILT_LEAF_RECORDS
 from raftcache.statemachine.model.layout import (
-    DATA_PREFIX_BYTES,
     KEYS_END,
-    RECORD_BYTES_MIN,
     TABLE_DATA,
     TABLE_IDEMPOTENCY,
-    expiry_of,
-    field_times_of,
-    lease_of,
-    namespace_of,
     table_end,
     unseal,
     was_large,
@@ -31,7 +25,7 @@ from raftcache.statemachine.tables.meta import AppliedState
 from raftcache.statemachine.tables.usage import UsageBreakdown, breakdown_of, count_usage
 
 STEP_RECORDS: Final = BUILT_LEAF_RECORDS
-"""The number of records that one step indexes. That takes 0.2 ms, or 2 ms with TTLs."""
+"""The number of records that one step indexes. That takes 0.2 ms."""
 
 IndexStep = list[tuple[bytes, bytes]] | UsageBreakdown
 """The next `(record key, record)` of one table in key order, or after the last record the totals of all keys."""
@@ -49,7 +43,6 @@ class StateIndexes:
         """How much of the state's file was read into the page cache before the first record."""
         self.leaf_starts: list[bytes] = []
         self.leaves: list[Leaf] = []
-        self.expiries = ExpiryIndex()
         self.idempotency = IdempotencyIndex()
         self.usage: UsageBreakdown = {}
         self._is_wanted = is_wanted
@@ -99,22 +92,9 @@ class StateIndexes:
         self.leaf_starts.append(records[0][0])
         self.leaves.append(Leaf(b"".join([entry_of(key, cut)[:-1] + bytes([was_large(cut)]) for key, cut in records])))
         self.count += len(records)
-        for record_key, record in records:
-            if len(record) >= RECORD_BYTES_MIN and record[1]:  # A shorter one is damaged, which its reader finds out.
-                self._add_key(namespace_of(record_key), record_key[DATA_PREFIX_BYTES:], record)
 
     def abandon(self) -> None:
         """Frees the indexes at once, even if the traceback of a failed verification still refers to this object."""
         self.abandoned = True
-        self.expiries, self.idempotency = ExpiryIndex(), IdempotencyIndex()
+        self.idempotency = IdempotencyIndex()
         self.leaf_starts, self.leaves = [], []
-
-    def _add_key(self, namespace: int, key: bytes, record: bytes) -> None:
-        """Adds a key to the expiry index, if it belongs there."""
-        expiry_ms, lease = expiry_of(record), lease_of(record)
-        if expiry_ms:
-            self.expiries.of(namespace).add(expiry_ms, key)
-            if lease:
-                self.expiries.leased[namespace, key] = expiry_ms
-        if (times := field_times_of(record)) is not None:
-            self.expiries.update_hash(namespace, key, old=None, new=times)

@@ -16,6 +16,7 @@ from raftcache.statemachine.model.layout import (
     TABLE_DATA,
     TABLE_META,
     expiry_of,
+    field_times_of,
     lease_of,
     namespace_of,
     table_end,
@@ -62,6 +63,8 @@ class NamespaceUsage:
     volatile: KeyTotals = field(default_factory=KeyTotals)
     """The keys with a TTL and without a lease."""
     leased: KeyTotals = field(default_factory=KeyTotals)
+    expiring_hashes: KeyTotals = field(default_factory=KeyTotals)
+    """The hashes whose fields have TTLs, which are also in one of the three groups above. Only their number is counted."""
 
     def add(self, record_key: bytes, record: bytes) -> None:
         """Counts one more key, given its verified `record` and the key under which the store holds it."""
@@ -78,21 +81,25 @@ class NamespaceUsage:
         group.keys += sign
         group.record_bytes += size
         group.key_bytes += sign * key_bytes
-        if record[1] & COLLECTION and last_page_number_of(root_head_of(record)):
-            group.paged_bytes += size
+        if record[1] & COLLECTION:
+            if last_page_number_of(root_head_of(record)):
+                group.paged_bytes += size
+            if field_times_of(record) is not None:
+                self.expiring_hashes.keys += sign
 
     def paged_bytes(self) -> int:
         return self.permanent.paged_bytes + self.volatile.paged_bytes + self.leased.paged_bytes
 
     def breakdown(self) -> list[list[int]]:
-        """Returns the `KeyTotals` of the three groups as plain numbers, which the verifier's process can send as JSON."""
+        """Returns the `KeyTotals` of the groups as plain numbers, which the verifier's process can send as JSON."""
         return [
             [of.keys, of.record_bytes, of.key_bytes, of.paged_bytes]
-            for of in (self.permanent, self.volatile, self.leased)
+            for of in (self.permanent, self.volatile, self.leased, self.expiring_hashes)
         ]
 
     def set_breakdown(self, rows: list[list[int]]) -> None:
-        self.permanent, self.volatile, self.leased = [KeyTotals(row[0], row[1], row[2], row[3]) for row in rows]
+        groups = [KeyTotals(row[0], row[1], row[2], row[3]) for row in rows]
+        self.permanent, self.volatile, self.leased, self.expiring_hashes = groups
 
 
 def breakdown_of(usage: dict[int, NamespaceUsage]) -> UsageBreakdown:

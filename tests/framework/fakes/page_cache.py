@@ -12,7 +12,7 @@ from zlib import crc32
 
 from raftcache.clock import Clock
 from raftcache.shard.env import Scheduler
-from raftcache.statemachine.model.layout import TABLE_DATA, TABLE_IDEMPOTENCY
+from raftcache.statemachine.model.layout import TABLE_DATA, TABLE_EXPIRY, TABLE_IDEMPOTENCY
 from raftcache.statemachine.model.records import RecordAccess
 from raftcache.storage.fs.prefetch import Prefetcher
 from tests.framework.fakes.records import MemoryRecords
@@ -79,7 +79,7 @@ class SimulatedPageCache:
         return all(page in self._pages or not self.prefetcher.request(self, page, PAGE_BYTES) for page in pages)
 
     def _pages_of(self, key: bytes, with_value: bool) -> list[int]:
-        if not self.pages_max or not key.startswith((TABLE_DATA, TABLE_IDEMPOTENCY)):
+        if not self.pages_max or not key.startswith((TABLE_DATA, TABLE_EXPIRY, TABLE_IDEMPOTENCY)):
             return []
         leaf = crc32(key)
         return [leaf, -leaf] if with_value and leaf % 2 else [leaf]

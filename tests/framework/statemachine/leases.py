@@ -27,7 +27,7 @@ class LeasingShard(Shard):
         """Applies one `Expire` entry for each namespace with expired keys, as the leader would propose it."""
         now_ms, index = self.machine.clock_ms, self.machine.expiries
         for namespace in index.namespaces_due(now_ms):
-            self.one(Expire(TERM, index.of(namespace).first(now_ms, 64), namespace))
+            self.one(Expire(TERM, index.expired(namespace, now_ms, 64), namespace))
 
 
 def guard(key: bytes, name: bytes, token: int) -> tuple[Condition]:

@@ -6,6 +6,7 @@ from raftcache.ids import Index, ShardId, Slot, Term, UserId
 from raftcache.shard.replica.writes import join_run
 from raftcache.statemachine.codec import PutRun, decode_batch, encode_batch
 from raftcache.statemachine.idempotency.records import KEY_HASH_BYTES, REQUEST_HASH_BYTES, IdempotencyToken, make_token
+from raftcache.statemachine.indexes.expiry_queues import NEVER, VOLATILE
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.limits import CEILINGS
 from raftcache.statemachine.model.slots import SLOT_COUNT, serial_of, slot_in
@@ -133,9 +134,28 @@ class Shard:
         return result
 
     def reload(self) -> None:
-        """Flushes, and replaces the state machine with one that is loaded from the records."""
+        """Flushes, and replaces the state machine with one that is loaded from the records and has indexed them."""
         self.machine.flush()
         self.machine = StateMachine(self.records, self.limits)
+        self.maintain()
+
+    def maintain(self, *, has_room: bool = True) -> dict[int, str]:
+        """Does the background work on the expiry index until it waits for a tick. Returns the damage that was found."""
+        work, damage = self.machine.expiry_maintenance, {}
+        for _ in range(10_000):
+            damage |= work.begin_rebuilds()
+            if not work.step(self.machine.clock_ms, has_room=has_room):
+                if not any(each.damage for each in self.machine.expiries.namespaces.values()):
+                    return damage
+        raise AssertionError("the work on the expiry index does not end")
+
+    def expiring(self, through_ms: int = NEVER, most: int = 1 << 20, namespace: int = 0) -> list[bytes]:
+        """Returns the first stored keys without a lease that the expiry index finds due by `through_ms`."""
+        for _ in range(10_000):
+            keys, is_finished = self.machine.expiries.soonest(namespace, VOLATILE, through_ms, most)
+            if is_finished:
+                return keys
+        raise AssertionError("the search does not end")
 
     def assert_verified(self) -> None:
         """Flushes, and asserts that the records are intact and agree with the state machine's record count and hash."""

@@ -5,14 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from raftcache.shard.cache.key_memory import EXPIRY_BYTES, KEY_BYTES, KeyMemory
+from raftcache.shard.cache.key_memory import KEY_BYTES, KeyMemory
+from raftcache.statemachine.indexes.expiry import ENTRY_BYTES
 from raftcache.statemachine.indexes.key_queues import HANDLE_BYTES
 from raftcache.statemachine.model.collection_records import last_page_number_of, root_head_of
 from raftcache.statemachine.model.footprint import record_footprint
-from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, data_prefix, expiry_of, lease_of
+from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, data_prefix, expiry_of, field_times_of, lease_of
 from raftcache.statemachine.tables.keys import KeyTable
 from raftcache.statemachine.tables.namespaces import Eviction
 from raftcache.statemachine.tables.usage import KeyTotals
+from tests.framework.statemachine.expiry_index import unindexed
 
 if TYPE_CHECKING:
     from tests.simulation.world.world import World
@@ -29,6 +31,18 @@ def wrong_counts(world: World) -> list[str]:
         for number in replica.machine.table.usage
         for what, counted, recounted in _recount(replica.machine.table, number)
         if counted != recounted
+    ]
+
+
+def unindexed_keys(world: World) -> list[str]:
+    """Returns a message for each key that a replica's expiry index has lost, unless lost writes may explain that."""
+    return [
+        f"replica {replica.replica_id} has no entry for {key!r}"
+        for node in world.nodes.values()
+        if node.engine is not None and not world.budget.has_lost_writes
+        for replica in node.engine.replicas.values()
+        if replica.machine is not None and not replica.stopped
+        for key in unindexed(replica.machine.table)
     ]
 
 
@@ -55,6 +69,11 @@ def _recount(table: KeyTable, number: int) -> Iterator[tuple[str, object, object
     yield "the leased part", used.leased, totals(leased)
     yield "the volatile part", used.volatile, totals(expiring - leased)
     yield "the permanent part", used.permanent, totals(keys - expiring - leased)
+    yield (
+        "the hashes with TTLs",
+        used.expiring_hashes.keys,
+        sum(field_times_of(each) is not None for each in records.values()),
+    )
     if (policy := namespaces.evicting.get(number)) is None:
         return
     evictable = (expiring if policy.is_volatile else keys) - leased
@@ -62,6 +81,7 @@ def _recount(table: KeyTable, number: int) -> Iterator[tuple[str, object, object
     yield "the evictable part", namespaces.evictable(number), totals(evictable)
     yield "the protected part", namespaces.protected(number), (protected.record_bytes, protected.keys)
     if not totals(evictable).paged_bytes:
-        memory = KEY_BYTES * len(evictable) + sum(EXPIRY_BYTES + len(key) for key in evictable & expiring)
+        memory = KEY_BYTES * len(evictable)
+        memory += 0 if table.expiries.is_bounded else sum(ENTRY_BYTES + len(key) for key in evictable & expiring)
         memory += 0 if policy is Eviction.TTL else sum(HANDLE_BYTES + len(key) for key in evictable)
         yield "the evictable memory", KeyMemory(table).evictable(number), memory

@@ -112,6 +112,11 @@ class DamageBudget:
             self._lost_writes.add(replica.machine)
             self._do(node, DamageSite(node.disk, path, path, draw).patched([(path, *earlier)]), [])
 
+    @property
+    def has_lost_writes(self) -> bool:
+        """Whether any database has lost a write in this run."""
+        return bool(self._lost_writes)
+
     def has_outdated_keys(self, machine: StateMachine) -> bool:
         """Returns whether a lost write has left the state machine with other keys or values than it has written."""
         if machine not in self._lost_writes:

@@ -11,6 +11,7 @@ in the end            every key that was due is removed
 from dataclasses import dataclass
 from functools import partial
 
+from raftcache.statemachine.model.layout import DEFAULT_PREFIX
 from raftcache.statemachine.operations import Get, GetResult, Put, TtlKind, WriteResult
 from tests.simulation.workloads.feature import Feature, Outcome
 
@@ -49,7 +50,7 @@ class ExpiryWorkload(Feature):
             if node.engine is not None
             for replica in node.engine.replicas.values()
             if replica.is_open
-            and any(key.startswith(b"expiring") for key in replica.machine.expiries.of(0).first(1 << 62, 100))
+            and replica.machine.table.records.keys(DEFAULT_PREFIX + b"expiring", DEFAULT_PREFIX + b"expirinh", 1)
         ]
 
     def _set_clock(self) -> None:

@@ -265,7 +265,7 @@ class FieldWorkload(ScenarioWorkload):
         super().record(op)
 
     def unfinished(self) -> list[str]:
-        left = [each.shard for each in self._machines() if each.is_open and each.expiries.hashes]
+        left = [each.shard for each in self._machines() if each.is_open and each.table.expiring_hashes]
         return super().unfinished() + [f"shard {shard} has fields with a TTL" for shard in left]
 
 

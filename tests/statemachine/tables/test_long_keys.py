@@ -88,12 +88,12 @@ def test_a_long_key_is_renewed_and_expires_by_its_stored_key() -> None:
     """The expiry index holds the stored key, also after a load, and subscribers get the whole one."""
     shard = Shard()
     shard.run(Put(ONE, b"v"), Touch(ONE, 10, TtlKind.SLIDING))
-    assert [stored_key(ONE)] == shard.machine.expiries.of(0).first(10, 9)
+    assert [stored_key(ONE)] == shard.expiring(10, 9)
     shard.run(Renew(TERM, [stored_key(ONE)]), at_ms=8)
     shard.reload()
-    assert (b"v", []) == (shard.value(ONE), shard.machine.expiries.of(0).first(17, 9))
+    assert (b"v", []) == (shard.value(ONE), shard.expiring(17, 9))
     changes = changes_of(shard)
-    shard.run(Expire(TERM, shard.machine.expiries.of(0).first(18, 9)), at_ms=18)
+    shard.run(Expire(TERM, shard.expiring(18, 9)), at_ms=18)
     assert [(ChangeKind.EXPIRED, ONE)] == [(each.kind, each.key) for each in changes]
     shard.assert_verified()
 

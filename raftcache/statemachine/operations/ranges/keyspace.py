@@ -138,12 +138,10 @@ class ListKeys(KeyspaceRead):
         return self.hi
 
     def _expired_keys(self, table: KeyTable) -> set[bytes] | None:
-        """Returns the stored keys that have expired, or None if they are many or a lease has expired."""
+        """Returns an empty set if no key has expired, and None if any may have."""
         now_ms, expiries = table.clock_ms + table.ahead_ms, table.expiries
-        if expiries.count(LEASES) and expiries.of(LEASES).first(now_ms, 1):
-            return None
-        keys = expiries.of(self.namespace).first(now_ms, PAGE_KEYS_MAX) if expiries.count(self.namespace) else []
-        return set(keys) if len(keys) < PAGE_KEYS_MAX else None
+        due = expiries.namespaces_due(now_ms)
+        return None if due or not (expiries.is_complete(LEASES) and expiries.is_complete(self.namespace)) else set()
 
 
 def _needs_record(key: bytes, expired: set[bytes] | None) -> bool:

@@ -1,0 +1,239 @@
+"""The background work on a replica's expiry index (`indexes/expiry.py`), in steps of about a millisecond.
+
+One mechanism, the *rebuild*, reads a namespace's records in key order while writes continue, and gives each key with a
+TTL a new entry. It runs in three cases:
+
+- the loaded state has no complete index, which below feature level 2 is so after every start;
+- the index is damaged;
+- most entries are stale, for example because keys with long TTLs are evicted. Checking each entry against its record
+  instead would cost a disk read for each, whereas a rebuild reads sequentially.
+
+At feature level 2, an index in memory is *converted* by moving its entries to segments. A flush stores the position of
+a rebuild with the segments, so a restart continues there. Only a conversion starts over, as a rebuild.
+
+While the disk has no room, the index must not grow. Expired keys must still be found, because removing them may be what
+makes room. So a rebuild then keeps its position, and *skims* the remaining records again and again for keys that are
+due.
+"""
+
+from typing import Final
+
+from raftcache.statemachine.indexes.expiry import BUFFERED_MAX, ENTRY_BYTES, ExpiryIndex, time_in_queue
+from raftcache.statemachine.indexes.expiry_queues import KINDS, NEVER, VOLATILE, NamespaceExpiries
+from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, RECORD_HEAD, data_prefix, verify_record
+from raftcache.statemachine.model.records import require_cached
+from raftcache.statemachine.tables.keys import KeyTable
+from raftcache.statemachine.tables.namespaces import Eviction
+from raftcache.statemachine.tables.usage import NamespaceUsage
+
+STEP_RECORDS: Final = 256
+STEP_BYTES: Final = 1 << 20
+"""One step reads at most so many records or bytes, unless it has to keep up with writes."""
+STEP_FACTOR_MAX: Final = 8
+"""A step grows with the writes since the previous one, up to this factor. Otherwise ascending keys could outrun a rebuild."""
+STALE_MIN: Final = 1024
+"""A namespace may always have this many stale entries, which take about 50 KiB."""
+BYTES_PER_STALE: Final = 512
+"""It may also have one for each so many bytes of its records, and for each key with a TTL. That limits how much a rebuild
+reads for each entry that it drops.
+"""
+
+
+def _entries_needed(used: NamespaceUsage) -> int:
+    return used.expiring + used.expiring_hashes.keys
+
+
+class ExpiryMaintenance:
+    """Fills, trims, rebuilds and stores the expiry index of one `KeyTable`."""
+
+    def __init__(self, table: KeyTable) -> None:
+        """It reads no record."""
+        self.is_stored = False
+        """Whether the index may be written to the store."""
+        self._table = table
+        self._skim_keys: dict[int, bytes] = {}
+        """The stored key at which each namespace is skimmed next."""
+        self._turn = 0
+        self._read_at: int = table.revision
+        """The shard's revision when records were last read."""
+        self._trimmed_at = -1
+        """The value of `KeyTable.work_bytes` when the queues were last trimmed."""
+        for namespace, used in table.usage.items():
+            if _entries_needed(used) and namespace not in self._index.namespaces:
+                self._index.of(namespace).is_complete = False
+                self._begin_rebuild(self._index.of(namespace))
+
+    @property
+    def _index(self) -> ExpiryIndex:
+        return self._table.expiries
+
+    def begin_storing(self) -> None:
+        """Allows the index to be stored from now on, which needs feature level 2. It may be called again."""
+        self.is_stored = True
+        self._index.is_bounded |= self._index.buffered <= BUFFERED_MAX
+
+    @property
+    def percent(self) -> int:
+        """How much of the index is built, or else converted. It is 100 only if nothing of that is left to do."""
+        index, usage = self._index, self._table.namespaces.usage
+        missing = {number: each.read_keys for number, each in index.namespaces.items() if not each.is_complete}
+        if missing:
+            return min(99, 100 * sum(missing.values()) // max(1, sum([usage(number).keys for number in missing])))
+        if self.is_stored and not index.is_bounded:
+            return max(0, 99 - 99 * index.buffered // max(1, self._table.expiring + self._table.expiring_hashes))
+        return 100
+
+    @property
+    def is_large(self) -> bool:
+        """Whether the index needs more entries than a bounded one has in memory."""
+        return self._table.expiring + self._table.expiring_hashes > BUFFERED_MAX
+
+    def stored_bytes(self) -> int:
+        """Estimates the size of the segments."""
+        size = 0
+        for namespace, each in self._index.namespaces.items():
+            used = self._table.namespaces.usage(namespace)
+            keys = used.volatile.plus(used.leased)
+            size += sum([queue.stored for queue in each.queues]) * (ENTRY_BYTES + keys.key_bytes // max(1, keys.keys))
+        return size
+
+    def has_work(self, now_ms: int) -> bool:
+        """Returns whether `step` has anything to do at the shard time `now_ms`. It reads no record."""
+        index, was_used = self._index, self._trimmed_at != self._table.work_bytes
+        for namespace, each in index.namespaces.items():
+            if each.next_key is not None or each.sweep_key or each.damage or self._is_wasteful(namespace, each):
+                return True
+            if index.is_bounded and (each.first_ms() <= now_ms or (was_used and self._evicts_soonest(namespace))):
+                return True
+        return self.is_stored and not index.is_bounded
+
+    def begin_rebuilds(self) -> dict[int, str]:
+        """Begins the rebuilds that are due, and returns the damage that was found in each namespace."""
+        index = self._index
+        found = {namespace: each.damage for namespace, each in index.namespaces.items() if each.damage}
+        for namespace, each in index.namespaces.items():
+            if each.damage or self._is_wasteful(namespace, each):
+                if not _entries_needed(self._table.namespaces.usage(namespace)):
+                    index.clear(each)
+                elif index.is_bounded:
+                    index.spill(each)
+                self._begin_rebuild(each)
+        return found
+
+    def _begin_rebuild(self, expiries: NamespaceExpiries) -> None:
+        # The records that a split copies have the parent's revisions. An unfinished command may have the next revision.
+        expiries.begin_rebuild(NEVER if self._table.is_filling else self._table.revision + 1)
+        if self.is_stored:
+            expiries.begin_sweep()
+
+    def _is_wasteful(self, namespace: int, expiries: NamespaceExpiries) -> bool:
+        """Returns whether a namespace has so many stale entries that it should be rebuilt, or needs none at all."""
+        if expiries.next_key is not None or expiries.sweep_key:
+            return False
+        used = self._table.namespaces.usage(namespace)
+        needed = _entries_needed(used)
+        if not needed:
+            return True
+        stale = sum([queue.count for queue in expiries.queues]) - needed
+        by_size = (used.record_bytes - used.paged_bytes()) // BYTES_PER_STALE
+        return self._index.is_bounded and stale > max(STALE_MIN, needed, by_size)
+
+    def step(self, now_ms: int, *, has_room: bool) -> bool:
+        """Does the next piece of work, and returns whether the following one should not wait for the next tick.
+
+        `has_room` says whether the disk has room for a larger index.
+
+        Raises: `NotCached`, `Corruption`, `UnsupportedVersion`.
+        """
+        index, has_room = self._index, has_room or not (self.is_stored and self.is_large)
+        is_trimming = index.is_bounded and self._trim(now_ms)
+        if self.is_stored and not index.is_bounded and has_room:
+            self._convert()
+            return True
+        # Small namespaces go first, so that leases do not wait for a large cache. Skimming never ends, so it takes turns.
+        usage = self._table.namespaces.usage
+        busy = [number for number, each in index.namespaces.items() if each.next_key is not None or each.sweep_key]
+        busy.sort(key=lambda number: usage(number).keys)
+        if not busy:
+            return is_trimming
+        self._turn += 1
+        namespace = busy[0 if has_room else self._turn % len(busy)]
+        return self._rebuild_some(namespace, index.namespaces[namespace], now_ms, has_room=has_room) or is_trimming
+
+    def _trim(self, now_ms: int) -> bool:
+        """Corrects the stale entries at the head of each queue, as far as they are due. Returns whether more are left."""
+        index, handled_max = self._index, self._index.handled + STEP_RECORDS
+        for namespace in index.namespaces:
+            for kind in KINDS:
+                through_ms = NEVER if kind == VOLATILE and self._evicts_soonest(namespace) else now_ms
+                if not index.soonest(namespace, kind, through_ms, 1)[1] or index.handled >= handled_max:
+                    return True
+        self._trimmed_at = self._table.work_bytes
+        return False
+
+    def _evicts_soonest(self, namespace: int) -> bool:
+        """Returns whether a namespace has the policy `ttl`, which needs the head of its queue before that is due."""
+        return self._table.namespaces.evicting.get(namespace) is Eviction.TTL
+
+    def _convert(self) -> None:
+        """Moves some entries of an index in memory to the store."""
+        left = BUFFERED_MAX // 2
+        for each in self._index.namespaces.values():
+            left -= self._index.spill(each, most=left)
+        self.begin_storing()
+
+    def _rebuild_some(self, namespace: int, expiries: NamespaceExpiries, now_ms: int, *, has_room: bool) -> bool:
+        """Advances the rebuild of one namespace, and returns whether that has achieved anything."""
+        needed = _entries_needed(self._table.namespaces.usage(namespace))
+        if expiries.next_key is None or (expiries.sweep_key and not has_room):
+            # Without room for two generations, the old one goes first.
+            expiries.is_complete &= expiries.next_key is None
+            self._table.records.read_cached(expiries.sweep)
+        elif has_room or not needed:
+            records, expiries.next_key = self._read(namespace, expiries.next_key) if needed else ([], None)
+            self._add(expiries, records, [NEVER for _ in KINDS])
+            expiries.read_keys += len(records)
+            expiries.is_complete |= expiries.next_key is None and not expiries.damage
+        else:
+            return self._skim(namespace, expiries, expiries.next_key, now_ms)
+        is_done = expiries.next_key is None and not expiries.sweep_key
+        if is_done and not needed and expiries.first_ms() == NEVER:
+            del self._index.namespaces[namespace]
+        return True
+
+    def _skim(self, namespace: int, expiries: NamespaceExpiries, first_key: bytes, now_ms: int) -> bool:
+        """Adds those of the next keys that the leader can remove now, and returns whether there were any."""
+        records, following = self._read(namespace, max(first_key, self._skim_keys.get(namespace, b"")))
+        self._skim_keys[namespace] = following or b""
+        # A queue that is nearly empty takes any keys, because the policy `ttl` needs victims.
+        through_ms = [
+            NEVER if queue.count < STEP_RECORDS else now_ms if queue.first_ms() > now_ms else 0
+            for queue in expiries.queues
+        ]
+        before = sum([queue.count for queue in expiries.queues])
+        self._add(expiries, records, through_ms)
+        return sum([queue.count for queue in expiries.queues]) > before
+
+    def _read(self, namespace: int, first_key: bytes) -> tuple[list[tuple[bytes, bytes]], bytes | None]:
+        """Returns the next `(stored key, verified record)` from `first_key` on, and the key at which to continue."""
+        table, size = self._table, 0
+        lo, hi = data_prefix(namespace) + first_key, data_prefix(namespace + 1)
+        factor = min(STEP_FACTOR_MAX, 1 + 2 * (table.revision - self._read_at) // STEP_RECORDS)
+        require_cached(table.records.request_range(lo, hi, factor * STEP_RECORDS + 1, (factor + 1) * STEP_BYTES))
+        self._read_at = table.revision
+        found: list[tuple[bytes, bytes]] = []
+        for record_key, record in table.records.scan(lo, hi):
+            verify_record(record_key, record)
+            found.append((record_key[DATA_PREFIX_BYTES:], record))
+            size += len(record)
+            if len(found) == factor * STEP_RECORDS or size >= factor * STEP_BYTES:
+                return found, found[-1][0] + b"\0"
+        return found, None
+
+    def _add(self, expiries: NamespaceExpiries, records: list[tuple[bytes, bytes]], through_ms: list[int]) -> None:
+        """Adds entries for the keys that are due by the time that `through_ms` has for each kind of queue."""
+        for key, record in records:
+            if record[1] and RECORD_HEAD.unpack_from(record)[2] <= expiries.rebuild_revision:
+                for kind in KINDS:
+                    if 0 < (time_ms := time_in_queue(kind, record)) <= through_ms[kind]:
+                        self._index.add(expiries.queues[kind], time_ms, key)
