@@ -40,6 +40,9 @@ WRITE_LIMITS: Final = 2
 VOLATILE_POLICIES: Final = 2
 """The eviction policies `volatile-lru` and `volatile-s3fifo`."""
 
+STORED_EXPIRY_INDEX: Final = 2
+"""A replica stores its expiry index (table `T`), so checkpoints and snapshots contain it."""
+
 NEWEST: int = 2
 """The highest level that this release supports. It is not `Final`, so that compiled tests can make up another."""
 FIRST_RELEASES: Final = {1: "0.5.0", 2: "0.6.0"}

@@ -18,11 +18,14 @@ due.
 
 from typing import Final
 
+from msgspec import UNSET, UnsetType
+
 from raftcache.statemachine.indexes.expiry import BUFFERED_MAX, ENTRY_BYTES, ExpiryIndex, time_in_queue
 from raftcache.statemachine.indexes.expiry_queues import KINDS, NEVER, VOLATILE, NamespaceExpiries
 from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, RECORD_HEAD, data_prefix, verify_record
 from raftcache.statemachine.model.records import require_cached
 from raftcache.statemachine.tables.keys import KeyTable
+from raftcache.statemachine.tables.meta import StoredExpiries
 from raftcache.statemachine.tables.namespaces import Eviction
 from raftcache.statemachine.tables.usage import NamespaceUsage
 
@@ -46,9 +49,9 @@ def _entries_needed(used: NamespaceUsage) -> int:
 class ExpiryMaintenance:
     """Fills, trims, rebuilds and stores the expiry index of one `KeyTable`."""
 
-    def __init__(self, table: KeyTable) -> None:
-        """It reads no record."""
-        self.is_stored = False
+    def __init__(self, table: KeyTable, stored: dict[int, StoredExpiries] | UnsetType) -> None:
+        """`stored` is what the loaded state says about its index. It reads no record."""
+        self.is_stored = table.expiries.is_bounded = stored is not UNSET
         """Whether the index may be written to the store."""
         self._table = table
         self._skim_keys: dict[int, bytes] = {}
@@ -58,6 +61,9 @@ class ExpiryMaintenance:
         """The shard's revision when records were last read."""
         self._trimmed_at = -1
         """The value of `KeyTable.work_bytes` when the queues were last trimmed."""
+        if not isinstance(stored, UnsetType):
+            for namespace, each in stored.items():
+                _restore(self._index.of(namespace), each)
         for namespace, used in table.usage.items():
             if _entries_needed(used) and namespace not in self._index.namespaces:
                 self._index.of(namespace).is_complete = False
@@ -71,6 +77,15 @@ class ExpiryMaintenance:
         """Allows the index to be stored from now on, which needs feature level 2. It may be called again."""
         self.is_stored = True
         self._index.is_bounded |= self._index.buffered <= BUFFERED_MAX
+
+    def prepare_flush(self) -> dict[int, StoredExpiries] | UnsetType:
+        """Moves the buffered entries to the memtable, and returns what `AppliedState` says about the index."""
+        if not self.is_stored:
+            return UNSET
+        index = self._index
+        for each in index.namespaces.values() if index.is_bounded else ():
+            index.spill(each)
+        return {namespace: _describe(each) for namespace, each in sorted(index.namespaces.items())}
 
     @property
     def percent(self) -> int:
@@ -237,3 +252,30 @@ class ExpiryMaintenance:
                 for kind in KINDS:
                     if 0 < (time_ms := time_in_queue(kind, record)) <= through_ms[kind]:
                         self._index.add(expiries.queues[kind], time_ms, key)
+
+
+def _describe(expiries: NamespaceExpiries) -> StoredExpiries:
+    """Returns what a flush stores about a namespace. If the segments lack entries, it asks for a rebuild."""
+    queues, serial = expiries.queues, expiries.next_serial
+    first_ms = [queue.stored_ms for queue in queues]
+    if expiries.damage or any(queue.buffer.count for queue in queues):
+        return StoredExpiries(first_ms, [0 for _ in KINDS], serial, serial, False, b"", 0, has_old_segments=True)
+    return StoredExpiries(
+        first_ms,
+        [queue.stored for queue in queues],
+        expiries.first_serial,
+        serial,
+        expiries.is_complete,
+        expiries.next_key,
+        expiries.read_keys,
+        has_old_segments=bool(expiries.sweep_key),
+    )
+
+
+def _restore(expiries: NamespaceExpiries, stored: StoredExpiries) -> None:
+    expiries.first_serial, expiries.next_serial = stored.first_serial, stored.next_serial
+    expiries.is_complete, expiries.next_key, expiries.read_keys = stored.is_complete, stored.next_key, stored.read_keys
+    if stored.has_old_segments:
+        expiries.begin_sweep()
+    for kind in KINDS:
+        expiries.queues[kind].stored_ms, expiries.queues[kind].stored = stored.first_ms[kind], stored.counts[kind]

@@ -16,6 +16,7 @@ from raftcache.statemachine.idempotency.records import segment_hash, without_bod
 from raftcache.statemachine.model.layout import (
     DATA_PREFIX_BYTES,
     TABLE_DATA,
+    TABLE_EXPIRY,
     TABLE_HASHES,
     TABLE_IDEMPOTENCY,
     TABLE_META,
@@ -119,7 +120,7 @@ def verify(records: Records, index: IndexRecords | None = None) -> VerificationR
                 segments.add(key, without_bodies(record))
             elif key[:1] in (TABLE_HASHES, TABLE_SESSIONS) or key in META_KEYS:
                 unseal(key, record)
-            else:
+            elif not key.startswith(TABLE_EXPIRY):  # A replica repairs its expiry index by itself.
                 found.add(f"the record under {key[:80]!r} belongs to no table ({TABLE_META!r} has fixed names)")
         except (Corruption, UnsupportedVersion) as error:
             found.add(error.message)

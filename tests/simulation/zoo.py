@@ -137,8 +137,11 @@ from raftcache.statemachine.applier import EntryApplier
 from raftcache.statemachine.collections.collection import Collection
 from raftcache.statemachine.collections.consumer_groups import ConsumerGroup
 from raftcache.statemachine.collections.hash import Hash
+from raftcache.statemachine.expiry_maintenance import ExpiryMaintenance
 from raftcache.statemachine.idempotency.records import IdempotencyToken
 from raftcache.statemachine.idempotency.table import IdempotencyTable
+from raftcache.statemachine.indexes import expiry_queues
+from raftcache.statemachine.indexes.expiry import ExpiryIndex
 from raftcache.statemachine.indexes.split_copy_tracker import SplitCopyTracker
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.merkle import verified_records
@@ -981,6 +984,39 @@ def expired_by_estimate(patch: Patches) -> None:
 @_bug("reads do not write the renewal of a sliding TTL to the log", "etcd: keep-alives are not replicated", "ttl")
 def renewal_not_logged(patch: Patches) -> None:
     patch.set(node_reads, "needs_renewal", lambda entry: False)
+
+
+@_bug("a loaded state counts as indexed without a rebuild", "its expired keys are never removed", "expiry index")
+def expiry_index_not_rebuilt(patch: Patches) -> None:
+    def load(self: ExpiryMaintenance, table: KeyTable, *stored: Any) -> None:
+        original(self, table, *stored)
+        table.expiries.namespaces.clear()
+
+    original = patch.set(ExpiryMaintenance, "__init__", load)
+
+
+@_bug("a renewed key loses its entry in the expiry index", "it is never removed", "expiry index")
+def renewed_entry_dropped(patch: Patches) -> None:
+    original = patch.set(ExpiryIndex, "_correct", lambda self, queue, stale, due_ms: original(self, queue, stale, {}))
+
+
+@_bug("segments of the expiry index are not verified", "a flipped bit keeps a key for ever", "expiry index")
+def expiry_segment_not_verified(patch: Patches) -> None:
+    patch.set(expiry_queues, "is_sealed", lambda record_key, record: True)
+
+
+@_bug("the entries in segments are not counted", "a lost write keeps keys for ever", "expiry index")
+def expiry_segments_not_counted(patch: Patches) -> None:
+    def set_damaged(self: expiry_queues.NamespaceExpiries, damage: str) -> None:
+        if "is missing" not in damage:
+            original(self, damage)
+
+    original = patch.set(expiry_queues.NamespaceExpiries, "set_damaged", set_damaged)
+
+
+@_bug("the scrub ignores the expiry index", "an outdated segment keeps a key for ever", "expiry index")
+def scrub_ignores_expiry_index(patch: Patches) -> None:
+    patch.set(ExpiryIndex, "check", lambda self, namespace, record: None)
 
 
 # --- Watch --------------------------------------------------------------------------------------------------------------

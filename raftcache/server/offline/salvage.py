@@ -25,6 +25,8 @@ from functools import reduce
 from itertools import combinations, islice
 from operator import xor
 
+from msgspec import UNSET
+
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.ids import Revision, ShardId, Slot
 from raftcache.raft.messages import LogEntry
@@ -36,6 +38,7 @@ from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.collection_records import GARBAGE, PAGES
 from raftcache.statemachine.model.layout import (
     TABLE_DATA,
+    TABLE_EXPIRY,
     TABLE_HASHES,
     TABLE_IDEMPOTENCY,
     TABLE_META,
@@ -269,6 +272,7 @@ class _CheckpointSalvage:
             _store_substitutes(records, metadata, is_first=is_first)
         ownership, limits, usage = SlotOwnership.load(records), SessionLimits.load(records), ShardUsage.load(records)
         self._delete_where(lambda *_: True, TABLE_HASHES)
+        self._delete_where(lambda *_: True, TABLE_EXPIRY)  # A replica would build it again.
         StateMachine.create(
             records,
             shard=shard,
@@ -289,6 +293,7 @@ class _CheckpointSalvage:
                 if has_sessions
                 else replace(stored, session_count=0, session_hash_bytes=counted.session_hash_bytes)
             )
+            kept.expiry_index = UNSET
             kept.idempotency_hash = stored.idempotency_hash if has_results else 0
             replace(kept, record_count=counted.record_count, state_hash_bytes=counted.state_hash_bytes).store(records)
         return result

@@ -8,6 +8,7 @@ robin over its replicas. Like applying, the steps stay within the memtables' mem
 from typing import Final
 
 from raftcache.errors import NotCached
+from raftcache.feature_level import STORED_EXPIRY_INDEX
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
@@ -51,9 +52,12 @@ class ExpiryIndexer:
 
     def tick(self) -> None:
         """Finds the replicas that have work, and lets them take their next steps."""
+        may_store = self._registry.metadata.feature_level >= STORED_EXPIRY_INDEX
         resting, self._resting = self._resting, []
         for replica in resting + self._registry.to_visit():
             if (machine := replica.machine) is not None:
+                if may_store:
+                    machine.expiry_maintenance.begin_storing()
                 if machine.expiry_maintenance.has_work(machine.clock_ms):
                     self._busy[replica] = None
         self._steps_left = STEPS_PER_TICK

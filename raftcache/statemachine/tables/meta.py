@@ -46,6 +46,7 @@ USAGE_KEY = TABLE_META + b"inventory"
 NAMESPACES_KEY = TABLE_META + b"namespaces"
 
 _HashBytes = Annotated[bytes, Meta(min_length=HASH_BYTES, max_length=HASH_BYTES)]
+_PerQueue = Annotated[list[U64], Meta(min_length=3, max_length=3)]
 _SlotBound = Annotated[int, Meta(ge=0, le=SLOT_COUNT)]
 
 
@@ -99,6 +100,20 @@ class EntryProgress:
     """If the next command is a large commit that is partly written, its `SteppedCommit.next_step`."""
 
 
+@dataclass(slots=True, frozen=True)
+class StoredExpiries:
+    """What a stored state says about the expiry index of one namespace. `NamespaceExpiries` explains the fields."""
+
+    first_ms: _PerQueue
+    counts: _PerQueue
+    first_serial: U64
+    next_serial: U64
+    is_complete: bool
+    next_key: bytes | None
+    read_keys: U64
+    has_old_segments: bool
+
+
 @dataclass(slots=True, kw_only=True)
 class AppliedState(MetaRecord):
     """The log position, counts and hashes of a shard's state as of its last flush.
@@ -125,6 +140,8 @@ class AppliedState(MetaRecord):
     """The checksum over the other metadata records of the same flush (`hash_metadata`)."""
     entry_progress: EntryProgress | UnsetType = UNSET
     """It is stored only if the flush was made in the middle of an entry."""
+    expiry_index: dict[U32, StoredExpiries] | UnsetType = UNSET
+    """The stored expiry index, by namespace. It differs between replicas, and is left out below feature level 2."""
 
     @property
     def state_hash(self) -> int:

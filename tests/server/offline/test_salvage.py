@@ -360,6 +360,16 @@ def test_lost_metadata_costs_only_later_writes_and_unknown_expiries(replica: Rep
     assert KeyLoss(keys=stored(KEYS[0])) == replica.recover(state)[1]
 
 
+def test_stored_expiry_index_is_left_out_and_its_damage_loses_nothing(replica: Replica) -> None:
+    """A replica would rebuild it from the keys."""
+    replica.machine.expiry_maintenance.begin_storing()
+    replica.run(Put(b"expiring", b"1", ttl_ms=60_000))
+    state = replica.checkpoint()
+    (segment,) = replica.records.keys(b"T", b"U", 9)
+    flip_in(state, segment)
+    assert KeyLoss() == replica.recover(state)[1]
+
+
 def test_checkpoint_is_found_without_manifest_and_meta_pages(replica: Replica) -> None:
     """The file's newer commits mix old and new records, and are passed over."""
     checkpoint = replica.checkpoint().checkpoint

@@ -1,13 +1,15 @@
-"""Every replica builds and trims its expiry index in the background."""
+"""Every replica builds and trims its expiry index in the background, and stores it from feature level 2 on."""
 
 import pytest
 
 from raftcache.feature_level import BASE, NEWEST
+from raftcache.shard.cache.key_memory import KeyMemory
+from raftcache.statemachine.indexes.expiry import BUFFERED_MAX
 from raftcache.statemachine.operations import PutMany
 from tests.framework.eviction.cache import CACHE, Cache, table_of
-from tests.framework.nodes.cluster import SHARD, InProcessCluster
+from tests.framework.nodes.cluster import SHARD, InProcessCluster, administer
 from tests.framework.nodes.replica_state import checkpoint, cold_pages, machine_of
-from tests.framework.statemachine.expiry_index import entries
+from tests.framework.statemachine.expiry_index import HARMS, entries, segments, unindexed
 
 KEYS = [b"key%03d" % number for number in range(300)]
 HOUR_MS = 3_600_000
@@ -40,15 +42,34 @@ def until_left(nodes: InProcessCluster, count: int) -> None:
 
 @pytest.mark.parametrize("level", [BASE, NEWEST])
 def test_keys_expire_after_all_nodes_have_restarted(level: int) -> None:
-    """Followers drop their entries too."""
+    """The index is stored only at the newest level, where its keys take no memory. Followers drop their entries too."""
     nodes = cluster(level)
     put(nodes, KEYS[:20], 3_000)
     put(nodes, [b"later"], HOUR_MS)
     restart_all(nodes)
     nodes.lead()
+    table = table_of(nodes[1])
+    assert (level == NEWEST) == bool(segments(table)) == (0 == table.expiries.memory_bytes(keys=1, key_bytes=1))
+    assert KeyMemory(table).total(0) >= table.expiries.memory_bytes(keys=21, key_bytes=125)
     until_left(nodes, 1)
     nodes.tick(2)
     assert [[b"later"]] * 3 == [[entry[2] for entry in entries(table_of(node))] for node in nodes]
+
+
+def test_single_replica_repairs_its_damaged_index_by_itself() -> None:
+    """It reports the damage, and needs neither a peer nor a restart."""
+    nodes = cluster(count=1)
+    put(nodes, KEYS[:20], 3_000)
+    checkpoint(nodes, nodes[1])
+    for key, segment in segments(table_of(nodes[1])).items():
+        table_of(nodes[1]).records.set(key, HARMS["flipped"](key, segment))
+    put(nodes, [b"later"], HOUR_MS)
+    restart_all(nodes)
+    nodes.lead()
+    machine = machine_of(nodes[1])
+    until_left(nodes, 1)
+    assert ["a segment fails its checksum"] == [each["reason"] for each in nodes[1].observer.of("expiry_index_damaged")]
+    assert machine is machine_of(nodes[1])
 
 
 @pytest.mark.slow
@@ -77,3 +98,29 @@ def test_policy_ttl_evicts_the_soonest_keys_after_a_restart(level: int) -> None:
     cache.put([b"new%d" % number for number in range(10)], ttl_ms=3 * HOUR_MS)
     nodes.until(lambda: len(KEYS) == cache.table.namespaces.usage(CACHE).keys, "the eviction")
     assert KEYS[:-10] == cache.held(KEYS)
+
+
+@pytest.mark.slow
+def test_raising_the_level_converts_the_index_and_a_snapshot_carries_it() -> None:
+    """A nearly full node waits for room. The others take a checkpoint although they have applied nothing new."""
+    nodes = cluster(BASE)
+    leader = nodes.lead()
+    short, absent = [node for node in nodes if node is not leader]
+    for number in range(2 * BUFFERED_MAX // len(KEYS)):
+        put(nodes, [b"%d" % number + key for key in KEYS], HOUR_MS)
+    short.disk_free = short.settings.storage.disk_free_bytes_min * 9 // 8
+    administer(nodes, leader.administration.raise_feature_level(dry_run=False))
+    nodes.until(lambda: "checkpoint_taken" in leader.observer.names(), "the conversion")
+    assert table_of(leader).expiries.is_bounded
+    assert ({}, 0) == (segments(table_of(short)), machine_of(short).expiry_maintenance.percent)
+    short.disk_free = leader.disk_free
+    nodes.until(lambda: table_of(short).expiries.is_bounded, "the other conversion")
+    nodes.isolate(absent)
+    nodes.tick(25)
+    put(nodes, [b"missed"], HOUR_MS)
+    checkpoint(nodes, leader)
+    nodes.tick(3)
+    nodes.heal()
+    nodes.until(lambda: "snapshot_installed" in absent.observer.names(), "the snapshot")
+    assert segments(table_of(leader)) == segments(table_of(absent))
+    assert (True, []) == (table_of(absent).expiries.is_complete(0), unindexed(table_of(absent)))

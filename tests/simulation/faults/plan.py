@@ -1253,6 +1253,13 @@ def _short_memory(plan: Plan, script: _Script) -> Plan:
     return replace(_one_feature(plan, script, feature="evict"), settings=settings)
 
 
+def _expiry_index(plan: Plan, script: _Script) -> Plan:
+    """Segments of the expiry index are damaged, while leaders crash and nodes are cut off."""
+    if script.draw.random() < 0.3:
+        plan = replace(plan, settings=with_settings(plan.settings, scrub_bytes_per_second=64 << 20))
+    return _one_feature(plan, script, feature="expiry index")
+
+
 TARGETED_PLANS: dict[str, Callable[[Plan, _Script], Plan]] = {
     "stateless voter": _stateless_voter,
     "log gaps": partial(_damaged_node, target="log", kinds=("lost write", "missing block")),
@@ -1297,6 +1304,7 @@ TARGETED_PLANS: dict[str, Callable[[Plan, _Script], Plan]] = {
     "late copies": _late_copies,
     "interrupted entries": _interrupted_entries,
     "short memory": _short_memory,
+    "expiry index": _expiry_index,
     **{name: partial(_one_feature, feature=name) for name in ("quota", "evict", "ttl", "watch", "lease", "lock")},
     **{name: partial(_one_feature, feature=name) for name in ("queue", "pop", "groups")},
 }

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.simulation.faults.plan import reading_at_followers
+from tests.simulation.faults.plan import reading_at_followers, targeted
 from tests.simulation.search import assert_caught, assert_passes_with
 from tests.simulation.workloads.features import plan_with
 
@@ -32,3 +32,33 @@ def test_broken_expiry_is_caught(bug: str, invariant: str) -> None:
 def test_a_renewal_that_is_not_logged_is_caught() -> None:
     """A build whose reads do not log the renewal of a sliding TTL lets a key expire early."""
     assert_caught("renewal_not_logged", reading_at_followers, by="expired early")
+
+
+@pytest.mark.slow
+def test_every_key_is_removed_although_the_expiry_index_is_damaged() -> None:
+    """Each kind of damage occurs."""
+    events = [f"{harm} expiry segments" for harm in ("flipped", "lost", "outdated")]
+    assert_passes_with(events, lambda seed: targeted(seed, "expiry index"))
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+@pytest.mark.parametrize(
+    "bug",
+    [
+        "renewed_entry_dropped",
+        "expiry_segment_not_verified",
+        "expiry_segments_not_counted",
+        "scrub_ignores_expiry_index",
+    ],
+)
+def test_broken_expiry_index_is_caught(bug: str) -> None:
+    """Each of these builds leaves expired keys behind."""
+    assert_caught(bug, lambda seed: targeted(seed, "expiry index"), by="convergence")
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+def test_a_loaded_state_without_an_expiry_index_is_caught() -> None:
+    """Even a follower must know its keys with a TTL, because it may become the leader."""
+    assert_caught("expiry_index_not_rebuilt", lambda seed: targeted(seed, "expiry index"), by="expiry index")

@@ -10,6 +10,7 @@ Workloads for one feature, each with its own invariants:
 - `features`: their list, and the choice among them for a seed.
 - `eviction`: a small namespace that evicts.
 - `expiry`: keys with a TTL.
+- `expiry_index`: keys with a TTL, while the stored expiry index is damaged.
 - `leases`: leases and locks.
 - `quotas`: namespaces with a limit on keys.
 - `redis_collections`: queues, consumer groups and hashes, through the Redis server.

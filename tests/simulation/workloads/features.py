@@ -13,6 +13,7 @@ from tests.simulation.workloads.client_cache.writers import CacheWriters
 from tests.simulation.workloads.eviction import EvictionWorkload
 from tests.simulation.workloads.exactly_once.idempotency import IdempotencyWorkload
 from tests.simulation.workloads.expiry import ExpiryWorkload
+from tests.simulation.workloads.expiry_index import ExpiryIndexWorkload
 from tests.simulation.workloads.feature import Feature
 from tests.simulation.workloads.jobs import JobWorkload
 from tests.simulation.workloads.leases import LeaseWorkload, LockWorkload
@@ -83,7 +84,8 @@ def features_of(plan: Plan) -> list[type[Feature]]:
         operator = ReplicaCountWorkload if plan.changes_replica_count else JobWorkload
         return [operator, *features_of(replace(plan, planner=False))[-1:]]
     if plan.features is not None:
-        return [(FEATURES | REDIS_FEATURES | ALL_SHARDS_FEATURES | SMALL_DISK_FEATURES)[name] for name in plan.features]
+        named = FEATURES | REDIS_FEATURES | ALL_SHARDS_FEATURES | SMALL_DISK_FEATURES
+        return [(named | {"expiry index": ExpiryIndexWorkload})[name] for name in plan.features]
     drawn = _draw(FEATURES, plan.seed)
     redis = random.Random(f"redis feature {plan.seed}")
     if plan.seed >= FIRST_FRESH_SEED and redis.random() < SHARE:

@@ -19,6 +19,8 @@ from tests.framework.gateway.redis_comparison import SEEDS, TINY_PAGES, Comparis
 from tests.framework.gateway.redis_servers import BOTH_KINDS, LONG_DEADLINE, RedisServers, Wire, script
 from tests.framework.gateway.split_servers import SplitServers
 from tests.framework.gateway.tracking import CachingWire
+from tests.framework.nodes.replica_state import checkpoint
+from tests.framework.statemachine.expiry_index import segments
 
 # K: a key; F: a field; V: a value; M: many pairs; D: fields behind their number; T: a Unix time; C: a condition.
 FORMS = [
@@ -297,6 +299,24 @@ def test_many_fields_are_removed_in_bounded_rounds(monkeypatch: pytest.MonkeyPat
     removed = [(old[0] - new[0], old[1] - new[1]) for old, new in pairwise(lengths)]
     assert (ROUND_FIELDS_MIN, 2) == tuple(map(max, zip(*removed, strict=True)))
     check_pages_of(servers)
+
+
+@pytest.mark.parametrize("is_damaged", [False, True])
+def test_fields_are_removed_after_their_index_was_stored_or_rebuilt(is_damaged: bool) -> None:
+    """The shard knows that it has TTLs even while the index lacks them."""
+    servers, wire = alone()
+    node = servers.nodes[1]
+    wire.pipeline("HSET h kept 1", hsetex(b"h", 900, range(3)), hsetex(b"h", 1_500, range(1, 3)))
+    servers.tick()
+    checkpoint(servers.nodes, node)
+    machine = node.replica().machine
+    (key,) = segments(machine.table)
+    if is_damaged:
+        machine.table.records.set(key, None)
+    assert machine.has_ttls
+    servers.until(lambda: not machine.has_ttls)
+    assert 1 == length_of_root(stored(servers, b"h").root)
+    assert is_damaged == ("expiry_index_damaged" in node.observer.names())
 
 
 @pytest.mark.slow
