@@ -45,7 +45,7 @@ from raftcache.raft.messages import (
 from raftcache.raft.ready import Ready, data_bytes_of
 from raftcache.shard.cache.clock_sync import ClockSync
 from raftcache.shard.cache.early_renewals import EarlyRenewals
-from raftcache.shard.cache.eviction import Evictor
+from raftcache.shard.cache.eviction.evictor import Evictor
 from raftcache.shard.cache.expiry import KeyExpirer
 from raftcache.shard.cache.namespace_gc import NamespaceGc
 from raftcache.shard.cache.namespace_usage import node_usage

@@ -91,7 +91,7 @@ from raftcache.raft.quorum import joint_index, majority_of
 from raftcache.raft.reads import ForwardedReads
 from raftcache.raft.ready import HardState, RaftRole, Ready
 from raftcache.shard.cache.clock_sync import ClockPoll, ClockSync
-from raftcache.shard.cache.eviction import Evictor
+from raftcache.shard.cache.eviction.evictor import Evictor
 from raftcache.shard.cache.space_limits import SpaceLimiter
 from raftcache.shard.client_cache import cached_slots, recall_gate
 from raftcache.shard.client_cache import leader as cache_leader

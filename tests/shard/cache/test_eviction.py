@@ -5,7 +5,7 @@ import pytest
 from benchmarks.features.hit_ratios import POINTS_MAX, measure
 from raftcache.errors import QuotaExceeded
 from raftcache.feature_level import BASE
-from raftcache.shard.cache import eviction, eviction_warmup
+from raftcache.shard.cache.eviction import evictor, warmup
 from raftcache.shard.cache.read_gossip import KEYS_PER_MESSAGE, MESSAGES_IN_FLIGHT_MAX, SAMPLE_KEYS_PER_TICK
 from raftcache.shard.rpc.messages import EVICTION_ORDER, GOSSIP_READS
 from raftcache.statemachine.model.limits import CEILINGS
@@ -76,8 +76,8 @@ def test_stale_reads_at_a_follower_count_without_a_log_entry(policy: str) -> Non
 @pytest.mark.interpreted
 def test_a_warm_up_without_memory_keeps_pace_with_eviction(monkeypatch: pytest.MonkeyPatch) -> None:
     """A new policy on a node that is short of memory orders only a few keys at a time, and still evicts the excess."""
-    monkeypatch.setattr(eviction_warmup, "STEP_KEYS", 10)
-    monkeypatch.setattr(eviction_warmup, "READY_VICTIMS", 20)
+    monkeypatch.setattr(warmup, "STEP_KEYS", 10)
+    monkeypatch.setattr(warmup, "READY_VICTIMS", 20)
     cache = Cache(InProcessCluster(1), "none")
     cache.put(HOT + COLD)
     cache.nodes[1].memory_free = cache.nodes.settings.memory_reserve_bytes
@@ -116,7 +116,7 @@ def test_a_rolling_restart_forgets_no_read(policy: str, monkeypatch: pytest.Monk
     """After a rolling restart, keys that were read stay protected, because each node copies the eviction order from a
     peer.
     """
-    monkeypatch.setattr(eviction_warmup, "STEP_KEYS", 7)
+    monkeypatch.setattr(warmup, "STEP_KEYS", 7)
     cache = full_cache(policy)
     cache.read(HOT)
     for node in cache.nodes:
@@ -228,8 +228,8 @@ def test_a_large_value_evicts_as_many_small_ones_as_it_needs() -> None:
 @pytest.mark.interpreted
 def test_writers_cannot_outrun_eviction(monkeypatch: pytest.MonkeyPatch) -> None:
     """Writes that arrive faster than eviction frees space are delayed, and none is refused."""
-    monkeypatch.setattr(eviction, "SLACK_KEYS", 40)
-    monkeypatch.setattr(eviction, "VICTIMS_MAX", 10)
+    monkeypatch.setattr(evictor, "SLACK_KEYS", 40)
+    monkeypatch.setattr(evictor, "VICTIMS_MAX", 10)
     cache = Cache(InProcessCluster(3, entry_commands_max=1), "lru", keys_max=100)
     machine, held = cache.nodes.lead().replica().machine, []
     machine.subscribe(lambda index, changes: held.append(machine.namespaces.usage(CACHE).keys))
@@ -244,7 +244,7 @@ def test_writers_cannot_outrun_eviction(monkeypatch: pytest.MonkeyPatch) -> None
 @pytest.mark.interpreted
 def test_writes_do_not_wait_for_the_copy_of_an_eviction_order(monkeypatch: pytest.MonkeyPatch) -> None:
     """Writes go on while the leader waits for peers to send their eviction order."""
-    monkeypatch.setattr(eviction, "SLACK_KEYS", 40)
+    monkeypatch.setattr(evictor, "SLACK_KEYS", 40)
     cache = full_cache("none")
     cache.nodes.hold_calls = lambda call: call.kind == EVICTION_ORDER.number
     cache.set("lru", keys_max=100)
@@ -270,7 +270,7 @@ def test_a_key_that_only_a_transaction_saw_is_not_ranked() -> None:
 @pytest.mark.interpreted
 def test_a_lowered_limit_holds_up_no_write(monkeypatch: pytest.MonkeyPatch) -> None:
     """After a limit is lowered, the excess is evicted in small entries, and writes pass between them."""
-    monkeypatch.setattr(eviction, "SLACK_KEYS", 40)
+    monkeypatch.setattr(evictor, "SLACK_KEYS", 40)
     cache = Cache(InProcessCluster(1), "lru", keys_max=2000)
     cache.put(named("k", 2000))
     cache.set("lru", keys_max=10)
@@ -338,7 +338,7 @@ def test_the_hit_ratio_is_that_of_the_reference_across_a_crash(policy: str) -> N
 @pytest.mark.interpreted
 def test_large_values_make_writers_wait_too(monkeypatch: pytest.MonkeyPatch) -> None:
     """Writes are also delayed when the excess in bytes, not in keys, grows too large."""
-    monkeypatch.setattr(eviction, "SLACK_BYTES", 1000)
+    monkeypatch.setattr(evictor, "SLACK_BYTES", 1000)
     cache = Cache(InProcessCluster(1), "lru", bytes_max=10_000)
     cache.put(HOT, bytes(1000))
     cache.nodes.tick()

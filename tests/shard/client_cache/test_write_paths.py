@@ -8,7 +8,7 @@ import pytest
 from raftcache.auth.roles import Privilege, Role
 from raftcache.catalog.jobs import JobState
 from raftcache.catalog.namespaces import NamespaceChange
-from raftcache.shard.cache.eviction import SLACK_KEYS
+from raftcache.shard.cache.eviction.evictor import SLACK_KEYS
 from raftcache.shard.client_cache.leader import copy_lifetime_ms
 from raftcache.statemachine.operations import Get, GrantLease, KeyEntry, Put, PutMany, TtlKind
 from raftcache.statemachine.tables.namespaces import Eviction

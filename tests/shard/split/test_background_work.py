@@ -8,7 +8,7 @@ import pytest
 from raftcache.catalog.jobs import JobState
 from raftcache.catalog.metadata import ClusterMetadata, with_setting
 from raftcache.ids import ShardId
-from raftcache.shard.cache import eviction_warmup
+from raftcache.shard.cache.eviction import warmup
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.rpc.messages import FORWARD
 from raftcache.statemachine.model.slots import slot_of
@@ -25,7 +25,7 @@ from tests.framework.nodes.watch_cluster import watching
 @pytest.mark.parametrize("policy", ["lru", "s3fifo"])
 def test_children_inherit_the_eviction_order(policy: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Keys that were written first and read last are not the next victims in any replica of both children."""
-    monkeypatch.setattr(eviction_warmup, "STEP_KEYS", 7)
+    monkeypatch.setattr(warmup, "STEP_KEYS", 7)
     nodes, keys = SplitCluster(), [b"k%d" % number for number in range(60)]
     cache = Cache(nodes, policy, keys_max=100)
     cache.put(keys)

@@ -22,7 +22,7 @@ from typing import Final
 from raftcache.errors import RaftCacheError
 from raftcache.feature_level import WRITE_LIMITS
 from raftcache.ids import Term
-from raftcache.shard.cache.eviction_warmup import EvictionWarmup
+from raftcache.shard.cache.eviction.warmup import EvictionWarmup
 from raftcache.shard.cache.space_limits import SpaceLimiter
 from raftcache.shard.client_cache.hub import ClientCacheHub
 from raftcache.shard.env import Env
