@@ -39,6 +39,8 @@ WRITE_LIMITS: Final = 2
 """A cache rejects a write that it would have to evict immediately (`SetWriteLimit`)."""
 VOLATILE_POLICIES: Final = 2
 """The eviction policies `volatile-lru` and `volatile-s3fifo`."""
+USE_SKETCHES: Final = 2
+"""A replica copies another's estimate of how much each key is used (`USE_SKETCH`)."""
 
 STORED_EXPIRY_INDEX: Final = 2
 """A replica stores its expiry index (table `T`), so checkpoints and snapshots contain it."""

@@ -128,6 +128,7 @@ def _sample_namespaces(engine: Engine, activity: ActivityCounters) -> dict[str, 
             bytes_max=namespace.bytes_max if namespace.bytes_max < UNLIMITED else 0,
             keys_max=namespace.keys_max if namespace.keys_max < UNLIMITED else 0,
             space_limited=space is not None and namespace.number in space.reached,
+            eviction_sampled=space is not None and namespace.number in space.sampled,
         )
     return samples
 

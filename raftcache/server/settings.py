@@ -79,6 +79,7 @@ def engine_settings(config: Config) -> EngineSettings:
         config.storage,
         limits,
         memory_reserve_bytes=memory_reserve(limits.memory_bytes_max),
+        eviction_bytes_max=limits.memory_bytes_max // 6,
         backlog_bytes_max=limits.in_flight_bytes_max // 2,
         watch_cursors_max=min(EngineSettings().watch_cursors_max, limits.memory_bytes_max // 8 // CURSOR_BYTES),
     )

@@ -42,6 +42,8 @@ class EngineSettings:
     """
     memory_reserve_bytes: int = 256 << 20
     """With less free memory, the node refuses writes and sheds its leaderships, but still votes (`space_guard`)."""
+    eviction_bytes_max: int = 512 << 20
+    """The memory for the eviction policies of all replicas. Namespaces whose orders do not fit are evicted by sampling."""
     backlog_bytes_max: int = 128 << 20
     """The most bytes of entries, of all shards, that wait in memory for a full or slow disk. Beyond it followers drop
     appends. The default is what 16 leaders may have in flight.

@@ -218,6 +218,7 @@ _NAMESPACE_METRICS: tuple[tuple[Metric, Callable[[NamespaceSample], float]], ...
     (names.NAMESPACE_QUOTA_BYTES, lambda sample: sample.bytes_max),
     (names.NAMESPACE_QUOTA_KEYS, lambda sample: sample.keys_max),
     (names.NAMESPACE_SPACE_LIMITED, lambda sample: sample.space_limited),
+    (names.NAMESPACE_EVICTION_SAMPLED, lambda sample: sample.eviction_sampled),
     (names.NAMESPACE_HITS, lambda sample: sample.hits),
     (names.NAMESPACE_MISSES, lambda sample: sample.misses),
     (names.NAMESPACE_EVICTIONS, lambda sample: sample.evictions),

@@ -79,6 +79,14 @@ EVENTS: Mapping[str, tuple[EventLevel, str]] = {
         EventLevel.WARNING,
         "The requested `policy` needs feature level 2, so the namespace evicts by `ttl`. Set it again after `raftcache cluster upgrade`.",
     ),
+    "eviction_sampling_started": (
+        EventLevel.INFO,
+        "A replica has too many `keys` in a namespace to order them within this node's memory, so it evicts by sampling.",
+    ),
+    "eviction_sampling_ended": (
+        EventLevel.INFO,
+        "The `keys` of a namespace fit into this node's memory for eviction again, so a replica rebuilds their exact order.",
+    ),
     "space_limit_reached": (
         EventLevel.INFO,
         "A namespace with an eviction policy has filled its part of this node's `resource`, and evicts keys for new ones.",
@@ -401,6 +409,11 @@ NAMESPACE_QUOTA_KEYS = _gauge(
 NAMESPACE_SPACE_LIMITED = _gauge(
     "raftcache_namespace_space_limited",
     "1 if a namespace evicts for lack of this node's disk, memory or storage.shard_bytes_max.",
+    "namespace",
+)
+NAMESPACE_EVICTION_SAMPLED = _gauge(
+    "raftcache_namespace_eviction_sampled",
+    "1 if a replica on this node lacks the memory to order a namespace's keys, and evicts by sampling.",
     "namespace",
 )
 NAMESPACE_HITS = _scraped_counter(

@@ -68,6 +68,7 @@ class NamespaceSample:
     bytes_max: int = 0
     keys_max: int = 0
     space_limited: bool = False
+    eviction_sampled: bool = False
 
 
 @dataclass(slots=True)

@@ -80,9 +80,10 @@ def test_expiry_and_the_end_of_leases_wait_for_no_page() -> None:
         nodes.until(lambda: not machine_of(leader).record_count, "all keys to be removed")
 
 
-def test_eviction_and_its_warm_up_wait_for_no_page() -> None:
+@pytest.mark.parametrize("budget", [1 << 20, 0], ids=["order", "sampling"])
+def test_eviction_and_its_warm_up_wait_for_no_page(budget: int) -> None:
     """The policy is set when the keys are stored already."""
-    servers = RedisServers()
+    servers = RedisServers(eviction_bytes_max=budget)
     wire = servers.connect()
     wire.pipeline(*[[b"SET", key, bytes(8_000)] for key in KEYS])
     with cold_pages(servers.nodes, faults_max=4):  # The catalog reads its own document as ever.

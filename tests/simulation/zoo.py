@@ -141,6 +141,7 @@ from raftcache.statemachine.expiry_maintenance import ExpiryMaintenance
 from raftcache.statemachine.idempotency.records import IdempotencyToken
 from raftcache.statemachine.idempotency.table import IdempotencyTable
 from raftcache.statemachine.indexes import expiry_queues
+from raftcache.statemachine.indexes.eviction_policy import EvictionPolicy
 from raftcache.statemachine.indexes.expiry import ExpiryIndex
 from raftcache.statemachine.indexes.split_copy_tracker import SplitCopyTracker
 from raftcache.statemachine.machine import StateMachine
@@ -953,6 +954,11 @@ def evictable_bytes_by_average(patch: Patches) -> None:
         )
 
     original = patch.set(NamespaceTable, "evictable", evictable)
+
+
+@_bug("a sampled victim stays listed after its eviction", "a pool of samples that is never cleaned", "evict")
+def sampled_victim_kept(patch: Patches) -> None:
+    patch.set(EvictionPolicy, "_spare", lambda self, key: None)
 
 
 @_bug("each replica evicts by its own ranking", "Redis with `replica-ignore-maxmemory no`", "evict")

@@ -41,7 +41,7 @@ ADVISORY = {
     "checksums.py": {"call of hash()"},
     "index.py": {"call of hash()"},
     "key_queues.py": {"call of hash()"},
-    "eviction_policy.py": {"import of math.log2"},
+    "eviction_order.py": {"import of math.log2"},
     "nodes.py": {"import of msgspec.msgpack"},
     "packed_keys.py": {"import of ctypes"},
 }

@@ -2371,6 +2371,7 @@ class Namespace(_message.Message):
     VERSION_FIELD_NUMBER: _builtins.int
     LIMITED_BY_FIELD_NUMBER: _builtins.int
     NUMBER_FIELD_NUMBER: _builtins.int
+    SAMPLED_ON_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Its name."""
     used_bytes: _builtins.int
@@ -2411,6 +2412,10 @@ class Namespace(_message.Message):
     def limited_by(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The resources for lack of which it evicts, such as "disk of n2" or "memory of n1"."""
 
+    @_builtins.property
+    def sampled_on(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The nodes that lack the memory to order all its keys, and choose the keys to evict by sampling."""
+
     def __init__(
         self,
         *,
@@ -2429,10 +2434,11 @@ class Namespace(_message.Message):
         version: _builtins.str = ...,
         limited_by: _abc.Iterable[_builtins.str] | None = ...,
         number: _builtins.int = ...,
+        sampled_on: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_pinned_slot", b"_pinned_slot", "pinned_slot", b"pinned_slot", "settings", b"settings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_pinned_slot", b"_pinned_slot", "evictions", b"evictions", "expirations", b"expirations", "hits", b"hits", "keys", b"keys", "limited_by", b"limited_by", "misses", b"misses", "name", b"name", "number", b"number", "pinned_slot", b"pinned_slot", "settings", b"settings", "shares", b"shares", "silent_shards", b"silent_shards", "statistics_hidden", b"statistics_hidden", "used_bytes", b"used_bytes", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_pinned_slot", b"_pinned_slot", "evictions", b"evictions", "expirations", b"expirations", "hits", b"hits", "keys", b"keys", "limited_by", b"limited_by", "misses", b"misses", "name", b"name", "number", b"number", "pinned_slot", b"pinned_slot", "sampled_on", b"sampled_on", "settings", b"settings", "shares", b"shares", "silent_shards", b"silent_shards", "statistics_hidden", b"statistics_hidden", "used_bytes", b"used_bytes", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__pinned_slot: _TypeAlias = _typing.Literal["pinned_slot"]  # noqa: Y015
     _WhichOneofArgType__pinned_slot: _TypeAlias = _typing.Literal["_pinned_slot", b"_pinned_slot"]  # noqa: Y015

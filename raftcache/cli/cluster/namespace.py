@@ -265,6 +265,8 @@ def _overview_table(documents: list[dict[str, Any]]) -> str:
     headings = ("NAME", "KIND", "KEYS", "BYTES", "EVICT", "DEFAULT TTL", "HITS", "MISSES", "EVICTED", "EXPIRED")
     limited = [each for each in documents if each["limited_by"]]
     notes = [f"{each['name']} evicts for lack of space: {', '.join(each['limited_by'])}" for each in limited]
+    sampled = [each for each in documents if each["sampled_on"]]
+    notes += [f"{each['name']} evicts by sampling on {', '.join(each['sampled_on'])}" for each in sampled]
     return "\n".join([table(headings, rows, right=headings[6:]), *notes])
 
 

@@ -156,6 +156,8 @@ class NamespaceInfo:
     silent_shards: list[ShardId]
     limited_by: list[str]
     """The resources for lack of which the namespace evicts; see `SpaceLimiter.causes`."""
+    sampled_on: list[str]
+    """The names of the nodes that evict its keys by sampling."""
     hits: int = 0
     misses: int = 0
     evictions: int = 0

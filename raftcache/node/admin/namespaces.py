@@ -290,8 +290,9 @@ class NamespaceAdmin:
         shards = self._shards_of(namespace.number)
         reports = [report for report in reports if report.shard in shards and namespace.number in report.namespaces]
         newest = newest_by_shard(reports)
-        limited_by = self._node.require_engine().space_limiter.causes(namespace.number)
-        info = NamespaceInfo(namespace, [], sorted(shards - set(newest)), limited_by)
+        limiter = self._node.require_engine().space_limiter
+        limited_by, sampled_on = limiter.causes(namespace.number), limiter.sampling_nodes(namespace.number)
+        info = NamespaceInfo(namespace, [], sorted(shards - set(newest)), limited_by, sampled_on)
         for shard in sorted(newest):
             held = newest[shard].namespaces[namespace.number]
             info.evictions += held.totals.stats.evictions

@@ -16,7 +16,4 @@ expired once an entry with its expiry time is applied.
 - `record_gc`: the loop that these two share.
 - `removal_pacer`: gives removals priority over new data while a node is short of space.
 - `namespace_usage`: reports each namespace's size and hit counts, for quota allocation and statistics.
-
-The eviction order lives in memory on every replica, and is not part of the replicated state. Redis samples keys
-instead, which needs the time of last use in each record; here that would turn every read into a write.
 """

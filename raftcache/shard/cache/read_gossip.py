@@ -102,7 +102,7 @@ class ReadGossip:
             policy = replica.machine.table.eviction_policies.get(read.namespace)
             if policy is not None:
                 for key in read.keys:
-                    policy.on_read(key)
+                    policy.on_reported_read(key)
 
 
 def peers_of(replica: Replica, registry: ReplicaRegistry) -> list[tuple[ReplicaId, NodeId]]:

@@ -121,6 +121,12 @@ class SpaceLimiter:
             for resource in self._reports[node].reached.get(namespace, ())
         ]
 
+    def sampling_nodes(self, namespace: int) -> list[str]:
+        """Returns the names of the nodes that lack the memory to order the namespace's keys, and evict by sampling."""
+        nodes = self._registry.metadata.nodes
+        reporting = sorted(self._reports.keys() & nodes.keys())
+        return [nodes[node].name for node in reporting if namespace in self._reports[node].sampled]
+
     def tick_if_outrun(self) -> None:
         """Calls `tick` early if 1/32 of the free space was written, because several shards may count on the same room."""
         written = self._wal.stats.bytes - self._written_at_tick
@@ -166,6 +172,8 @@ class SpaceLimiter:
         report = self._reports[self._registry.node] = SpaceReport(sum([each.used_bytes for each in states.values()]))
         self._limit_disk(report, states, file_bytes=lasting, temporary_bytes=total - lasting)
         self._limit_memory(report, states)
+        policies = [each for state in states.values() for each in state.table.eviction_policies.items()]
+        report.sampled = sorted({number for number, policy in policies if policy.order is None})
         for shard, number in report.bytes_max | report.keys_max:
             report.protected[shard, number] = states[shard].table.namespaces.protected(number)
         for namespace in self._registry.metadata.namespaces.by_name.values():

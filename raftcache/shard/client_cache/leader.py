@@ -249,7 +249,7 @@ class CacheLeader:
         table = self._machine.table
         policy = table.eviction_policies.get(delegation.namespace)
         if policy is not None:
-            used = [key for key in keys if key in delegation.keys and policy.on_read(key)]
+            used = [key for key in keys if key in delegation.keys and policy.on_reported_read(key)]
             table.hits.setdefault(delegation.namespace, []).extend(used)
 
     # --- Copies -------------------------------------------------------------------------------------------------------

@@ -224,6 +224,25 @@ EVICTION_ORDER: Final = Rpc(33, EvictionOrderRequest, list[ScoredKey], timeout_m
 """Returns the next keys of an eviction order, victims first. The list is empty at the end, or if there is no order."""
 
 
+class SketchRequest(Struct):
+    """A request for the chunks from `position` on of the `UseSketch` that `replica` has for a namespace."""
+
+    replica: ReplicaId
+    namespace: int
+    position: U32
+
+
+class SketchPage(Struct):
+    """Consecutive results of `UseSketch.export`, and the `size` of the whole sketch."""
+
+    size: U32
+    chunks: list[bytes]
+
+
+USE_SKETCH: Final = Rpc(38, SketchRequest, SketchPage | None, timeout_ms=1000)
+"""Returns a page of a replica's sketch, or None if the replica has none or is still copying it."""
+
+
 class EncodedReplicaUsage(Struct, array_like=True):
     """The size, quota and counters of each namespace at one replica, in a compact form for `read_reports`."""
 
@@ -258,6 +277,8 @@ class SpaceReport(Struct):
     """The resources whose limit a namespace has reached, by its number."""
     protected: dict[tuple[ShardId, int], tuple[U64, U64]] = {}
     """The `(bytes, keys)` within each limit that could not be evicted at the time of the report. Release 0.5 sends none."""
+    sampled: list[int] = []
+    """The numbers of the namespaces that lack the memory for an eviction order at some replica on the node."""
 
 
 SPACE_LIMITS: Final = Rpc(151, None, SpaceReport | None, timeout_ms=1000)

@@ -4,15 +4,13 @@
 - `expiry`: the keys with a TTL, soonest first, from which the leader picks expired keys to remove.
 - `expiry_queues`: the buffers and stored segments under the expiry index.
 - `leased_expiries`: a cache of the expiries of large values that have a lease.
-- `eviction_policy`: the LRU and S3-FIFO orders, from which the leader picks keys to evict.
-- `key_queues`: the linked lists under the eviction policies.
+- `eviction_policy`: what is known about the use of a namespace's keys, from which the leader picks keys to evict.
+- `eviction_order`: the exact LRU and S3-FIFO orders.
+- `use_sketch`: an estimate of each key's recent use, for keys that are too many for an order.
+- `key_queues`: the linked lists under the eviction orders.
 - `ghost_queue`: S3-FIFO's memory of the keys that it has evicted lately.
 - `split_copy_tracker`: the records that a split has yet to copy.
 - `slot_index`: the keys in slot order, for the numeric cursors of Redis' SCAN.
 - `scored_keys`: the sorted set under the expiry index and the slot index.
 - `packed_keys`: many keys in one `bytes` object, which keeps these indexes small.
-
-The eviction order is no part of the replicated state. Writes reach it through the log, and reads through messages
-between replicas that may be lost. Redis samples keys instead, which needs the time of the last use in each record; here
-that would turn every read into a write.
 """

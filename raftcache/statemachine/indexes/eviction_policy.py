@@ -1,218 +1,94 @@
-"""The eviction policies, which order a namespace's keys: `EvictionPolicy` is LRU, and `S3FifoPolicy` is S3-FIFO.
+"""What one replica knows about the use of one namespace's keys, from which a leader chooses the keys to evict.
 
-A policy lives in memory on every replica. It tells the leader which keys to propose for eviction and decides no state,
-so replicas may differ in it.
+A policy lives in memory on every replica. It decides no state, so replicas may differ in it. It has two sources of
+victims:
 
-    LRU:      victims ◄── found in the records, by age ◄── copied from a replica ◄── MAIN ◄── every use
+- An *order* ranks every key exactly, but needs memory for each (`eviction_order.py`). It exists only while it fits
+  into the node's budget, and names victims only when it is complete.
+- Otherwise the leader samples the stored keys, and takes those with the least credit in the `UseSketch`.
 
-    S3-FIFO:  victims ◄── found in the records, by age ◄── CHOSEN ◄─┬── SMALL ◄── new keys
-                                                                    │     ▼ used
-                                                                    └── MAIN ◄── used, or back soon after its eviction
+The sketch sees every use even while there is an order. So the order can be dropped at any moment, and the hot keys are
+still known.
 
-Rules of this file:
-- A key leaves the policy only when the log removes it, and asking twice for victims gives the same keys. So a lost
-  proposal does no harm.
-- A follower takes the leader's steps when it applies an eviction, so its order tracks the leader's.
-- Keys that existed before the policy was created are *backfilled* later. Those of which only the last write is known
-  are evicted before all keys that the policy has seen in use.
+A victim leaves the policy only when it is used or removed, so asking twice gives the same keys, and a lost proposal
+does no harm.
 """
 
-from math import log2
-from typing import Final
+from itertools import islice
 
-from raftcache.statemachine.indexes.ghost_queue import GhostQueue
-from raftcache.statemachine.indexes.key_queues import NO_HANDLE, KeyQueues
-
-AGES_PER_DOUBLING: Final = 4
-AGES: Final = 32 * AGES_PER_DOUBLING
-"""The number of queues for backfilled keys, by the age of their last write. Ages in one differ by up to 20 %."""
-FROM_PEER: Final = AGES
-"""The index of LRU's queue for the keys that are copied from another replica's eviction order."""
-CHOSEN: Final = AGES + 1
-"""The index of S3-FIFO's queue for the keys that are chosen as victims but not evicted yet."""
-SMALL: Final = AGES + 2
-"""The index of S3-FIFO's queue for new keys."""
-MAIN: Final = AGES + 3
-"""The queue of the keys that were used since the policy was created (LRU), or were used again (S3-FIFO)."""
-
-SMALL_PERCENT: Final = 10
-"""The size of S3-FIFO's small queue as a percentage of all keys, as in the paper."""
-USES_MAX: Final = 3
-"""The most uses of a key that S3-FIFO counts, as in the paper."""
-MOVES_PER_VICTIM: Final = 16
-"""How many recently used keys S3-FIFO may requeue, on average, while it looks for one key to evict. Without a limit,
-that search could take three passes over all keys.
-"""
-MOVES_SAVED_MAX: Final = 4096
-"""The most moves (see `MOVES_PER_VICTIM`) that S3-FIFO may save up while keys to evict are easy to find. That many
-moves take about 2 ms.
-"""
-_QUEUE_SHIFT: Final = 2
+from raftcache.statemachine.indexes.eviction_order import LruOrder, S3FifoOrder
+from raftcache.statemachine.indexes.use_sketch import UseSketch
 
 
 class EvictionPolicy:
-    """The order in which to evict the keys of one namespace. This base class is LRU."""
+    """The LRU or S3-FIFO policy of one namespace at one replica. It starts without an order."""
 
-    def __init__(self, *, is_volatile: bool = False) -> None:
-        self.queues = KeyQueues(MAIN + 1)
+    def __init__(self, sketch_size: int = 1, *, is_s3fifo: bool, is_volatile: bool = False) -> None:
+        self.is_s3fifo = is_s3fifo
         self.is_volatile = is_volatile
         """Whether the policy tracks only keys with a TTL."""
-        self.complete = False
-        """Whether the backfill has finished, so that the policy tracks every key that may be evicted."""
-        self.backfilled = 0
-        """A budget that keeps evictions from outrunning the backfill. Each backfilled key adds 1. Until the backfill is
-        complete, the leader subtracts `LEARNED_PER_VICTIM` for each key that it evicts, unless the eviction is urgent.
-        """
+        self.sketch = UseSketch(sketch_size, counts_uses=is_s3fifo)
+        self.is_sketch_complete = False
+        """Whether the sketch has what other replicas could tell about the time before this policy was created."""
+        self.awaits_peers = True
+        """Whether another replica may still report keys as used, by sending its sketch or its first order."""
+        self.order: LruOrder | None = None
+        self.candidates: dict[bytes, tuple[int, int]] = {}
+        """The evictable keys of the sample in progress, each with its credit and the revision of its last write."""
+        self.sampled_victims: dict[bytes, None] = {}
+        """The keys that finished samples have chosen, in the order in which to evict them."""
+
+    @property
+    def has_complete_order(self) -> bool:
+        return self.order is not None and self.order.is_complete
+
+    def begin_order(self) -> LruOrder:
+        """Gives the policy an empty order, and returns it."""
+        order = self.order = S3FifoOrder() if self.is_s3fifo else LruOrder()
+        return order
 
     def tracks(self, *, expiry_ms: int, lease: int) -> bool:
-        """Returns whether a key with this expiry and lease belongs in the order, where 0 means none."""
+        """Returns whether a key with this expiry and lease may be evicted, where 0 means none."""
         return not lease and (expiry_ms != 0 or not self.is_volatile)
 
-    def on_write(self, key: bytes) -> None:
-        """Records a use of `key`, and starts to track the key if it is new."""
-        if not self.on_read(key):
-            self.queues.add(key, MAIN)
+    def on_use(self, key: bytes, is_new: bool = False) -> None:
+        """Records a read or a write of a key that the policy `tracks`. `is_new` says that the write has created it."""
+        self.sketch.add_use(key, is_new)
+        self._spare(key)
+        if self.order is not None:
+            self.order.on_write(key)
 
-    def on_read(self, key: bytes) -> bool:
-        """Records a use of `key` if the policy tracks it, and returns whether it does."""
-        handle = self.queues.handle_of(key)
-        if handle != NO_HANDLE:
-            self.queues.move(handle, MAIN)
-        return handle != NO_HANDLE
-
-    def on_evicted(self, key: bytes) -> None:
-        """Stops tracking a key whose eviction was applied from the log."""
-        self.queues.discard(key)
-
-    def discard(self, key: bytes) -> None:
-        """Stops tracking a key that was deleted or has expired, or that must not be evicted."""
-        self.queues.discard(key)
-
-    def victims(self, most: int) -> list[bytes]:
-        """Returns the next `most` keys to evict, in order, or all keys if there are fewer. It does not remove them."""
-        return self.queues.first(most, end=MAIN + 1)
-
-    # --- Backfill -----------------------------------------------------------------------------------------------------
-
-    def add_by_age(self, key: bytes, age: int) -> None:
-        """Backfills a key that was last written `age` revisions before this policy was created."""
-        self._backfill(key, max(0, AGES - 1 - int(AGES_PER_DOUBLING * log2(1 + age))))
-
-    def score(self, key: bytes) -> int:
-        """Returns a tracked key's eviction state as a number, which another replica passes to `add_from_peer`."""
-        return 0
-
-    def add_from_peer(self, key: bytes, score: int) -> None:
-        """Backfills the next key of another replica's eviction order, so that a new policy need not start cold."""
-        self._backfill(key, FROM_PEER)
-
-    def _backfill(self, key: bytes, queue: int) -> None:
-        """Puts a key that is older than this policy into `queue`, unless it is already ranked by its use."""
-        if self.queues.handle_of(key) == NO_HANDLE:
-            self.queues.add(key, queue)
-            self.backfilled += 1
-
-
-class S3FifoPolicy(EvictionPolicy):
-    """The S3-FIFO eviction policy (Yang et al., "FIFO Queues are All You Need for Cache Eviction", SOSP 2023).
-
-    New keys pass through a small queue, and most are evicted at its end. Keys that were used meanwhile, or that come
-    back soon after their eviction, go to the main queue. There each use earns a key one more pass through the queue. A
-    use only raises a counter, and moves nothing.
-
-    One use promotes a key to the main queue, whereas the paper's pseudocode requires two. On public traces, the hit
-    rate is the same or higher.
-    """
-
-    def __init__(self, *, is_volatile: bool = False) -> None:
-        super().__init__(is_volatile=is_volatile)
-        self._ghosts = GhostQueue()
-        """The keys that were lately evicted from the small queue, as many as the main queue holds when it is full."""
-        self._moves_left = MOVES_SAVED_MAX
-
-    def on_write(self, key: bytes) -> None:
-        """Counts a use of `key`. A new key enters the small queue, or the main queue if it was evicted lately."""
-        if not self.on_read(key):
-            self.queues.add(key, MAIN if self._ghosts.take(key) else SMALL)
-
-    def on_read(self, key: bytes) -> bool:
-        """Counts a use of a tracked key. A key that was about to be evicted goes to the main queue instead."""
-        queues = self.queues
-        handle = queues.handle_of(key)
-        if handle == NO_HANDLE:
+    def on_reported_read(self, key: bytes) -> bool:
+        """Records a read elsewhere, of a key that may be gone. Returns False if the key is known not to be tracked."""
+        order = self.order
+        if order is not None and not order.on_read(key) and order.is_complete:
             return False
-        uses = queues.marks[handle]
-        if uses < USES_MAX:
-            if queues.queue_of(handle) < SMALL:
-                queues.move(handle, MAIN)
-            else:
-                queues.marks[handle] = uses + 1
+        self.sketch.add_use(key, False)
+        self._spare(key)
         return True
 
     def on_evicted(self, key: bytes) -> None:
-        """Stops tracking a key whose eviction was applied from the log.
+        """Stops tracking a key whose eviction was applied from the log."""
+        self._spare(key)
+        if self.order is not None:
+            self.order.on_evicted(key)
 
-        If another replica chose the key, this replica chooses a victim too, to keep its queues in step. Both choose the
-        same key if they have seen the same uses. If they differ, this replica's choice stays in `CHOSEN`, and is
-        evicted first should this replica become leader.
-        """
-        queues = self.queues
-        handle = queues.handle_of(key)
-        if queues.queue_of(handle) >= SMALL:
-            self._choose_victim()
-            if queues.queue_of(handle) == SMALL:
-                self._remember(key)
-        queues.discard(key)
+    def discard(self, key: bytes) -> None:
+        """Stops tracking a key that was deleted or has expired, or that must not be evicted."""
+        self._spare(key)
+        if self.order is not None:
+            self.order.discard(key)
 
     def victims(self, most: int) -> list[bytes]:
-        """Returns up to `most` keys to evict. Later calls return a key again until it is accessed or removed."""
-        queues = self.queues
-        chosen = queues.count - queues.lengths[SMALL] - queues.lengths[MAIN]
-        for _ in range(min(most, queues.count) - chosen):
-            self._choose_victim()
-        return queues.first(most, end=SMALL)
+        """Returns up to `most` keys to evict, in order. Without a complete order, these are only the sampled ones."""
+        order = self.order
+        if order is not None and order.is_complete:
+            return order.victims(most)
+        return list(islice(self.sampled_victims, most))
 
-    def _choose_victim(self) -> None:
-        """Moves the oldest unused key of the small or the main queue to `CHOSEN`. Used keys that it skips go to the end
-        of the main queue. The two queues must not both be empty.
-
-        Each skip spends one of `_moves_left`. When none are left, the oldest key is chosen even if it was used, from
-        the small queue if possible.
-        """
-        queues, lengths = self.queues, self.queues.lengths
-        small_max = max(1, (lengths[SMALL] + lengths[MAIN]) * SMALL_PERCENT // 100)
-        self._moves_left = min(self._moves_left + MOVES_PER_VICTIM, MOVES_SAVED_MAX)
-        while True:
-            from_small = lengths[SMALL] > (small_max if self._moves_left else 1) or not lengths[MAIN]
-            handle = queues.oldest(SMALL if from_small else MAIN)
-            uses = queues.marks[handle]
-            if not uses or not self._moves_left:
-                break
-            queues.marks[handle] = 0 if from_small else uses - 1
-            queues.move(handle, MAIN)
-            self._moves_left -= 1
-        queues.marks[handle] = 0
-        queues.move(handle, CHOSEN)
-        if from_small:
-            self._remember(queues.key_of(handle))
-
-    def _remember(self, key: bytes) -> None:
-        lengths = self.queues.lengths
-        self._ghosts.add(key, (lengths[SMALL] + lengths[MAIN]) * (100 - SMALL_PERCENT) // 100)
-
-    def score(self, key: bytes) -> int:
-        """Returns the queue and the use count of a tracked key as one small number."""
-        handle = self.queues.handle_of(key)
-        return max(0, self.queues.queue_of(handle) - CHOSEN) << _QUEUE_SHIFT | self.queues.marks[handle]
-
-    def add_from_peer(self, key: bytes, score: int) -> None:
-        """Adds a key with the queue and use count that another replica's `score` encodes. A key that is tracked already
-        gets the higher of the two counts, and the queue that is evicted later.
-        """
-        queues, queue = self.queues, min(MAIN, CHOSEN + (max(0, score) >> _QUEUE_SHIFT))
-        self._backfill(key, queue)
-        handle = queues.handle_of(key)
-        if queues.queue_of(handle) < queue:
-            queues.move(handle, queue)
-        if queue >= SMALL:
-            queues.marks[handle] = max(queues.marks[handle], score & USES_MAX)
+    def _spare(self, key: bytes) -> None:
+        """Withdraws a key from the samples, because what they have found out about it is no longer true."""
+        if self.candidates:
+            self.candidates.pop(key, None)
+        if self.sampled_victims:
+            self.sampled_victims.pop(key, None)

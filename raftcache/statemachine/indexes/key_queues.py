@@ -1,4 +1,4 @@
-"""The queues of an eviction policy: circular doubly linked lists and a hash table, all in arrays.
+"""The queues of an eviction order: circular doubly linked lists and a hash table, all in arrays.
 
 They take about 35 bytes plus the key for each key. An `OrderedDict` could do the same with four times the memory, and
 it rebuilds its table repeatedly while keys come and go. With a million keys each rebuild would block the event loop for
@@ -57,6 +57,19 @@ class KeyQueues:
         """Links each used handle to the next handle in its bucket, and each free handle to the next free handle."""
         self._free = NO_HANDLE
         """The first of the handles that were discarded and can be used again."""
+
+    @property
+    def peak_count(self) -> int:
+        """The most keys that it has held at once, which decides its memory."""
+        return len(self._hashes) - len(self.lengths)
+
+    def free_some(self, most: int) -> int:
+        """Frees the memory of about `most` keys, and returns that number, or a lower one when none are left. No other
+        method may be called afterwards. Freeing millions of keys at once would block the event loop.
+        """
+        freed = min(most, PAGE_KEYS * len(self._pages))
+        del self._pages[-(freed // PAGE_KEYS) - 1 :]
+        return freed
 
     def handle_of(self, key: bytes) -> int:
         """Returns the handle of `key`, or `NO_HANDLE` if the key is in no queue."""

@@ -123,7 +123,7 @@ def record_keys_of(keys: list[bytes], namespace: int) -> list[bytes]:
 
 
 def is_tracked_by(policy: EvictionPolicy, entry: KeyEntry) -> bool:
-    """Returns whether the key belongs in this eviction order."""
+    """Returns whether the key may be evicted by this policy."""
     return policy.tracks(expiry_ms=entry.expiry_ms or _last_field_expiry(entry.root), lease=entry.lease)
 
 
@@ -179,7 +179,7 @@ class KeyTable:
         self.expired: dict[int, int] = {}
         """The number of expired keys removed from each namespace since the node last collected these counts."""
         self.hits: dict[int, list[bytes]] = {}
-        """The local hits in each namespace with an eviction order, until the node sends them to the other replicas."""
+        """The local hits in each namespace with an `EvictionPolicy`, until the node sends them to the other replicas."""
         self.slot_indexes: dict[int, SlotIndex] = {}
         """The slot index of each namespace that a client is currently scanning in slot order."""
         self.clock_ms = 0
@@ -420,7 +420,7 @@ class KeyTable:
         policy = self.eviction_policies.get(namespace)
         if policy is not None and is_tracked_by(policy, entry):
             key = stored_key(entry.key)
-            policy.on_write(key)
+            policy.on_use(key)
             if not in_log:
                 self.hits.setdefault(namespace, []).append(key)
 
@@ -761,7 +761,7 @@ class KeyTable:
             elif new is None or not policy.tracks(expiry_ms=new_expiry_ms, lease=new_lease):
                 policy.discard(key)
             else:
-                policy.on_write(key)
+                policy.on_use(key, old is None)
         if self.is_filling:
             return
         if kind is not ChangeKind.EXPIRED and (stats := self.namespaces.stats.get(namespace)) is not None:

@@ -73,21 +73,6 @@ def test_stale_reads_at_a_follower_count_without_a_log_entry(policy: str) -> Non
     assert HOT == hot_survivors(cache)
 
 
-@pytest.mark.interpreted
-def test_a_warm_up_without_memory_keeps_pace_with_eviction(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A new policy on a node that is short of memory orders only a few keys at a time, and still evicts the excess."""
-    monkeypatch.setattr(warmup, "STEP_KEYS", 10)
-    monkeypatch.setattr(warmup, "READY_VICTIMS", 20)
-    cache = Cache(InProcessCluster(1), "none")
-    cache.put(HOT + COLD)
-    cache.nodes[1].memory_free = cache.nodes.settings.memory_reserve_bytes
-    cache.set("lru")
-    cache.nodes.tick(5)
-    assert 20 == cache.table.eviction_policies[CACHE].queues.count
-    cache.set("lru", keys_max=10)
-    cache.nodes.until(lambda: cache.table.usage[CACHE].keys == 10, "the evictions")
-
-
 @pytest.mark.slow
 def test_reads_in_transactions_count() -> None:
     """A read inside a transaction protects its key from eviction."""
@@ -352,7 +337,7 @@ def test_a_copied_eviction_order_takes_no_key_with_a_lease() -> None:
     lease = nodes.ask(nodes.lead(), GrantLease(b"k", 600_000)).result.lease
     nodes.ask(nodes.lead(), Put(b"k", b"v", lease=lease, namespace=CACHE))
     nodes.tick(2)
-    cache.table.eviction_policies[CACHE].on_write(b"k")
+    cache.table.eviction_policies[CACHE].on_use(b"k")
     table_of(late).eviction_policies.clear()
     nodes.tick(2)
     assert [] == table_of(late).eviction_policies[CACHE].victims(1)

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from raftcache.errors import Corruption
-from raftcache.shard.rpc.messages import EVICTION_ORDER
+from raftcache.shard.rpc.messages import EVICTION_ORDER, USE_SKETCH
 from raftcache.statemachine.indexes.memtable import Memtable
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.layout import data_prefix
@@ -101,7 +101,7 @@ def test_loaded_replica_reads_no_record(monkeypatch: pytest.MonkeyPatch, load: L
         settle(cache.nodes)
     assert [] == [key for key in read if key.startswith(data_prefix(CACHE))]
     cache.nodes.hold_calls = lambda call: False
-    cache.nodes.until(lambda: table_of(node).eviction_policies[CACHE].complete, "the warm-up")
+    cache.nodes.until(lambda: table_of(node).eviction_policies[CACHE].has_complete_order, "the warm-up")
     assert_indexed(node)
 
 
@@ -167,12 +167,12 @@ def test_loaded_order_follows_the_log_and_waits_for_its_peer(monkeypatch: pytest
     nodes = cache.nodes
     cache.put([KEYS[0], b"new"])
     nodes.ask(nodes.lead(), Delete(KEYS[1], namespace=CACHE))
-    nodes.hold_calls = lambda call: call.kind == EVICTION_ORDER.number
+    nodes.hold_calls = lambda call: call.kind in (EVICTION_ORDER.number, USE_SKETCH.number)
     restart(nodes, node)
     nodes.until(lambda: bool(nodes.held), "the request for the order")
     order = table_of(node).eviction_policies[CACHE]
     assert [] == order.victims(100)
-    nodes.until(lambda: order.complete, "the requests to time out")
+    nodes.until(lambda: order.has_complete_order, "the requests to time out")
     victims = order.victims(100)
     assert (KEYS[2:], {KEYS[0], b"new"}) == (victims[:-2], set(victims[-2:]))
 

@@ -38,7 +38,7 @@ def test_children_inherit_the_eviction_order(policy: str, monkeypatch: pytest.Mo
         cold = {key for key in keys[20:] if (slot_of(key) < MIDDLE) == (child == LOWER)}
         for node in nodes:
             order = node.replica(child).machine.table.eviction_policies[CACHE]
-            assert (True, 10) == (order.complete, len(cold.intersection(order.victims(10))))
+            assert (True, 10) == (order.has_complete_order, len(cold.intersection(order.victims(10))))
 
 
 @pytest.mark.slow

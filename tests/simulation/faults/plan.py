@@ -1484,6 +1484,9 @@ def _draw_plan(seed: int, safety_ms: int) -> Plan:
         fresh = random.Random(f"level {seed}")
         level = BASE if fresh.random() < BASE_LEVEL_SHARE else NEWEST
         plan = replace(plan, feature_level=level, hides_full_disks=fresh.random() < 0.5)
+    # The second budget has space for an order of about ten keys, so that caches switch between orders and sampling.
+    budget = random.Random(f"eviction budget {seed}").choice([0, 2_600, EngineSettings().eviction_bytes_max])
+    plan = replace(plan, settings=replace(plan.settings, eviction_bytes_max=budget))
     if plan.degraded:
         # A sync on the loop takes no simulated time. And where the disk stays full, or hangs, the others must be a majority.
         settings = with_settings(plan.settings, sync_inline_below_us=-1)

@@ -10,7 +10,8 @@ from tests.simulation.workloads.features import plan_with
 @pytest.mark.slow
 def test_replicas_evict_alike_and_only_what_they_must() -> None:
     """Eviction keeps its invariants while leaders crash, states are replaced, and the policy and the limit change."""
-    assert_passes_with({"evictions applied": 21}, lambda seed: plan_with(seed, "evict"), first_seed=4, seeds_min=2)
+    events = {"evictions applied": 21, "evictions without an order": 10}
+    assert_passes_with(events, lambda seed: plan_with(seed, "evict"), first_seed=4, seeds_min=2)
 
 
 @pytest.mark.slow
@@ -41,6 +42,7 @@ def test_runaway_eviction_is_caught() -> None:
     ("bug", "invariant"),
     [
         ("rewritten_victim_evicted", "rewritten victim"),
+        ("sampled_victim_kept", "stale victim"),
         ("victims_chosen_at_apply", "state hashes"),
         ("evictable_bytes_by_average", "space counts"),
     ],

@@ -4,8 +4,9 @@ evicted value came back    a read found a value after one at a lower revision ha
 rewritten victim           a key was evicted though it was written after the leader chose it
 evicted without need       an entry evicted a key, and left the shard below its share although the disks had room, or well
                            below what fits into memory
-in the end                 every shard is within its share or has nothing to evict, and every ranking has exactly the
-                           evictable keys
+stale victim               a sample still names a key after its eviction, and so would hold up the other victims
+in the end                 every shard is within its share or has nothing to evict, and every order is complete and has
+                           exactly the evictable keys
 """
 
 from collections.abc import Iterator
@@ -17,6 +18,7 @@ from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.feature_level import NEWEST
 from raftcache.ids import Index
 from raftcache.shard.replica.replica import Replica
+from raftcache.statemachine.indexes.eviction_policy import EvictionPolicy
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.footprint import footprint
 from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, data_prefix, expiry_of
@@ -63,14 +65,15 @@ class EvictionWorkload(Feature):
                 continue
             if machine.namespaces.is_over_share(self._number) and machine.namespaces.evictable(self._number).keys:
                 left.append(f"replica {replica.replica_id} is beyond its share")
-            records = machine.table.records.scan(data_prefix(self._number), data_prefix(self._number + 1))
-            stored = [
-                key for key, record in records if expiry_of(record) or self._number not in machine.namespaces.volatile
-            ]
-            ranking = machine.table.eviction_policies.get(self._number)
-            if ranking is not None and sorted(ranking.victims(KEYS)) != [key[DATA_PREFIX_BYTES:] for key in stored]:
-                left.append(f"replica {replica.replica_id} ranks other keys than it has")
+            policy = machine.table.eviction_policies.get(self._number)
+            if policy is not None and policy.order is not None:
+                if not policy.has_complete_order or sorted(policy.victims(KEYS)) != self._evictable(machine, policy):
+                    left.append(f"replica {replica.replica_id} ranks other keys than it has")
         return left
+
+    def _evictable(self, machine: StateMachine, policy: EvictionPolicy) -> list[bytes]:
+        records = machine.table.records.scan(data_prefix(self._number), data_prefix(self._number + 1))
+        return [key[DATA_PREFIX_BYTES:] for key, record in records if expiry_of(record) or not policy.is_volatile]
 
     def _states(self) -> Iterator[tuple[Replica, StateMachine]]:
         for node in self.world.nodes.values():
@@ -132,6 +135,11 @@ class EvictionWorkload(Feature):
         if not evicted:
             return
         self.world.checker.count("evictions applied")
+        policy = machine.table.eviction_policies.get(self._number)
+        if policy is not None and policy.order is None:
+            self.world.checker.count("evictions without an order")
+            if stale := [each.key for each in evicted if each is not None and each.key in policy.sampled_victims]:
+                self.world.fail("stale victim", f"replica {replica.replica_id} still lists {stale}")
         (entry,) = replica.raft.log.entries(index, Index(index + 1), 0)
         operations = [command.operation for command in commands_in(entry.data)]
         chosen_at = max(each.chosen_at for each in operations if isinstance(each, Evict))

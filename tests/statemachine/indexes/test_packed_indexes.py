@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftcache.statemachine.indexes.eviction_policy import S3FifoPolicy
+from raftcache.statemachine.indexes.eviction_order import S3FifoOrder
 from raftcache.statemachine.indexes.ghost_queue import GhostQueue
 from raftcache.statemachine.indexes.key_queues import NO_HANDLE, KeyQueues
 from raftcache.statemachine.indexes.packed_keys import SEPARATOR, escape, unescape
@@ -85,7 +85,7 @@ def test_a_key_with_a_ttl_and_an_eviction_policy_takes_little_memory() -> None:
     count = 2000
     tracemalloc.start()
     try:
-        order, policy = ScoredKeySet(), S3FifoPolicy()
+        order, policy = ScoredKeySet(), S3FifoOrder()
         empty_bytes, _ = tracemalloc.get_traced_memory()
         for number in range(2 * count):
             order.add(number, b"benchmark/%08d" % number)

@@ -22,6 +22,8 @@ from typing import Final
 from raftcache.errors import RaftCacheError
 from raftcache.feature_level import WRITE_LIMITS
 from raftcache.ids import Term
+from raftcache.shard.cache.eviction.budget import EvictionBudget
+from raftcache.shard.cache.eviction.sampling import BackgroundSampling
 from raftcache.shard.cache.eviction.warmup import EvictionWarmup
 from raftcache.shard.cache.space_limits import SpaceLimiter
 from raftcache.shard.client_cache.hub import ClientCacheHub
@@ -54,10 +56,6 @@ is less. Keys are batched because an `Evict` command itself costs as much as evi
 BACKLOG_VICTIMS: Final = 128
 """One `Evict` removes as many keys as were newly added, plus up to this many to work off an older excess over the
 quota. Evicting this many takes each replica a millisecond.
-"""
-LEARNED_PER_VICTIM: Final = 4
-"""While an eviction policy is still loading the order of its keys, one key may be evicted for this many loaded ones. If
-writes stall, the next tick ignores this limit, because the replica that supplies the order may be slow or gone.
 """
 
 
@@ -105,6 +103,8 @@ class Evictor:
         limiter: SpaceLimiter,
     ) -> None:
         self.warmup = EvictionWarmup(env, registry, lifecycle, on_progress=ready_queue.add)
+        self._budget = EvictionBudget(env, registry, self.warmup)
+        self._sampling = BackgroundSampling(env, registry, lifecycle, on_progress=ready_queue.add)
         self.stalls = 0
         """How often a shard's writes were stalled for eviction; exported as a metric."""
         self._registry = registry
@@ -119,8 +119,9 @@ class Evictor:
         self._progress: dict[tuple[Replica, int], EvictionProgress] = {}
 
     def tick(self) -> None:
-        """Proposes the evictions that no client write has triggered, and advances the `EvictionWarmup`."""
+        """Proposes the evictions that no client write has triggered, and maintains the policies."""
         self.warmup.tick()
+        self._sampling.tick()
         self._progress = {name: each for name, each in self._progress.items() if self._is_evicting(*name)}
         for replica in self._registry.to_visit():
             machine = replica.machine
@@ -130,10 +131,16 @@ class Evictor:
                 and (machine.namespaces.evicting or machine.table.eviction_policies)
             ):
                 try:
-                    self.warmup.sync_policies(replica, machine.table)
+                    self._budget.sync_policies(replica, machine.table)
                     self.propose(replica, at_once=True)
                 except Exception as error:  # noqa: BLE001 - the supervisor of replicas
                     self._lifecycle.on_error(replica, error)
+        self._budget.tick()
+
+    def close(self) -> None:
+        """Stops the work in the background, because the node is shutting down."""
+        self.warmup.close()
+        self._sampling.close()
 
     def _is_evicting(self, replica: Replica, namespace: int) -> bool:
         """Returns whether `replica` is still a leader on this node, and the namespace has an eviction policy."""
@@ -217,7 +224,7 @@ class Evictor:
         if by_ttl := namespaces.evicting[namespace] is Eviction.TTL:
             keys, knows_all = _choose_soonest(table, namespace, wanted, is_behind=behind)
         else:
-            keys, knows_all = _choose_victims(table, namespace, wanted, urgent=behind and at_once)
+            keys, knows_all = self._choose_victims(replica, table, namespace, wanted, is_urgent=behind)
         progress.evict_again = (len(keys) < excess or not replica.writes.has_queued) and not exhausted
         progress.lacked_victims = knows_all and len(keys) < min(wanted, excess)
         if keys and not (keys := self._without_cached(replica, namespace, keys)):
@@ -239,6 +246,24 @@ class Evictor:
             progress.in_flight = True
             self._prefetcher.wait_to_write(partial(self._on_evicted, replica, progress, None))
         return behind
+
+    def _choose_victims(
+        self, replica: Replica, table: KeyTable, namespace: int, most: int, *, is_urgent: bool
+    ) -> tuple[list[bytes], bool]:
+        """Chooses up to `most` keys to evict, expired ones first. Returns `(keys, whether all keys of the namespace were
+        considered)`. While another replica may still say which keys are hot, it samples only if that `is_urgent`.
+        """
+        keys = table.expiries.soonest(namespace, VOLATILE, table.clock_ms, most)[0]
+        policy = table.eviction_policies.get(namespace)
+        if policy is None or policy.is_volatile != (namespace in table.namespaces.volatile):
+            return keys, False  # The next tick replaces the policy.
+        keys += policy.victims(most - len(keys))
+        if policy.has_complete_order:
+            return keys, True
+        if is_urgent or not policy.awaits_peers:
+            # The victims of the next `Evict` are sampled while this one is in flight.
+            self._sampling.request(replica, table, namespace, 2 * most)
+        return keys, len(policy.sampled_victims) >= table.namespaces.evictable(namespace).keys
 
     def _without_cached(self, replica: Replica, namespace: int, victims: list[bytes]) -> list[bytes]:
         """Returns the `victims` that no client has cached. It recalls the others, so that they can be evicted later."""
@@ -274,18 +299,3 @@ def _choose_soonest(table: KeyTable, namespace: int, most: int, *, is_behind: bo
     through_ms = NEVER if is_complete or is_behind else table.clock_ms
     keys, is_finished = table.expiries.soonest(namespace, VOLATILE, through_ms, most, may_sample=is_behind)
     return keys, is_complete and is_finished
-
-
-def _choose_victims(table: KeyTable, namespace: int, most: int, *, urgent: bool) -> tuple[list[bytes], bool]:
-    """Chooses up to `most` keys to evict, expired ones first. Returns `(keys, whether all keys of the namespace were
-    considered)`. `urgent` lifts the limit `LEARNED_PER_VICTIM`, which applies while the eviction order is warming up.
-    """
-    keys = table.expiries.soonest(namespace, VOLATILE, table.clock_ms, most)[0]
-    policy = table.eviction_policies.get(namespace)
-    if policy is None or policy.is_volatile != (namespace in table.namespaces.volatile):  # The next tick replaces it.
-        return keys, False
-    most -= len(keys)
-    if not (policy.complete or urgent):
-        most = min(most, policy.backfilled // LEARNED_PER_VICTIM)
-        policy.backfilled -= most * LEARNED_PER_VICTIM
-    return keys + policy.victims(most), policy.complete

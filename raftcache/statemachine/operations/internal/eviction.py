@@ -1,8 +1,8 @@
 """`Evict`: removes the keys that the leader has chosen, while their namespace exceeds its quota share or space limit.
 
 A write to a namespace with an eviction policy is applied even beyond the share. The leader then names victims in an
-`Evict`. Every replica checks each victim again, and stops when the namespace fits. `indexes/eviction_policy.py` has the
-order of victims. `SetWriteLimit` makes a shard reject the writes that would be evicted immediately.
+`Evict`. Every replica checks each victim again, and stops when the namespace fits. `shard/cache/eviction/` chooses
+the victims. `SetWriteLimit` makes a shard reject the writes that would be evicted immediately.
 """
 
 from dataclasses import dataclass

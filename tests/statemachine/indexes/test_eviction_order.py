@@ -7,12 +7,12 @@ from hypothesis import strategies as st
 from benchmarks.features.hit_ratios import hits_of
 from raftcache.ids import Revision, Term
 from raftcache.statemachine.codec import decode_operation, encode_operation
-from raftcache.statemachine.indexes.eviction_policy import (
+from raftcache.statemachine.indexes.eviction_order import (
     MAIN,
     MOVES_PER_VICTIM,
     MOVES_SAVED_MAX,
-    EvictionPolicy,
-    S3FifoPolicy,
+    LruOrder,
+    S3FifoOrder,
 )
 from raftcache.statemachine.operations import Delete, Evict, Put
 from tests.framework.eviction.cache import CACHE, limits
@@ -44,7 +44,7 @@ def test_every_key_is_a_victim_once(steps: list[tuple[str, bytes, int]]) -> None
     """Each policy lists every key exactly once as a victim, the same when asked again, and LRU lists them from least to
     most recently used.
     """
-    lru, s3fifo, model = EvictionPolicy(), S3FifoPolicy(), list[bytes]()
+    lru, s3fifo, model = LruOrder(), S3FifoOrder(), list[bytes]()
     for step, key, most in steps:
         stays = step == "on_write" or (step == "on_read" and key in model)
         model = [each for each in model if each != key] + [key] * stays
@@ -71,7 +71,7 @@ def test_a_key_that_comes_back_soon_stays() -> None:
 
 def test_a_victim_that_is_used_before_its_eviction_is_spared() -> None:
     """A key that S3-FIFO has chosen is no longer the next victim once it is read."""
-    policy = S3FifoPolicy()
+    policy = S3FifoOrder()
     for key in (b"a", b"b", b"c"):
         policy.on_write(key)
     assert [b"a"] == policy.victims(1)
@@ -81,7 +81,7 @@ def test_a_victim_that_is_used_before_its_eviction_is_spared() -> None:
 
 def test_one_victim_takes_a_bounded_number_of_moves() -> None:
     """Where all keys were used, S3-FIFO moves only a bounded number of them before it chooses one."""
-    policy = S3FifoPolicy()
+    policy = S3FifoOrder()
     for key in keys_named(b"k", 2 * MOVES_SAVED_MAX) * 2:
         policy.on_write(key)
     assert (2, MOVES_SAVED_MAX + MOVES_PER_VICTIM) == (len(policy.victims(2)), policy.queues.lengths[MAIN])
@@ -91,7 +91,7 @@ def test_a_follower_keeps_the_order_of_its_leader() -> None:
     """A replica that sees the same uses and only applies the evictions has the same S3-FIFO order as the leader, and a
     copy of that order has the same victims.
     """
-    leader, follower, copy = S3FifoPolicy(), S3FifoPolicy(), S3FifoPolicy()
+    leader, follower, copy = S3FifoOrder(), S3FifoOrder(), S3FifoOrder()
     for key in trace("zipf", keys=1000, requests=3000):
         leader.on_write(key)
         follower.on_write(key)
@@ -145,7 +145,7 @@ def test_evict_removes_only_what_is_unchanged_and_too_much(
 
 def test_a_new_key_inherits_no_uses_from_a_deleted_one() -> None:
     """A key that takes over the handle of a key that was read is evicted like any other unused key."""
-    policy = S3FifoPolicy()
+    policy = S3FifoOrder()
     policy.on_write(b"deleted")
     policy.on_read(b"deleted")
     policy.discard(b"deleted")
