@@ -263,8 +263,9 @@ class SpaceLimiter:
         return spare
 
     def _limit_memory(self, report: SpaceReport, states: dict[ShardId, _MeasuredState]) -> None:
-        """Adds the limits for the memory. Keys get half of what the node can use, and leave the rest to buffers and the
-        page cache. They get less, down to a quarter of that, if the free memory nears its reserve.
+        """Adds the limits for the replicas whose keys still take memory (`key_memory`). Keys get half of what the node
+        can use, and leave the rest to buffers, eviction and the page cache. They get less, down to a quarter of that, if
+        the free memory nears its reserve.
         """
         env, reserve = self._env, self._env.settings.memory_reserve_bytes
         memory = {shard: KeyMemory(state.table) for shard, state in states.items()}
@@ -288,6 +289,7 @@ class SpaceLimiter:
         holdings = [
             CacheHolding(shard, state.slots, number, memory[shard].evictable(number))
             for shard, state in states.items()
+            if memory[shard].grows_with_keys
             for number in state.evictable
         ]
         for (shard, number), growth in divide_budget(budget, holdings, used=used).items():

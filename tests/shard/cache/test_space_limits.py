@@ -12,7 +12,9 @@ import redis
 
 from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.errors import QuotaExceeded
+from raftcache.feature_level import BASE, NEWEST
 from raftcache.shard.cache import space_budgets
+from raftcache.shard.cache.key_memory import KEY_BYTES
 from raftcache.shard.cache.space_limits import PROCESS_BYTES
 from raftcache.shard.settings import MIB, EngineSettings
 from raftcache.shard.state.headroom import key_room_bytes
@@ -20,7 +22,7 @@ from raftcache.statemachine.collections.collection import new_collection
 from raftcache.statemachine.collections.field_map import FieldMap
 from raftcache.statemachine.model.results import ValueType
 from raftcache.statemachine.model.slots import pinned_slot
-from raftcache.statemachine.operations import OptimisticCommit, Put, PutMany, WriteResult
+from raftcache.statemachine.operations import Put, PutMany, WriteResult
 from raftcache.statemachine.tables.namespaces import Eviction
 from raftcache.storage.state.incoming_snapshot import IncomingSnapshotFile
 from tests.framework.nodes.cluster import SETTINGS, SHARD, InProcessCluster, InProcessNode, administer
@@ -42,7 +44,7 @@ TWO_THIRDS = range(135, 150)
 class SmallNodes:
     """A cluster whose last node has a disk of `disk_bytes` beyond its reserve. That node does not lead."""
 
-    def __init__(self, nodes: int = 1, **settings: Any) -> None:
+    def __init__(self, nodes: int = 1, *, shards: int = 1, feature_level: int = NEWEST, **settings: Any) -> None:
         sizes = {
             "memtable_bytes": 8 << 10,
             "retained_bytes_min": 32 << 10,
@@ -50,8 +52,9 @@ class SmallNodes:
         }
         segments = {"segment_bytes": 32 << 10}
         self.nodes = InProcessCluster(
-            nodes, settings=with_settings(SETTINGS, **sizes, **segments), **segments, **settings
+            nodes, settings=with_settings(SETTINGS, **sizes, **segments), init=False, **segments, **settings
         )
+        self.nodes.init(shards, feature_level=feature_level)
         self.small, self.disk_bytes = self.nodes[nodes], DISK_BYTES
         self.admin = self.nodes.make_leader(self.nodes[1]).administration.namespaces
         self._keys = count()
@@ -114,6 +117,12 @@ class SmallNodes:
         return administer(self.nodes, self.admin.describe(name))[0].limited_by
 
 
+def memory_for(keys: int) -> dict[str, int]:
+    """Returns the options of `SmallNodes` with memory for this many keys without a TTL, which only level 1 limits."""
+    size = EngineSettings().memory_reserve_bytes + PROCESS_BYTES + 2 * keys * KEY_BYTES
+    return {"memory_bytes_max": size, "feature_level": BASE}
+
+
 def cache_with_sessions(cluster: SmallNodes, sessions: int) -> int:
     """Creates the namespace `cache` with the policy `ttl` and small keys that have a TTL, and returns its number."""
     cluster.create("cache", Eviction.TTL)
@@ -130,18 +139,30 @@ def file_bytes(node: InProcessNode) -> int:
 @pytest.mark.slow
 def test_memory_limits_the_keys_of_a_cache_only() -> None:
     """A cache keeps the keys that fit into memory, and gives way to a namespace without a policy."""
-    cluster = SmallNodes(memory_bytes_max=EngineSettings().memory_reserve_bytes + PROCESS_BYTES + 2_000)
+    cluster = SmallNodes(**memory_for(10))
     cluster.create("cache")
     cluster.create("kept", Eviction.NONE)
     assert (10, ["memory of n1"]) == (cluster.write("cache", 20), cluster.causes("cache"))
-    assert (12, 5, []) == (cluster.write("kept", 12), cluster.keys("cache"), cluster.causes("kept"))
+    assert (6, 4, []) == (cluster.write("kept", 6), cluster.keys("cache"), cluster.causes("kept"))
     assert [{"namespace": "cache", "resource": "memory"}] == cluster.small.observer.of("space_limit_reached")
+
+
+@pytest.mark.slow
+def test_memory_does_not_limit_a_cache_whose_indexes_are_stored() -> None:
+    """At feature level 2, neither its keys nor their TTLs take memory, so it gets no limit on their number."""
+    cluster = SmallNodes(**memory_for(10) | {"feature_level": NEWEST})
+    cluster.create("cache")
+    tree = cluster.small.replica().machine.table.records.tree
+    while not tree.is_stored:
+        tree.convert_some()
+    assert (60, []) == (cluster.write("cache", 60, ttl_ms=1 << 30), cluster.causes("cache"))
+    assert {} == cluster.small.engine.space_limiter.own_report().keys_max
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "limit",
-    [{}, {"memory_bytes_max": EngineSettings().memory_reserve_bytes + PROCESS_BYTES + 8_000}],
+    [{}, memory_for(100)],
     ids=["disk", "memory"],
 )
 def test_a_cache_with_nothing_to_evict_is_not_said_to_evict(limit: dict[str, int]) -> None:
@@ -181,7 +202,7 @@ def test_large_keys_with_a_ttl_give_way_to_another_namespace() -> None:
 @pytest.mark.interpreted
 def test_the_memory_of_large_collections_is_not_charged_to_sessions() -> None:
     """The pages of hashes without a TTL exceed the budget, and the sessions fit into a cache's minimum."""
-    cluster = SmallNodes(memory_bytes_max=EngineSettings().memory_reserve_bytes + PROCESS_BYTES + 20_000)
+    cluster = SmallNodes(**memory_for(250))
     cluster.disk_bytes *= 100
     cache_with_sessions(cluster, 10)
     assert 35 == cluster.write_hashes("cache", 25, fields=80)
@@ -191,28 +212,11 @@ def test_the_memory_of_large_collections_is_not_charged_to_sessions() -> None:
 @pytest.mark.interpreted
 def test_new_keys_are_not_expected_to_need_the_memory_of_a_large_collection() -> None:
     """Many small keys fit beside it, although a few more keys of the average size would not."""
-    cluster = SmallNodes(memory_bytes_max=EngineSettings().memory_reserve_bytes + PROCESS_BYTES + 20_000)
+    cluster = SmallNodes(**memory_for(250))
     cluster.disk_bytes *= 100
     cluster.create("cache")
     cluster.write_hashes("cache", 1, fields=600)
     assert 41 == cluster.write("cache", 40, per_tick=40)
-
-
-def test_a_write_of_more_keys_than_fit_into_memory_is_rejected() -> None:
-    """It would displace all sessions, and then most of its own keys would be evicted."""
-    cluster = SmallNodes(memory_bytes_max=EngineSettings().memory_reserve_bytes + PROCESS_BYTES + 4_000)
-    number = cache_with_sessions(cluster, 10)
-    cluster.tick(20)
-
-    def commit(keys: int) -> OptimisticCommit:
-        puts = [Put(b"k%d" % each, b"v", ttl_ms=1 << 31, namespace=number) for each in range(keys)]
-        return OptimisticCommit(pinned_slot(number), [], puts, [], number)
-
-    rejected = cluster.nodes.ask(cluster.small, commit(100)).result
-    assert isinstance(rejected, QuotaExceeded)
-    assert "memory" in rejected.message
-    assert cluster.nodes.ask(cluster.small, commit(5)).result.succeeded
-    assert 15 == cluster.keys("cache")
 
 
 def test_a_value_that_exceeds_the_space_of_its_cache_is_rejected() -> None:
@@ -233,10 +237,10 @@ def test_a_heap_that_does_not_shrink_causes_no_more_evictions(monkeypatch: pytes
     """When another process takes memory, a cache evicts what is lacking once, though no memory becomes free."""
     monkeypatch.setattr(space_budgets, "SHORTAGE_NS", 0)
     reserve = EngineSettings().memory_reserve_bytes
-    cluster = SmallNodes(memory_bytes_max=reserve + PROCESS_BYTES + 10_000)
+    cluster = SmallNodes(**memory_for(52))
     cluster.create("cache")
     cluster.write("cache", 40)
-    cluster.small.memory_free = reserve * 3 // 2 - 950
+    cluster.small.memory_free = reserve * 3 // 2 - 10 * KEY_BYTES
     cluster.tick(150)
     assert 30 == cluster.keys("cache")
 
@@ -274,7 +278,7 @@ def test_a_nodes_limit_holds_while_it_verifies_its_state() -> None:
 @pytest.mark.slow
 def test_the_node_with_the_least_memory_decides() -> None:
     """More memory on one node does not let the cache outgrow the others."""
-    cluster = SmallNodes(3, memory_bytes_max=EngineSettings().memory_reserve_bytes + PROCESS_BYTES + 2_000)
+    cluster = SmallNodes(3, **memory_for(10))
     node = cluster.nodes[cluster.small.engine.metadata.shards[SHARD].replicas[-1].node]
     node.stop()
     node.settings = with_settings(node.settings, memory_bytes_max=4 << 30)
@@ -354,7 +358,7 @@ def test_a_shortage_is_not_applied_at_once_to_a_state_that_arrives() -> None:
 @pytest.mark.interpreted
 def test_the_pages_of_collections_count_as_memory_of_their_keys() -> None:
     """Hashes of about ten pages each are evicted only as far as needed, although their pages alone exceed the budget."""
-    cluster = SmallNodes(memory_bytes_max=EngineSettings().memory_reserve_bytes + PROCESS_BYTES + 20_000)
+    cluster = SmallNodes(**memory_for(250))
     cluster.disk_bytes *= 100
     cluster.create("cache", Eviction.NONE)
     cluster.write_hashes("cache", 25, fields=70)
@@ -486,7 +490,7 @@ def test_the_log_stays_short_when_the_databases_have_taken_its_space() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("resource", ["disk", "memory", "storage.shard_bytes_max"])
+@pytest.mark.parametrize("resource", ["disk", "storage.shard_bytes_max"])
 def test_a_redis_policy_alone_keeps_a_real_node_writable(tmp_path: Path, resource: str) -> None:
     """A pipelining client writes values of mixed sizes until the cache has been replaced, and gets no error."""
     settings: dict[str, object] = {"listen.redis": f"127.0.0.1:{free_port()}"}
@@ -499,7 +503,7 @@ def test_a_redis_policy_alone_keeps_a_real_node_writable(tmp_path: Path, resourc
             "memtable_bytes": 4,
         }
         settings |= {f"storage.{name}": f"{size}MiB" for name, size in sizes.items()}
-    elif resource != "memory":
+    else:
         settings |= {
             resource: "160MiB",
             "limits.memory_bytes_max": "256MiB",
@@ -507,14 +511,11 @@ def test_a_redis_policy_alone_keeps_a_real_node_writable(tmp_path: Path, resourc
             "limits.batch_reply_bytes_max": "8MiB",
             "limits.value_bytes_max": "1MiB",
         }
-    key_bytes, value_bytes_max = (400, 300) if resource == "memory" else (16, 200_000)
     draw, cluster = random.Random(1), Cluster(tmp_path, nodes=1, shards=1, settings=settings)
     (node,) = cluster.nodes
     with contextlib.ExitStack() as stack:
         if resource == "disk":
             stack.enter_context(small_disk(node.data, 260 * MIB))
-        elif resource == "memory":
-            node.prefix = stack.enter_context(memory_limit(256 * MIB)).prefix
         stack.callback(cluster.close)
         cluster.start()
         client = stack.enter_context(redis.Redis(port=port_of(cluster), retry=None, socket_timeout=60))
@@ -522,7 +523,7 @@ def test_a_redis_policy_alone_keeps_a_real_node_writable(tmp_path: Path, resourc
         for written in count(500, 500):
             pipeline = client.pipeline(transaction=False)
             for _ in range(500):
-                pipeline.set(draw.randbytes(key_bytes), bytes(int(value_bytes_max ** draw.random())), ex=3600)
+                pipeline.set(draw.randbytes(16), bytes(int(200_000 ** draw.random())), ex=3600)
             pipeline.execute()
             if written > 2 * client.dbsize():
                 break
@@ -530,6 +531,27 @@ def test_a_redis_policy_alone_keeps_a_real_node_writable(tmp_path: Path, resourc
         assert f"{resource} of {node.name}" == info["maxmemory_limited_by"]
         assert 32 * MIB < info["used_memory"]
         assert 1 == node.metric("raftcache_namespace_space_limited", namespace="redis-0")
+
+
+@pytest.mark.long
+def test_a_real_node_keeps_more_keys_than_fit_into_its_memory(tmp_path: Path) -> None:
+    """The keys alone are larger than its memory. It gives up their order, and evicts none."""
+    settings: dict[str, object] = {"listen.redis": f"127.0.0.1:{free_port()}"}
+    draw, cluster = random.Random(1), Cluster(tmp_path, nodes=1, shards=1, settings=settings)
+    (node,) = cluster.nodes
+    with contextlib.ExitStack() as stack:
+        node.prefix = stack.enter_context(memory_limit(256 * MIB)).prefix
+        stack.callback(cluster.close)
+        cluster.start()
+        client = stack.enter_context(redis.Redis(port=port_of(cluster), retry=None, socket_timeout=60))
+        client.config_set("maxmemory-policy", "allkeys-lru")
+        for batch in range(1400):
+            pipeline = client.pipeline(transaction=False)
+            for _ in range(500):
+                pipeline.set(b"%06d" % batch + draw.randbytes(400), b"", ex=3600)
+            pipeline.execute()
+        assert 700_000 == client.dbsize()
+        assert 1 == node.metric("raftcache_namespace_eviction_sampled", namespace="redis-0")
 
 
 @pytest.mark.long

@@ -7,12 +7,10 @@ from typing import TYPE_CHECKING
 
 from raftcache.shard.cache.key_memory import KEY_BYTES, KeyMemory
 from raftcache.statemachine.indexes.expiry import ENTRY_BYTES
-from raftcache.statemachine.indexes.key_queues import HANDLE_BYTES
 from raftcache.statemachine.model.collection_records import last_page_number_of, root_head_of
 from raftcache.statemachine.model.footprint import record_footprint
 from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, data_prefix, expiry_of, field_times_of, lease_of
 from raftcache.statemachine.tables.keys import KeyTable
-from raftcache.statemachine.tables.namespaces import Eviction
 from raftcache.statemachine.tables.usage import KeyTotals
 from tests.framework.statemachine.expiry_index import unindexed
 
@@ -81,7 +79,6 @@ def _recount(table: KeyTable, number: int) -> Iterator[tuple[str, object, object
     yield "the evictable part", namespaces.evictable(number), totals(evictable)
     yield "the protected part", namespaces.protected(number), (protected.record_bytes, protected.keys)
     if not totals(evictable).paged_bytes:
-        memory = KEY_BYTES * len(evictable)
+        memory = 0 if table.records.tree.is_stored else KEY_BYTES * len(evictable)
         memory += 0 if table.expiries.is_bounded else sum(ENTRY_BYTES + len(key) for key in evictable & expiring)
-        memory += 0 if policy is Eviction.TTL else sum(HANDLE_BYTES + len(key) for key in evictable)
         yield "the evictable memory", KeyMemory(table).evictable(number), memory

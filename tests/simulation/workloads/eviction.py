@@ -84,7 +84,7 @@ class EvictionWorkload(Feature):
     def _configure(self) -> None:
         policy = self.random.choice([each for each in Eviction if each is not Eviction.NONE])
         keys_max = None if self._lacks_memory else self.random.randint(4, 16)
-        raises_level = self.random.random() < 0.5
+        raises_level = self.random.random() < 0.5 and not self._lacks_memory
 
         def changed(metadata: ClusterMetadata) -> ClusterMetadata:
             if raises_level:
