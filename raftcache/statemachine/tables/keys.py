@@ -380,7 +380,6 @@ class KeyTable:
                 expiry_ms = lifetime.expiry_ms or _last_field_expiry(value if is_root else b"")
                 if namespaces.may_evict(namespace, expiry_ms=expiry_ms, lease=lifetime.lease):
                     charge.evictable_bytes += after
-                    charge.evictable_keys += 1
                     charge.sets_evictable_value |= not is_root
             if after > max(before, namespaces.shares[namespace].namespace.bytes_max):
                 return namespaces.refuse(namespace, QuotaCharge(added_bytes=after), self.clock_ms)
@@ -406,7 +405,7 @@ class KeyTable:
         for position, key in enumerate(keys):
             size += footprint(len(key), len(values[position]))
         charge = QuotaCharge(added_bytes=size, added_keys=len(keys))
-        charge.evictable_bytes, charge.evictable_keys = size, len(keys)
+        charge.evictable_bytes = size
         return self.namespaces.admit(namespace, charge)
 
     # --- Eviction -----------------------------------------------------------------------------------------------------

@@ -263,7 +263,7 @@ class ShardNamespaces(Struct, MetaRecord, omit_defaults=True):
     allocation: QuotaAllocation
     stats: dict[U32, NamespaceStats]
     """The counters by namespace number. A namespace whose counters are all 0 is left out."""
-    write_limits: dict[U32, tuple[U64, U64]] = {}
+    write_limits: dict[U32, U64] = {}
     """See `SetWriteLimit`. Below feature level 2 it is empty, and therefore not stored."""
 
 

@@ -83,7 +83,6 @@ class QuotaCharge:
         self.added_keys = added_keys
         self.evictable_bytes = 0
         """The new size of those written keys that the policy may evict."""
-        self.evictable_keys = 0
         self.replaced_bytes = 0
         """The old size of the evictable keys that the write replaces or deletes. They cannot be evicted to make room for it."""
         self.replaced_keys = 0
@@ -102,10 +101,6 @@ class QuotaCharge:
     def exceeds_disk(self, bytes_max: int) -> bool:
         """Returns whether the write stores more evictable bytes than the `bytes_max` for which the disks have space."""
         return self.evictable_bytes > bytes_max and self.exceeds_bytes(bytes_max)
-
-    def exceeds_memory(self, keys_max: int) -> bool:
-        """Returns whether the write stores more evictable keys than the `keys_max` for which the nodes have memory."""
-        return self.evictable_keys > keys_max and self.exceeds_keys(keys_max)
 
 
 class NamespaceTable:
@@ -128,8 +123,8 @@ class NamespaceTable:
         """The name of each namespace, by number. It is replaced by another object when a name changes."""
         self.limited: set[int] = set()
         """The numbers of the namespaces that have a quota or a finite write limit."""
-        self.write_limits: dict[int, tuple[int, int]] = {}
-        """The `(bytes, keys)` of the last `SetWriteLimit` of each namespace with an eviction policy, by number."""
+        self.write_limits: dict[int, int] = {}
+        """The bytes of the last `SetWriteLimit` of each namespace with an eviction policy, by number."""
         self.evicting: dict[int, Eviction] = {}
         """The eviction policy of each namespace that has one, by number."""
         self.volatile: set[int] = set()
@@ -155,11 +150,11 @@ class NamespaceTable:
         self.volatile = {each.number for each in listed if each.eviction.is_volatile}
         self.set_write_limits(self.write_limits)
 
-    def set_write_limits(self, limits: dict[int, tuple[int, int]]) -> None:
+    def set_write_limits(self, limits: dict[int, int]) -> None:
         """Replaces the write limits. Those of namespaces without an eviction policy are dropped."""
         self.write_limits = {number: limits[number] for number in self.evicting if number in limits}
         self.limited = {number for number, of in self.shares.items() if min(of.bytes_max, of.keys_max) < UNLIMITED}
-        self.limited |= {number for number, limit in self.write_limits.items() if limit != NO_SPACE_LIMIT}
+        self.limited |= {number for number, limit in self.write_limits.items() if limit < UNLIMITED}
 
     # --- Usage --------------------------------------------------------------------------------------------------------
 
@@ -289,12 +284,7 @@ class NamespaceTable:
         """
         if (write_limit := self.write_limits.get(number)) is not None:
             room_bytes, room_keys = self.room(number)
-            if (
-                charge.exceeds_disk(write_limit[0])
-                or charge.exceeds_memory(write_limit[1])
-                or charge.exceeds_bytes(room_bytes)
-                or charge.exceeds_keys(room_keys)
-            ):
+            if charge.exceeds_disk(write_limit) or charge.exceeds_bytes(room_bytes) or charge.exceeds_keys(room_keys):
                 return False
         added_bytes, added_keys = charge.added_bytes, charge.added_keys
         excess_bytes, excess_keys = self.excess(number)
@@ -347,18 +337,12 @@ class NamespaceTable:
 
     def _write_limit_failure(self, number: int, charge: QuotaCharge) -> Failure | None:
         name = self.shares[number].namespace.name
-        bytes_max, keys_max = self.write_limits.get(number, NO_SPACE_LIMIT)
+        bytes_max = self.write_limits.get(number, UNLIMITED)
         if charge.exceeds_disk(bytes_max):
             return Failure(
                 QuotaExceeded.reason,
                 f"after this write, its keys would take {charge.evictable_bytes} bytes, but the nodes of this shard have space "
                 f"for only {bytes_max} evictable bytes of namespace {name}. Delete keys that cannot be evicted, or add disk space",
-            )
-        if charge.exceeds_memory(keys_max):
-            return Failure(
-                QuotaExceeded.reason,
-                f"this write stores {charge.evictable_keys} evictable keys, but the nodes of this shard have memory for only "
-                f"{keys_max} in namespace {name}. Write fewer keys at a time, delete keys that cannot be evicted, or add memory",
             )
         return None
 

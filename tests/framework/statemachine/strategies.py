@@ -141,7 +141,7 @@ SYSTEM |= (
     | st.builds(AbortSplit, U32)
     | st.builds(OpenShard, U32, st.tuples(U16, U16), st.tuples(U16, U16), U64, U64, st.just(FIRST_ALLOCATION), TOTALS)
 )
-SYSTEM |= st.builds(SetWriteLimit, U32, U32, U32)
+SYSTEM |= st.builds(SetWriteLimit, U32, U32)
 SYSTEM |= st.builds(SetCachedSlots, st.sampled_from([b"", b"short", b"\1" * 2048]), U32)
 SAVED_KEYS = st.builds(SavedKey, KEYS, VALUES, U64, RESERVED, RESERVED)
 SYSTEM |= st.builds(Restore, U64, st.lists(SAVED_KEYS, max_size=3), NAMESPACES)

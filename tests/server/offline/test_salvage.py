@@ -504,7 +504,7 @@ def test_a_write_for_which_eviction_had_no_room_is_not_replayed(replica: Replica
     share = QuotaShare(Namespace(16, "cache", keys_max=1, eviction=Eviction.TTL), keys_max=1)
     shares = (*FIRST_ALLOCATION.shares, share)
     replica.run(SetNamespaces(replace(FIRST_ALLOCATION, stamp=(1, 1), next_number=17, shares=shares)))
-    replica.run(SetWriteLimit(16, 1 << 30, 1 << 30), Put(b"first", b"<fills it>", namespace=16))
+    replica.run(SetWriteLimit(16, 1 << 30), Put(b"first", b"<fills it>", namespace=16))
     state = replica.checkpoint()
     flip_in(state, b"<fills it>")
     replica.run(Put(b"refused", b"1", namespace=16))

@@ -44,7 +44,7 @@ EXAMPLES = [
     op.CollectGarbage(TERM, [A], 1),
     op.SetNamespaces(QuotaAllocation((1, 2), 0, 17, FIRST_ALLOCATION.shares)),
     op.SetNamespaces(QuotaAllocation((1, 2), 0, 17, (*FIRST_ALLOCATION.shares, QuotaShare(FULL)))),
-    op.SetWriteLimit(FULL.number, 0, 0),
+    op.SetWriteLimit(FULL.number, 0),
     op.SetCachedSlots(b"", 0),
     op.OpenSession(),
     op.CloseSession(1),

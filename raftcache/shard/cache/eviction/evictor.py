@@ -177,17 +177,16 @@ class Evictor:
         """Proposes a new write limit unless the present one is close to the space for evictable keys."""
         if progress.is_setting_write_limit or self._registry.metadata.feature_level < WRITE_LIMITS:
             return
-        present = table.namespaces.write_limits.get(namespace, (-1, -1))
-        bytes_max = _next_write_limit(present[0], space=progress.space_limits[0], protected=progress.protected[0])
-        keys_max = _next_write_limit(present[1], space=progress.space_limits[1], protected=progress.protected[1])
-        if (bytes_max, keys_max) == present or self._space.delete_refusal(replica):
+        present = table.namespaces.write_limits.get(namespace, -1)
+        bytes_max = _next_write_limit(present, space=progress.space_limits[0], protected=progress.protected[0])
+        if bytes_max == present or self._space.delete_refusal(replica):
             return
 
         def on_done(_: Result | RaftCacheError) -> None:
             progress.is_setting_write_limit = False
 
         progress.is_setting_write_limit = True
-        self._proposals.propose(replica.shard, SetWriteLimit(namespace, bytes_max, keys_max), on_done)
+        self._proposals.propose(replica.shard, SetWriteLimit(namespace, bytes_max), on_done)
 
     def _maybe_evict(
         self, replica: Replica, table: KeyTable, namespace: int, progress: EvictionProgress, *, at_once: bool
@@ -282,8 +281,8 @@ class Evictor:
 
 
 def _next_write_limit(present: int, *, space: int, protected: int) -> int:
-    """Returns a limit between 3/4 and all of the `space` that the `protected` keys leave, in bytes or in keys. The
-    `present` limit stays while it is in that range, which saves log entries.
+    """Returns a limit between 3/4 and all of the `space` that the `protected` keys leave, in bytes. The `present`
+    limit stays while it is in that range, which saves log entries.
     """
     if space >= UNLIMITED:
         return UNLIMITED

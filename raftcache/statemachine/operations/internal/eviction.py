@@ -47,8 +47,8 @@ class Evict(MaintenanceOperation):
 
 @dataclass(slots=True)
 class SetWriteLimit(SystemOperation):
-    """Sets the most evictable bytes and keys that one write may store in a namespace with a policy. The leader derives
-    them from the disks and the memory of the shard's nodes, and logs them so that all replicas reject the same writes.
+    """Sets the most evictable bytes that one write may store in a namespace with a policy. The leader derives the
+    limit from the disks of the shard's nodes, and logs it so that all replicas reject the same writes.
 
     Once a namespace has a limit, even `UNLIMITED`, it also rejects writes that do not fit into its quota share after all
     other evictable keys are gone. Release 0.5 accepts those, so the rule must begin at a position in the log.
@@ -56,7 +56,6 @@ class SetWriteLimit(SystemOperation):
 
     namespace: U32
     bytes_max: U64
-    keys_max: U64
 
     def feature_level(self) -> int:
         return WRITE_LIMITS
@@ -66,4 +65,4 @@ class SetWriteLimit(SystemOperation):
         return SHARD_WIDE
 
     def execute(self, namespaces: NamespaceTable) -> None:
-        namespaces.set_write_limits(namespaces.write_limits | {self.namespace: (self.bytes_max, self.keys_max)})
+        namespaces.set_write_limits(namespaces.write_limits | {self.namespace: self.bytes_max})

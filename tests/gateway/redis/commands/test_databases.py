@@ -455,7 +455,7 @@ def test_the_write_limit_covers_a_hash_whose_fields_all_expire() -> None:
     wire, (table,) = servers.connect(servers.nodes[1]), tables(servers)
     wire.pipeline("CONFIG SET maxmemory-policy volatile-lru", "HSET kept f v", "HSETEX expiring EX 30 FIELDS 1 f v")
     (number,) = table.namespaces.evicting
-    table.namespaces.set_write_limits({number: (1, 1)})
+    table.namespaces.set_write_limits({number: 1})
     roots = [table.get(key, number).root for key in (b"kept", b"expiring")]
     refusals = [table.over_quota({b"copy": root}, {b"copy": FOREVER}, number, {b"copy"}) for root in roots]
     assert [False, True] == [each is not None for each in refusals]
