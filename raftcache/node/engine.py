@@ -563,12 +563,12 @@ class Engine:
         """
         commands, started_ns = replica.commands_applied, self._clock.monotonic_ns()
         unstored_bytes = replica.machine.write_back.unstored_bytes if replica.machine is not None else 0
-        was_open = replica.is_open
+        was_open, requests = replica.is_open, self._env.prefetcher.requests
         replica.apply(now_ns, self._apply_budget)
         if replica.machine is not None and replica.machine.waits_for_pages:
             self._park(replica)
         self._observer.applied(self._clock.monotonic_ns() - started_ns, replica.commands_applied - commands)
-        self.flusher.on_applied(replica, unstored_bytes)
+        self.flusher.on_applied(replica, unstored_bytes, cold_reads=self._env.prefetcher.requests - requests)
         self.router.lock_waits.on_applied(replica)
         if replica.is_open is not was_open or replica.shard in self.splitter.split_copies:
             self.splitter.on_applied(replica)

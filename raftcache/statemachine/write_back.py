@@ -51,6 +51,8 @@ class WriteBack:
     def __init__(self, keys: KeyTable, records: Memtable, sessions: SessionTable, flushed: FlushedPosition) -> None:
         self.flushed: FlushedPosition | None = flushed
         """The log position of the stored state, or None while the store mixes old and new records."""
+        self.cold_reads = 0
+        """How many disk reads the writes in the active memtable have needed. The caller counts them."""
         self._keys = keys
         self._records = records
         self._sessions = sessions
@@ -100,6 +102,7 @@ class WriteBack:
             self._records.freeze_from(TABLE_IDEMPOTENCY)
         else:
             self._records.freeze()
+            self.cold_reads = 0
         self.flushed, self._keys.idempotency.new_segments = None, 0
         self._is_first_step, self._unrequested_records = True, len(self._records.frozen)
 

@@ -10,6 +10,7 @@ from raftcache.statemachine.merkle.tree import LEAF_RECORDS_MAX
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import DeleteMany, Get, GrantLease, ListKeys, Put, PutMany, RevokeLease, Scan
 from raftcache.storage.fs.prefetch import READS_IN_FLIGHT_MAX
+from tests.framework.fakes.page_cache import PAGE_BYTES
 from tests.framework.gateway.redis_servers import RedisServers
 from tests.framework.nodes.caching_client import SteppedCachingClient
 from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, PendingRequest
@@ -20,6 +21,7 @@ pytestmark = pytest.mark.slow
 
 KEYS = [b"key%03d" % number for number in range(300)]
 MANY_KEYS = [b"key%03d" % number for number in range(1000)]
+CACHED_PAGES = 512
 
 
 def fill(nodes: InProcessCluster, keys: list[bytes] = KEYS, ttl_ms: int = 0) -> InProcessNode:
@@ -194,6 +196,38 @@ def test_a_flush_ends_although_a_slow_disk_loses_its_pages_again(
         elif not pages_max:
             cache.drop()
         assert leader.scheduler.step()
+
+
+def with_small_page_cache() -> tuple[InProcessCluster, InProcessNode]:
+    """Returns one node with `MANY_KEYS` on the disk. Its page cache has half of its memory, and holds a third of them."""
+    nodes = InProcessCluster(1, memory_bytes_max=2 * CACHED_PAGES * PAGE_BYTES)
+    leader = fill(nodes, MANY_KEYS)
+    make_cold(nodes)
+    leader.page_cache.drop(CACHED_PAGES)
+    return nodes, leader
+
+
+def test_a_cold_write_reads_its_pages_once() -> None:
+    """The memtable has room for all these writes, but the page cache does not have room for their pages."""
+    nodes, leader = with_small_page_cache()
+    for first in range(0, len(MANY_KEYS), 10):
+        fill(nodes, MANY_KEYS[first : first + 10])
+    checkpoint(nodes, leader)
+    assert {1} == set(leader.page_cache.loads.values())
+
+
+def test_hot_keys_stay_in_the_memtable_beside_cold_reads_and_a_few_cold_writes() -> None:
+    """Writing all of them back early would cost more than reading a few pages again."""
+    nodes, leader = with_small_page_cache()
+    for key in KEYS:
+        nodes.get(leader, key)
+    fill(nodes)
+    for number, key in enumerate(MANY_KEYS[len(KEYS) :]):
+        if number % 20:
+            nodes.get(leader, key)
+        else:
+            nodes.put(leader, key)
+    assert machine_of(leader).write_back.unstored_records > len(KEYS)
 
 
 def test_probing_large_records_is_done_in_steps() -> None:

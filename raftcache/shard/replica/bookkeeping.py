@@ -19,6 +19,8 @@ class ReplicaSpace:
     """The size of the live state, as `flusher` last measured it."""
     free_bytes: int = 0
     """By how much the live state may still grow, as `flusher` last measured it; 0 until it has."""
+    cold_since_bytes: int = 0
+    """`Prefetcher.read_bytes` when a write in the active memtable first needed a disk read. `flusher` sets it."""
     awaits_checkpoint: bool = False
     """Whether the replica applies nothing until a checkpoint has released old pages. `checkpoint_space` sets it."""
     local_refusal: str = ""

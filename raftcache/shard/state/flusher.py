@@ -9,6 +9,9 @@ Rules of this file:
 - a range of removed keys is written soon, because scans pass over each of them: a client that takes the first key again
   and again would block the event loop for a second. Scattered removals, as by expiry and eviction, wait like puts. They
   cost a scan little, and written a thousand at a time each would cost a page of its own;
+- a memtable that consists mostly of writes to cold pages is written early, while the pages that these writes have
+  loaded are still cached. A full memtable of small records needs more pages than a small node can cache, so each would
+  be read twice. A memtable of hot keys stays, because writing it often would cost more than the reads that it saves;
 - segments of idempotency keys are written early and alone, or they would push often written keys out of memory;
 - on a nearly full disk, writing stops before a slice that might not fit, because a failed commit would destroy the
   state. `checkpoint_space` keeps memtables so small that this rarely happens.
@@ -64,6 +67,13 @@ a scan skips at most 7 tombstones for each key that it finds.
 """
 NEW_SEGMENTS_MAX = 32
 """How many segments of idempotency keys are written together. Their 128 KB take one or two slices."""
+COLD_MEMORY_DIVISOR = 16
+"""Writes to cold pages are written back once the node has read `1 / COLD_MEMORY_DIVISOR` of its memory since the first.
+The page cache has about half of the memory, and each write passes about four pages through it: the leaf, its parent,
+and LMDB's copies of both. The last write is stored half a round later. Writing earlier would copy more branch pages.
+"""
+RECORDS_PER_COLD_READ_MAX = 2
+"""A memtable is written early only if it has at most this many records for each disk read that its writes needed."""
 
 
 def _has_emptied_range(machine: StateMachine) -> bool:
@@ -104,6 +114,7 @@ class Flusher:
         """For each replica with a requested `flush`, the callbacks to call when it ends."""
         self._scheduled = False
         self._backlog_bytes_max = env.settings.storage.memtable_bytes // BEHIND_DIVISOR
+        self._cold_bytes_max = env.settings.limits.memory_bytes_max // COLD_MEMORY_DIVISOR
 
     @property
     def is_behind(self) -> bool:
@@ -137,9 +148,10 @@ class Flusher:
             self._unstored_bytes = unstored_bytes
         self._schedule_slice()
 
-    def on_applied(self, replica: Replica, before_bytes: int) -> None:
+    def on_applied(self, replica: Replica, before_bytes: int, *, cold_reads: int) -> None:
         """Accounts for entries that the replica has just applied, and starts writing a memtable if memory or space
-        calls for it. `before_bytes` is the size of its memtable before the apply.
+        calls for it. `before_bytes` is the size of its memtable before the apply, and `cold_reads` the number of disk
+        reads that the apply has requested.
 
         Raises: `StateLost` if its state cannot be read.
         """
@@ -155,6 +167,8 @@ class Flusher:
             self._schedule_slice()
         elif self._unstored_bytes >= self._env.settings.storage.memtable_bytes:
             self._store(self._with_largest_memtable())
+        if cold_reads:
+            self._on_cold_writes(replica, machine, cold_reads)
         if unstored_bytes * FREE_SPACE_DIVISOR >= replica.space.free_bytes or _has_emptied_range(machine):
             self._store(replica)
         elif machine.table.idempotency.new_segments >= NEW_SEGMENTS_MAX and not self._storing:
@@ -163,7 +177,17 @@ class Flusher:
     def on_memtable_changed(self, replica: Replica, before_bytes: int) -> None:
         """Is `on_applied` for background work, which may have written to the replica's memtable."""
         if replica.machine is not None and replica.machine.write_back.unstored_bytes != before_bytes:
-            self.on_applied(replica, before_bytes)
+            self.on_applied(replica, before_bytes, cold_reads=0)
+
+    def _on_cold_writes(self, replica: Replica, machine: StateMachine, reads: int) -> None:
+        """Counts the disk reads of a replica's writes, and writes its memtable before their pages leave the cache."""
+        write_back, read_bytes = machine.write_back, self._env.prefetcher.read_bytes
+        if not write_back.cold_reads:
+            replica.space.cold_since_bytes = read_bytes
+        write_back.cold_reads += reads
+        is_due = 0 < self._cold_bytes_max <= read_bytes - replica.space.cold_since_bytes
+        if is_due and 0 < write_back.unstored_records <= RECORDS_PER_COLD_READ_MAX * write_back.cold_reads:
+            self._store(replica)
 
     def flush(self, replica: Replica, then: Callable[[], None]) -> None:
         """Starts writing the replica's whole state to LMDB. Entries that it applies in the meantime may be included. A

@@ -82,6 +82,8 @@ class Prefetcher:
         major_faults: Callable[[], int],
     ) -> None:
         """`major_faults` returns how often the event loop's thread has waited for a page so far."""
+        self.requests = 0
+        """The number of reads that were requested, without repeats of one that is still queued or in flight."""
         self.reads = 0
         """The number of reads that have ended."""
         self.read_bytes = 0
@@ -132,6 +134,8 @@ class Prefetcher:
         if read not in self._in_flight:
             if self._recent.get((file.path, offset), 0) >= LOADS_PER_PAGE_MAX:
                 return False
+            if read not in self._requested and read not in self._queued:
+                self.requests += 1
             if not self._in_flight:
                 self._call_soon(self._await_reads)
             if self._has_room():

@@ -4,7 +4,7 @@ Each key has a leaf page of its own, and every other key also has a page for its
 the leaf. The `Prefetcher` is production code.
 """
 
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from itertools import islice
@@ -31,6 +31,8 @@ class SimulatedPageCache:
         self.prefetcher = Prefetcher(clock, scheduler.call_soon, self._await_reads, lambda: self.faults)
         self.waits = 0
         """How often the prefetcher has waited for the disk, for however many reads."""
+        self.loads: Counter[int] = Counter()
+        """How often each page was read from the disk."""
         self._scheduler = scheduler
         self._held: list[tuple[Callable[[], None], Callable[[], None]]] | None = None
         self.pages_max = 0
@@ -62,6 +64,7 @@ class SimulatedPageCache:
         """Does nothing: a page arrives when the scheduler runs the work that waits for it."""
 
     def finish_read(self, offset: int, size: int) -> None:
+        self.loads[offset] += offset not in self._pages
         self._pages[offset] = None
         self._pages.move_to_end(offset)
         if len(self._pages) > self.pages_max:

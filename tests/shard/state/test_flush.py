@@ -212,7 +212,7 @@ def test_a_state_that_cannot_be_stored_is_the_one_that_is_rebuilt(monkeypatch: p
             WriteBack, "unstored_bytes", property(lambda self: MEMTABLE_BYTES * (1 + (self is broken.write_back)))
         )
         node.engine.flusher.tick()
-        node.engine.flusher.on_applied(other, 0)
+        node.engine.flusher.on_applied(other, 0, cold_reads=0)
         monkeypatch.undo()
     nodes.run()
     assert [SHARD] == [lost["shard"] for lost in node.observer.of("state_lost")]
