@@ -45,6 +45,9 @@ USE_SKETCHES: Final = 2
 STORED_EXPIRY_INDEX: Final = 2
 """A replica stores its expiry index (table `T`), so checkpoints and snapshots contain it."""
 
+KEY_ORDER_SCAN: Final = 2
+"""Redis' SCAN goes in key order, and its cursors stand for positions that a node remembers (`ScanCursors`)."""
+
 NEWEST: int = 2
 """The highest level that this release supports. It is not `Final`, so that compiled tests can make up another."""
 FIRST_RELEASES: Final = {1: "0.5.0", 2: "0.6.0"}

@@ -76,7 +76,7 @@ class Workloads:
         return Exchange([("SCAN", self._cursor, "COUNT", KEYS_PER_EXCHANGE)], advance)
 
     def begin_scan(self, port: int, failures: Failures) -> str:
-        """Scans until a key is returned, for which raftcache must index all keys. Returns the seconds, as text."""
+        """Scans until a key is returned. Returns the seconds, as text."""
         began = time.monotonic()
         with load([port], failures, Clients(1, self.scan)), contextlib.suppress(TimeoutError):
             wait_until(lambda: self.scanned_keys > 0, "a key", FIRST_SCAN_SECONDS_MAX)

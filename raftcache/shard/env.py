@@ -20,6 +20,7 @@ from raftcache.shard.observer import Observer
 from raftcache.shard.rpc.endpoint import RpcEndpoint
 from raftcache.shard.settings import EngineSettings
 from raftcache.shard.timers import Timers
+from raftcache.statemachine.indexes.cursor_windows import WindowBudget
 from raftcache.storage.boot_ids import BootHistory
 from raftcache.storage.fs.prefetch import Prefetcher
 from raftcache.storage.state.commit_stream import SnapshotReader
@@ -161,6 +162,8 @@ class Env:
     """
     field_expirers: list[Callable[[ShardId, int], None]] = field(default_factory=list)
     """Called at each tick with a shard that this node leads and its shard time, if fields of its hashes have expired."""
+    window_budget: WindowBudget = field(default_factory=WindowBudget)
+    """The memory with which all replicas list keys in slot order."""
     cores: int = 1
     """The number of CPU cores that this process may run on."""
     tracer: Tracer = NO_TRACER

@@ -5,6 +5,7 @@ import subprocess
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import closing
+from itertools import cycle
 from pathlib import Path
 
 import pytest
@@ -166,17 +167,57 @@ def _older_commit() -> str:
     return commit.strip()
 
 
-def test_nodes_of_an_earlier_commit_are_upgraded_and_go_back(cluster: Cluster, tmp_path: Path) -> None:
-    """No acknowledged write is lost or repeated, and only the Redis clients of a restarting node get errors."""
+@pytest.fixture
+def older_tree(tmp_path: Path) -> Path:
+    """The sources of the older release."""
     commit, tree = _older_commit(), tmp_path / "older"
     print(f"upgrading from {commit}")
     tree.mkdir()
     subprocess.run(["tar", "-xC", tree], input=_git("archive", commit, "raftcache"), check=True)
     with (tree / "raftcache/version.py").open("a") as file:
         file.write('VERSION += "+older"\n')  # Two commits may have the same version.
+    return tree
+
+
+def test_nodes_of_an_earlier_commit_are_upgraded_and_go_back(cluster: Cluster, older_tree: Path) -> None:
+    """No acknowledged write is lost or repeated, and only the Redis clients of a restarting node get errors."""
     upgrade_and_go_back(
-        cluster, older=lambda node: setattr(node, "release", tree), newer=lambda node: setattr(node, "release", None)
+        cluster,
+        older=lambda node: setattr(node, "release", older_tree),
+        newer=lambda node: setattr(node, "release", None),
     )
+
+
+@pytest.mark.parametrize("kind", ["pinned", "sharded"])
+def test_a_scan_alternates_between_the_releases_and_outlasts_the_upgrade(
+    cluster: Cluster, older_tree: Path, kind: str
+) -> None:
+    """Each call goes to another node. The last calls come after the feature level is raised."""
+    for node in cluster.nodes:
+        node.release, node.settings["redis.database_kind"] = older_tree, kind
+    cluster.start()
+    keys, found, cursor = [b"session:%040d" % number for number in range(5000)], list[bytes](), 0
+    with sample_data.redis_at(cluster.nodes[0]) as client:
+        client.mset(dict.fromkeys(keys, b"v"))
+
+    def scan_until(count: int) -> None:
+        nonlocal cursor
+        for node in cycle(cluster.nodes):
+            with sample_data.redis_at(node) as client:
+                cursor, page = client.scan(cursor, count=50)
+            found.extend(page)
+            if not cursor or len(found) >= count:
+                return
+
+    for number, node in enumerate(cluster.nodes, 1):
+        assert 0 == node.stop(), node.tail()
+        node.release = None
+        cluster.restart(node)
+        _lead_all_shards(cluster, node)
+        scan_until(1000 * number)
+    cluster.admin(cluster.nodes[0]).RaiseFeatureLevel(admin_pb2.RaiseFeatureLevelRequest(), timeout=60)
+    scan_until(2 * len(keys))
+    assert (0, keys) == (cursor, sorted(found))
 
 
 def test_this_release_can_be_the_older_side_of_an_upgrade(cluster: Cluster) -> None:

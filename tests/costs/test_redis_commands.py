@@ -85,7 +85,7 @@ PATCHED = (
     "raftcache.shard.cache.expiry",
     "raftcache.shard.cache.page_gc",
     "raftcache.statemachine.tables.",
-    "raftcache.statemachine.indexes.slot_index",
+    "raftcache.statemachine.indexes.cursor_windows",
     "raftcache.statemachine.operations.ranges.keyspace",
 )
 SIZES = Sizes(

@@ -22,7 +22,6 @@ from raftcache.gateway.redis.commands import (
     keys,
     lcs,
     pubsub,
-    scan,
     strings,
     transactions,
 )
@@ -33,6 +32,8 @@ from raftcache.gateway.redis.commands.collections.hashes.expirer import FieldExp
 from raftcache.gateway.redis.commands.collections.sorted_sets import algebra, members, pops, ranges
 from raftcache.gateway.redis.commands.collections.streams import entries, groups, pending, reads
 from raftcache.gateway.redis.commands.collections.streams import info as stream_info
+from raftcache.gateway.redis.commands.listing import keys as key_listing
+from raftcache.gateway.redis.commands.listing.scan import scan_command
 from raftcache.gateway.redis.commands.scripting.bridge import ScriptContext
 from raftcache.gateway.redis.commands.scripting.functions import FunctionCommands
 from raftcache.gateway.redis.commands.scripting.running import RunningScripts
@@ -131,7 +132,8 @@ class RedisServer:
             *groups.COMMANDS,
             *stream_info.COMMANDS,
             *databases.COMMANDS,
-            *scan.COMMANDS,
+            scan_command(self.services.scan_cursors),
+            *key_listing.COMMANDS,
             *transactions.COMMANDS,
             *self._scripting_commands(),
             *auth.COMMANDS,

@@ -132,6 +132,17 @@ class ScoredKeySet:
         """Returns the size at which a block is split. One with less than a quarter of it is merged with a neighbour."""
         return SMALL_BLOCK_BYTES_MAX if self.count <= SMALL_SET_KEYS else BLOCK_BYTES_MAX
 
+    def pop_highest(self, *, above: int) -> list[tuple[int, bytes]]:
+        """Removes the last block, and returns its `(score, key)` in ascending order. It does nothing if that is the only
+        block, or may hold a score that is not `above` the given one.
+        """
+        if not self._borders or self._borders[-1] < _item(above + 1, b""):
+            return []
+        self._borders.pop()
+        items = [unescape(item) for item in _sorted_items(self._blocks.pop())]
+        self.count, self._score_min = self.count - len(items), -1
+        return [(int.from_bytes(item[:SCORE_BYTES], "big"), item[SCORE_BYTES:]) for item in items]
+
     def _set_block(self, number: int, block: bytes) -> None:
         """Replaces the block with this number by `block`, or by its two halves if it is too large."""
         if len(block) <= self._block_bytes_max() or block.count(SEPARATOR) < 3:

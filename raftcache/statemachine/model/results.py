@@ -181,8 +181,8 @@ class ListKeysResult:
     revision: Revision
     keys: list[bytes]
     next_cursor: int
-    """The cursor of the next page, or `ListKeys.hi` after the last page. While the shard is still building its
-    `SlotIndex`, the cursor stays at `ListKeys.lo`, so that the caller asks again.
+    """The cursor of the next page, or `ListKeys.hi` after the last page. While the shard is still building a
+    `CursorWindow`, the cursor stays at `ListKeys.lo`, so that the caller asks again.
     """
 
 

@@ -2,7 +2,7 @@
 
 Rules of this file:
 - Every change of a record goes through `_replace`. It also updates everything that depends on the records: the state
-  hash, the usage of namespaces, the expiry index, the eviction policies, the slot indexes, the key
+  hash, the usage of namespaces, the expiry index, the eviction policies, the cursor windows, the key
   lists of leases, the pages of collections, and the list of changes for subscribers.
 - A `key` is the whole key unless it is called a stored key. The two differ for long keys (`model/long_keys.py`), and
   all indexes hold stored keys.
@@ -24,12 +24,12 @@ from raftcache.config.settings import KEY_BYTES_CEILING
 from raftcache.ids import Revision, Slot
 from raftcache.statemachine.idempotency.index import IdempotencyIndex
 from raftcache.statemachine.idempotency.table import IdempotencyTable
+from raftcache.statemachine.indexes.cursor_windows import CursorWindow, WindowBudget
 from raftcache.statemachine.indexes.eviction_policy import EvictionPolicy
 from raftcache.statemachine.indexes.expiry import ExpiryIndex
 from raftcache.statemachine.indexes.expiry_queues import LEASED, VOLATILE
 from raftcache.statemachine.indexes.leased_expiries import LeasedExpiries
 from raftcache.statemachine.indexes.memtable import Memtable
-from raftcache.statemachine.indexes.slot_index import IDLE_TICKS_MAX, SlotIndex
 from raftcache.statemachine.indexes.split_copy_tracker import SplitCopyTracker
 from raftcache.statemachine.model.collection_records import (
     GARBAGE,
@@ -180,8 +180,10 @@ class KeyTable:
         """The number of expired keys removed from each namespace since the node last collected these counts."""
         self.hits: dict[int, list[bytes]] = {}
         """The local hits in each namespace with an `EvictionPolicy`, until the node sends them to the other replicas."""
-        self.slot_indexes: dict[int, SlotIndex] = {}
-        """The slot index of each namespace that a client is currently scanning in slot order."""
+        self.cursor_windows: list[CursorWindow] = []
+        """The windows of the clients that are scanning in slot order. `window_budget` adds and removes them."""
+        self.window_budget = WindowBudget()
+        """The replica replaces this by the one budget of its node."""
         self.clock_ms = 0
         """The shard time in milliseconds, as of the last applied entry."""
         self.time_of_day_ms = 0
@@ -231,13 +233,7 @@ class KeyTable:
         self.owned = bytes(owned)
 
     def forget_unused(self) -> None:
-        """Frees the memory of idle slot indexes, and of dropped namespaces that have no keys left. Call it once per
-        tick. It changes no replicated state.
-        """
-        for namespace, order in list(self.slot_indexes.items()):
-            order.idle_ticks += 1
-            if order.idle_ticks > IDLE_TICKS_MAX:
-                del self.slot_indexes[namespace]
+        """Frees the memory of dropped namespaces that have no keys left. It changes no replicated state."""
         for namespace, used in list(self.usage.items()):
             if not used.keys and self.namespaces.is_dropped(namespace):
                 del self.usage[namespace]
@@ -247,7 +243,7 @@ class KeyTable:
         keep the table itself until the garbage collector runs.
         """
         self.records.tree.free()
-        self.expiries, self.eviction_policies, self.slot_indexes = ExpiryIndex(self.records), {}, {}
+        self.expiries, self.eviction_policies = ExpiryIndex(self.records), {}
         self.idempotency.index = IdempotencyIndex()
 
     def _on_segment_written(self, record_key: bytes, size: int, is_new: bool) -> None:
@@ -745,8 +741,9 @@ class KeyTable:
         if added:
             if added > 0 and is_pinned(namespace) and (stats := self.namespaces.stats.get(namespace)) is not None:
                 stats.creations += 1
-            if namespace in self.slot_indexes:
-                self.slot_indexes[namespace].update(key, exists=added > 0)
+            for window in self.cursor_windows:
+                if window.namespace == namespace:
+                    window.update(key, exists=added > 0)
         if old_expiry_ms or new_expiry_ms:
             self._reindex(namespace, key, old_expiry_ms, new_expiry_ms, old_lease != 0, new_lease != 0)
         if old_times is not None or new_times is not None:

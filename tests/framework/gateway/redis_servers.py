@@ -267,10 +267,23 @@ class SecuredServers(RedisServers):
     """Redis servers with access control on, whose nodes share the users and roles of `auth`."""
 
     def __init__(
-        self, count: int = 1, *, shards: int = 1, kind: str = DEFAULT_KIND, settings: RedisSection = LONG_DEADLINE
+        self,
+        count: int = 1,
+        *,
+        shards: int = 1,
+        kind: str = DEFAULT_KIND,
+        settings: RedisSection = LONG_DEADLINE,
+        feature_level: int = NEWEST,
     ) -> None:
         self.auth = AuthBench(enabled=False)
-        super().__init__(count, shards=shards, kind=kind, settings=settings, authorizer=self.auth.authorizer)
+        super().__init__(
+            count,
+            shards=shards,
+            kind=kind,
+            settings=settings,
+            authorizer=self.auth.authorizer,
+            feature_level=feature_level,
+        )
         self.switch(on=True)
 
     def switch(self, *, on: bool) -> None:

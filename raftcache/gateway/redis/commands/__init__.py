@@ -10,10 +10,9 @@ a `RedisClient`, and runs on the client's node. A new command also needs its cos
 - `hyperloglog`: PFADD, PFCOUNT and PFMERGE.
 - `keys`: DEL, EXISTS, EXPIRE, RENAME and the other commands on keys.
 - `collections`: the commands on hashes, sets, lists, sorted sets and streams.
-- `scan`: SCAN, KEYS and RANDOMKEY.
+- `listing`: SCAN, KEYS and RANDOMKEY.
 - `databases`: SELECT, FLUSHDB, FLUSHALL, SWAPDB and DBSIZE.
 - `transactions`: MULTI, EXEC and WATCH.
-- `key_listing`: KEYS, SCAN, RANDOMKEY, DBSIZE and FLUSHDB as a part of a script or transaction.
 - `scripting`: EVAL, FCALL, SCRIPT and FUNCTION.
 - `pubsub`: SUBSCRIBE, PUBLISH and PUBSUB.
 - `cluster`: CLUSTER, READONLY and the redirection MOVED.

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from raftcache.gateway.redis.commands.scan import SLOT_COMMANDS
+from raftcache.gateway.redis.commands.listing.keys import SLOT_COMMANDS
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.execution.command_table import (
     CommandCall,

@@ -16,8 +16,9 @@ from raftcache.catalog.namespaces import NamespaceChange, NamespaceList
 from raftcache.errors import DeadlineExpired, OutcomeUnknown, PreconditionFailed, RaftCacheError, Unavailable
 from raftcache.gateway.fanout import ShardOperations, result_as
 from raftcache.gateway.redis.commands.arguments import checked_database, parse_int32
-from raftcache.gateway.redis.commands.key_listing import delete_all_keys, run_dbsize
-from raftcache.gateway.redis.commands.scan import count_readable_keys, readable_keys
+from raftcache.gateway.redis.commands.listing.in_script import delete_all_keys, run_dbsize
+from raftcache.gateway.redis.commands.listing.keys import count_readable_keys
+from raftcache.gateway.redis.commands.listing.pages import readable_keys
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.dispatch.dispatcher import RETRY_DELAY_SECONDS
 from raftcache.gateway.redis.dispatch.multi_shard import (

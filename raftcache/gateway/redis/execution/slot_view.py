@@ -264,7 +264,7 @@ class SlotView:
         self._key_count: int | None = None
         """The result of `key_count`, which is kept up to date once a command has asked for it."""
         self.last_scan: object = None
-        """What the last SCAN has found out for the next one (see `key_listing`)."""
+        """What the last SCAN has found out for the next one (see `listing.scan`)."""
 
     @property
     def now_ms(self) -> int:

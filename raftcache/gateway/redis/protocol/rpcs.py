@@ -1,7 +1,7 @@
 """The RPCs between the Redis servers of different nodes. `blocking.messages` has the one for blocked clients.
 
 They are declared here because their handlers are compiled. Where a client chooses the size of a request, the limits of
-its command bound it. The polls and the leases have numbers of `URGENT_RPCS`.
+its command bound it. The polls, the leases and `FIND_CURSOR` have numbers of `URGENT_RPCS`.
 """
 
 from typing import Final
@@ -25,6 +25,30 @@ KEY_RIGHTS: Final = Format("the rights of a script", tuple[str, str, list[bytes]
 """The format of the `KeyRights` in a leader call: `(user, namespace, readable prefixes, writable prefixes, publishable
 prefixes, flush granted)`.
 """
+
+
+class ScanPosition(Struct, array_like=True, frozen=True):
+    """How far a SCAN has come."""
+
+    slots: tuple[tuple[int, int], ...]
+    """The ranges of slots that the scan has yet to finish, in order. The first has its *current slots*."""
+    start: bytes = b""
+    """The stored key at which the scan continues in its current slots."""
+    cursor_min: int = 0
+    """How far the scan has come in slot order, before feature level 2. It has returned the keys with lower cursors."""
+
+
+class CursorReport(Struct, array_like=True):
+    """What a node knows about a cursor of SCAN."""
+
+    was_issued: bool
+    """Whether the node has issued the cursor since it started."""
+    position: ScanPosition | None
+    """None if the node has not issued the cursor to that user, or has dropped it."""
+
+
+FIND_CURSOR: Final = Rpc(231, tuple[int, int], CursorReport, timeout_ms=1000)
+"""Asks a node for the position of a cursor. The request is `(user id, cursor)`."""
 
 # --- Broadcasts -------------------------------------------------------------------------------------------------------
 

@@ -9,6 +9,7 @@ from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.gateway.redis.state.monitors import Monitors
 from raftcache.gateway.redis.state.pubsub.notifications import KeyspaceNotifier
 from raftcache.gateway.redis.state.pubsub.subscriptions import PubSub
+from raftcache.gateway.redis.state.scan_cursors import ScanCursors
 from raftcache.gateway.redis.state.topology import RedisTopology
 from raftcache.node.namespaces import NamespaceUpdater
 
@@ -22,6 +23,7 @@ class RedisServices:
         """The clients whose sockets are open, by client id."""
         self.databases: Databases = Databases(catalog, env.settings)
         self.topology: RedisTopology = RedisTopology(env, self.databases)
+        self.scan_cursors: ScanCursors = ScanCursors(env, self.connected)
         self.pubsub: PubSub = PubSub(env, self.connected)
         self.notifier: KeyspaceNotifier = KeyspaceNotifier(env, self.pubsub, self.connected)
         self.monitors: Monitors = Monitors(env)

@@ -13,13 +13,12 @@ Rules of this file:
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Final
 from zlib import crc32
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError, Unavailable
-from raftcache.fair_queue import FairQueue
 from raftcache.gateway.redis.protocol.rpcs import POLL_TOPOLOGY, TopologyReport
 from raftcache.gateway.redis.state.broadcast import Broadcast
 from raftcache.gateway.redis.state.databases import Databases, namespace_of_database
@@ -27,7 +26,7 @@ from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.gateway.routes import RoutingTable, ShardRoute
 from raftcache.ids import NodeId, ShardId
 from raftcache.net.addresses import parse_address
-from raftcache.statemachine.model.slots import SLOT_COUNT, is_pinned, pinned_slot
+from raftcache.statemachine.model.slots import SLOT_COUNT, SlotRanges, is_pinned, pinned_slot
 
 POLL_INTERVAL_MS: Final[int] = POLL_TOPOLOGY.timeout_ms
 """The interval at which a node asks all nodes which shards they lead."""
@@ -37,56 +36,6 @@ nothing, because this node may have stalled.
 """
 SETTLE_MS: Final = 2 * POLL_INTERVAL_MS
 """After this node's slots change, other nodes may still give clients the old slot map for this long."""
-SCAN_CURSORS_MAX: Final = 16_384
-"""The most cursors that a node remembers, at about 500 bytes each. A scan holds its current and its previous one."""
-
-
-@dataclass(slots=True)
-class ScanPosition:
-    """The progress of one cluster client's SCAN, which the node looks up by the client's cursor."""
-
-    position: int
-    """How far the scan has come, encoded like the SCAN cursor of a standalone client."""
-    slots: int
-    """The slots of which this node was the master when the scan began, as a bit mask."""
-    previous: int
-    """The scan's previous cursor. It stays valid until this one is used, so that the client can retry its last SCAN."""
-
-
-class ScanCursors:
-    """The table of the SCAN cursors of cluster clients. For each scan it remembers which slots this node had at the
-    start, so that the scan covers them even if they move.
-
-    The slots do not fit into the cursor: clients allow it 53 bits, and the scan's position takes all of them. So the
-    cursor is only a key into this table, as in Kvrocks.
-    """
-
-    def __init__(self, now_ms: int) -> None:
-        self._positions: dict[tuple[int, int], ScanPosition] = {}
-        """The positions by user id and cursor."""
-        self._by_user: FairQueue[tuple[int, int]] = FairQueue()
-        self._last = now_ms * 1000
-        """The newest cursor. The counter starts at the current time, so that a restarted node reuses no old cursor."""
-
-    def add(self, user: int, position: ScanPosition) -> int:
-        """Returns a new cursor. A full table drops the oldest one of the user who has the most."""
-        if len(self._positions) >= SCAN_CURSORS_MAX:
-            self._forget(self._by_user.oldest_of_largest_group())
-        self._last += 1
-        self._positions[user, self._last] = position
-        self._by_user.add((user, self._last), str(user))
-        return self._last
-
-    def use(self, user: int, cursor: int) -> ScanPosition | None:
-        """Returns the position of the user's `cursor`, or None, and forgets the scan's previous cursor."""
-        found = self._positions.get((user, cursor))
-        if found is not None:
-            self._forget((user, found.previous))
-        return found
-
-    def _forget(self, user_and_cursor: tuple[int, int]) -> None:
-        self._positions.pop(user_and_cursor, None)
-        self._by_user.discard(user_and_cursor)
 
 
 class TopologyNode:
@@ -122,11 +71,10 @@ class RedisTopology:
         """The targets of MOVED: the shards' leaders on other nodes that have a cluster port."""
         self.own_shards: set[ShardId] = set()
         """The shards for which this node is listed as the master."""
-        self.own_slots = 0
-        """The slots for which this node is listed as the master, as a bit mask."""
+        self.own_slots: SlotRanges = ()
+        """The slots for which this node is listed as the master."""
         self.settled_ns = 0
         """The monotonic time by which all nodes will know of the last change to `own_slots`, or 0 if none."""
-        self.scan_cursors: ScanCursors = ScanCursors(env.gateway.clock.wall_ms())
         self.replica_shards: set[ShardId] = set()
         """The shards of which this node has a replica."""
         self._env = env
@@ -225,7 +173,7 @@ class RedisTopology:
         self.leaders = {shard: member for shard, member in leaders.items() if member.node != table.this_node}
         self.own_shards = {route.shard for route in self.members[table.this_node].shards}
         self.replica_shards = {route.shard for route in table.shards if table.this_node in route.replica_nodes}
-        slots = sum([(2 << last) - (1 << first) for first, last in self.members[table.this_node].ranges()])
+        slots = _joined(self.members[table.this_node].ranges())
         if self._checksum is not None and slots != self.own_slots:
             self.settled_ns = self._env.gateway.clock.monotonic_ns() + SETTLE_MS * NS_PER_MS
         masters = [(each.node, each.ranges()) for each in self.members.values() if each.shards]
@@ -241,6 +189,15 @@ class RedisTopology:
             return shards
         owner = self._env.gateway.routes.slot_owners()[pinned_slot(namespace)]
         return tuple([replace(each, ranges=((0, SLOT_COUNT),)) for each in shards if each.shard == owner])
+
+
+def _joined(ranges: list[tuple[int, int]]) -> SlotRanges:
+    """Converts ascending `(first, last)` ranges to as few half-open ones as possible."""
+    joined: list[tuple[int, int]] = []
+    for first, last in ranges:
+        lo = joined.pop()[0] if joined and joined[-1][1] == first else first
+        joined.append((lo, last + 1))
+    return tuple(joined)
 
 
 def _assign_roles(

@@ -9,11 +9,10 @@ from raftcache.config.settings import LimitsSection
 from raftcache.errors import NotCached
 from raftcache.formats import U32
 from raftcache.ids import Slot
-from raftcache.statemachine.indexes.slot_index import SlotIndex
+from raftcache.statemachine.indexes.cursor_windows import CURSOR_END, CursorWindow
 from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, DEFAULT_NAMESPACE, data_prefix
-from raftcache.statemachine.model.lease_records import LEASES
 from raftcache.statemachine.model.limits import check_namespace
-from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX, stored_range
+from raftcache.statemachine.model.long_keys import stored_range
 from raftcache.statemachine.model.records import require_cached
 from raftcache.statemachine.model.results import (
     TYPE_NAMES,
@@ -24,7 +23,7 @@ from raftcache.statemachine.model.results import (
 )
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES, KeyAccess, Operation
-from raftcache.statemachine.tables.keys import RECORD_WORK_BYTES, KeyTable
+from raftcache.statemachine.tables.keys import KeyTable
 from raftcache.statemachine.tables.namespaces import NamespaceStats
 
 PAGE_KEYS_MAX: Final = 1000
@@ -74,7 +73,9 @@ class CountKeys(KeyspaceRead):
 
 @dataclass(slots=True)
 class ListKeys(KeyspaceRead):
-    """Lists about `limit` keys with cursors in `[lo, hi)`, for SCAN. Keys with one cursor stay on one page."""
+    """Lists about `limit` keys with cursors in `[lo, hi)`, for the SCAN of release 0.5.0. Keys with one cursor
+    stay on one page.
+    """
 
     lo: int
     hi: int
@@ -84,23 +85,25 @@ class ListKeys(KeyspaceRead):
     """If set, keys of other types are left out, although they count toward `limit`."""
 
     def read(self, table: KeyTable) -> ListKeysResult:
-        """While the `SlotIndex` is incomplete, each call extends it and returns an empty page."""
-        order = table.slot_indexes.get(self.namespace)
-        if order is None:
-            order = table.slot_indexes[self.namespace] = SlotIndex(self.namespace)
-        order.idle_ticks = 0
+        """Until a `CursorWindow` at `lo` is complete, each call extends it and returns an empty page."""
         page = ListKeysResult(table.revision, [], self.lo)
-        if order.extend(table.records):
-            page.next_cursor = self._fill(page, order, table)
+        key_count = table.namespaces.usage(self.namespace).keys
+        if not key_count or self.lo >= min(self.hi, CURSOR_END):
+            page.next_cursor = self.hi
+            return page
+        window = table.window_budget.window_at(table.cursor_windows, self.namespace, self.lo, key_count)
+        if window is not None:
+            window.extend(table.records)
+            if window.is_complete() and self.lo < window.hi:
+                page.next_cursor = self._fill(page, window, table)
         return page
 
-    def _fill(self, page: ListKeysResult, order: SlotIndex, table: KeyTable) -> int:
+    def _fill(self, page: ListKeysResult, window: CursorWindow, table: KeyTable) -> int:
         """Adds the live keys from the cursor `lo` on to `page` until a limit is reached. Returns the next cursor."""
         visited = alive = size = key_bytes = last = 0
-        is_cached = True
-        expired = self._expired_keys(table) if self.type_name is None else None
-        for cursor, key in order.keys.since(self.lo):
-            if cursor >= self.hi:
+        is_cached, end = True, self.hi if window.hi == CURSOR_END else min(self.hi, window.hi)
+        for cursor, key in window.keys.since(self.lo):
+            if cursor >= end:
                 break
             if cursor != last and (
                 alive >= self.limit
@@ -111,18 +114,12 @@ class ListKeys(KeyspaceRead):
                 require_cached(is_cached)
                 return cursor
             visited, last = visited + 1, cursor
-            if not _needs_record(key, expired):
-                table.work_bytes += RECORD_WORK_BYTES
-                alive, key_bytes = alive + 1, key_bytes + len(key)
-                page.keys.append(key)
-                continue
             try:
                 entry = table.get_by_stored_key(key, self.namespace)
             except NotCached:
                 most = min(PAGE_KEYS_MAX - visited, table.namespaces.keys_within(self.namespace, PAGE_BYTES_MAX))
-                for _, later in islice(order.keys.since(cursor), max(0, min(most, max(self.limit, visited) - alive))):
-                    if _needs_record(later, expired):
-                        table.records.request(data_prefix(self.namespace) + later)
+                for _, later in islice(window.keys.since(cursor), max(0, min(most, max(self.limit, visited) - alive))):
+                    table.records.request(data_prefix(self.namespace) + later)
                 raise
             assert entry is not None, f"{key[:80]!r} has a cursor, and no record"
             size, key_bytes = size + len(entry.value), key_bytes + len(entry.key)
@@ -135,18 +132,7 @@ class ListKeys(KeyspaceRead):
                 if self.type_name is None or self.type_name == TYPE_NAMES[entry.value_type]:
                     page.keys.append(entry.key)
         require_cached(is_cached)
-        return self.hi
-
-    def _expired_keys(self, table: KeyTable) -> set[bytes] | None:
-        """Returns an empty set if no key has expired, and None if any may have."""
-        now_ms, expiries = table.clock_ms + table.ahead_ms, table.expiries
-        due = expiries.namespaces_due(now_ms)
-        return None if due or not (expiries.is_complete(LEASES) and expiries.is_complete(self.namespace)) else set()
-
-
-def _needs_record(key: bytes, expired: set[bytes] | None) -> bool:
-    """Returns whether a stored key cannot be listed without its record, which may cost a disk read."""
-    return expired is None or key in expired or len(key) > PLAIN_KEY_BYTES_MAX
+        return end
 
 
 @dataclass(slots=True)

@@ -4,7 +4,6 @@ import pytest
 
 from raftcache.config.settings import RedisSection
 from raftcache.gateway.redis.protocol.replies import CROSSSLOT
-from raftcache.gateway.redis.state.topology import SCAN_CURSORS_MAX, ScanCursors, ScanPosition
 from raftcache.ids import ShardId
 from raftcache.statemachine.model.slots import pinned_slot
 from tests.framework.gateway.redis_servers import RedisServers, Wire, opened
@@ -131,13 +130,12 @@ def test_a_scan_keeps_the_slots_with_which_it_began() -> None:
     """The client has finished with their new master. A call may be repeated, but an unknown cursor is an error."""
     servers, (wire, *_) = with_keys_at_first_node()
     cursor, keys = wire.call("SCAN 0 COUNT 3")
-    first = cursor
     move_slots_to_second_node(servers)
     while cursor != b"0":
         _, (cursor, more) = wire.pipeline(*[[b"SCAN", cursor, b"COUNT", b"3"]] * 2)
         keys += more
     assert KEYS == sorted(keys)
-    assert "invalid cursor" in wire.call([b"SCAN", first])
+    assert "invalid cursor" in wire.call("SCAN 12345")
 
 
 @pytest.mark.slow
@@ -157,11 +155,3 @@ def test_nodes_that_disagree_about_the_masters_count_no_keys() -> None:
     servers.nodes.cut(servers.nodes[1], servers.nodes[3])
     assert ports(confused)[0][0] != ports(stand_in)[0][0]
     assert stand_in.times_out("DBSIZE")
-
-
-def test_abandoned_scans_displace_no_cursor_of_another_user() -> None:
-    """The user with the most cursors loses its oldest."""
-    cursors, position = ScanCursors(0), ScanPosition(1, 1, 0)
-    modest = cursors.add(1, position)
-    abandoned = [cursors.add(2, position) for _ in range(SCAN_CURSORS_MAX)]
-    assert (position, None) == (cursors.use(1, modest), cursors.use(2, abandoned[0]))

@@ -17,7 +17,6 @@ from raftcache.gateway.redis.state.pubsub.notifications import QUEUED_BYTES_MAX
 from raftcache.ids import ShardId
 from raftcache.shard.rpc.messages import FORWARD, NAMESPACE_USAGE, ChangeAuthor
 from raftcache.shard.watch.watcher import WatchFilter
-from raftcache.statemachine.indexes import slot_index
 from raftcache.statemachine.model.ttl import FOREVER
 from raftcache.statemachine.tables.keys import KeyTable
 from tests.framework.gateway.redis_servers import BOTH_KINDS, RedisServers, SlowScripts, Wire, script
@@ -172,18 +171,6 @@ def test_a_costly_pattern_gets_small_pages() -> None:
     fill(wire, 300)
     assert [b"0", []] == wire.call("SCAN 0 COUNT 1000 MATCH *x*")
     assert b"0" != wire.call(f"SCAN 0 COUNT 1000 MATCH *{'[ab]' * 250}*")[0]
-
-
-def test_the_order_of_slots_follows_writes_and_is_freed() -> None:
-    """The index in slot order exists only while a database is scanned."""
-    servers = RedisServers()
-    wire = servers.connect()
-    assert [b"0", [b"b"]] == wire.pipeline("SET a 1", "SCAN 0", "SET b 1", "DEL a", "SCAN 0")[-1]
-    (table,) = [table for table in tables(servers) if table.slot_indexes]
-    for _ in range(slot_index.IDLE_TICKS_MAX):
-        table.forget_unused()
-    servers.tick()
-    assert {} == table.slot_indexes
 
 
 def two_databases(servers: RedisServers) -> tuple[Wire, Wire]:

@@ -34,7 +34,7 @@ PIPELINES: list[list[Words]] = [
     [script("redis.call('incr', 'k3') return redis.call('lrange', KEYS[1], 0, -1)", "list")],
     ["BLPOP list 0"],
     ["KEYS k*"],
-    ["SCAN 0 COUNT 100"],
+    ["SCAN 0 COUNT 999"],
     ["MULTI", "KEYS k1*", "SET k5 1", "DBSIZE", "EXEC"],
     ["DEL hash ranks"],
     ["DEL " + " ".join(NAMES * 80)],
@@ -72,15 +72,6 @@ def test_a_long_command_requests_many_pages_at_once(command: str) -> None:
     with cold_pages(servers.nodes):
         wire.call(command)
     assert 2 * cache.waits < cache.prefetcher.reads
-
-
-def test_a_scan_reads_no_record_of_a_key_that_is_certainly_alive() -> None:
-    """Once its index is built, it does not need the disk."""
-    wire = filled()
-    wire.pipeline("EXPIRE k1 1000", "SCAN 0")
-    make_cold(wire.servers.nodes)
-    with wire.servers.nodes[1].page_cache.hanging():
-        assert len(NAMES) + 3 == len(wire.call("SCAN 0 COUNT 999")[1])
 
 
 @pytest.mark.parametrize("is_read", [True, False])

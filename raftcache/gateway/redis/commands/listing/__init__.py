@@ -1,0 +1,8 @@
+"""The commands that list the keys of a database. A user who may read only some keys sees only those.
+
+- `scan`: SCAN, on its own and in a script or transaction.
+- `slot_order`: SCAN as release 0.5.0 has it, until the feature level is raised.
+- `keys`: KEYS, RANDOMKEY, CLUSTER COUNTKEYSINSLOT and CLUSTER GETKEYSINSLOT.
+- `in_script`: KEYS, RANDOMKEY, DBSIZE and FLUSHDB as a part of a script or transaction.
+- `pages`: the options of SCAN, and the reading of pages that these commands share.
+"""

@@ -1,0 +1,1 @@
+"""Tests of the Redis commands that describe or manage the server."""

@@ -1,0 +1,59 @@
+"""`ListKeys` lists keys in slot order within a budget that is much smaller than they are."""
+
+import pytest
+
+from raftcache.statemachine.indexes import cursor_windows
+from raftcache.statemachine.indexes.cursor_windows import CURSOR_END, cursor_of
+from raftcache.statemachine.model.slots import SHARD_WIDE
+from raftcache.statemachine.operations import Delete, ListKeys, ListKeysResult, Put
+from tests.framework.statemachine.shard import Shard
+
+pytestmark = pytest.mark.interpreted
+
+KEYS = sorted([b"%0200d" % number for number in range(300)], key=cursor_of)
+
+
+@pytest.fixture
+def shard(monkeypatch: pytest.MonkeyPatch) -> Shard:
+    """A shard whose budget has room for one window of about 40 keys."""
+    monkeypatch.setattr(cursor_windows, "EXTEND_KEYS", 64)
+    monkeypatch.setattr(cursor_windows, "WINDOW_BYTES_MAX", 8 << 10)
+    monkeypatch.setattr(cursor_windows, "NODE_BYTES_MAX", 8 << 10)
+    shard = Shard()
+    shard.run(*[Put(key, b"v") for key in KEYS])
+    return shard
+
+
+def read(shard: Shard, cursor: int, limit: int = 10) -> ListKeysResult:
+    page = shard.machine.read(ListKeys(cursor, CURSOR_END, limit, 0), SHARD_WIDE)
+    assert isinstance(page, ListKeysResult), page
+    assert sum(window.keys.count for window in shard.machine.table.cursor_windows) <= 40
+    return page
+
+
+def test_concurrent_scans_take_turns_at_the_budget(shard: Shard) -> None:
+    """Each gets all keys from its cursor on, although a third client keeps reading the first page."""
+    cursors, found = [cursor_of(KEYS[100]), cursor_of(KEYS[200])], [[], []]
+    for _ in range(1000):
+        read(shard, 1)
+        for number in (0, 1):
+            page = read(shard, cursors[number])
+            cursors[number] = page.next_cursor
+            found[number] += page.keys
+        shard.machine.table.window_budget.tick()
+        if cursors == [CURSOR_END] * 2:
+            break
+    assert [KEYS[100:], KEYS[200:]] == found
+
+
+def test_a_window_follows_the_writes(shard: Shard) -> None:
+    """A later scan that reuses it gets the new keys, also if those make it shrink."""
+    while not read(shard, 1).keys:
+        pass
+    (window,) = shard.machine.table.cursor_windows
+    before = window.hi
+    created = [key for number in range(600) if cursor_of(key := b"n%0200d" % number) < before]
+    shard.run(Delete(KEYS[0]), *[Put(key, b"v") for key in created])
+    page = read(shard, 1, 999)
+    assert page.next_cursor == window.hi < before
+    assert [key for key in sorted(KEYS[1:] + created, key=cursor_of) if cursor_of(key) < window.hi] == page.keys
