@@ -23,6 +23,8 @@ from raftcache.storage.lmdb.pages import (
 )
 
 PIECE_BYTES: Final = 256 << 10
+BLOCK_PAGES: Final = 256
+"""The pages in one block of new page numbers, which takes 1 KiB."""
 
 
 class CompactCopy:
@@ -35,13 +37,18 @@ class CompactCopy:
         self._page_count = len(self._piece)
         self._waiting: list[deque[tuple[bytearray, list[int]]]] = [deque() for _ in range(meta.records.depth + 1)]
         """The unwritten pages of each level, each with the offsets of the nodes still to renumber, in reverse order."""
-        self._chunk_numbers = array("Q", [0]) * meta.page_count
-        """The new number of each chunk's overflow page, by its old one. It may be written before its leaf is read."""
+        self._chunk_numbers: dict[int, array[int]] = {}
+        """The new number of each chunk's overflow page, by its old one, in blocks of `BLOCK_PAGES`. It may be written
+        before its leaf is read. Only blocks with chunks exist, and most files have none.
+        """
 
     def add(self, level: int, page: bytes, offsets: list[int]) -> None:
         """Takes the next page of `level`. Raises: `Corruption` if there are more than the meta page states."""
         if level == CHUNK_LEVEL:
-            self._chunk_numbers[OVERFLOW_HEADER.unpack_from(page)[0]] = self._append(bytearray(page), level)
+            block, at = divmod(OVERFLOW_HEADER.unpack_from(page)[0], BLOCK_PAGES)
+            if block not in self._chunk_numbers:
+                self._chunk_numbers[block] = array("Q" if self._meta.page_count >> 32 else "I", [0]) * BLOCK_PAGES
+            self._chunk_numbers[block][at] = self._append(bytearray(page), level)
             self._write_finished(1)
             return
         nodes = offsets if level > 1 else [at for at in offsets if NODE.unpack_from(page, at)[1] == LARGE_VALUE]
@@ -86,7 +93,8 @@ class CompactCopy:
         """Returns the new page number of the value at the offset `at` of `leaf`, or 0 unless it is a written chunk."""
         start: int = at + NODE_BYTES + NODE.unpack_from(leaf, at)[2]
         old = int.from_bytes(leaf[start : start + 8], sys.byteorder)
-        return self._chunk_numbers[old] if old < len(self._chunk_numbers) else 0
+        block = self._chunk_numbers.get(old // BLOCK_PAGES)
+        return 0 if block is None else block[old % BLOCK_PAGES]
 
     def _point_to(self, number: int, level: int) -> None:
         """Stores the page `number` in the first node of `level` that lacks one."""

@@ -4,6 +4,7 @@ import os
 import struct
 import subprocess
 import sys
+import tracemalloc
 from collections import Counter
 from contextlib import closing
 from mmap import PAGESIZE
@@ -249,6 +250,21 @@ def test_chunks_are_read_once_and_copied_as_they_are_read(
         with patch("os.pread", wraps=os.pread) as read:
             assert [] == list(scan)
         assert read.call_count <= reader.meta.records.leaf_pages
+
+
+def test_a_copy_takes_no_memory_for_each_page_of_its_file(tmp_path: Path) -> None:
+    """The meta page claims 40 GB."""
+    with closing(LmdbRecords(tmp_path, CONFIG)) as records:
+        records.put(b"key", b"value")
+        records.flush()
+        meta = MetaPage(records.retain_commit().root)
+    meta.page_count = 10_000_000
+    tracemalloc.start()
+    try:
+        CompactCopy(meta, lambda _: None)
+        assert tracemalloc.get_traced_memory()[1] < 1 << 20
+    finally:
+        tracemalloc.stop()
 
 
 def test_chunks_without_a_record_are_damage(tmp_path: Path) -> None:
