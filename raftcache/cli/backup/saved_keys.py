@@ -1,14 +1,18 @@
 """Reads the keys of one namespace out of a backup, in the form that a client writes them.
 
 A backup stores the pages of large collections apart from their keys, and mixed with those of other namespaces. So a shard
-that has such collections is read twice: first for the keys, and then for their pages, which wait in a temporary file.
+that has such collections is read twice: first for the keys, and then for their pages, which wait in temporary files.
+The memory that this takes does not depend on their number.
 """
 
 import os
+import struct
 import weakref
+from bisect import bisect_left
 from collections.abc import Iterator
 from dataclasses import dataclass
 from tempfile import TemporaryFile
+from zlib import crc32
 
 from raftcache.cli.toolkit.progress import TransferProgress
 from raftcache.config.settings import VALUE_BYTES_CEILING
@@ -31,6 +35,11 @@ from raftcache.statemachine.model.results import KeyEntry, ValueType
 from raftcache.statemachine.model.slots import slot_in
 from raftcache.storage.backup.archive import BackupArchive
 from raftcache.storage.backup.manifest import SavedShard
+
+FILTER_BYTES = 4 << 20
+"""The size of the filter that selects the pages of the namespace's collections. A false match only wastes disk space."""
+_POSITION = struct.Struct("<QII")
+"""Where a key and its record lie in a temporary file: the offset, and their sizes."""
 
 
 @dataclass(slots=True)
@@ -73,22 +82,22 @@ def read_namespace(
         collection = decode_collection(entry.root, ReadOnlyPages(read_page), 0)
         return RestorableKey(entry.key, _content_of(entry, collection, shard), at_ms, entry.sliding_ms)
 
-    roots, pages, prefixes = _FileBackedDict(), _FileBackedDict(), set()
+    roots, pages, prefixes = _SortedRecordFile(), _SortedRecordFile(), bytearray(FILTER_BYTES)
     for key, record in records_in(namespace):
         entry = decode_record(key, record)
         if entry.lease or not shard.head.owns(slot_in(namespace, entry.key)):
             continue
         if entry.root and last_page_number_of(entry.root):
             roots.put(key, record)
-            prefixes.add(prefix_of(entry))
+            prefixes[crc32(prefix_of(entry)) % FILTER_BYTES] = 1
         else:
             yield restorable(entry)
-    for key, record in records_in(PAGES) if prefixes else ():
+    for key, record in records_in(PAGES) if roots else ():
         page = decode_record(key, record)
-        if parse_page_key(page.key)[0] in prefixes:
+        if prefixes[crc32(parse_page_key(page.key)[0]) % FILTER_BYTES]:
             pages.put(page.key, page.value)
-    for key in roots:
-        yield restorable(decode_record(key, roots.get(key)))
+    for key, record in roots.items():
+        yield restorable(decode_record(key, record))
 
 
 def _content_of(entry: KeyEntry, collection: Collection, shard: SavedShard) -> bytes | Iterator[CollectionPart]:
@@ -100,24 +109,47 @@ def _content_of(entry: KeyEntry, collection: Collection, shard: SavedShard) -> b
     return parts_of(entry.key, collection, shard.head.day_offset_ms or None)
 
 
-class _FileBackedDict:
-    """Maps keys to records of a backup. It appends the records to a file, and keeps only their positions in memory."""
+class _SortedRecordFile:
+    """Keeps records of a backup in temporary files. They must be added in key order, as a backup has them."""
 
     def __init__(self) -> None:
-        self._file = TemporaryFile()  # noqa: SIM115 # it is closed with this object
-        weakref.finalize(self, self._file.close)
-        self._positions: dict[bytes, tuple[int, int]] = {}
+        self._data, self._positions = TemporaryFile(), TemporaryFile()  # noqa: SIM115 # they are closed with this object
+        weakref.finalize(self, self._data.close)
+        weakref.finalize(self, self._positions.close)
+        self._count = 0
 
-    def __iter__(self) -> Iterator[bytes]:
-        return iter(self._positions)
+    def __len__(self) -> int:
+        return self._count
 
     def put(self, key: bytes, record: bytes) -> None:
-        self._positions[key] = self._file.seek(0, os.SEEK_END), self._file.write(record)
+        self._positions.write(_POSITION.pack(self._data.tell(), len(key), len(record)))
+        self._data.write(key + record)
+        self._count += 1
+
+    def items(self) -> Iterator[tuple[bytes, bytes]]:
+        self._flush()
+        for number in range(self._count):
+            yield self._key_at(number), self._record_at(number)
 
     def get(self, key: bytes) -> bytes:
-        """Reads the record under `key` from the file. Raises: `Corruption` if the backup had none."""
-        if key not in self._positions:
+        """Returns the record under `key`. Raises: `Corruption` if the backup had none."""
+        self._flush()
+        number = bisect_left(range(self._count), key, key=self._key_at)
+        if number == self._count or self._key_at(number) != key:
             raise Corruption("a page of a collection is missing")
-        offset, size = self._positions[key]
-        self._file.flush()
-        return os.pread(self._file.fileno(), size, offset)
+        return self._record_at(number)
+
+    def _flush(self) -> None:
+        self._data.flush()
+        self._positions.flush()
+
+    def _position_at(self, number: int) -> tuple[int, ...]:
+        return _POSITION.unpack(os.pread(self._positions.fileno(), _POSITION.size, number * _POSITION.size))
+
+    def _key_at(self, number: int) -> bytes:
+        offset, key_bytes, _ = self._position_at(number)
+        return os.pread(self._data.fileno(), key_bytes, offset)
+
+    def _record_at(self, number: int) -> bytes:
+        offset, key_bytes, record_bytes = self._position_at(number)
+        return os.pread(self._data.fileno(), record_bytes, offset + key_bytes)
