@@ -307,7 +307,7 @@ WITH_PLOTS = $(PIP) install --require-hashes -r requirements/plots.txt &&
 RESULTS := $(CURDIR)/benchmarks/results
 DETAILS = $(WITH_PLOTS) $(RUN) -m benchmarks.run \
 	--output $(RESULTS)/$$(date +%FT%H%M)$(if $(RUN_NATIVE),,-interpreted).json $(BENCH_ARGS)
-bench bench-collections bench-details bench-cold bench-recovery bench-large bench-neighbours bench-pairs soak: NATIVE ?= 1
+bench bench-collections bench-details bench-cold bench-recovery bench-many-keys bench-large bench-neighbours bench-pairs soak: NATIVE ?= 1
 
 # make bench BENCH_ARGS="--only grpc set-50"           repeats a part and a workload; the other results stay
 # make bench BENCH_ARGS="--only set-50 --profile"      shows where the CPU time of a workload goes
@@ -336,6 +336,12 @@ bench-cold: native-tree ## Measure data larger than memory beside Kvrocks (needs
 # make bench-recovery BENCH_ARGS="--megabytes 200"         takes a smaller database
 bench-recovery: native-tree ## Take 4 GB through crashes, a lost disk and a backup (needs root).
 	$(RUN) -m benchmarks.cold.recovery --output $(RESULTS)/recovery-$$(date +%FT%H%M) $(BENCH_ARGS)
+
+# make bench-many-keys OLD=../old/build/native             also compares the speed with that compiled tree
+# make bench-many-keys BENCH_ARGS="--only restart"         runs one part; loaded data is kept in build/many-keys
+bench-many-keys: native-tree ## Measure restarts, memory and speed with ten million keys (needs root).
+	$(RUN) -m benchmarks.cold.many_keys --output $(RESULTS)/many-keys-$$(date +%FT%H%M) --keep $(CURDIR)/build/many-keys \
+		$(if $(OLD),--old $(abspath $(OLD))) $(BENCH_ARGS)
 
 # make bench-large BENCH_ARGS="keys store --scale 0.1"     runs the calls with these words in their names, at a tenth of their size
 bench-large: native-tree ## Time calls with 16 MiB values, 200,000 keys and more beside Valkey.

@@ -56,20 +56,27 @@ def _table(rows: list[dict[str, object]]) -> str:
     return markdown_table([*rows[0]], [[*map(str, row.values())] for row in rows])
 
 
-def parser_of(description: str, *, memory_mib: int, megabytes: int, seconds: int) -> argparse.ArgumentParser:
-    """Returns a parser of the common options, with these defaults."""
+def parser_of(description: str, *, memory_mib: int, megabytes: int = 0, seconds: int = 0) -> argparse.ArgumentParser:
+    """Returns a parser of the common options, with these defaults. An option without a default is left out."""
     parser = argparse.ArgumentParser(description=description, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
-    parser.add_argument("--megabytes", type=int, default=megabytes, help="size of the keys and values")
+    if megabytes:
+        parser.add_argument("--megabytes", type=int, default=megabytes, help="size of the keys and values")
     parser.add_argument("--memory-mib", type=int, default=memory_mib, help="memory limit of each server")
-    parser.add_argument("--seconds", type=float, default=seconds, help="duration of each load")
-    parser.add_argument("--tree", type=_absolute, default=TOP, help="the tree whose raftcache is measured")
-    parser.add_argument("--directory", type=_absolute, default=TOP / "build", help="where the servers keep their data")
-    parser.add_argument("--output", type=_absolute, required=True, help="directory for the results and the logs")
+    if seconds:
+        parser.add_argument("--seconds", type=float, default=seconds, help="duration of each load")
+    parser.add_argument("--tree", type=absolute, default=TOP, help="the tree whose raftcache is measured")
+    parser.add_argument("--directory", type=absolute, default=TOP / "build", help="where the servers keep their data")
+    parser.add_argument("--output", type=absolute, required=True, help="directory for the results and the logs")
     return parser
 
 
-def _absolute(text: str) -> Path:
+def absolute(text: str) -> Path:
     return Path(text).resolve()
+
+
+def version_of(tree: Path) -> str:
+    """Returns the release and the kind of build of the raftcache in a tree."""
+    return subprocess.check_output([sys.executable, "-m", "raftcache.cli", "--version"], cwd=tree, text=True).strip()
 
 
 def run_program(options: argparse.Namespace, run: Callable[[argparse.Namespace, Path, Record], None]) -> int:
@@ -78,10 +85,10 @@ def run_program(options: argparse.Namespace, run: Callable[[argparse.Namespace, 
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     record = Record()
     options.output.mkdir(parents=True, exist_ok=True)
-    version = [sys.executable, "-m", "raftcache.cli", "--version"]
     with scratch_directory(options.directory) as scratch:
-        raftcache = subprocess.check_output(version, cwd=options.tree, text=True).strip()
-        say(f"{raftcache}; {options.megabytes:,} MB of data, {options.memory_mib} MiB of memory")
+        raftcache = version_of(options.tree)
+        data = f"{options.megabytes:,} MB of data" if "megabytes" in options else f"{options.keys:,} keys"
+        say(f"{raftcache}; {data}, {options.memory_mib} MiB of memory")
         about = {
             "machine": machine.describe(scratch),
             "raftcache": raftcache,

@@ -5,7 +5,8 @@ import itertools
 import shutil
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -21,6 +22,10 @@ from tests.framework.resources import drop_unmapped_pages, memory_limit, slow_di
 WAIT_SECONDS_MAX = 1800.0
 POLL_SECONDS = 0.5
 POLLS_PER_MESSAGE = 40
+WITHOUT_CGROUPS = ("unshare", "--mount", "sh", "-c", 'mount -t tmpfs none /sys/fs/cgroup && exec "$@"', "sh")
+"""A command that follows these words cannot see its memory limit."""
+MEMORY_PER_MEMTABLE = 32
+"""A node's memory, divided by the size that it gives its memtables by default."""
 
 
 @dataclass(frozen=True)
@@ -32,6 +37,18 @@ class Setup:
     """The size of its slow disk, or 0 for an ordinary directory."""
     tree: Path = TOP
     """The tree whose raftcache is run."""
+    hidden_limit_for: int = 0
+    """If it is not 0, a node does not see its memory limit, and has the memtable of a node with this much memory. It
+    then neither evicts nor rejects writes when a lower limit shrinks its page cache.
+    """
+
+
+@dataclass(frozen=True)
+class SavedNode:
+    """The data directory of a stopped node, and the port at which its peers know it."""
+
+    data: Path
+    peer_port: int
 
 
 class Container:
@@ -59,6 +76,12 @@ class Container:
                 with contextlib.suppress(FileNotFoundError):
                     drop_unmapped_pages(path)
 
+    def copy_from(self, saved: Path) -> None:
+        """Fills the data directory with a copy of another, and leaves none of it in the page cache."""
+        self.data.mkdir(parents=True, exist_ok=True)
+        subprocess.check_call(["cp", "--archive", "--sparse=never", f"{saved}/.", self.data])
+        self.drop_cache()
+
     def wipe(self) -> None:
         subprocess.check_call(["find", self.data, "-mindepth", "1", "-delete"])
 
@@ -66,22 +89,38 @@ class Container:
 class LimitedCluster(Cluster):
     """A running cluster with default settings, each node in a `Container`. It lasts until `stack` is closed."""
 
-    def __init__(self, stack: contextlib.ExitStack, root: Path, setup: Setup, *, nodes: int) -> None:
+    def __init__(
+        self, stack: contextlib.ExitStack, root: Path, setup: Setup, *, nodes: int, saved: Sequence[SavedNode] = ()
+    ) -> None:
+        """Creates a new cluster, or starts one on copies of the `saved` nodes."""
         super().__init__(root, nodes=nodes, shards=0)
         self._tree = setup.tree
         self.containers = {node.name: Container(stack, node.data, setup) for node in self.nodes}
         for node in self.nodes:
             node.release, node.prefix = setup.tree, self.containers[node.name].memory.prefix
             node.settings["listen.redis"] = f"127.0.0.1:{self.port_of(node)}"
+            if setup.hidden_limit_for:
+                node.prefix = [*node.prefix, *WITHOUT_CGROUPS]
+                node.settings["storage.memtable_bytes"] = f"{setup.hidden_limit_for // MEMORY_PER_MEMTABLE}B"
             stack.callback(node.kill)
         self.live: set[str] = set()
         """The nodes that must pass a liveness probe."""
         self.ready: set[str] = set()
         """The nodes that must pass a readiness probe too."""
-        self.start()
+        if saved:
+            self._start_copies(saved)
+        else:
+            self.start()
         stack.callback(self.close)
         self.live.update(self.containers)
         self.wait_healthy()
+
+    def _start_copies(self, saved: Sequence[SavedNode]) -> None:
+        for node, original in zip(self.nodes, saved, strict=True):
+            node.peer_port = original.peer_port
+            self.containers[node.name].copy_from(original.data)
+        for node in self.nodes:
+            node.start(wait=False)
 
     def port_of(self, node: Node) -> int:
         return self.containers[node.name].port
@@ -103,6 +142,11 @@ class LimitedCluster(Cluster):
         self.live.discard(node.name)
         self.ready.discard(node.name)
         how(node)
+
+    def take_all_down(self, how: Callable[[Node], object]) -> None:
+        """Ends all nodes at the same time."""
+        with ThreadPoolExecutor(len(self.nodes)) as threads:
+            list(threads.map(lambda node: self.take_down(node, how), self.nodes))
 
     def bring_up(self, node: Node) -> None:
         """Starts a node with an empty page cache, and waits until it listens."""
@@ -161,26 +205,29 @@ class LimitedCluster(Cluster):
             raise RuntimeError(done.stderr)
 
 
+def kvrocks_command(container: Container, setup: Setup) -> list[str]:
+    memory_mib = setup.memory_bytes >> 20
+    settings = {
+        "bind": "127.0.0.1",
+        "port": container.port,
+        "dir": container.data,
+        "rocksdb.write_options.sync": "yes",
+        # With the defaults of 4 GiB and 64 MiB, the kernel would kill it.
+        "rocksdb.block_cache_size": memory_mib // 8,
+        "rocksdb.write_buffer_size": memory_mib // 16,
+        # By default it keeps three hours of log for replicas.
+        "rocksdb.wal_ttl_seconds": 0,
+        "rocksdb.wal_size_limit_mb": 0,
+    }
+    return ["kvrocks", *(word for name, value in settings.items() for word in (f"--{name}", str(value)))]
+
+
 @contextlib.contextmanager
 def kvrocks(directory: Path, setup: Setup) -> Iterator[tuple[Container, int]]:
     """Runs a fresh Kvrocks, and yields its container and its process id."""
-    memory_mib = setup.memory_bytes >> 20
     with contextlib.ExitStack() as stack:
         container = Container(stack, directory, setup)
-        settings = {
-            "bind": "127.0.0.1",
-            "port": container.port,
-            "dir": directory,
-            "rocksdb.write_options.sync": "yes",
-            # With the defaults of 4 GiB and 64 MiB, the kernel would kill it.
-            "rocksdb.block_cache_size": memory_mib // 8,
-            "rocksdb.write_buffer_size": memory_mib // 16,
-            # By default it keeps three hours of log for replicas.
-            "rocksdb.wal_ttl_seconds": 0,
-            "rocksdb.wal_size_limit_mb": 0,
-        }
-        options = [word for name, value in settings.items() for word in (f"--{name}", str(value))]
-        command = [*container.memory.prefix, "kvrocks", *options]
+        command = [*container.memory.prefix, *kvrocks_command(container, setup)]
         process = stack.enter_context(subprocess.Popen(command, stdout=subprocess.DEVNULL, start_new_session=True))
         stack.callback(process.kill)
         wait_until(lambda: _responds(container.port), "Kvrocks to start")

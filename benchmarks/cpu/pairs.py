@@ -89,10 +89,11 @@ def compare(what: str, count: int, first: Sampler, second: Sampler) -> None:
     """Takes `count` samples of each side, alternating which goes first, and prints both medians and the ratio second /
     first.
     """
-    _print_ratio(what, _take_pairs(count, first, second))
+    _print_ratio(what, take_pairs(count, first, second))
 
 
-def _take_pairs(count: int, first: Callable[[], Sample], second: Callable[[], Sample]) -> list[tuple[Sample, Sample]]:
+def take_pairs(count: int, first: Callable[[], Sample], second: Callable[[], Sample]) -> list[tuple[Sample, Sample]]:
+    """Takes `count` samples of each side, alternating which goes first. A pair with an invalid sample is left out."""
     pairs = []
     for number in range(count):
         try:
@@ -130,7 +131,7 @@ def cpu_us(
 def compare_load(name: str, old: Raftcache, new: Raftcache, count: int, *, at_leader: bool = False) -> None:
     """Compares the CPU time and the p99 of one of `LOADS`. With `at_leader`, Redis clients of `new` are at its leader."""
     with _prepared(name, old, at_leader=False) as first, _prepared(name, new, at_leader=at_leader) as second:
-        pairs = _take_pairs(count, partial(_checked, old, first), partial(_checked, new, second))
+        pairs = take_pairs(count, partial(_checked, old, first), partial(_checked, new, second))
     what = f"{name}, the leader has moved" if at_leader else name
     calls = CALLS_PER_SCRIPT if name == "redis-call" else 1
     _print_ratio(f"{what}, CPU us", [(one.cpu_us / calls, other.cpu_us / calls) for one, other in pairs])

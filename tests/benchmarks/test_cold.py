@@ -10,6 +10,7 @@ import pytest
 
 from benchmarks.cold.dataset import Overwrites, key_of, value_of
 from benchmarks.cold.phases import Phase
+from benchmarks.cold.small_keys import Loaded, load_once
 from benchmarks.run import TOP
 
 OLD, NEW, FOREIGN = value_of(0), value_of(0, overwritten=True), value_of(1)
@@ -54,6 +55,33 @@ def test_outage_excuses_only_unavailability(finding: dict[str, object], is_excus
     """Without an outage, each finding fails the run."""
     assert 1 == len(Phase(name="load", leader_transfers=1, **finding).problems())
     assert is_excused == (not Phase(name="kill", has_outage=True, **finding).problems())
+
+
+def test_a_directory_is_loaded_again_only_if_its_loading_was_interrupted(tmp_path: Path) -> None:
+    """What was seen during the loading is kept with it."""
+
+    def interrupted() -> Loaded:
+        (tmp_path / "kept/half").touch()
+        raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        load_once(tmp_path / "kept", interrupted)
+    assert 7 == load_once(tmp_path / "kept", lambda: Loaded(evictions=7)).evictions
+    assert 7 == load_once(tmp_path / "kept", interrupted).evictions
+    assert not (tmp_path / "kept/half").exists()
+
+
+@pytest.mark.long
+def test_small_run_with_many_keys_restarts_a_copy_and_scans_it(tmp_path: Path) -> None:
+    """The times depend on the machine's speed, so only the counts are checked."""
+    options = ["--keys", "3000", "--runs", "1", "--only", "restart", "scan"]
+    options += ["--directory", tmp_path, "--keep", tmp_path, "--output", tmp_path]
+    subprocess.run([sys.executable, "-m", "benchmarks.cold.many_keys", *options], cwd=TOP, check=False)
+    results = json.loads((tmp_path / "results.json").read_text())
+    if results["skipped"]:
+        pytest.skip(results["skipped"][0])
+    assert [0, 0, 0] == [each["measured"] for each in results["figures"] if each["wanted"] == "none, firm"]
+    assert not any(each["wrong_keys"] for each in results["phases"])
 
 
 @pytest.mark.long

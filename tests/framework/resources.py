@@ -135,6 +135,9 @@ class MemoryLimit:
         self.prefix = ["sh", "-c", 'echo $$ > "$0" && exec "$@"', str(directory / "cgroup.procs")]
         """A command that follows these words runs under the limit."""
 
+    def resize(self, limit_bytes: int) -> None:
+        (self.directory / self._layout.limits[0]).write_text(str(limit_bytes))
+
     def used_bytes(self) -> int:
         """Returns the memory that the kernel cannot reclaim."""
         return self._sum("memory.stat", *self._layout.taken)
@@ -162,10 +165,11 @@ def memory_limit(limit_bytes: int) -> Iterator[MemoryLimit]:
     except OSError as error:
         raise NotTested(f"cannot create a cgroup: {error}") from error
     try:
-        (directory / layout.limits[0]).write_text(str(limit_bytes))
+        limit = MemoryLimit(directory, layout)
+        limit.resize(limit_bytes)
         if (swap := directory / ("memory.swap.max" if layout is V2 else "memory.swappiness")).exists():
             swap.write_text("0")
-        yield MemoryLimit(directory, layout)
+        yield limit
     finally:
         wait_until(lambda: not (directory / "cgroup.procs").read_text(), "the processes of a cgroup to end")
         directory.rmdir()
