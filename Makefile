@@ -249,12 +249,13 @@ endif
 # make jepsen MINUTES=1 WORKLOAD=register NEMESIS=kill-leader SEED=1234 NODES=5 GRPC_SERVER=http2
 # make jepsen MINUTES=1 BUG=no_dedup         adds a deliberate bug (tests/simulation/zoo.py), which must be found
 # make jepsen SPLITS=1                       splits shards beside every fault that allows it
+# make jepsen KEYS=1000000 NATIVE=1          preloads each run with a million keys, and checks them at the end
 # WORKLOAD and NEMESIS may be lists with commas. Each run leaves a report in jepsen-style/runs/ (jepsen-style/README.md).
 NODES ?= 3
 
 jepsen: native-tree ## Inject faults into real nodes, and check what the clients saw.
 	$(FAULT_SUITE) run $(RUNS) $(if $(filter-out 0,$(EVERY)),--every --minutes $(or $(MINUTES),0),--minutes $(or $(MINUTES),10)) \
-		--nodes $(NODES) $(if $(WORKLOAD),--workload $(WORKLOAD)) $(if $(SPLITS),--splits) \
+		--nodes $(NODES) $(if $(WORKLOAD),--workload $(WORKLOAD)) $(if $(SPLITS),--splits) $(if $(KEYS),--keys $(KEYS)) \
 		$(if $(NEMESIS),--nemesis $(NEMESIS)) $(if $(SEED),--seed $(SEED)) $(if $(GRPC_SERVER),--grpc-server $(GRPC_SERVER)) $(if $(BUG),--bug $(BUG))
 
 jepsen-doctor: native-tree ## List the faults that this machine can inject.
@@ -264,10 +265,10 @@ jepsen-doctor: native-tree ## List the faults that this machine can inject.
 languages: native-tree ## Run the Python, Node.js and Go clients and a Ruby stub under faults.
 	$(FAULT_SUITE) languages $(RUNS) $(if $(CLIENTS),--clients $(CLIENTS)) $(if $(SEED),--seed $(SEED)) $(if $(GRPC_SERVER),--grpc-server $(GRPC_SERVER))
 
-# make flips N=100                           flips 100 bits, and does a fifth as much other damage; also SEED= and BUG=
+# make flips N=100                           flips 100 bits, and does a fifth as much other damage; also SEED=, BUG= and KEYS=
 # make flips N=1000 PUBLISH=1                keeps the results, from which `make docs` writes the table of faults
 CAMPAIGN = $(BIN)/python -m compileall -q raftcache jepsen-style/faults && $(FAULT_SUITE) $@ $(RUNS) $(if $(N),--count $(N)) \
-	$(if $(SEED),--seed $(SEED)) $(if $(BUG),--bug $(BUG)) $(if $(PUBLISH),--publish)
+	$(if $(SEED),--seed $(SEED)) $(if $(BUG),--bug $(BUG)) $(if $(KEYS),--keys $(KEYS)) $(if $(PUBLISH),--publish)
 
 flips: native-tree ## Damage the files of real nodes, and check that they are repaired.
 	$(CAMPAIGN)

@@ -10,6 +10,7 @@ recorded.
 - `history`: the recorded operations, and their file format.
 - `nemeses`: the faults. A nemesis injects one kind of fault and heals it.
 - `context`: the cluster, random source and counters that a nemesis is given.
+- `preload`: the keys that make a state large, and their check at the end.
 - `incident`: damages the files of one node, and waits for the repair.
 - `system`: the node processes, their disks, and the proxies between them.
 - `checkers`: decide whether a history is correct.

@@ -25,6 +25,8 @@ from faults.system.processes import PACKAGE_ROOT
 from faults.workloads import WORKLOADS
 from raftcache.version import BUILD
 
+KEYS_HELP = "preload this many keys, and check all of them at the end"
+
 
 def main() -> int:
     arguments = _arguments()
@@ -56,6 +58,7 @@ def main() -> int:
             grpc_server=arguments.grpc_server,
             splits=arguments.splits,
             every=arguments.every,
+            keys=arguments.keys,
         )
     )
 
@@ -65,7 +68,11 @@ def _campaign(arguments: argparse.Namespace, folder: Path) -> int:
     if campaign.volume and (why := doctor.CAPABILITIES["power-cut"]()):
         print(f"nothing was run, so nothing has passed: {why}")
         return matrix.UNKNOWN
-    results = uvloop.run(run_campaign(campaign, arguments.count, seed=arguments.seed, folder=folder, bug=arguments.bug))
+    results = uvloop.run(
+        run_campaign(
+            campaign, arguments.count, seed=arguments.seed, folder=folder, bug=arguments.bug, keys=arguments.keys
+        )
+    )
     print(f"\n{results.table()}\neverything is in {folder}")
     if arguments.publish:
         results.save(PUBLISHED / f"{campaign.name}.jsonl")
@@ -90,6 +97,7 @@ def _arguments() -> argparse.Namespace:
     run.add_argument("--nemesis", help="comma-separated names; `doctor` lists them; also chaos and none")
     run.add_argument("--seed", type=int, help="seed of the first run; each further run adds 1")
     run.add_argument("--nodes", type=int, default=3)
+    run.add_argument("--keys", type=int, default=0, help=KEYS_HELP)
     run.add_argument("--splits", action="store_true", help="split shards in every run, beside its nemesis")
     run.add_argument(
         "--every",
@@ -114,6 +122,7 @@ def _arguments() -> argparse.Namespace:
     for campaign in CAMPAIGNS.values():
         each = commands.add_parser(campaign.name, help=campaign.schedule.__doc__)
         each.add_argument("--count", type=int, default=100)
+        each.add_argument("--keys", type=int, default=0, help=KEYS_HELP)
         each.add_argument("--seed", type=int, default=1)
         each.add_argument("--folder", default=str(PACKAGE_ROOT / "runs"), help="where its folder goes")
         either = each.add_mutually_exclusive_group()

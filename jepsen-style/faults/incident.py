@@ -38,6 +38,8 @@ SCRUBBING = {"storage.scrub_bytes_per_second": "64MiB", "log.level": "debug"}
 passes.
 """
 REPAIR_SECONDS = 60.0
+REPAIR_SECONDS_PER_KEY = 0.0005
+"""The further time for each preloaded key. Finding damage may take two passes of the scrub, and its repair a snapshot."""
 POLL_SECONDS = 0.2
 AGING_SECONDS = 0.6
 """How long clients write, so that a copy of the files or an isolated node falls behind."""
@@ -63,6 +65,7 @@ class Incident:
         self.deaths: list[int] = []
         """The exit statuses of the victim's processes that ended by themselves."""
         self._context = context
+        self._seconds_max = REPAIR_SECONDS + REPAIR_SECONDS_PER_KEY * context.cluster.preloaded_keys
         self._since = victim.log.stat().st_size
         self._began = time.monotonic()
         self._damaged_incarnation = 0
@@ -162,7 +165,7 @@ class Incident:
         """
         await self.damage_last_witness([FLIP] * (self._context.cluster.shards + 1), [RECORDS])
         await self._context.cluster.until(lambda info: all(shard.leader for shard in info.shards), "leaders")
-        await wait_until(lambda: not self._unrepaired(), "a repair beside a dead node", REPAIR_SECONDS)
+        await wait_until(lambda: not self._unrepaired(), "a repair beside a dead node", self._seconds_max)
 
     async def lose_manifest(self) -> None:
         """Flips a bit in each copy of one replica's manifest."""
@@ -220,8 +223,8 @@ class Incident:
                 missing = f"not repaired: {', '.join(left)}"
             elif not (missing := await self._context.cluster.health_problem()):
                 return time.monotonic() - self._began
-            if time.monotonic() - self._began > REPAIR_SECONDS:
-                raise TimeoutError(f"{REPAIR_SECONDS:.0f} s after the damage to {self.victim.name}: {missing}")
+            if time.monotonic() - self._began > self._seconds_max:
+                raise TimeoutError(f"{self._seconds_max:.0f} s after the damage to {self.victim.name}: {missing}")
             await asyncio.sleep(POLL_SECONDS)
 
     def _unrepaired(self) -> list[str]:

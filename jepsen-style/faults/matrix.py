@@ -71,6 +71,8 @@ class Request:
     """Whether shards are split in every run, beside its nemesis."""
     every: bool = False
     """Whether each nemesis runs at least once, with more nodes if it needs them, and must be covered for a success."""
+    keys: int = 0
+    """The number of keys that each run preloads."""
 
     def nodes_for(self, nemesis: str) -> int:
         """Returns the size of the cluster for a run of this nemesis."""
@@ -111,6 +113,7 @@ def run_matrix(request: Request) -> int:
             grpc_server=request.grpc_server,
             splits=splits or request.splits,
             skipped=_skipped(request, request.nodes_for(nemesis), lacking),
+            keys=request.keys,
         )
         tally.add(plan, run(plan, show), show)
         number += 1
@@ -135,6 +138,9 @@ def _skipped(request: Request, nodes: int, lacking: dict[str, str]) -> dict[str,
     if request.splits:
         unfit = [name for name, each in NEMESES.items() if not each.splits]
         skipped |= dict.fromkeys(unfit, "moves replicas by the ids of their shards: leave SPLITS=1 out")
+    if request.keys:
+        unfit = [name for name, each in NEMESES.items() if each.volume and not name.startswith("power-cut")]
+        skipped |= dict.fromkeys(unfit, "needs a small disk: leave KEYS out")
     for name, each in NEMESES.items():
         if each.workload and each.workload not in (request.workloads or WORKLOADS):
             skipped[name] = f"needs WORKLOAD={each.workload}"

@@ -29,6 +29,7 @@ from faults.context import NemesisContext
 from faults.history import Json, Op, write_history
 from faults.incident import MAPPED_FILE_DEATHS
 from faults.nemeses import NEMESES, Nemesis
+from faults.preload import check_preloaded, preload
 from faults.report import write_report
 from faults.report.facts import NemesisEvent, RunFacts, write_facts
 from faults.system.cluster import REPLICAS, Cluster, ClusterUnavailable
@@ -89,6 +90,8 @@ class Plan:
     """Whether shards are split beside the nemesis. Chaos splits them in any case."""
     skipped: dict[str, str] = field(default_factory=dict)
     """Nemeses that cannot be done here, and why. Chaos leaves them out."""
+    keys: int = 0
+    """The number of preloaded keys."""
 
     def command(self) -> str:
         """Returns the `make` command that repeats this run."""
@@ -97,6 +100,7 @@ class Plan:
         words += [f"GRPC_SERVER={self.grpc_server}"] if self.grpc_server else []
         words += [f"BUG={self.bug}"] if self.bug else []
         words += ["SPLITS=1"] if self.splits else []
+        words += [f"KEYS={self.keys}"] if self.keys else []
         return f"make jepsen {' '.join(words)}"
 
 
@@ -140,6 +144,8 @@ class Run:
             self.access_control |= NEMESES[plan.nemesis].access_control
         if plan.grpc_server:
             self.settings["grpc.server"] = plan.grpc_server
+        if plan.keys:
+            self.settings["raft.entry_commands_max"] = 4096  # With a sync for each key, preloading would take hours.
         self._progress = progress
         self._clients: list[Client] = []
         self._running = True
@@ -161,6 +167,7 @@ class Run:
                 settings=self.settings,
                 volume=self._volume(),
                 bug=plan.bug,
+                preloaded_keys=plan.keys,
             )
             self._context = NemesisContext(cluster, Random(f"{plan.seed}/nemesis"), self.recorder)
             try:
@@ -180,6 +187,7 @@ class Run:
             await cluster.start()
             if not any(link.pairs for link in cluster.network.between()) and len(cluster.nodes) > 1:
                 raise RuntimeError("the nodes reach each other past the proxies, so no fault of the network would act")
+            await preload(cluster)
             await cluster.set("read-leases", self.read_leases)
             if self.access_control:
                 await cluster.enable_access_control()
@@ -338,6 +346,7 @@ class Run:
             context.problems.append(f"the cluster did not come back: {error}")
             return
         self._verdicts.append(await compare_replicas(context.cluster))
+        context.problems += await check_preloaded(context.cluster, context.counts)
         if self.workload.has_collections:
             self._verdicts.append(await inspect_pages(context.cluster))
 
@@ -391,6 +400,7 @@ class Run:
             "clients": CLIENTS,
             "seconds": round(plan.seconds, 1),
             "bug": plan.bug,
+            "preloaded keys": plan.keys,
             **{name: str(value) for name, value in self.settings.items()},
             "read-leases": self.read_leases,
             "access control": "on" if self.access_control else "off",

@@ -19,7 +19,9 @@ from faults.campaigns.ledger import Ledger
 from faults.campaigns.results import LOST, WRONG_ABSENCE, WRONG_VALUE, Results, Round, Trial
 from faults.campaigns.runner import Campaign, LoadedCluster, RoundScript, run_campaign
 from faults.nemeses.disks import FREQUENT_CHECKPOINTS
+from faults.preload import NAMESPACE, key_of
 from faults.system.damage import FLIP, HARD_STATE, PARTS, RECORDS, STATE, WAYS, contents, damage, state_spans
+from raftcache import AsyncClient
 from raftcache.storage.lmdb.pages import read_root
 
 SPARE = "log/03.wal"
@@ -112,6 +114,20 @@ async def played(folder: Path, *scripts: RoundScript, bug: str = "", volume: str
     if volume and bug != "no_fsync":  # Unsynced checkpoints would stop the nodes before a lost write can be counted.
         campaign = replace(campaign, settings=FREQUENT_CHECKPOINTS)
     return await run_campaign(campaign, len(scripts), seed=seed, folder=folder, bug=bug)
+
+
+@pytest.mark.long
+async def test_every_node_is_checked_for_the_preloaded_keys(tmp_path: Path) -> None:
+    """One of them is overwritten and one deleted on purpose."""
+
+    async def tamper(loaded: LoadedCluster, _: Round) -> None:
+        async with AsyncClient(loaded.context.nodes[0].address, namespace=NAMESPACE, timeout=30) as client:
+            await client.put(key_of(7), b"other")
+            await client.delete(key_of(1_199))
+
+    campaign = Campaign("flips", lambda *_: iter([tamper]), request_seconds=30)
+    results = await run_campaign(campaign, 1, seed=1, folder=tmp_path, keys=1_200)
+    assert [f"n{number} has 1 wrong and 1 missing of 1,200 preloaded keys" for number in (1, 2, 3)] == results.problems
 
 
 @pytest.mark.long

@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 from faults import doctor
+from faults.campaigns.results import READS
 from faults.checkers.collections.queues import LOST
 from faults.checkers.linearizability.models import expectation
 from faults.history import read_history
@@ -42,6 +43,13 @@ def test_clients_see_nothing_that_must_not_be(tmp_path: Path, workload: str, nem
     assert workload != "sessions" or facts.counts["reads served by followers"] > 0, facts.counts
     assert len(facts.history) == len(read_history(plan.folder / "history.jsonl"))
     assert all(expectation(op) for op in facts.history if op.op == "txn"), "or unknown transfers fit anywhere"
+
+
+@pytest.mark.long
+def test_preloaded_keys_are_read_from_every_node(tmp_path: Path) -> None:
+    """They outlast the faults of a run, whose seed also turns access control on."""
+    facts = run(Plan("register", "kill-all", SEED + 2, SECONDS, tmp_path / "run", keys=2_000), lambda text: None)
+    assert ("ok", 3 * 2_000) == (outcome(facts).kind, facts.counts[READS]), outcome(facts).reason
 
 
 @pytest.mark.slow

@@ -7,6 +7,7 @@ After a failed round, the cluster's files and logs are kept, and the campaign co
 
 import asyncio
 import contextlib
+import itertools
 import random
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
@@ -17,6 +18,7 @@ from faults.campaigns.ledger import Ledger, Writer
 from faults.campaigns.results import EVENTS, WRITES, Results, Round
 from faults.context import NemesisContext
 from faults.incident import SCRUBBING
+from faults.preload import check_preloaded, preload
 from faults.runner import HARNESS_ERRORS, compare_replicas
 from faults.system.cluster import REPLICAS, Cluster
 from faults.system.processes import wait_until
@@ -93,16 +95,21 @@ class Campaign:
     """The number of data shards. A round damages each database at most once, so more shards give them more places."""
 
 
-async def run_campaign(campaign: Campaign, count: int, *, seed: int, folder: Path, bug: str = "") -> Results:
+async def run_campaign(
+    campaign: Campaign, count: int, *, seed: int, folder: Path, bug: str = "", keys: int = 0
+) -> Results:
     """Runs a campaign with `count` faults, and returns its results.
 
     It ends early after `FAILED_ROUNDS_MAX` failed rounds, or after the first one if the nodes have a deliberate `bug`.
+    Each cluster is preloaded with `keys` keys, which a last round checks.
     """
     command = f"make {campaign.name} N={count} SEED={seed}" + (f" BUG={bug}" if bug else "")
+    command += f" KEYS={keys}" if keys else ""
     results = Results(f"`{command}`, release {VERSION}, {BUILD}, {time.strftime('%Y-%m-%d')}")
     scripts = campaign.schedule(count, random.Random(f"{seed}/schedule"), results)
+    scripts = itertools.chain(scripts, [_check_preloaded] if keys else [])
     for number in range(1, 2 if bug else FAILED_ROUNDS_MAX + 1):
-        async with _loaded_cluster(campaign, folder / f"cluster-{number}", f"{seed}/{number}", bug) as loaded:
+        async with _loaded_cluster(campaign, folder / f"cluster-{number}", f"{seed}/{number}", bug, keys) as loaded:
             ever_damaged: set[str] = set()
             for script in scripts:
                 round_ = await _run_round(script, loaded, ever_damaged)
@@ -117,7 +124,9 @@ async def run_campaign(campaign: Campaign, count: int, *, seed: int, folder: Pat
 
 
 @contextlib.asynccontextmanager
-async def _loaded_cluster(campaign: Campaign, folder: Path, seed: str, bug: str) -> AsyncIterator[LoadedCluster]:
+async def _loaded_cluster(
+    campaign: Campaign, folder: Path, seed: str, bug: str, keys: int
+) -> AsyncIterator[LoadedCluster]:
     async with asyncio.TaskGroup() as tasks, contextlib.AsyncExitStack() as stack:
         cluster = Cluster(
             folder,
@@ -128,9 +137,11 @@ async def _loaded_cluster(campaign: Campaign, folder: Path, seed: str, bug: str)
             settings={**SETTINGS, **campaign.settings},
             volume=campaign.volume,
             bug=bug,
+            preloaded_keys=keys,
         )
         stack.push_async_callback(cluster.close)
         await cluster.start()
+        await preload(cluster)
         context = NemesisContext(cluster, random.Random(f"{seed}/nemesis"))
         client = AsyncClient([node.address for node in cluster.nodes], timeout=campaign.request_seconds)
         await stack.enter_async_context(client)
@@ -142,6 +153,13 @@ async def _loaded_cluster(campaign: Campaign, folder: Path, seed: str, bug: str)
         for writer in writers:
             stack.callback(tasks.create_task(writer.work(), name="writer").cancel)
         yield LoadedCluster(context, writers + bulk)
+
+
+async def _check_preloaded(loaded: LoadedCluster, round_: Round) -> None:
+    context, began = loaded.context, time.monotonic()
+    round_.situation = "check of the preloaded keys"
+    context.problems += await check_preloaded(context.cluster, context.counts)
+    round_.seconds = time.monotonic() - began
 
 
 async def _run_round(script: RoundScript, loaded: LoadedCluster, ever_damaged: set[str]) -> Round:

@@ -33,6 +33,8 @@ LEADER_SECONDS = 60.0
 LAG_UNDER_LOAD = 50
 """Entries that a healthy replica may lack for the moment, while clients write."""
 OPERATION_SECONDS = 120.0
+DISK_BYTES_PER_KEY = 600
+"""Enough disk space for a preloaded key's record, its log entry, replaced pages and an incoming snapshot."""
 FAST_BALANCER = {"heal.after": "3s", "balance.after": "2s"}
 """Cluster settings that make the balancer act within seconds. By default, it waits longer than a run lasts."""
 REFUSALS = (grpc.StatusCode.FAILED_PRECONDITION, grpc.StatusCode.INVALID_ARGUMENT)
@@ -62,6 +64,7 @@ class Cluster:
         settings: Mapping[str, object],
         volume: str = "",
         bug: str = "",
+        preloaded_keys: int = 0,
     ) -> None:
         self.root = root.resolve()
         self.shards = shards
@@ -70,6 +73,8 @@ class Cluster:
         self.volume = volume
         """The kind of disk that the nodes use: a key of `disks.VOLUMES`, or "" for an ordinary directory."""
         self.bug = bug
+        self.preloaded_keys = preloaded_keys
+        """The number of keys that `faults.preload` writes. Disks and time limits grow with it."""
         self.has_access_control = False
         self.network = Network(random, tasks)
         self.nodes: list[Node] = []
@@ -87,7 +92,7 @@ class Cluster:
         self._numbers += 1
         node = Node(f"n{self._numbers}", self.root / f"n{self._numbers}", self.settings, bug=self.bug)
         if self.volume:
-            node.volume = VOLUMES[self.volume](node.directory)
+            node.volume = VOLUMES[self.volume](node.directory, DISK_BYTES_PER_KEY * self.preloaded_keys)
         await self.network.add_node(node.name, client_port=node.client_port, peer_port=node.peer_port)
         await self.network.add_redis_port(node.name, node.redis_port)
         self.nodes.append(node)

@@ -86,11 +86,17 @@ class DamageSite:
         """Whether the damage is still there."""
         try:
             found = self.file.read_bytes()
-            if self.part in STATE and self.offset // PAGE not in {at.start // PAGE for _, at in state_spans(self.file)}:
+            if self.part in STATE and not _is_in_use(self.file, self.offset // PAGE):
                 return False
         except FileNotFoundError:
             return False
         return _at(found, range(self.offset, self.offset + len(self.content))) == self.content
+
+
+def _is_in_use(file: Path, page: int) -> bool:
+    # This is polled on the event loop of the proxies, and finding the large values takes time for each record.
+    attempts = (state_spans(file, large_values=large_values) for large_values in (False, True))
+    return any(span.start // PAGE == page for spans in attempts for _, span in spans)
 
 
 def contents(data: Path) -> dict[Path, bytes]:
@@ -113,7 +119,7 @@ def damage(
     `old` is an earlier result of `contents`. Files in `spared` are not touched. Of an LMDB file only the checkpoint
     is in use, unless the node is `running`.
     """
-    targets = _targets(data, running=running)
+    targets = _targets(data, running=running, states=any(part in STATE for part in parts))
     weights = [WEIGHTS[part] if targets[part] else 0 for part in parts]
     places: list[DamageSite] = []
     for way in ways:
@@ -203,11 +209,11 @@ def _files(data: Path, part: str) -> list[Path]:
     return sorted(file for pattern in _PATTERNS[part] for file in data.glob(pattern))
 
 
-def _targets(data: Path, *, running: bool) -> dict[str, dict[Path, list[range]]]:
-    """The spans in use, by part and file. No span leaves its page."""
+def _targets(data: Path, *, running: bool, states: bool) -> dict[str, dict[Path, list[range]]]:
+    """The spans in use, by part and file. No span leaves its page. Without `states`, the LMDB files are left out."""
     found: dict[str, dict[Path, list[range]]] = {part: {} for part in PARTS}
     for part in _PATTERNS:
-        for file in _files(data, part):
+        for file in _files(data, part) if states or part != RECORDS else ():
             used = state_spans(file, running=running) if part == RECORDS else [(part, each) for each in _spans(file)]
             for part_of_span, span in used:
                 found[part_of_span].setdefault(file, []).append(span)
@@ -236,11 +242,11 @@ _NODE = struct.Struct("<IHH")  # size of the value (in a branch: the child), fla
 _BRANCH = _BIG_VALUE = 1
 
 
-def state_spans(file: Path, *, running: bool = True) -> list[tuple[str, range]]:
+def state_spans(file: Path, *, running: bool = True, large_values: bool = True) -> list[tuple[str, range]]:
     """Returns the byte ranges that are in use in a replica's LMDB 0.9 file, each with its part.
 
     They are the meta pages and the pages of the checkpoint, and with `running` also those of the newest commit. A file
-    that the manifest does not name has none, because it is about to be deleted.
+    that the manifest does not name has none, because it is about to be deleted. `large_values` includes their overflow pages.
     """
     content, roots = file.read_bytes(), []
     for manifest in file.parents[1].glob("checkpoint.json*"):
@@ -257,25 +263,28 @@ def state_spans(file: Path, *, running: bool = True) -> list[tuple[str, range]]:
         used.append(max((_META.unpack(_at(content, span)) for span in metas), key=lambda each: each[2]))
     spans = [(META_PAGES, span) for span in metas]
     for free_list, records, _ in used:
-        spans += [(FREE_LIST, span) for _, span in _tree_spans(content, free_list)]
-        spans += _tree_spans(content, records)
+        spans += [(FREE_LIST, span) for _, span in _tree_spans(content, free_list, large_values)]
+        spans += _tree_spans(content, records, large_values)
     return [(part, span) for part, span in dict.fromkeys(spans) if span and span.stop <= len(content)]
 
 
-def _tree_spans(content: bytes, root: int) -> Iterator[tuple[str, range]]:
+def _tree_spans(content: bytes, root: int, large_values: bool) -> Iterator[tuple[str, range]]:
     """Yields the used byte ranges of the B+tree with the page `root` as far as it can be followed, each with `BRANCHES`
     or `RECORDS`.
     """
-    pages = [root * PAGE]
+    pages, seen = [root * PAGE], {root}
     for page in pages:
         with contextlib.suppress(struct.error, OverflowError):
             flags, lower, upper = _PAGE_HEADER.unpack_from(content, page)
             part = BRANCHES if flags & _BRANCH else RECORDS
             yield from ((part, range(page, page + min(lower, PAGE))), (part, range(page + upper, page + PAGE)))
+            if not flags & _BRANCH and not large_values:
+                continue
             for (node,) in struct.iter_unpack("<H", content[page + _PAGE_HEADER.size : page + lower]):
                 size, node_flags, key_size = _NODE.unpack_from(content, page + node)
                 if flags & _BRANCH:
-                    if size * PAGE not in pages:
+                    if size not in seen:
+                        seen.add(size)
                         pages.append(size * PAGE)
                 elif node_flags & _BIG_VALUE:
                     value = struct.unpack_from("<Q", content, page + node + _NODE.size + key_size)[0] * PAGE

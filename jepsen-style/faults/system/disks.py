@@ -63,13 +63,13 @@ def _retry(attempt: Callable[[], object]) -> None:
 class Loop:
     """An ext4 file system in a file, mounted through a loop device. It can lose power or be filled. It needs root."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, extra_bytes: int = 0) -> None:
         self.directory = directory
         self.path = directory / "disk"
         self.image = self._place() / "disk.img"
         self.path.mkdir(parents=True, exist_ok=True)
         with self.image.open("wb") as image:
-            image.truncate(IMAGE_MIB << 20)
+            image.truncate((IMAGE_MIB << 20) + extra_bytes)
         _run("mkfs.ext4", "-q", "-F", "-m", "0", str(self.image))
         self.mount()
 
