@@ -80,11 +80,9 @@ class WriteBack:
         return self._records.removed
 
     @property
-    def adjacent_removals(self) -> int:
-        """How many of the `unstored_removals` lie in nearly emptied ranges, where they slow scans down. Scattered
-        deletions keep it low.
-        """
-        return self._records.removed_together
+    def has_emptied_range(self) -> bool:
+        """Whether many of the `unstored_removals` are adjacent, so that they slow scans down."""
+        return self._records.has_emptied_range
 
     @property
     def storing(self) -> bool:

@@ -61,10 +61,6 @@ REMOVED_KEYS_MAX = 1024
 """A memtable with this many tombstones is flushed early, because a scan takes half a millisecond to skip them. That
 does not apply if the tombstones are scattered among live keys.
 """
-REMOVED_TOGETHER_MAX = 256
-"""A memtable is flushed early for its tombstones only if at least this many lie in nearly emptied ranges. Elsewhere
-a scan skips at most 7 tombstones for each key that it finds.
-"""
 NEW_SEGMENTS_MAX = 32
 """How many segments of idempotency keys are written together. Their 128 KB take one or two slices."""
 COLD_MEMORY_DIVISOR = 16
@@ -78,10 +74,7 @@ RECORDS_PER_COLD_READ_MAX = 2
 
 def _has_emptied_range(machine: StateMachine) -> bool:
     """Returns whether the memtable of `machine` has so many adjacent removed keys that it should be written early."""
-    return (
-        machine.write_back.unstored_removals >= REMOVED_KEYS_MAX
-        and machine.write_back.adjacent_removals >= REMOVED_TOGETHER_MAX
-    )
+    return machine.write_back.unstored_removals >= REMOVED_KEYS_MAX and machine.write_back.has_emptied_range
 
 
 def _may_begin_flush(replica: Replica, machine: StateMachine) -> bool:

@@ -22,7 +22,7 @@ from typing import Final, TypeVar
 
 from xxhash import xxh3_64_intdigest
 
-from raftcache.statemachine.merkle.tree import MerkleTree
+from raftcache.statemachine.merkle.tree import LEAF_RECORDS_MAX, MerkleTree
 from raftcache.statemachine.merkle.verified_records import VerifiedRecords
 from raftcache.statemachine.model.footprint import records_per_leaf
 from raftcache.statemachine.model.layout import KEYS_END, TABLE_DATA
@@ -40,6 +40,10 @@ PAGES_PER_CHECK: Final = 32
 """The store is asked whether it is cold after about this many pages were read, because that takes a system call."""
 UNPROBED_KEYS_MAX: Final = 160
 """A longer list of keys is probed even if the store is not cold. It is read in one step, and may be the first to miss."""
+DELETIONS_PER_SAMPLE: Final = 128
+SAMPLES_PER_CHECK: Final = 4
+SAMPLE_KEYS: Final = 64
+"""To find emptied ranges, the memtable samples its deletions, and later looks at this many keys after each sample."""
 PICK_ATTEMPTS: Final = 8
 """How often `pick_random` draws again when it hits a deleted key, before it takes the next key instead."""
 
@@ -150,9 +154,11 @@ class Memtable:
         """The approximate memory of the active table."""
         self.removed = 0
         """The number of tombstones in the active table. Range reads have to skip each of them."""
-        self.removed_together = 0
-        """How many of these tombstones lie in leaves of the tree that have lost nearly all their keys."""
-        self._removed_by_leaf: dict[bytes, int] = {}
+        self.has_emptied_range = False
+        """Whether many of these tombstones are adjacent, so that a scan finds no key between them."""
+        self._deletions = 0
+        self._samples: list[bytes] = []
+        """Some of the latest removed keys, whose neighbours decide `has_emptied_range`."""
         self.frozen: dict[bytes, bytes | None] = {}
         """The frozen records that `write_back` has not stored yet."""
         self.frozen_bytes = 0
@@ -290,12 +296,20 @@ class Memtable:
 
     def _count_tombstone(self, key: bytes) -> None:
         self.removed += 1
-        if key[0] == _DATA:
-            start, stored = self.tree.leaf_size(key)
-            count = self._removed_by_leaf[start] = self._removed_by_leaf.get(start, 0) + 1
-            threshold = stored * 7 // 8 + 1
-            if count >= threshold:
-                self.removed_together += count if count == threshold else 1
+        self._deletions += 1
+        if not self._deletions % DELETIONS_PER_SAMPLE and key[0] == _DATA:
+            self._samples.append(key)
+            if len(self._samples) == SAMPLES_PER_CHECK:
+                self.has_emptied_range |= any(map(self._begins_emptied_range, self._samples))
+                self._samples.clear()
+
+    def _begins_emptied_range(self, key: bytes) -> bool:
+        """Returns whether the buffered keys from `key` on are nearly all tombstones, with few stored keys between them."""
+        keys = self._active_order.first(key, KEYS_END, SAMPLE_KEYS)
+        tombstones = [each for each in keys if self.active[each] is None]
+        if 8 * len(tombstones) < 7 * SAMPLE_KEYS:
+            return False
+        return self.tree.records_before_leaf(tombstones[-1]) - self.tree.records_before_leaf(key) <= LEAF_RECORDS_MAX
 
     def scan(
         self, lo: bytes, hi: bytes | None, most: int = 64, bytes_max: int = 256 << 10
@@ -393,7 +407,7 @@ class Memtable:
         self.frozen, self.frozen_bytes, self._frozen_order = self.active, self.active_bytes, self._active_order
         self.active, self.active_bytes, self.removed, self._active_order = {}, 0, 0, SortedKeyRuns()
         self._frozen_new, self._active_new = self._active_new, set()
-        self.removed_together, self._removed_by_leaf = 0, {}
+        self.has_emptied_range, self._deletions, self._samples = False, 0, []
 
     def freeze_from(self, lo: bytes) -> None:
         """Like `freeze`, but the keys below `lo` stay active. It takes time for each frozen key."""
