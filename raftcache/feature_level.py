@@ -35,6 +35,9 @@ MID_ENTRY_CHECKPOINTS: Final = 2
 LARGE_BITMAPS: Final = 2
 """A bitmap may exceed `limits.value_bytes_max`. Release 0.5.0 could neither change nor export such a key."""
 
+STORED_MERKLE_TREES: Final = 2
+"""A database, and so a snapshot, may hold the Merkle tree of its keys (`statemachine/merkle/`)."""
+
 WRITE_LIMITS: Final = 2
 """A cache rejects a write that it would have to evict immediately (`SetWriteLimit`)."""
 VOLATILE_POLICIES: Final = 2

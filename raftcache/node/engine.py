@@ -32,6 +32,7 @@ from raftcache.controller.job_runner import COUNT_LED_SHARDS, count_led_shards
 from raftcache.errors import Corruption
 from raftcache.ids import CATALOG_SHARD, NO_REPLICA, Index, NodeId, ReplicaId, ShardId
 from raftcache.node.namespace_sync import NamespaceSync
+from raftcache.node.recovery_progress import RecoveryProgress
 from raftcache.raft.messages import (
     AppendEntries,
     AppendEntriesReply,
@@ -70,6 +71,7 @@ from raftcache.shard.raft_groups.space_guard import SpaceGuard
 from raftcache.shard.reconcile.metadata_cache import METADATA_DOCUMENT, MetadataCache
 from raftcache.shard.reconcile.reconciler import Reconciler
 from raftcache.shard.reconcile.replicated_document import ReplicatedDocument
+from raftcache.shard.repair.checkpoint_verification import CheckpointVerifier
 from raftcache.shard.repair.consistency_check import ConsistencyCheck
 from raftcache.shard.repair.log_refill import LogRefill
 from raftcache.shard.repair.log_repair import LogRepair
@@ -90,8 +92,8 @@ from raftcache.shard.state.checkpoint_space import CheckpointSpace
 from raftcache.shard.state.checkpoints import Checkpointer
 from raftcache.shard.state.commit_space import CommitSpace
 from raftcache.shard.state.compaction import StateCompactor
-from raftcache.shard.state.expiry_indexer import ExpiryIndexer
 from raftcache.shard.state.flusher import Flusher
+from raftcache.shard.state.index_maintenance import IndexMaintainer
 from raftcache.shard.state.repacking import Repacker
 from raftcache.shard.state.snapshots import SnapshotTransfers
 from raftcache.shard.state.write_pacer import WritePacer
@@ -158,7 +160,8 @@ class Engine:
             env, self.registry, self.ready_queue, self.log, self.space_guard, self.client_caches.prepare_transfer
         )
         self._build_storage_work()
-        self._build_background_work(save_metadata, files)
+        self._build_repair_work(files)
+        self._build_background_work(save_metadata)
         self.misaddressed_messages = 0
         """The number of Raft messages that were dropped for an unknown recipient or a wrong sender."""
         self._apply_budget = WorkBudget(self._clock, self.settings.apply_bytes_per_turn)
@@ -194,14 +197,27 @@ class Engine:
         self.repacker = Repacker(
             env, self.registry, self.lifecycle, self.space_guard, self.checkpoint_space, self.checkpointer
         )
-        self.expiry_indexer = ExpiryIndexer(
+        self.index_maintainer = IndexMaintainer(
             env, self.registry, self.lifecycle, self.space_guard, self.flusher, self.checkpoint_space, self.checkpointer
         )
         self.commit_space = CommitSpace(env, self.registry, self.leader_transfers.health_monitor)
         self.space_limiter = SpaceLimiter(env, self.registry, self.wal, self.checkpointer, self.compactor, pacer)
 
-    def _build_background_work(self, save_metadata: Callable[[ClusterMetadata], bool], files: SmallFiles) -> None:
-        """Builds the other components that maintain the replicas, such as eviction, repairs and splits."""
+    def _build_repair_work(self, files: SmallFiles) -> None:
+        """Builds the components that find and repair damage."""
+        env = self._env
+        self.log_repair = LogRepair(env, self.registry, self.log, self.lifecycle)
+        self.log_refill = LogRefill(env, self.registry, self.ready_queue, self.log, self.lifecycle)
+        state_repair = StateRepair(self.lifecycle, self.flusher, self.checkpointer, self.compactor)
+        self.consistency_check = ConsistencyCheck(env, self.registry, self.lifecycle, state_repair)
+        self.checkpoint_verifier = verifier = CheckpointVerifier(env, self.registry, state_repair)
+        self.scrub = Scrubber(
+            env, self.registry, self.log, self.lifecycle, self.log_repair, state_repair, verifier, files
+        )
+        self.recovery_progress = RecoveryProgress(env, self.registry)
+
+    def _build_background_work(self, save_metadata: Callable[[ClusterMetadata], bool]) -> None:
+        """Builds the other components that maintain the replicas, such as expiry, eviction and splits."""
         env = self._env
         self.expiry = KeyExpirer(
             env,
@@ -214,8 +230,6 @@ class Engine:
             self.lifecycle,
             self.flusher,
         )
-        self.log_repair = LogRepair(env, self.registry, self.log, self.lifecycle)
-        self.log_refill = LogRefill(env, self.registry, self.ready_queue, self.log, self.lifecycle)
         self.evictions = Evictor(
             env,
             self.registry,
@@ -226,9 +240,6 @@ class Engine:
             self.client_caches,
             self.space_limiter,
         )
-        state_repair = StateRepair(self.lifecycle, self.flusher, self.checkpointer, self.compactor)
-        self.consistency_check = ConsistencyCheck(env, self.registry, self.lifecycle, state_repair)
-        self.scrub = Scrubber(env, self.registry, self.log, self.lifecycle, self.log_repair, state_repair, files)
         self.metadata_cache = MetadataCache(env, self.registry, self.lifecycle, save_metadata)
         self.replicated_metadata = ReplicatedDocument(
             METADATA_DOCUMENT, self.metadata_cache, env, self.registry, self.router.submit
@@ -340,7 +351,8 @@ class Engine:
         self.pending.close()
         self.flusher.close()
         self.repacker.close()
-        self.expiry_indexer.close()
+        self.index_maintainer.close()
+        self.checkpoint_verifier.close()
         self.backups.close()
         self.scrub.close()
         self.controller.stop()
@@ -685,7 +697,7 @@ class Engine:
         every(1, self.clock_sync.tick)
         every(1, self.client_caches.tick)
         every(1, self.early_renewals.tick)
-        every(1, self.expiry_indexer.tick)
+        every(1, self.index_maintainer.tick)
         every(1, self.expiry.tick)
         every(1, self.read_gossip.tick)
         every(1, self.space_limiter.tick_if_outrun)
@@ -710,7 +722,9 @@ class Engine:
         every(1, self.checkpointer.tick)
         every(1, self.compactor.tick)
         every(1, self.repacker.tick)
+        every(1, self.checkpoint_verifier.tick)
         every(HOUSEKEEPING_TICKS, self.snapshots.forget_failures)
+        every(HOUSEKEEPING_TICKS, self.recovery_progress.sample)
         every(1, self.consistency_check.tick)
         every(1, self.scrub.tick)
         self.leader_transfers.start_timers()

@@ -184,6 +184,7 @@ def node_status(
     reserve = env.settings.memory_reserve_bytes
     notices = dict.fromkeys(engine.backups.notices() + engine.write_pacer.notices(), "node_notice")
     notices |= dict.fromkeys(engine.scrub.notices(), "damage_found")
+    notices |= {f"it is {each.describe()}": "recovering" for each in engine.recovery_progress.current()}
     notices |= dict.fromkeys(engine.controller.notices(), "not_healing")
     notices |= dict.fromkeys(engine.controller.split_notices(), "not_splitting")
     lacking, work = lacking_headroom(env, engine.registry)

@@ -51,9 +51,10 @@ from raftcache.server.node_files import DiskNodeFiles, is_replaceable
 from raftcache.server.peer_handler import NodePeerHandler
 from raftcache.server.quarantine_gc import QuarantineGc
 from raftcache.server.reclaim import truncate_to_checkpoints
-from raftcache.server.settings import engine_settings, fit_to_memory, peer_settings, wal_config
+from raftcache.server.settings import engine_settings, fit_to_memory, node_cache_bytes, peer_settings, wal_config
 from raftcache.server.system import open_files, systemd
 from raftcache.server.system.bind import bind_listener
+from raftcache.server.system.crash_report import CrashReport
 from raftcache.server.system.garbage_collector import GarbageCollector
 from raftcache.server.system.interpreter import require_assertions
 from raftcache.server.system.memory import MemoryMonitor, map_large_blocks
@@ -65,6 +66,7 @@ from raftcache.shard.env import Env
 from raftcache.shard.routing.hot_keys import KeySampler
 from raftcache.shard.rpc.declaration import BOOTSTRAP_RPCS
 from raftcache.shard.rpc.endpoint import RpcEndpoint
+from raftcache.statemachine.merkle.node_cache import NodeCache
 from raftcache.storage.data_directory import DataDirectory
 from raftcache.storage.fs.disk import OsDisk
 from raftcache.storage.fs.page_cache import major_faults
@@ -176,6 +178,7 @@ class NodeProcess:
             realm=config.node.realm,
             start_over=True,
         )
+        self._crash_report = CrashReport(data.path)
         try:
             self._quarantine_gc = QuarantineGc(self._disk, data.path)
             await self._serve(data)
@@ -188,6 +191,7 @@ class NodeProcess:
                 raise damage from None
             raise _LogLost from damage
         finally:
+            self._crash_report.close()
             data.close()
 
     async def _serve(self, data: DataDirectory) -> None:
@@ -217,7 +221,7 @@ class NodeProcess:
                     try:
                         entry = self._metadata_entry(data.identity.node, name, peer)
                         handler.node = self._build_node(entry, data, node_files, network, scheduler, telemetry)
-                        _report_start(data, entry, telemetry.observer)
+                        _report_start(data, self._crash_report, telemetry.observer, entry)
                         tasks.create_task(self._quarantine_gc.run(handler.node, self._stopping), name="quarantine gc")
                         tasks.create_task(self._tick_events(), name="event replication")
                         await self._serve_cluster(handler.node, network, peer, telemetry)
@@ -294,6 +298,7 @@ class NodeProcess:
                 config=StateConfig(
                     free_bytes_min=config.storage.disk_free_bytes_min,
                     has_spare_memory=self._memory.has_spare,
+                    verifies_first=self._crash_report.may_have_crashed,
                 ),
                 disk=self._disk,
             )
@@ -307,6 +312,7 @@ class NodeProcess:
             scheduler=scheduler,
             prefetcher=prefetcher,
             open_state=open_state,
+            node_cache=NodeCache(node_cache_bytes(config)),
             disk_free=lambda: self._disk.free_bytes(data.path),
             cores=usable_cores(),
             cpu_ns=time.process_time_ns,
@@ -524,8 +530,10 @@ class NodeProcess:
         await listeners.stop(LISTENER_GRACE_SECONDS)
 
 
-def _report_start(data: DataDirectory, entry: NodeMetadata, observer: TelemetryObserver) -> None:
-    """Logs the damage that opening the data directory has found, and whether it started over as a new node."""
+def _report_start(data: DataDirectory, crash: CrashReport, observer: TelemetryObserver, entry: NodeMetadata) -> None:
+    """Logs the crash and the damage that opening the data directory has found, and whether it started over as a new node."""
+    if crash.previous:
+        observer.event("node_crashed", stack=crash.previous)
     for path in data.damaged:
         observer.event("damage_found", file=path, reason="it is unreadable or fails its checksum, and is written anew")
     if data.quarantine_reason:

@@ -14,7 +14,7 @@ same state. A *record* is one stored key-value pair with a checksum. A log entry
 - `scan`: reads one page of a range scan.
 - `scrub`: checks the records of a running replica, a few at a time.
 - `split`: reads the records that a split copies, and builds the commands that open its new shards.
-- `verification`: checks all records of a closed checkpoint.
+- `verification`: checks the records of a checkpoint.
 - `collections`: the trees of hashes, sets, lists, sorted sets and streams, as a leader reads and changes them.
 - `operations`: one class for each read and write, including expiry and eviction.
 - `tables`: the replicated state: keys, leases, sessions, namespaces and the state hash.

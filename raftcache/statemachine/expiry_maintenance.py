@@ -257,12 +257,12 @@ class ExpiryMaintenance:
 def _describe(expiries: NamespaceExpiries) -> StoredExpiries:
     """Returns what a flush stores about a namespace. If the segments lack entries, it asks for a rebuild."""
     queues, serial = expiries.queues, expiries.next_serial
-    first_ms = [queue.stored_ms for queue in queues]
+    first_ms = queues[0].stored_ms, queues[1].stored_ms, queues[2].stored_ms
     if expiries.damage or any(queue.buffer.count for queue in queues):
-        return StoredExpiries(first_ms, [0 for _ in KINDS], serial, serial, False, b"", 0, has_old_segments=True)
+        return StoredExpiries(first_ms, (0, 0, 0), serial, serial, False, b"", 0, has_old_segments=True)
     return StoredExpiries(
         first_ms,
-        [queue.stored for queue in queues],
+        (queues[0].stored, queues[1].stored, queues[2].stored),
         expiries.first_serial,
         serial,
         expiries.is_complete,

@@ -1,48 +1,54 @@
-"""Full verification of a flushed state: it recomputes all checksums, counts and hashes, and compares them with the
-stored ones.
+"""Verifies a flushed state: it recomputes checksums, counts and hashes, and compares them with the stored ones.
 
-It runs at every start, so it reads each key's record once and decodes only its head. Its memory does not grow with the
-number of keys. It finds a flipped bit in any record, and records that are missing, stale or surplus.
-
-The scan does not stop at a damaged record, but reports it as a problem. Only errors of the store itself are raised.
+`verify` reads each key's record once, and finds a flipped bit in any record, and records that are missing, outdated or
+surplus. Its memory does not grow with the number of keys. `verify_without_keys` reads only what a state machine loads when
+its Merkle tree is stored, and leaves the keys to that tree.
 """
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from typing import Final
 
 from raftcache.errors import Corruption, UnsupportedVersion
 from raftcache.ids import Slot
 from raftcache.statemachine.idempotency.records import segment_hash, without_bodies
+from raftcache.statemachine.merkle.bulk import LeafBuilder, LeafChecker
 from raftcache.statemachine.model.layout import (
     DATA_PREFIX_BYTES,
+    KEYS_END,
     TABLE_DATA,
     TABLE_EXPIRY,
     TABLE_HASHES,
     TABLE_IDEMPOTENCY,
     TABLE_META,
     TABLE_SESSIONS,
+    TABLE_TREE,
     namespace_of,
     slot_of_record,
+    table_end,
     unseal,
     verify_record,
-    without_value,
 )
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.tables.meta import META_KEYS, AppliedState, ShardUsage, SlotOwnership, StoredConfiguration
 from raftcache.statemachine.tables.sessions import SessionTable
 from raftcache.statemachine.tables.state_hash import StateHash
-from raftcache.statemachine.tables.state_indexes import STEP_RECORDS, IndexStep
+from raftcache.statemachine.tables.state_indexes import VerifiedPart
 from raftcache.statemachine.tables.usage import NamespaceUsage, breakdown_of
 
 PROBLEMS_MAX = 100
 """The most problems in one verification report. More would not help, because the first already causes a rebuild."""
 PROBLEMS_SHOWN = 3
 """How many problems a verification error lists. The first few show the kind of damage."""
-STEP_SEGMENTS = 16
-"""The number of segments of idempotency keys that one step indexes. That takes about a millisecond."""
+PART_BYTES: Final = 4 << 20
+RECORD_COST_BYTES: Final = 1 << 10
+"""A verification reports its progress after `PART_BYTES` of records, where each counts for this much more than its size.
+That is about every 20 ms.
+"""
+PART_SEGMENTS: Final = 16
+"""The most segments of idempotency keys in one part. Indexing them takes about a millisecond."""
 
-IndexRecords = Callable[[IndexStep], None]
-"""A callback that receives the verified records of all keys in steps, and then their totals, as `StateIndexes.add` takes them."""
+OnPart = Callable[[VerifiedPart], None]
 
 
 @dataclass(slots=True)
@@ -69,73 +75,147 @@ class VerificationReport:
             self.problems.append(problem)
 
 
-class _IndexSteps:
-    """Passes records to `index` in steps of `size`."""
+def require_intact(
+    records: Records, on_part: OnPart | None = None, *, start: bytes = b"", builds_indexes: bool = False
+) -> None:
+    """Checks the records of a flushed state as `verify` does, but stops at the first damaged one.
 
-    def __init__(self, index: IndexRecords | None, size: int) -> None:
-        self._index = index
-        self._size = size
-        self._step: list[tuple[bytes, bytes]] = []
-
-    def add(self, key: bytes, record: bytes) -> None:
-        self._step.append((key, record))
-        if len(self._step) == self._size:
-            self.flush()
-
-    def flush(self) -> None:
-        step, self._step = self._step, []
-        if step and self._index is not None:
-            self._index(step)
-
-
-def require_intact(records: Records, index: IndexRecords | None = None) -> None:
-    """Checks every record of a flushed state as `verify` does. Raises: `Corruption`, which lists the first problems."""
-    problems = verify(records, index).problems
-    if problems:
+    It passes each intact part to `on_part`. With `builds_indexes`, the parts have what `StateIndexes` needs. With a
+    `start`, it checks the records from that key on, and no totals. Raises: `Corruption`.
+    """
+    scan = _StateScan(records, on_part, builds_indexes=builds_indexes)
+    try:
+        scan.begin_keys(start)
+        for key, record in records.scan(start, None):
+            scan.add(key, record)
+        scan.end_keys()
+        if not start:
+            scan.compare_totals()
+    except UnsupportedVersion as error:
+        raise Corruption(error.message) from error
+    if problems := scan.report.problems:
         rest = len(problems) - PROBLEMS_SHOWN
         raise Corruption("; ".join(problems[:PROBLEMS_SHOWN]) + (f"; and {rest} more" if rest > 0 else ""))
+    scan.end_part(b"", is_last=True)
 
 
-def verify(records: Records, index: IndexRecords | None = None) -> VerificationReport:
+def verify_without_keys(records: Records, on_part: OnPart) -> None:
+    """Checks the checksums of the records that a state machine loads, and passes them on for `StateIndexes`. The state
+    machine compares their totals when it is loaded. Raises: `Corruption`, `UnsupportedVersion`.
+    """
+    scan = _StateScan(records, on_part, builds_indexes=True)
+    for table in (TABLE_HASHES, TABLE_META, TABLE_SESSIONS, TABLE_IDEMPOTENCY):
+        for key, record in records.scan(table, table_end(table)):
+            scan.add(key, record)
+    AppliedState.load(records).check_metadata(records)
+    scan.end_part(b"", is_last=False)
+
+
+def verify(records: Records) -> VerificationReport:
     """Checks every record of a flushed state. Damaged content is reported and never raised."""
-    found = VerificationReport()
-    actual = StateHash()
-    usage: dict[int, NamespaceUsage] = {}
-    prefix, used = b"", NamespaceUsage()
-    revision_max = 0
-    keys, segments = _IndexSteps(index, STEP_RECORDS), _IndexSteps(index, STEP_SEGMENTS)
+    scan = _StateScan(records, None, builds_indexes=False)
+    scan.attempt(lambda: scan.begin_keys(b""))
     for key, record in records.scan(b"", None):
         try:
-            if key.startswith(TABLE_DATA):
-                revision_max = max(revision_max, verify_record(key, record))
-                actual.touch(slot_of_record(key)).add(record)
-                if not prefix or not key.startswith(prefix):
-                    prefix, used = key[:DATA_PREFIX_BYTES], usage.setdefault(namespace_of(key), NamespaceUsage())
-                used.add(key, record)
-                if index is not None:
-                    keys.add(key, without_value(record))
-            elif key.startswith(TABLE_IDEMPOTENCY):
-                unseal(key, record)
-                found.idempotency_hash ^= segment_hash(record)
-                segments.add(key, without_bodies(record))
-            elif key[:1] in (TABLE_HASHES, TABLE_SESSIONS) or key in META_KEYS:
-                unseal(key, record)
-            elif not key.startswith(TABLE_EXPIRY):  # A replica repairs its expiry index by itself.
-                found.add(f"the record under {key[:80]!r} belongs to no table ({TABLE_META!r} has fixed names)")
+            scan.add(key, record)
         except (Corruption, UnsupportedVersion) as error:
-            found.add(error.message)
-    keys.flush()
-    segments.flush()
-    if index is not None:
-        index(breakdown_of(usage))
-    found.record_count = actual.record_count()
-    found.state_hash = actual.total()
-    try:
-        _compare(records, found, actual, usage, revision_max)
-    except (Corruption, UnsupportedVersion) as error:
-        # The remaining checks are impossible. The scan above may already have reported the same record.
-        found.add(error.message)
-    return found
+            scan.on_damage(error)
+    scan.attempt(scan.end_keys)
+    scan.attempt(scan.compare_totals)
+    return scan.report
+
+
+class _StateScan:
+    """Checks records in key order, and adds up their totals. Its methods raise `Corruption` or `UnsupportedVersion`."""
+
+    def __init__(self, records: Records, on_part: OnPart | None, *, builds_indexes: bool) -> None:
+        self.report = VerificationReport()
+        self._records = records
+        self._on_part = on_part
+        self._builds_indexes = builds_indexes
+        self._checker: LeafChecker | None = None
+        self._builder: LeafBuilder | None = None
+        self._hashes = StateHash()
+        self._usage: dict[int, NamespaceUsage] = {}
+        self._prefix, self._used = KEYS_END, NamespaceUsage()
+        """The prefix and the usage of the namespace that the last key was in."""
+        self._revision_max = 0
+        self._part_records = self._part_bytes = 0
+        self._segments: list[tuple[bytes, bytes]] = []
+
+    def attempt(self, check: Callable[[], None]) -> None:
+        """Calls `check`, and reports the damage that it raises."""
+        try:
+            check()
+        except (Corruption, UnsupportedVersion) as error:
+            self.on_damage(error)
+
+    def on_damage(self, error: Corruption | UnsupportedVersion) -> None:
+        """Reports damage, and stops comparing with the Merkle tree, which would report its consequences again."""
+        self.report.add(error.message)
+        self._checker = None
+
+    def begin_keys(self, start: bytes) -> None:
+        """Prepares to compare the keys from `start` on with the stored Merkle tree, or else to build one."""
+        root = AppliedState.load(self._records).tree_root
+        if root and start < KEYS_END:
+            self._checker = LeafChecker(self._records, root, start)
+        elif not root and self._builds_indexes:
+            self._builder = LeafBuilder()
+
+    def add(self, key: bytes, record: bytes) -> None:
+        if self._part_bytes >= PART_BYTES or len(self._segments) == PART_SEGMENTS:
+            if key >= KEYS_END:
+                self.end_keys()  # A pass that continues from here would not check the last leaves.
+            self.end_part(key, is_last=False)
+        self._part_bytes += RECORD_COST_BYTES + len(record)
+        if key.startswith(TABLE_DATA):
+            self._add_key(key, record)
+        elif key.startswith(TABLE_IDEMPOTENCY):
+            unseal(key, record)
+            self.report.idempotency_hash ^= segment_hash(record)
+            if self._builds_indexes:
+                self._segments.append((key, without_bodies(record)))
+        elif key[:1] in (TABLE_HASHES, TABLE_SESSIONS, TABLE_TREE) or key in META_KEYS:
+            unseal(key, record)
+        elif not key.startswith(TABLE_EXPIRY):  # A replica repairs its expiry index by itself.
+            raise Corruption(f"the record under {key[:80]!r} belongs to no table ({TABLE_META!r} has fixed names)")
+
+    def _add_key(self, key: bytes, record: bytes) -> None:
+        self._revision_max = max(self._revision_max, verify_record(key, record))
+        self._hashes.touch(slot_of_record(key)).add(record)
+        if not key.startswith(self._prefix):
+            self._prefix = key[:DATA_PREFIX_BYTES]
+            self._used = self._usage.setdefault(namespace_of(key), NamespaceUsage())
+        self._used.add(key, record)
+        self._part_records += 1
+        if self._checker is not None:
+            self._checker.add(key, record)
+        elif self._builder is not None:
+            self._builder.add(key, record)
+
+    def end_keys(self) -> None:
+        """Checks that the Merkle tree lists no further key. Further calls do nothing."""
+        checker, self._checker = self._checker, None
+        if checker is not None:
+            checker.finish()
+
+    def end_part(self, next_key: bytes, *, is_last: bool) -> None:
+        """Passes on what was found intact since the last call."""
+        part = VerifiedPart(next_key, self._part_records, segments=self._segments)
+        if self._builder is not None:
+            if is_last:
+                self._builder.finish()
+                part.usage = breakdown_of(self._usage)
+            part.leaves = self._builder.take_leaves()
+        self._part_records, self._part_bytes, self._segments = 0, 0, []
+        if self._on_part is not None:
+            self._on_part(part)
+
+    def compare_totals(self) -> None:
+        """Reports each mismatch between the stored metadata and the totals of all records."""
+        self.report.record_count, self.report.state_hash = self._hashes.record_count(), self._hashes.total()
+        _compare(self._records, self.report, self._hashes, self._usage, self._revision_max)
 
 
 def _compare(
@@ -165,6 +245,8 @@ def _compare(
     stored_counts, counts = ShardUsage.load(records).counts, ShardUsage.of(0, usage).counts
     if stored_counts != counts:
         found.add(f"the namespaces hold (keys, bytes, keys with a TTL) {counts}, and {stored_counts} was stored")
+    if state.tree_root and state.usage_breakdown != breakdown_of(usage):
+        found.add(f"the namespaces' keys add up to {breakdown_of(usage)}, and {state.usage_breakdown} was stored")
     if revision_max > state.revision:
         found.add(f"a record has revision {revision_max}, and the shard's is {state.revision}")
     sessions = SessionTable.load(records, ownership.shard, state.session_number)

@@ -7,6 +7,8 @@ loaded.
 
 from dataclasses import dataclass
 
+from msgspec import UNSET
+
 from raftcache.ids import Index, Term
 from raftcache.statemachine.indexes.memtable import Memtable
 from raftcache.statemachine.model.layout import TABLE_HASHES, TABLE_IDEMPOTENCY
@@ -142,6 +144,9 @@ class WriteBack:
                 self.flushed, state = self._flushing
                 self._flushing = None
                 state.session_hash_bytes = self._sessions.flushed_hash().to_bytes(HASH_BYTES)
+                if state.usage_breakdown is not UNSET:  # The tree was already stored when this flush began.
+                    state.tree_root = records.tree.root
+                    assert state.tree_root, "the last slice of a write-back stores all modified nodes"
                 state.store(stored)
         return 0
 

@@ -9,6 +9,7 @@
     replicas/<id>/      the database of one replica, and the manifest of its checkpoint (`state/`)
     audit-*.log         the audit log, and its older parts; nothing depends on it
     events.log          the node's events, for operators; nothing depends on it
+    crash.log           the stack traces of a crash in native code, until the next start (`server/system/crash_report.py`)
     admin.token         a secret that signs in as an administrator at this node; new at each start
     *.mirror            second copies of the identity and the boot ids (`fs/mirrored.py`)
     nodes/<n>/          the data directories of the host's other nodes
@@ -70,6 +71,7 @@ LOCK = "lock"
 IDENTITY = "identity.json"
 ADDRESSES = "addresses.json"
 ADMIN_TOKEN = "admin.token"
+CRASH_LOG = "crash.log"
 LOG = "log"
 REPLICAS = "replicas"
 
@@ -81,7 +83,7 @@ Never raise it: each start writes it, so that would prevent a rollback. A new fo
 
 PID_BYTES_MAX = 32
 
-_HARMLESS = frozenset({LOCK, ADMIN_TOKEN, NODES_DIRECTORY, IDENTITY + ".tmp", "lost+found"})
+_HARMLESS = frozenset({LOCK, ADMIN_TOKEN, CRASH_LOG, NODES_DIRECTORY, IDENTITY + ".tmp", "lost+found"})
 """What a directory without an identity may hold: `lost+found`, and files of a supervisor or a failed first start."""
 
 

@@ -154,7 +154,16 @@ EVENTS: Mapping[str, tuple[EventLevel, str]] = {
     "replica_removed": (EventLevel.INFO, "A replica was removed from this node."),
     "replica_stopped": (EventLevel.ERROR, "A replica has stopped serving; `reason` says why."),
     "state_verifying": (EventLevel.INFO, "A large checkpoint is checked for damage before its replica may use it."),
-    "state_verified": (EventLevel.INFO, "A large checkpoint was found intact after a start; its replica serves again."),
+    "state_verified": (EventLevel.INFO, "The verification of a large checkpoint after a start has found it intact."),
+    "state_converted": (
+        EventLevel.INFO,
+        "A replica has stored its Merkle tree. From its next checkpoint on, it starts without reading its keys.",
+    ),
+    "node_crashed": (
+        EventLevel.ERROR,
+        "The previous process has crashed in native code, so all checkpoints are verified before they are used. `stack` "
+        "says where it crashed.",
+    ),
     "state_verification_failed": (EventLevel.WARNING, "A checkpoint could not be verified; that is tried again."),
     "state_compacted": (EventLevel.INFO, "A replica's mostly unused database file was replaced by a compact copy."),
     "state_compaction_failed": (

@@ -70,10 +70,10 @@ def test_a_frequent_problem_does_not_hide_a_rare_one(run: Run, admin: FakeAdmin)
 
 
 def test_the_doctor_warns_of_every_notice(run: Run, troubled: str) -> None:
-    """The exceptions are the two whose causes it checks itself."""
+    """The exceptions are the two whose causes it checks itself, and the routine work after a start."""
     results = json.loads(run("doctor", "-o", "json", "--endpoints", troubled).stdout)["results"]
     warned = {result["text"].split()[0] for result in results if result["verdict"] == "warning"}
-    assert {"certificate_expires", "upgrade_unfinished"} == NOTICES.keys() - warned
+    assert {"certificate_expires", "upgrade_unfinished", "recovering"} == NOTICES.keys() - warned
 
 
 @pytest.mark.parametrize("command", ["status", "doctor", "events"])

@@ -46,7 +46,7 @@ ELSEWHERE = frozenset(
     {"LimitNOFILE", "http_proxy", "main.go", "ca.crt", "ca.key", "dist/", "quarantine/", "boots.json", "addresses.json"}
     | {"task_acks_late", "visibility_timeout", "broker_transport_options", "result_backend_always_retry"}
     | {"RedisStreamBroker", "RedisStreamSentinelBroker", "min_idle_time", "claim_min_idle_time"}
-    | {"visit.rb", "grpc.per_rpc_retry_buffer_size"}
+    | {"visit.rb", "grpc.per_rpc_retry_buffer_size", "crash.log", "loading_loaded_perc", "loading_eta_seconds"}
 )
 """Names of others, and of files that are made later."""
 

@@ -107,6 +107,7 @@ from raftcache.shard.raft_groups.log_latency import LogLatency
 from raftcache.shard.raft_groups.quiesce import Quiescer
 from raftcache.shard.raft_groups.space_guard import SpaceGuard
 from raftcache.shard.repair import log_refill
+from raftcache.shard.repair.checkpoint_verification import CheckpointVerifier
 from raftcache.shard.repair.scrub import Scrubber
 from raftcache.shard.replica import reads as node_reads
 from raftcache.shard.replica import writes as node_writes
@@ -145,6 +146,7 @@ from raftcache.statemachine.indexes.eviction_policy import EvictionPolicy
 from raftcache.statemachine.indexes.expiry import ExpiryIndex
 from raftcache.statemachine.indexes.split_copy_tracker import SplitCopyTracker
 from raftcache.statemachine.machine import StateMachine
+from raftcache.statemachine.merkle import tree as merkle_tree
 from raftcache.statemachine.merkle import verified_records
 from raftcache.statemachine.model import layout, splices
 from raftcache.statemachine.model.collection_records import PAGES
@@ -180,6 +182,7 @@ from raftcache.statemachine.tables.write_set import WriteSet
 from raftcache.storage.backup.manifest import BackupManifest
 from raftcache.storage.boot_ids import BootHistory
 from raftcache.storage.fs.disk import OsFile
+from raftcache.storage.lmdb.state import SubprocessVerifier
 from raftcache.storage.state import store
 from raftcache.storage.state.commit_stream import CommitStream
 from raftcache.storage.state.manifest import Checkpoint, CheckpointManifest, ManifestWriter
@@ -411,6 +414,38 @@ def served_before_verification(patch: Patches) -> None:
 
     original = patch.set(StateStore, "open", open_at_once)
     patch.set(StateStore, "take_indexes", lambda self: None)
+
+
+@_bug("the free list is not checked at a start", "LMDB overwrites a page that is in use", "tests")
+def free_list_trusted(patch: Patches) -> None:
+    patch.set(SubprocessVerifier, "hash_free_list", lambda self, path, root: "trusted")
+
+
+@_bug("a node of the Merkle tree counts if its own checksum is valid", "a lost write of a whole path", "tests")
+def outdated_node_trusted(patch: Patches) -> None:
+    original = patch.set(
+        merkle_tree, "decode_node", lambda level, key, record, digest: original(level, key, record, b"")
+    )
+
+
+@_bug("a scan is not compared with the Merkle tree", "a hidden key is missing from a listing", "tests")
+def scanned_keys_trusted(patch: Patches) -> None:
+    patch.set(verified_records, "has_keys", lambda entries, keys: True)
+
+
+@_bug("a start after a crash inside LMDB does not verify first", "a loop of crashes", "tests")
+def crash_forgotten(patch: Patches) -> None:
+    patch.set(StateStore, "opens_unverified", property(lambda self: bool(self._require_manifest().free_list_hash)))
+
+
+@_bug("a state in which damage was found is opened unverified again", "a loop of restarts", "tests")
+def damaged_state_opened_again(patch: Patches) -> None:
+    patch.set(StateStore, "suspect_damage", lambda self: None)
+
+
+@_bug("no verification follows a start", "damage that no client reads stays", "tests")
+def start_without_verification(patch: Patches) -> None:
+    patch.set(CheckpointVerifier, "tick", lambda self: None)
 
 
 @_bug("the log is compacted when a checkpoint is begun", "its manifest is not durable yet", "checkpoints")

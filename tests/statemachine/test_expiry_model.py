@@ -10,6 +10,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 from raftcache.config.settings import LimitsSection
 from raftcache.ids import Term
 from raftcache.statemachine.codec import encode_batch
+from raftcache.statemachine.merkle.tree import BUILT_LEAF_RECORDS
 from raftcache.statemachine.operations import (
     Append,
     AppendResult,
@@ -34,7 +35,6 @@ from raftcache.statemachine.operations import (
     WriteResult,
 )
 from raftcache.statemachine.scan import SKIPPED_KEYS_MAX
-from raftcache.statemachine.tables.state_indexes import STEP_RECORDS
 from tests.framework.statemachine.shard import TERM, Shard, slot_for
 
 DAY_AHEAD_MS = 1_800_000_000_000
@@ -196,7 +196,7 @@ TestExpiring.settings = settings(deadline=None, stateful_step_count=30)
 @pytest.mark.slow
 def test_expiry_index_is_complete_after_a_load() -> None:
     """The loaded keys and the later writes are in one order."""
-    shard, keys = Shard(), [b"%05d" % number for number in range(2 * STEP_RECORDS)]
+    shard, keys = Shard(), [b"%05d" % number for number in range(2 * BUILT_LEAF_RECORDS)]
     shard.run(PutMany(keys, keys, 100))
     shard.reload()
     shard.run(Delete(keys[0]), Put(keys[-1], b""), Touch(keys[1], 5), Touch(keys[-2], 6))

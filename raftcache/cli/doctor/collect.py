@@ -126,7 +126,8 @@ def _check_notices(cluster: Cluster) -> Iterator[CheckResult]:
             by_code.setdefault(finding.code, []).append(finding)
     for code, (first, *more) in by_code.items():
         check = CHECK_OF_NOTICE.get(code, "cluster")
-        yield CheckResult(check, WARNING, first.text + (f" (and {len(more)} more)" if more else ""), first.advice)
+        verdict = OK if code == "recovering" else WARNING  # It follows every start, and ends by itself.
+        yield CheckResult(check, verdict, first.text + (f" (and {len(more)} more)" if more else ""), first.advice)
 
 
 def _check_ports_reachable(node: admin_pb2.Node) -> list[CheckResult]:

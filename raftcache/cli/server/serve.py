@@ -184,7 +184,8 @@ def _prepare_process() -> None:
             os.fstat(descriptor)
         except OSError:
             os.open(os.devnull, os.O_RDWR)  # gets the lowest free number, which is this one
-    # A damaged page of a mapped file ends the process by a signal. Standard error then gets the stack.
+    # A damaged page of a mapped file ends the process by a signal. Standard error gets the stack until the
+    # node has opened its data directory (`CrashReport`).
     faulthandler.enable(_open_crash_output())
 
 

@@ -43,6 +43,7 @@ from raftcache.statemachine.model.layout import (
     TABLE_IDEMPOTENCY,
     TABLE_META,
     TABLE_SESSIONS,
+    TABLE_TREE,
     data_prefix,
     hash_of,
     lease_of,
@@ -295,6 +296,7 @@ class _CheckpointSalvage:
             )
             kept.expiry_index = UNSET
             kept.idempotency_hash = stored.idempotency_hash if has_results else 0
+            kept.tree_root = kept.usage_breakdown = UNSET  # Loading the copy builds them again from its records.
             replace(kept, record_count=counted.record_count, state_hash_bytes=counted.state_hash_bytes).store(records)
         return result
 
@@ -351,6 +353,8 @@ class _CheckpointSalvage:
 
     def _add(self, key: bytes, value: bytes) -> None:
         """Writes an intact record to the copy, and counts a data record towards its slot's sums."""
+        if key.startswith(TABLE_TREE):
+            return
         self._records.put(key, value)
         if key.startswith(TABLE_DATA):
             self._found.touch(slot_of_record(key)).add(value)

@@ -1,6 +1,7 @@
 """The operating system as a node uses it.
 
 - `memory`: the memory limit and the free memory, with cgroups.
+- `crash_report`: tells a start whether the previous process has crashed in native code.
 - `garbage_collector`: tunes Python's garbage collector, and runs its full collections.
 - `open_files`: the file descriptor limit, and the clients' share of it.
 - `process_count`: how many node processes a host runs.

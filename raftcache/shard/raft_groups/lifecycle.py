@@ -1,6 +1,6 @@
 """Opens, creates, rebuilds and destroys the replicas of one node.
 
-    the log has it ──open──► running without a state ──its checkpoint is verified──► running
+    the log has it ──open──► running without a state ──its checkpoint is checked──► running
     running ──damage──► stopped ──open──► as above; if the checkpoint is damaged too, the leader sends a snapshot
     the metadata adds it ──create──► running and empty, until its leader sends a snapshot
     the metadata drops it, and its group has removed it ──destroy──► a tombstone in the log, and no files
@@ -264,8 +264,8 @@ class ReplicaLifecycle:
             records, checkpoint = state.open(), state.newest()
             if checkpoint is None or (records is None and not state.is_verified):
                 return None
-            limits = self._env.settings.limits
-            machine = None if records is None else StateMachine(records, limits, state.take_indexes())
+            limits, node_cache = self._env.settings.limits, self._env.node_cache
+            machine = None if records is None else StateMachine(records, limits, state.take_indexes(), node_cache)
         except Corruption as damage:
             self._observer.event("state_lost", shard=shard, replica=replica_id, reason=str(damage))
             state.close()
@@ -274,7 +274,7 @@ class ReplicaLifecycle:
             log.set_snapshot(checkpoint)
         if log.term(checkpoint.index) != checkpoint.term and checkpoint.index > log.start_index:
             # A crash came between installing a snapshot and recording it in the log, or damage has cut the log below
-            # the checkpoint. Restart the log there, which only a verified state justifies. (If the checkpoint is
+            # the checkpoint. Restart the log there, which only a usable state justifies. (If the checkpoint is
             # *before* the log's start, the Raft core treats the state as lost.)
             self._wal.write([ReplicaWrite(replica_id, snapshot=checkpoint)])
             self._wal.sync()
@@ -377,10 +377,12 @@ class ReplicaLifecycle:
 
     # --- Damage -------------------------------------------------------------------------------------------------------
 
-    def rebuild(self, replica: Replica, reason: str, *, from_peers: bool = False) -> None:
-        """Stops a replica whose state machine is damaged, and starts it again from its checkpoint and log, as after a
-        crash. If the checkpoint fails verification, the leader sends a snapshot. `from_peers` forces a snapshot and
-        bans the checkpoint for good. It is for a checkpoint that would pass verification but holds wrong data.
+    def rebuild(self, replica: Replica, reason: str, *, from_peers: bool = False, is_damaged: bool = True) -> None:
+        """Stops a replica that has lost its state, and starts it again from its checkpoint and log, as after a crash.
+
+        If the state `is_damaged`, the whole checkpoint is verified first, and the leader sends a snapshot if that fails.
+        `from_peers` forces a snapshot and bans the checkpoint for good. It is for a checkpoint that would pass
+        verification but holds wrong data.
 
         The first attempt starts at once. If the state is lost again without progress (an entry that cannot be applied,
         a full disk), the attempts back off.
@@ -389,6 +391,8 @@ class ReplicaLifecycle:
             return
         self._observer.event("state_lost", shard=replica.shard, replica=replica.replica_id, reason=reason)
         self._stop_for_rebuild(replica, reason, from_peers=from_peers)
+        if is_damaged:
+            replica.state.suspect_damage()
         if from_peers:
             # At once, so that no restart brings the wrong state back. If this fails, `_reopen` tries again.
             with suppress(StateLost, SyncFailed):
@@ -488,7 +492,9 @@ class ReplicaLifecycle:
         if isinstance(error, SyncFailed):
             self._env.fatal(f"the state of shard {replica.shard}: {error}")
         elif isinstance(error, (Corruption, StateLost)):
-            self.rebuild(replica, str(error))
+            # LMDB does not always say why a commit has failed, but a full disk is no reason to suspect its pages.
+            is_disk_full = self._env.disk_free() < self._env.settings.storage.segment_bytes
+            self.rebuild(replica, str(error), is_damaged=isinstance(error, Corruption) or not is_disk_full)
         else:
             self.stop(replica, error)
 

@@ -33,8 +33,8 @@ from raftcache.storage.state.store import StateLost
 
 PAGE_BYTES_PER_BYTE: Final = 2
 """New data takes up to twice its size, because its pages may be half empty."""
-RECORD_PAGE_BYTES: Final = 8 << 10
-"""Writing even a small record to a large database can take two new pages."""
+RECORD_PAGE_BYTES: Final = 12 << 10
+"""Writing even a small record to a large database can take two new pages, and a third for its leaf of the Merkle tree."""
 RECORD_COMMIT_BYTES: Final = 1 << 10
 """A record's share of the branch pages and the free list, which each commit of about 24 records writes again."""
 STARVED_DIVISOR: Final = 8

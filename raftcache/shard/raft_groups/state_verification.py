@@ -1,12 +1,14 @@
-"""Verifies the checkpoints of the replicas that have just been opened, a few at a time.
+"""Checks the checkpoints of the replicas that have just been opened, a few at a time.
 
-A large checkpoint takes seconds per gigabyte to verify. Meanwhile its replica runs without a state machine: it votes
-and acknowledges entries, and its node forwards the shard's requests. `ReplicaLifecycle` then opens the replica again,
-with its state if that is intact, and otherwise to fetch a snapshot.
+A checkpoint with a stored Merkle tree needs only a *quick check* of its metadata, which takes milliseconds. Any other, and
+one that may be damaged, needs a *full verification*, which takes seconds per gigabyte. Meanwhile its replica runs without a
+state machine: it votes and acknowledges entries, and its node forwards the shard's requests. `ReplicaLifecycle` then opens
+the replica again, with its state if that is intact, and otherwise to fetch a snapshot.
 """
 
 from collections import deque
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
@@ -24,6 +26,14 @@ RETRY_TICKS: Final = 20
 """The ticks (2 s) before a verification that could not run, for example for lack of memory, is tried again."""
 
 
+@dataclass(slots=True)
+class _Checks:
+    """The replicas that wait for one kind of check, and the number of such checks that are running."""
+
+    waiting: deque[Replica] = field(default_factory=deque)
+    running: int = 0
+
+
 class VerificationQueue:
     """The replicas of this node that wait for their checkpoint to be verified before they may use their state."""
 
@@ -32,48 +42,54 @@ class VerificationQueue:
         self._env = env
         self._registry = registry
         self._on_verdict = on_verdict
-        self._waiting: deque[Replica] = deque()
+        self._quick, self._full = _Checks(), _Checks()
+        """Quick checks have a queue of their own, so that one damaged replica does not delay the start of all others."""
         self._failed: list[Replica] = []
         """The replicas whose verification could not run. They are queued again after `RETRY_TICKS`."""
-        self._running = 0
 
     def add(self, replica: Replica) -> None:
-        """Queues the verification of the replica's checkpoint, and starts it if few others are running."""
-        self._env.observer.event("state_verifying", shard=replica.shard)
-        self._waiting.append(replica)
+        """Queues the check of the replica's checkpoint, and starts it if few others are running."""
+        if not replica.state.opens_unverified:
+            self._env.observer.event("state_verifying", shard=replica.shard)
+        self._enqueue(replica)
         self._start_next()
 
     def tick(self) -> None:
         """Requeues, every `RETRY_TICKS`, the verifications that could not run."""
         if self._failed and self._env.timers.is_due(RETRY_TICKS):
-            self._waiting += self._failed
+            for replica in filter(self._is_waiting, self._failed):
+                self._enqueue(replica)
             self._failed.clear()
             self._start_next()
 
     def close(self) -> None:
         """Forgets the waiting replicas, so that no further verification starts."""
-        self._waiting.clear()
+        self._quick.waiting.clear()
+        self._full.waiting.clear()
         self._failed.clear()
 
+    def _enqueue(self, replica: Replica) -> None:
+        (self._quick if replica.state.opens_unverified else self._full).waiting.append(replica)
+
     def _start_next(self) -> None:
-        """Starts the verifications that have waited longest, up to the limit on concurrent ones."""
+        """Starts the checks that have waited longest, up to the limit on concurrent ones of each kind."""
         free_bytes = self._env.memory_free()
         workers = max(1, min(VERIFICATIONS_MAX, self._env.cores - 1, free_bytes // WORKER_BYTES))
         # A file is loaded in advance only if it stays cached beside its indexes, which can take twice its size.
         cache_bytes = free_bytes // workers // 4
-        while self._running < workers and self._waiting:
-            replica = self._waiting.popleft()
-            if self._is_waiting(replica):
-                self._running += 1
-                replica.state.begin_verification(
-                    partial(self._on_ended, replica, self._env.clock.monotonic_ns()), cache_bytes
-                )
+        for queue in (self._quick, self._full):
+            while queue.running < workers and queue.waiting:
+                replica = queue.waiting.popleft()
+                if self._is_waiting(replica):
+                    queue.running += 1
+                    on_ended = partial(self._on_ended, queue, replica, self._env.clock.monotonic_ns())
+                    replica.state.begin_verification(on_ended, cache_bytes)
 
-    def _on_ended(self, replica: Replica, began_ns: int, error: RaftCacheError | None) -> None:
-        """Reports how the verification of a replica's checkpoint, which began at `began_ns`, has ended."""
-        self._running -= 1
+    def _on_ended(self, queue: _Checks, replica: Replica, began_ns: int, error: RaftCacheError | None) -> None:
+        """Reports how the check of a replica's checkpoint, which began at `began_ns`, has ended."""
+        queue.running -= 1
         if self._is_waiting(replica):
-            if error is None:
+            if error is None and queue is self._full:
                 seconds = round((self._env.clock.monotonic_ns() - began_ns) / NS_PER_SECOND, 1)
                 self._env.observer.event("state_verified", shard=replica.shard, seconds=seconds)
             if error is None or isinstance(error, Corruption):

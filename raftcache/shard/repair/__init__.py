@@ -1,6 +1,7 @@
 """Finds damaged data on a running node, and repairs it from intact copies.
 
 - `scrub`: rereads all stored data at a bounded rate, to find damage early.
+- `checkpoint_verification`: verifies the checkpoint of a running replica, after its start and for the scrub.
 - `log_repair`: copies what is still needed out of damaged segments of the write-ahead log, and deletes them.
 - `log_refill`: fetches the entries that a damaged log has lost from the other replicas, even without a leader. It
   also copies the log of a replica without a state to one that can lead.

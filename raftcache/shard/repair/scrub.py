@@ -16,12 +16,9 @@ Rules of this file:
 - live records take at most `LOOP_PERCENT_MAX` of the event loop's time, even if the pass then ends late;
 - a pass covers only what existed when it began, so it ends under any load;
 - damage counts only if the node still relies on the file, because other files may be deleted while they are read;
-- the position is not saved across a restart, because a start verifies everything that it uses.
+- the position is not saved across a restart, because each start is followed by a verification of all states.
 
-Caveats:
-- a checkpoint is verified in one go, and the rate limit pauses the scrub afterwards. A slow check would outlast it;
-- that check retains nothing, so it has no result if the replica takes its next checkpoint first. Such a busy replica
-  rewrites its free list all the time, and its records are still checked one by one.
+Caveat: a checkpoint is verified at full speed, and the rate limit pauses the scrub afterwards.
 """
 
 from collections.abc import Callable, Iterator
@@ -34,6 +31,7 @@ from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
 from raftcache.shard.raft_groups.log_writer import LogWriter
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
+from raftcache.shard.repair.checkpoint_verification import CheckpointVerifier
 from raftcache.shard.repair.log_repair import LogRepair
 from raftcache.shard.repair.state_repair import StateRepair
 from raftcache.shard.replica.replica import Replica
@@ -96,6 +94,7 @@ class Scrubber:
         lifecycle: ReplicaLifecycle,
         log_repair: LogRepair,
         state_repair: StateRepair,
+        verifier: CheckpointVerifier,
         files: SmallFiles,
     ) -> None:
         self._env = env
@@ -107,6 +106,7 @@ class Scrubber:
         self._log_repair = log_repair
         self._files = files
         self._state_repair = state_repair
+        self._verifier = verifier
         self._bytes_per_tick = -(
             -env.settings.storage.scrub_bytes_per_second * env.settings.raft.tick_ns // NS_PER_SECOND
         )
@@ -212,15 +212,9 @@ class Scrubber:
             self._state_repair.replace_file(replica)
             return
         self._charge(_verification_bytes(replica))
-        checkpoint = state.newest()
-        yield from self._wait_for(state.begin_verification)
-        if self._outcome is None or not self._still_uses(replica, machine):
-            return
+        yield from self._wait_for(partial(self._verifier.verify, replica))
         if isinstance(self._outcome, Corruption):
-            self._report(check.path, self._outcome.message)
-            yield from self._wait_for(partial(self._state_repair.replace_checkpoint, replica))
-        elif state.newest() == checkpoint:  # It is routine that a newer checkpoint voids the verification.
-            self._observer.event("state_verification_failed", shard=replica.shard, error=self._outcome.message)
+            self._count_finding()
 
     def _check_segment(self, check: SegmentCheck) -> Iterator[ScheduleStep]:
         """Verifies one segment of the log, piece by piece, and starts its repair if it is damaged."""

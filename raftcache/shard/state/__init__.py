@@ -11,7 +11,7 @@ there.
 - `commit_space`: rejects a large commit whose data would not fit on the disks.
 - `compaction`: replaces a database whose file is mostly unused by a compact copy.
 - `repacking`: frees the half-empty pages that scattered deletes leave, when the disk is nearly full.
-- `expiry_indexer`: builds, stores and trims the replicas' expiry indexes in the background.
+- `index_maintenance`: stores the Merkle trees that are still in memory, and builds and trims the expiry indexes.
 - `snapshots`: streams checkpoints to followers that need them, and installs received ones.
 - `snapshot_space`: finds room for a received snapshot, if need be by discarding the old state.
 - `headroom`: says how much disk space should stay free for splits and compactions, and how much is left for keys.

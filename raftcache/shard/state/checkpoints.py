@@ -24,7 +24,7 @@ Rules of this file:
 from contextlib import suppress
 from functools import partial
 
-from raftcache.errors import RaftCacheError
+from raftcache.errors import Corruption, RaftCacheError
 from raftcache.ids import NO_REPLICA, Index, ReplicaId
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
@@ -283,7 +283,7 @@ class Checkpointer:
         """Handles the end of a checkpoint. It compacts the log on success, and schedules a retry after an `error`."""
         self._set_running(NO_REPLICA)
         self._space.resume(replica)
-        if isinstance(error, SyncFailed):
+        if isinstance(error, (SyncFailed, Corruption)):
             self._lifecycle.on_error(replica, error)
         if self._closed or not self._registry.is_running(replica):
             return

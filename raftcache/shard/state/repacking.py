@@ -108,7 +108,7 @@ class Repacker:
             return None  # The pages still hold keys that are deleted.
         # The size of a collection includes its pages.
         slack = pages - sum([used.record_bytes for number, used in machine.table.usage.items() if number != PAGES])
-        slack -= machine.expiry_maintenance.stored_bytes()
+        slack -= machine.expiry_maintenance.stored_bytes() + machine.table.records.tree.stored_bytes
         remaining = self._remaining_slack[replica] = min(slack, self._remaining_slack.get(replica, 0))
         return _RepackPass(replica, machine, slack) if slack - remaining > gain_min else None
 

@@ -43,7 +43,7 @@ _digest: Final = xxh3_64_digest
 assert ENTRY_BYTES == HASH_BYTES, "`has_keys` compares entries and whole hashes column by column"
 
 
-class Node:
+class MerkleNode:
     """A leaf or a branch in memory."""
 
     def __init__(self) -> None:
@@ -59,7 +59,7 @@ class Node:
         raise NotImplementedError
 
 
-class Leaf(Node):
+class MerkleLeaf(MerkleNode):
     """A node that lists the records of a range of keys."""
 
     def __init__(self, entries: bytes) -> None:
@@ -73,10 +73,10 @@ class Leaf(Node):
         return _LEAF_HEAD + self.entries
 
 
-class Branch(Node):
+class MerkleBranch(MerkleNode):
     """A node that divides its range of keys among its children."""
 
-    def __init__(self, level: int, starts: list[bytes], counts: list[int], children: list[Node | bytes]) -> None:
+    def __init__(self, level: int, starts: list[bytes], counts: list[int], children: list[MerkleNode | bytes]) -> None:
         super().__init__()
         self.level = level
         """1 if the children are leaves, and one more for each level above."""
@@ -104,14 +104,14 @@ def node_key(level: int, start: bytes) -> bytes:
     return TABLE_TREE + bytes([255 - level]) + start
 
 
-def encode_node(key: bytes, node: Node) -> bytes:
+def encode_node(key: bytes, node: MerkleNode) -> bytes:
     """Returns the record of `node`, for the record key `key`. Its last `HASH_BYTES` are the node's digest."""
     record = seal(key, node.encode())
     node.memory_bytes = _memory_bytes(node, record)
     return record
 
 
-def decode_node(level: int, key: bytes, record: bytes | None, digest: bytes) -> Node:
+def decode_node(level: int, key: bytes, record: bytes | None, digest: bytes) -> MerkleNode:
     """Verifies and decodes what the store has under the record key `key`.
 
     Raises: `Corruption` unless it is the node with this `digest`; `UnsupportedVersion`.
@@ -119,20 +119,20 @@ def decode_node(level: int, key: bytes, record: bytes | None, digest: bytes) -> 
     if record is None or not record.endswith(digest):
         raise Corruption(f"the node {key[:80]!r} of the Merkle tree is missing, damaged or an outdated version")
     body = unseal(key, record)
-    node: Node
+    node: MerkleNode
     if level:
         starts, counts, digests = _BRANCH.decode(body)
-        node = Branch(level, starts, counts, [*digests])
+        node = MerkleBranch(level, starts, counts, [*digests])
     elif body[0] == NODE_VERSION:
-        node = Leaf(body[1:])
+        node = MerkleLeaf(body[1:])
     else:
         raise newer_version_error("a leaf of the Merkle tree", found=body[0], known=NODE_VERSION)
     node.memory_bytes = _memory_bytes(node, record)
     return node
 
 
-def _memory_bytes(node: Node, record: bytes) -> int:
-    children = len(node.children) if isinstance(node, Branch) else 0
+def _memory_bytes(node: MerkleNode, record: bytes) -> int:
+    children = len(node.children) if isinstance(node, MerkleBranch) else 0
     return NODE_MEMORY_BYTES + len(record) + CHILD_MEMORY_BYTES * children
 
 

@@ -8,7 +8,7 @@ generation is dropped and the younger takes its place. This approximates LRU, an
 
 from typing import Final
 
-from raftcache.statemachine.merkle.node import Node
+from raftcache.statemachine.merkle.node import MerkleNode
 
 DEFAULT_CACHE_BYTES: Final = 32 << 20
 """The default budget, which always holds the nodes of 1.4 million keys."""
@@ -19,11 +19,11 @@ class NodeCache:
 
     def __init__(self, bytes_max: int = DEFAULT_CACHE_BYTES) -> None:
         self.bytes_max = bytes_max
-        self._younger: dict[bytes, Node] = {}
-        self._older: dict[bytes, Node] = {}
+        self._younger: dict[bytes, MerkleNode] = {}
+        self._older: dict[bytes, MerkleNode] = {}
         self._younger_bytes = 0
 
-    def get(self, digest: bytes) -> Node | None:
+    def get(self, digest: bytes) -> MerkleNode | None:
         node = self._younger.get(digest)
         if node is None:
             node = self._older.pop(digest, None)
@@ -31,7 +31,7 @@ class NodeCache:
                 self.add(digest, node)
         return node
 
-    def add(self, digest: bytes, node: Node) -> None:
+    def add(self, digest: bytes, node: MerkleNode) -> None:
         self._younger_bytes += node.memory_bytes
         self._younger[digest] = node
         if 2 * self._younger_bytes > self.bytes_max:

@@ -14,7 +14,15 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftcache.errors import Corruption, NotCached
-from raftcache.statemachine.merkle.node import ENTRY_BYTES, Branch, Leaf, Node, decode_node, encode_node, node_key
+from raftcache.statemachine.merkle.node import (
+    ENTRY_BYTES,
+    MerkleBranch,
+    MerkleLeaf,
+    MerkleNode,
+    decode_node,
+    encode_node,
+    node_key,
+)
 from raftcache.statemachine.merkle.node_cache import NodeCache
 from raftcache.statemachine.model.layout import HASH_BYTES, KEYS_END, TABLE_DATA, TABLE_TREE, table_end
 from raftcache.statemachine.model.records import RecordAccess, Records, require_cached
@@ -27,6 +35,8 @@ CHILDREN_MAX: Final = 128
 """The most children of a branch. With typical keys a branch then fills one page, and 200 million keys need four levels."""
 BUILT_LEAF_RECORDS: Final = LEAF_RECORDS_MAX * 3 // 4
 """The records in each leaf of a tree that is built from existing records. That leaves room for new keys."""
+BYTES_PER_RECORD: Final = 12
+"""The size of the tree for each record, in memory or in the store."""
 CONVERTED_NODES: Final = 48
 """The most nodes that one step of a conversion stores or deletes. That takes about half a millisecond."""
 
@@ -50,7 +60,7 @@ class MerkleTree:
     Each method that loads a node raises `Corruption` if that node is missing, damaged or outdated.
     """
 
-    def __init__(self, store: Records, cache: NodeCache, root: Branch, root_digest: bytes) -> None:
+    def __init__(self, store: Records, cache: NodeCache, root: MerkleBranch, root_digest: bytes) -> None:
         """Use `build` or `open`."""
         self._store = store
         self._cache = cache
@@ -62,15 +72,15 @@ class MerkleTree:
         """Nodes are stored only if their range ends at or before this key. A conversion moves it to `KEYS_END`."""
 
     @staticmethod
-    def build(store: Records, cache: NodeCache, starts: list[bytes], leaves: list[Leaf]) -> "MerkleTree":
+    def build(store: Records, cache: NodeCache, starts: list[bytes], leaves: list[MerkleLeaf]) -> "MerkleTree":
         """Returns a tree in memory with these `leaves`, whose ranges begin at `starts`. Both may be empty."""
-        starts = [TABLE_DATA, *starts[1:]]
-        nodes: list[Node] = [*leaves] or [Leaf(b"")]
+        starts = starts or [TABLE_DATA]
+        nodes: list[MerkleNode] = [*leaves] or [MerkleLeaf(b"")]
         level, size = 1, CHILDREN_MAX * 3 // 4
         while True:
             counts = [node.record_count() for node in nodes]
             branches = [
-                Branch(level, starts[at : at + size], counts[at : at + size], [*nodes[at : at + size]])
+                MerkleBranch(level, starts[at : at + size], counts[at : at + size], [*nodes[at : at + size]])
                 for at in range(0, len(nodes), size)
             ]
             if len(branches) == 1:
@@ -83,13 +93,13 @@ class MerkleTree:
         level, digest = root[0], root[1:]
         key = node_key(level, TABLE_DATA)
         node = decode_node(level, key, store.get(key), digest)
-        if not isinstance(node, Branch):
+        if not isinstance(node, MerkleBranch):
             raise Corruption("the root of the Merkle tree is not a branch")
         return MerkleTree(store, cache, node, digest)
 
     @property
     def is_stored(self) -> bool:
-        """Whether the tree is kept in the store. If not, it takes about 12 bytes of memory for each record."""
+        """Whether the tree is kept in the store. If not, it takes `BYTES_PER_RECORD` of memory for each record."""
         return self._stored_below == KEYS_END
 
     @property
@@ -101,35 +111,35 @@ class MerkleTree:
     def record_count(self) -> int:
         return self._root.record_count()
 
+    @property
+    def stored_bytes(self) -> int:
+        """About how many bytes of the store's pages the nodes take."""
+        return BYTES_PER_RECORD * self.record_count if self.is_stored else 0
+
     def free(self) -> None:
         """Frees the nodes of a tree that is never used again. Any later lookup fails."""
-        self._root = Branch(1, [], [], [])
+        self._root = MerkleBranch(1, [], [], [])
 
     # --- Lookups ------------------------------------------------------------------------------------------------------
 
     def entries_for(self, key: bytes) -> bytes:
         """Returns the entries of the leaf that covers `key`."""
-        node: Node = self._root
-        while isinstance(node, Branch):
+        node: MerkleNode = self._root
+        while isinstance(node, MerkleBranch):
             node = self._child(node, bisect_right(node.starts, key) - 1, False)
-        assert isinstance(node, Leaf)
+        assert isinstance(node, MerkleLeaf)
         return node.entries
 
     def locate(self, key: bytes, *, probe: bool = False) -> LeafRange:
         """Returns the leaf that covers `key`. With `probe` it raises `NotCached` instead of waiting for the disk."""
-        node: Node = self._root
+        node: MerkleNode = self._root
         lo, hi = TABLE_DATA, KEYS_END
-        while isinstance(node, Branch):
+        while isinstance(node, MerkleBranch):
             at = bisect_right(node.starts, key) - 1
             lo, hi = node.starts[at], _end_of(node, at, hi)
             node = self._child(node, at, probe)
-        assert isinstance(node, Leaf)
+        assert isinstance(node, MerkleLeaf)
         return LeafRange(lo, hi, node.entries)
-
-    def leaf_size(self, key: bytes) -> tuple[bytes, int]:
-        """Returns the first possible key and the record count of the leaf that covers `key`. It loads only branches."""
-        branch, at = self._path(key)[-1]
-        return branch.starts[at], branch.counts[at]
 
     def records_before_leaf(self, key: bytes) -> int:
         """Returns the number of records in all leaves before the one that covers `key`. It loads only branches."""
@@ -149,9 +159,9 @@ class MerkleTree:
                 return branch.starts[at], rank
             branch = self._branch(branch, at, probe)
 
-    def _path(self, key: bytes) -> list[tuple[Branch, int]]:
+    def _path(self, key: bytes) -> list[tuple[MerkleBranch, int]]:
         """Returns the branches above the leaf of `key`, from the root down, each with the position of the next node."""
-        path: list[tuple[Branch, int]] = []
+        path: list[tuple[MerkleBranch, int]] = []
         branch = self._root
         while True:
             at = bisect_right(branch.starts, key) - 1
@@ -160,15 +170,15 @@ class MerkleTree:
                 return path
             branch = self._branch(branch, at, False)
 
-    def _branch(self, parent: Branch, at: int, probe: bool) -> Branch:
+    def _branch(self, parent: MerkleBranch, at: int, probe: bool) -> MerkleBranch:
         child = self._child(parent, at, probe)
-        assert isinstance(child, Branch)
+        assert isinstance(child, MerkleBranch)
         return child
 
-    def _child(self, parent: Branch, at: int, probe: bool) -> Node:
+    def _child(self, parent: MerkleBranch, at: int, probe: bool) -> MerkleNode:
         """Returns a child of `parent`, and loads it if necessary."""
         child = parent.children[at]
-        if isinstance(child, Node):
+        if isinstance(child, MerkleNode):
             return child
         node = self._cache.get(child)
         if node is None:
@@ -189,10 +199,10 @@ class MerkleTree:
         """Requests the pages of the stored nodes that a change of `key` replaces, and returns whether they are cached.
         LMDB has to copy such a page even if its node is in the `NodeCache`.
         """
-        node: Node = self._root
+        node: MerkleNode = self._root
         is_cached = True
         try:
-            while isinstance(node, Branch):
+            while isinstance(node, MerkleBranch):
                 at = bisect_right(node.starts, key) - 1
                 if isinstance(node.children[at], bytes):
                     is_cached &= self._store.request(node_key(node.level - 1, node.starts[at]), RecordAccess.PUT)
@@ -205,22 +215,22 @@ class MerkleTree:
 
     # --- Changes ------------------------------------------------------------------------------------------------------
 
-    def modify_leaf(self, key: bytes, added: int) -> Leaf:
+    def modify_leaf(self, key: bytes, added: int) -> MerkleLeaf:
         """Returns the leaf that covers `key`, to which the caller must add `added` entries: 1, 0 or -1."""
-        node: Node = self._root
+        node: MerkleNode = self._root
         self._root_digest = b""
-        while isinstance(node, Branch):
+        while isinstance(node, MerkleBranch):
             at = bisect_right(node.starts, key) - 1
             if added:
                 node.counts[at] += added
             node = self._modify(node, at)
-        assert isinstance(node, Leaf)
+        assert isinstance(node, MerkleLeaf)
         return node
 
     def split_leaf(self, start: bytes, *, left: bytes, right: bytes) -> None:
         """Divides the entries of the leaf that covers the key `start`. The `right` ones form a new leaf from that key on."""
         self.modify_leaf(start, 0).entries = left
-        sibling: Node = Leaf(right)
+        sibling: MerkleNode = MerkleLeaf(right)
         for branch, at in reversed(self._path(start)):
             count = sibling.record_count()
             branch.counts[at] -= count
@@ -231,11 +241,11 @@ class MerkleTree:
                 return
             half = len(branch.children) // 2
             start = branch.starts[half]
-            sibling = Branch(branch.level, branch.starts[half:], branch.counts[half:], branch.children[half:])
+            sibling = MerkleBranch(branch.level, branch.starts[half:], branch.counts[half:], branch.children[half:])
             del branch.starts[half:], branch.counts[half:], branch.children[half:]
         root = self._root
         counts = [root.record_count(), sibling.record_count()]
-        self._root = Branch(root.level + 1, [TABLE_DATA, start], counts, [root, sibling])
+        self._root = MerkleBranch(root.level + 1, [TABLE_DATA, start], counts, [root, sibling])
 
     def merge_small_nodes(self, key: bytes) -> None:
         """Merges the modified leaf of `key`, and then the branches above it, with a neighbour if they have become small."""
@@ -251,21 +261,21 @@ class MerkleTree:
         while self._root.level > 1 and len(self._root.children) == 1:
             self._delete_stored(self._root.level, TABLE_DATA)
             child = self._modify(self._root, 0)
-            assert isinstance(child, Branch)
+            assert isinstance(child, MerkleBranch)
             self._root = child
 
-    def _size_of(self, parent: Branch, at: int) -> int:
+    def _size_of(self, parent: MerkleBranch, at: int) -> int:
         """Returns the number of records of a leaf, or the number of children of a branch."""
         return parent.counts[at] if parent.level == 1 else len(self._branch(parent, at, False).children)
 
-    def _merge(self, parent: Branch, at: int) -> None:
+    def _merge(self, parent: MerkleBranch, at: int) -> None:
         """Moves the content of the child after position `at` into the child at that position."""
         left, right = self._modify(parent, at), self._child(parent, at + 1, False)
-        if isinstance(left, Leaf) and isinstance(right, Leaf):
+        if isinstance(left, MerkleLeaf) and isinstance(right, MerkleLeaf):
             left.entries += right.entries
         else:
-            assert isinstance(left, Branch)
-            assert isinstance(right, Branch)
+            assert isinstance(left, MerkleBranch)
+            assert isinstance(right, MerkleBranch)
             left.starts += right.starts
             left.counts += right.counts
             left.children += right.children
@@ -273,10 +283,10 @@ class MerkleTree:
         del parent.children[at + 1]
         self._delete_stored(parent.level - 1, parent.starts.pop(at + 1))
 
-    def _modify(self, parent: Branch, at: int) -> Node:
+    def _modify(self, parent: MerkleBranch, at: int) -> MerkleNode:
         """Marks a child of the modified `parent` as modified, and returns it."""
         child = parent.children[at]
-        if isinstance(child, Node):
+        if isinstance(child, MerkleNode):
             return child
         node = parent.children[at] = self._child(parent, at, False)
         self._cache.remove(child)
@@ -296,19 +306,19 @@ class MerkleTree:
         if below == KEYS_END:
             self._root_digest = self._put(self._root.level, TABLE_DATA, self._root)
 
-    def _store_children(self, branch: Branch, end: bytes, below: bytes) -> None:
+    def _store_children(self, branch: MerkleBranch, end: bytes, below: bytes) -> None:
         """Does `store_nodes` for the descendants of `branch`, whose range ends at `end`."""
         for at in range(bisect_right(branch.starts, below)):
             child = branch.children[at]
-            if isinstance(child, Node):
+            if isinstance(child, MerkleNode):
                 child_end = _end_of(branch, at, end)
-                if isinstance(child, Branch):
+                if isinstance(child, MerkleBranch):
                     self._store_children(child, child_end, below)
                 if child_end <= below:
                     digest = branch.children[at] = self._put(branch.level - 1, branch.starts[at], child)
                     self._cache.add(digest, child)
 
-    def _put(self, level: int, start: bytes, node: Node) -> bytes:
+    def _put(self, level: int, start: bytes, node: MerkleNode) -> bytes:
         """Stores `node`, and returns its digest."""
         key = node_key(level, start)
         record = encode_node(key, node)
@@ -345,6 +355,6 @@ class MerkleTree:
         self.store_nodes(below)
 
 
-def _end_of(branch: Branch, at: int, branch_end: bytes) -> bytes:
+def _end_of(branch: MerkleBranch, at: int, branch_end: bytes) -> bytes:
     """Returns the end of the range of a child of `branch`, whose own range ends at `branch_end`."""
     return branch.starts[at + 1] if at + 1 < len(branch.starts) else branch_end

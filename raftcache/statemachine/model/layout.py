@@ -109,10 +109,10 @@ def digest_of(record_key: bytes, body: bytes) -> bytes:
     """Returns a record's 8-byte checksum. Its seed is the key's length, so it also covers where the key ends."""
     if len(body) < LARGE_RECORD_BYTES:
         return xxh3_64_digest(record_key + body, len(record_key))
-    return _digest_in_place(record_key, memoryview(body))
+    return digest_in_place(record_key, memoryview(body))
 
 
-def _digest_in_place(record_key: bytes, body: memoryview) -> bytes:
+def digest_in_place(record_key: bytes, body: memoryview) -> bytes:
     """Returns the 8-byte checksum of a large record's key and body, without copying them into one buffer first."""
     digest = xxh3_64(record_key, len(record_key))
     digest.update(body)
@@ -123,7 +123,7 @@ def is_sealed(record_key: bytes, record: bytes) -> bool:
     """Returns whether the record ends in the hash of its key and body."""
     if len(record) < LARGE_RECORD_BYTES:
         return record[-HASH_BYTES:] == xxh3_64_digest(record_key + record[:-HASH_BYTES], len(record_key))
-    return record[-HASH_BYTES:] == _digest_in_place(record_key, memoryview(record)[:-HASH_BYTES])
+    return record[-HASH_BYTES:] == digest_in_place(record_key, memoryview(record)[:-HASH_BYTES])
 
 
 def seal(record_key: bytes, body: bytes) -> bytes:
@@ -251,20 +251,6 @@ def encode_lifetime(lifetime: Lifetime) -> tuple[int, bytes]:
     if lifetime.expiry_ms or lifetime.lease:
         return HAS_LIFETIME, _LIFETIMES[HAS_LIFETIME].pack(lifetime.lease, lifetime.expiry_ms)
     return 0, b""
-
-
-def without_value(record: bytes) -> bytes:
-    """Returns a key's record cut down to the bytes that hold its head, lease, expiry and checksum. A large record
-    keeps one more byte, for `was_large`. The record of a hash with TTLs stays whole.
-    """
-    if len(record) > RECORD_BYTES_MIN and field_times_of(record) is not None:
-        return record
-    return record[: _EXPIRY_AT + 8 + (len(record) >= PROBED_RECORD_BYTES)] + record[-HASH_BYTES:]
-
-
-def was_large(cut_record: bytes) -> bool:
-    """Returns whether this result of `without_value` stands for a record of at least `PROBED_RECORD_BYTES`."""
-    return len(cut_record) == _EXPIRY_AT + 8 + 1 + HASH_BYTES
 
 
 def mod_revision_of(record: bytes) -> int:

@@ -46,7 +46,7 @@ USAGE_KEY = TABLE_META + b"inventory"
 NAMESPACES_KEY = TABLE_META + b"namespaces"
 
 _HashBytes = Annotated[bytes, Meta(min_length=HASH_BYTES, max_length=HASH_BYTES)]
-_PerQueue = Annotated[list[U64], Meta(min_length=3, max_length=3)]
+_PerQueue = tuple[U64, U64, U64]
 _SlotBound = Annotated[int, Meta(ge=0, le=SLOT_COUNT)]
 
 
@@ -142,6 +142,10 @@ class AppliedState(MetaRecord):
     """It is stored only if the flush was made in the middle of an entry."""
     expiry_index: dict[U32, StoredExpiries] | UnsetType = UNSET
     """The stored expiry index, by namespace. It differs between replicas, and is left out below feature level 2."""
+    tree_root: bytes | UnsetType = UNSET
+    """The `MerkleTree.root` of a tree that is stored, which needs feature level 2. It differs between replicas."""
+    usage_breakdown: dict[U32, list[list[U64]]] | UnsetType = UNSET
+    """The `breakdown_of` the shard's usage. It is stored with `tree_root`, because a start then counts no keys."""
 
     @property
     def state_hash(self) -> int:

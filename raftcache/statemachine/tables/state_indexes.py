@@ -1,100 +1,77 @@
-"""Builds the in-memory indexes of a stored state from the one pass that verifies it.
+"""The indexes that a state machine needs in memory before it can serve. They are built while its state is verified.
 
-A state machine is loaded only afterwards. So these indexes are always complete. The expiry index is filled later
-(`expiry_maintenance`).
+That is always the index of the idempotency keys. A state whose Merkle tree is not stored also needs that tree and the
+breakdown of its usage, which can only be built from all records. Other indexes are filled while the replica serves.
 """
 
 from collections.abc import Callable
-from itertools import islice
-from typing import Final
+
+from msgspec import Struct
 
 from raftcache.statemachine.idempotency.index import IdempotencyIndex
-from raftcache.statemachine.merkle.node import Leaf, entry_of
-from raftcache.statemachine.merkle.tree import BUILT_LEAF_RECORDS
-from raftcache.statemachine.model.layout import (
-    KEYS_END,
-    TABLE_DATA,
-    TABLE_IDEMPOTENCY,
-    table_end,
-    unseal,
-    was_large,
-    without_value,
-)
+from raftcache.statemachine.merkle.bulk import LeafBuilder
+from raftcache.statemachine.merkle.node import MerkleLeaf
+from raftcache.statemachine.model.layout import KEYS_END, TABLE_DATA, TABLE_IDEMPOTENCY, table_end, unseal
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.tables.meta import AppliedState
 from raftcache.statemachine.tables.usage import UsageBreakdown, breakdown_of, count_usage
 
-STEP_RECORDS: Final = BUILT_LEAF_RECORDS
-"""The number of records that one step indexes. That takes 0.2 ms."""
 
-IndexStep = list[tuple[bytes, bytes]] | UsageBreakdown
-"""The next `(record key, record)` of one table in key order, or after the last record the totals of all keys."""
+class VerifiedPart(Struct):
+    """The next part of a state that a verification has found intact, with what `StateIndexes` needs of it."""
+
+    next_key: bytes = b""
+    """The record key from which an interrupted verification can continue."""
+    record_count: int = 0
+    """The number of records of `TABLE_DATA` in this part."""
+    leaves: list[tuple[bytes, bytes]] = []
+    """The next leaves of a Merkle tree that is not stored, as `LeafBuilder.take_leaves` returns them."""
+    segments: list[tuple[bytes, bytes]] = []
+    """The next segments of idempotency keys, without their bodies, each with its record key."""
+    usage: UsageBreakdown = {}
+    """In the last part, the totals of all keys."""
 
 
 class StateIndexes:
-    """The indexes of one stored state, until a `StateMachine` takes them over. Call `begin`, and then `add`."""
+    """The indexes of one stored state, until a `StateMachine` takes them over."""
 
     def __init__(self, *, is_wanted: Callable[[], bool] = lambda: True) -> None:
-        """All indexes are abandoned once `is_wanted` returns False."""
+        """The indexes are abandoned once `is_wanted` returns False."""
         self.abandoned = False
-        self.count = 0
-        """The number of records that were added."""
-        self.preloaded_percent = 0
-        """How much of the state's file was read into the page cache before the first record."""
         self.leaf_starts: list[bytes] = []
-        self.leaves: list[Leaf] = []
+        self.leaves: list[MerkleLeaf] = []
         self.idempotency = IdempotencyIndex()
         self.usage: UsageBreakdown = {}
         self._is_wanted = is_wanted
-        self._record_count = 0
 
     @staticmethod
     def read(records: Records) -> "StateIndexes":
-        """Returns the indexes of `records`, which it reads in one blocking call and does not verify."""
-        indexes = StateIndexes()
-        indexes.begin(records)
-        found = records.scan(TABLE_DATA, KEYS_END)
-        while step := [(key, without_value(record)) for key, record in islice(found, STEP_RECORDS)]:
-            indexes.add(step)
-        for key, segment in records.scan(TABLE_IDEMPOTENCY, table_end(TABLE_IDEMPOTENCY)):
+        """Returns the indexes of `records`, which it reads in one blocking call. It verifies no key."""
+        part = VerifiedPart(segments=list(records.scan(TABLE_IDEMPOTENCY, table_end(TABLE_IDEMPOTENCY))))
+        for key, segment in part.segments:
             unseal(key, segment)
-            indexes.add([(key, segment)])
-        indexes.add(breakdown_of(count_usage(records)))
+        if not AppliedState.load(records).tree_root:
+            builder = LeafBuilder()
+            for key, record in records.scan(TABLE_DATA, KEYS_END):
+                builder.add(key, record)
+            builder.finish()
+            part.leaves, part.usage = builder.take_leaves(), breakdown_of(count_usage(records))
+        indexes = StateIndexes()
+        indexes.add(part)
         return indexes
 
-    @property
-    def percent(self) -> int:
-        """The percentage of the state's records that were added."""
-        return 100 * self.count // max(1, self.count, self._record_count)
-
-    def begin(self, records: Records) -> None:
-        """Reads the state's totals. Raises: `Corruption`, `UnsupportedVersion`."""
-        self._record_count = AppliedState.load(records).record_count
-
-    def on_preloaded(self, percent: int) -> None:
-        self.preloaded_percent = percent
-
-    def add(self, step: IndexStep) -> None:
-        """Indexes the next step of the verification. The records need no values or bodies."""
-        if isinstance(step, dict):
-            self.usage = step
-        else:
-            self._add_records(step)
-
-    def _add_records(self, records: list[tuple[bytes, bytes]]) -> None:
-        if self.abandoned or not self._is_wanted():
+    def add(self, part: VerifiedPart) -> None:
+        """Indexes the next part of the state."""
+        if self.abandoned or ((part.leaves or part.segments) and not self._is_wanted()):
             self.abandon()
             return
-        if records[0][0].startswith(TABLE_IDEMPOTENCY):
-            for record_key, record in records:
-                self.idempotency.update(record_key, record)
-            return
-        self.leaf_starts.append(records[0][0])
-        self.leaves.append(Leaf(b"".join([entry_of(key, cut)[:-1] + bytes([was_large(cut)]) for key, cut in records])))
-        self.count += len(records)
+        self.leaf_starts += [start for start, _ in part.leaves]
+        self.leaves += [MerkleLeaf(entries) for _, entries in part.leaves]
+        for key, segment in part.segments:
+            self.idempotency.update(key, segment)
+        self.usage |= part.usage
 
     def abandon(self) -> None:
-        """Frees the indexes at once, even if the traceback of a failed verification still refers to this object."""
+        """Frees the indexes immediately, even if the traceback of a failed verification still refers to this object."""
         self.abandoned = True
-        self.idempotency = IdempotencyIndex()
-        self.leaf_starts, self.leaves = [], []
+        self.leaf_starts, self.leaves, self.idempotency = [], [], IdempotencyIndex()

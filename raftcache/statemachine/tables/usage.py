@@ -57,7 +57,7 @@ class NamespaceUsage:
     """The bytes that the keys count for in the quota: the sum of their `footprint`."""
     expiring: int = 0
     """The number of keys with a TTL."""
-    # `ShardUsage` stores only the fields above. The following ones are recounted whenever a state is loaded.
+    # `ShardUsage` stores the fields above. The following ones are stored with the Merkle tree, and otherwise recounted.
     permanent: KeyTotals = field(default_factory=KeyTotals)
     """The keys with neither a TTL nor a lease."""
     volatile: KeyTotals = field(default_factory=KeyTotals)
@@ -91,7 +91,7 @@ class NamespaceUsage:
         return self.permanent.paged_bytes + self.volatile.paged_bytes + self.leased.paged_bytes
 
     def breakdown(self) -> list[list[int]]:
-        """Returns the `KeyTotals` of the groups as plain numbers, which the verifier's process can send as JSON."""
+        """Returns the `KeyTotals` of the groups as plain numbers, for storing or sending them."""
         return [
             [of.keys, of.record_bytes, of.key_bytes, of.paged_bytes]
             for of in (self.permanent, self.volatile, self.leased, self.expiring_hashes)
@@ -103,7 +103,8 @@ class NamespaceUsage:
 
 
 def breakdown_of(usage: dict[int, NamespaceUsage]) -> UsageBreakdown:
-    return {number: used.breakdown() for number, used in usage.items()}
+    """Returns the breakdown of each namespace that has keys."""
+    return {number: used.breakdown() for number, used in sorted(usage.items()) if used.keys}
 
 
 def count_usage(records: Records) -> dict[int, NamespaceUsage]:

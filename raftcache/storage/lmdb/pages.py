@@ -26,6 +26,8 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Final
 
+from xxhash import xxh3_64
+
 from raftcache.errors import Corruption
 from raftcache.statemachine.model.records import RecordAccess
 from raftcache.storage.fs.page_cache import REQUEST_BYTES
@@ -170,8 +172,8 @@ CHUNK_LEVEL: Final = -1
 class _PageTally:
     """The pages and records that a scan of a whole LMDB commit has met so far."""
 
-    def __init__(self, page_count: int, on_page: OnPage | None = None) -> None:
-        self.on_page = on_page
+    def __init__(self, page_count: int) -> None:
+        self.on_page: OnPage | None = None
         self.seen = bytearray(page_count)
         """One byte for each page of the file, which is 1 once the page was found in a tree or on the free list."""
         self.seen[0] = self.seen[1] = 1
@@ -257,24 +259,31 @@ class CommitReader:
         return True
 
     def keys(self, lo: bytes, hi: bytes, most: int) -> list[bytes]:
-        return [key for key, _ in islice(self.scan(lo, hi), most)]
+        found: list[bytes] = []
+        for number, first, end in self._pages_of(self.meta.records, 1, lo, min(hi, CHUNK_PREFIX), None):
+            keys = self._read_nodes(self.meta.records, number, 1, first, end)[2]
+            found += keys[bisect_left(keys, lo) : bisect_left(keys, min(hi, CHUNK_PREFIX))]
+            if len(found) >= most:
+                break
+        return found[:most]
 
     def scan(self, lo: bytes, hi: bytes | None) -> Iterator[tuple[bytes, bytes]]:
         """Yields `(key, value)` for the keys in `[lo, hi)`, ascending. A `hi` of None means no upper bound.
 
-        A scan of all keys ends by checking the rest of the commit: the totals in its meta page, and that each page is
-        either used or on the free list, exactly once.
+        A scan without an upper bound also checks the free list, and that none of its own pages is free or used twice. A
+        scan of all keys ends by checking the totals in the meta page, and that each page is either used or free.
         """
-        tally = _PageTally(self.meta.page_count, self.on_page) if not lo and hi is None else None
+        tally = _PageTally(self.meta.page_count) if hi is None else None
+        if tally is not None:
+            self._read_free_list(tally)
+            tally.on_page = None if lo else self.on_page
         for records in self._leaves(self.meta.records, lo, hi, tally):
             joined = self._join([record for record in records if len(record[1]) == STUB_BYTES], tally)
             for record in records:
                 if not record[0].startswith(CHUNK_PREFIX):
                     yield (record[0], next(joined)) if len(record[1]) == STUB_BYTES else record
-        if tally is not None:
+        if tally is not None and not lo:
             tally.check_totals(self.meta.records)
-            tally.on_page = None
-            self._read_free_list(tally)
             if (lost := tally.seen.find(0)) >= 0:
                 raise Corruption(f"page {lost} is neither used nor on the free list")
 
@@ -318,6 +327,14 @@ class CommitReader:
         tally = _PageTally(self.meta.page_count)
         self._read_free_list(tally)
         return tally.seen
+
+    def hash_free_list(self) -> str:
+        """Checks the pages that hold the free list, and returns a hash of its records."""
+        tally, digest = _PageTally(self.meta.page_count), xxh3_64()
+        for records in self._leaves(self.meta.free_list, b"", None, tally):
+            digest.update(b"".join([key + value for key, value in records]))
+        tally.check_totals(self.meta.free_list)
+        return digest.hexdigest()
 
     def _read_free_list(self, tally: _PageTally) -> None:
         """Marks the pages of the free list, and those that it names, in `tally`. Raises: `Corruption`."""

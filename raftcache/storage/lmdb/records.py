@@ -11,6 +11,8 @@ Rules of this file:
 - WRITEMAP is never used: with it a full disk causes SIGBUS, and one stray write corrupts the file.
 - No `lmdb.Error` leaves this file. Any error may have rolled acknowledged writes back to the last flush, so each
   becomes `StateLost`.
+- LMDB's values are borrowed as views, and copied only by `_copy`. A flipped bit in the size of a large value could
+  otherwise exhaust the memory, and the start after such a kill would not suspect damage.
 - A process opens each path once, and never forks afterwards. Child processes are started by exec.
 
 Caveats: a cursor does not survive `flush`, so a scan that continues across one fails an assertion. The open
@@ -28,12 +30,13 @@ from functools import partial
 from itertools import islice, takewhile
 from operator import gt
 from pathlib import Path
-from typing import NoReturn
+from typing import Final, NoReturn
 
 import lmdb
 
 from raftcache.errors import Corruption
 from raftcache.statemachine.model.footprint import records_per_leaf
+from raftcache.statemachine.model.layout import HASH_BYTES, digest_in_place
 from raftcache.statemachine.model.records import RecordAccess
 from raftcache.storage.fs.prefetch import Prefetcher
 from raftcache.storage.lmdb.chunks import (
@@ -76,6 +79,9 @@ FREED_PAGES_MAX = 192
 """Deletes are committed once they have freed this many pages. Beyond 509, the list of a commit's freed pages needs a run
 itself (`chunks.py`). The difference leaves room for one more value of 1 MiB, and for the leaves.
 """
+
+UNCHECKED_BYTES_MAX: Final = 32 << 20
+"""A larger value is copied only if it matches its checksum. Hardly any record is that large."""
 
 LOCK_FILE = "lock.mdb"
 """The file in which LMDB lists the readers of an environment. It has a header, and a cache line for each reader."""
@@ -182,14 +188,14 @@ class LmdbRecords:
         except (lmdb.Error, OSError) as error:
             raise _state_lost_error(directory, "open", error) from error
         try:
-            self._transaction: lmdb.Transaction[bytes] = self._environment.begin(write=True)
+            self._transaction: lmdb.Transaction[memoryview] = self._environment.begin(write=True, buffers=True)
         except lmdb.Error as failure:
             self._environment.close()
             raise _state_lost_error(directory, "begin", failure) from failure
         if config.open_states is not None:
             config.open_states.add(self)
 
-    def _use(self) -> lmdb.Transaction[bytes]:
+    def _use(self) -> lmdb.Transaction[memoryview]:
         """Returns the write transaction, after reopening the environment if it is suspended."""
         self._used = True
         if self._suspended is not None:
@@ -264,8 +270,11 @@ class LmdbRecords:
         """Returns the value under `key`, or None. Raises: `StateLost`."""
         assert 0 < len(key) <= KEY_BYTES_MAX, f"key of {len(key)} bytes, LMDB takes 1..{KEY_BYTES_MAX}"
         try:
-            value = self._use().get(key)
-            return self._join(key, value) if value is not None and len(value) == STUB_BYTES else value
+            view = self._use().get(key)
+            if view is None:
+                return None
+            value = _copy(key, view)
+            return self._join(key, value) if len(value) == STUB_BYTES else value
         except lmdb.Error as error:
             self._fail("get", error)
 
@@ -357,10 +366,10 @@ class LmdbRecords:
             prefix = chunk_range(key)[0]
             with self._use().cursor() as cursor:
                 while cursor.set_range(prefix):
-                    if not cursor.key().startswith(prefix):
+                    if not cursor.key().tobytes().startswith(prefix):
                         return
                     cursor.delete()
-                self._may_have_chunks = cursor.last() and cursor.key().startswith(CHUNK_PREFIX)
+                self._may_have_chunks = cursor.last() and cursor.key().tobytes().startswith(CHUNK_PREFIX)
 
     def _limit_freed_pages(self) -> None:
         """Commits if deletes have freed more than `FREED_PAGES_MAX` pages of large values since the last commit."""
@@ -400,7 +409,7 @@ class LmdbRecords:
         self._overflow_pages = None
         try:
             self._use().commit()
-            self._transaction = self._environment.begin(write=True)
+            self._transaction = self._environment.begin(write=True, buffers=True)
         except lmdb.Error as error:
             self._fail("flush", error)
 
@@ -423,7 +432,7 @@ class LmdbRecords:
                 transaction.put(key, value)
             if self.live_bytes() >= before:
                 transaction.abort()
-                self._transaction = self._environment.begin(write=True)
+                self._transaction = self._environment.begin(write=True, buffers=True)
         except lmdb.Error as error:
             self._fail("repack", error)
         self._free_runs = None
@@ -576,23 +585,32 @@ def _has_address_space(size_bytes: int) -> bool:
     return True
 
 
-def _scan(transaction: lmdb.Transaction[bytes], lo: bytes, hi: bytes | None) -> Iterator[tuple[bytes, bytes]]:
+def _scan(transaction: lmdb.Transaction[memoryview], lo: bytes, hi: bytes | None) -> Iterator[tuple[bytes, bytes]]:
     """Yields `(key, value)` for the keys in `[lo, hi)`, ascending. A `hi` of None means no upper bound."""
     with transaction.cursor() as cursor:
         if not (cursor.set_range(lo) if lo else cursor.first()):
             return
-        for key, value in cursor:
+        for view in cursor.iternext(keys=True, values=False):
+            key = view.tobytes()
             if hi is not None and key >= hi:
                 return
-            yield key, value
+            yield key, _copy(key, cursor.value())
 
 
-def _keys(transaction: lmdb.Transaction[bytes], lo: bytes, hi: bytes, most: int) -> list[bytes]:
+def _copy(key: bytes, value: memoryview) -> bytes:
+    """Returns the borrowed `value` of `key` as bytes. Raises: `lmdb.CorruptedError` if its size cannot be right."""
+    if len(value) > UNCHECKED_BYTES_MAX and digest_in_place(key, value[:-HASH_BYTES]) != value[-HASH_BYTES:]:
+        raise lmdb.CorruptedError(f"the record under {key[:80]!r} claims {len(value)} bytes, and fails its checksum")
+    return value.tobytes()
+
+
+def _keys(transaction: lmdb.Transaction[memoryview], lo: bytes, hi: bytes, most: int) -> list[bytes]:
     """Returns the first `most` keys in `[lo, hi)`, ascending, without reading their values."""
     with transaction.cursor() as cursor:
         if not cursor.set_range(lo):
             return []
-        return list(islice(takewhile(partial(gt, hi), cursor.iternext(keys=True, values=False)), most))
+        keys = map(memoryview.tobytes, cursor.iternext(keys=True, values=False))
+        return list(islice(takewhile(partial(gt, hi), keys), most))
 
 
 def _packing_order(records: list[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:

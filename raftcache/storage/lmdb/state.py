@@ -6,14 +6,14 @@ and that commit's meta page is all that is needed to return to it.
 
 import os
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, contextmanager
 from functools import partial
 from pathlib import Path
 
 from raftcache.errors import Corruption, Unavailable, UnsupportedVersion
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.tables.state_indexes import StateIndexes
-from raftcache.statemachine.verification import require_intact
+from raftcache.statemachine.verification import require_intact, verify_without_keys
 from raftcache.storage.fs.background import POLL_MS, BackgroundTask, Post, ThreadRunner
 from raftcache.storage.fs.child_process import CHANNEL_BYTES, ChildProcess
 from raftcache.storage.fs.disk import Disk, OsDisk
@@ -22,6 +22,7 @@ from raftcache.storage.lmdb.pages import FORMAT, CommitReader, MetaPage, restore
 from raftcache.storage.lmdb.records import LmdbConfig, LmdbRecords, LmdbRetainedCommit
 from raftcache.storage.state.manifest import DATA_FILE, Checkpoint
 from raftcache.storage.state.store import StateConfig, StateStore
+from raftcache.storage.state.verification_pass import VerificationPass
 
 
 def lmdb_state_store(
@@ -120,49 +121,63 @@ class SubprocessVerifier:
         return MetaPage(root).is_small
 
     def verify(
-        self,
-        path: str,
-        root: bytes | None,
-        task: BackgroundTask,
-        indexes: StateIndexes | None = None,
-        cache_bytes: int = 0,
+        self, path: str, root: bytes | None, task: BackgroundTask, progress: VerificationPass | None = None
     ) -> Checkpoint:
         """Verifies the commit `root` of the file at `path`. Cancelling `task` kills the child process.
 
         Raises: `Corruption`; `Unavailable` if the check could not run.
         """
-        try:
-            with closing(CommitReader(path, root)) as reader:
-                root = reader.meta.root
-                if indexes is not None:
-                    indexes.begin(reader)
-                if self.is_quick(root):
-                    require_intact(
-                        reader, None if indexes is None else lambda step: task.call_on_loop(partial(indexes.add, step))
-                    )
-                else:
-                    _verify_in_child(path, root, task, indexes, cache_bytes)
-                return Checkpoint.of(reader, format=FORMAT, root=root)
-        except UnsupportedVersion as error:
-            raise Corruption(error.message) from error
-        except OSError as error:
-            raise Unavailable(f"{path} could not be verified: {error}") from error
+        progress = progress or VerificationPass()
+        with _open_commit(path, root) as reader:
+            # A large commit may be overwritten before its verification ends.
+            state = Checkpoint.of(reader, format=FORMAT, root=reader.meta.root)
+            if self.is_quick(state.root):
+                require_intact(
+                    reader,
+                    lambda part: task.call_on_loop(partial(progress.add, part)),
+                    start=progress.next_key,
+                    builds_indexes=progress.indexes is not None,
+                )
+            else:
+                _verify_in_child(path, state.root, task, progress)
+            return state
+
+    def verify_without_keys(self, path: str, root: bytes, task: BackgroundTask, indexes: StateIndexes) -> Checkpoint:
+        """Runs in the calling thread, because it usually ends sooner than a child process would start."""
+        with _open_commit(path, root) as reader:
+            verify_without_keys(reader, lambda part: task.call_on_loop(partial(indexes.add, part)))
+            return Checkpoint.of(reader, format=FORMAT, root=root)
+
+    def hash_free_list(self, path: str, root: bytes) -> str:
+        with closing(CommitReader(path, root)) as reader:
+            return reader.hash_free_list()
 
 
-def _verify_in_child(
-    path: str, root: bytes, task: BackgroundTask, indexes: StateIndexes | None, cache_bytes: int
-) -> None:
+@contextmanager
+def _open_commit(path: str, root: bytes | None) -> Iterator[CommitReader]:
+    """Opens a commit for a verification. Raises: `Corruption`; `Unavailable` if the file cannot be read."""
+    try:
+        with closing(CommitReader(path, root)) as reader:
+            yield reader
+    except UnsupportedVersion as error:
+        raise Corruption(error.message) from error
+    except OSError as error:
+        raise Unavailable(f"{path} could not be verified: {error}") from error
+
+
+def _verify_in_child(path: str, root: bytes, task: BackgroundTask, progress: VerificationPass) -> None:
     """Verifies the commit `root` of the LMDB file at `path` in a child process, and waits for the verdict.
 
     Raises: `Corruption` if the commit is damaged; `OSError` if the child gives no verdict; `TaskCancelled`.
     """
-    arguments = os.path.abspath(path), root.hex(), str(cache_bytes), str(int(indexes is not None))
-    with closing(ChildProcess(verify_checkpoint.__name__, *arguments)) as child:
+    cache_bytes = 0 if progress.next_key else progress.cache_bytes
+    options = progress.next_key.hex(), str(cache_bytes), str(int(progress.indexes is not None))
+    with closing(ChildProcess(verify_checkpoint.__name__, os.path.abspath(path), root.hex(), *options)) as child:
         lines = _lines_of(child, task)
-        while not (line := next(lines))[:1].isalpha() and indexes is not None:
+        while not (line := next(lines))[:1].isalpha():
             step = verify_checkpoint.STEP.decode(line)
             task.call_on_loop(
-                partial(indexes.on_preloaded, step) if isinstance(step, int) else partial(indexes.add, step)
+                partial(progress.on_preloaded, step) if isinstance(step, int) else partial(progress.add, step)
             )
     verdict = line + b"\n"
     if verdict.startswith(verify_checkpoint.DAMAGED):

@@ -1,8 +1,8 @@
 """The child process that verifies one commit of an LMDB file.
 
-Its arguments are the file, the commit's meta page in hexadecimal, the bytes of page cache that it may fill, and 1 if the
-parent builds indexes. In that case it sends a line for each `VerifierStep`, and keeps nothing of them. Its last line
-is its verdict: `INTACT`, or `DAMAGED` and a description. Its imports stay few, so that it starts quickly.
+Its arguments are the file, the commit's meta page and the record key to start at, both in hexadecimal, the bytes of page
+cache that it may fill, and 1 if the parent builds indexes. It sends a line for each `VerifierStep`, and keeps nothing of
+them. Its last line is its verdict: `INTACT`, or `DAMAGED` and a description. Its imports stay few, so that it starts quickly.
 """
 
 import os
@@ -12,7 +12,7 @@ from contextlib import closing, suppress
 
 from raftcache.errors import Corruption
 from raftcache.formats import JsonFormat
-from raftcache.statemachine.tables.usage import UsageBreakdown
+from raftcache.statemachine.tables.state_indexes import VerifiedPart
 from raftcache.statemachine.verification import require_intact
 from raftcache.storage.fs.child_process import open_channel
 from raftcache.storage.fs.page_cache import REQUEST_BYTES
@@ -21,22 +21,22 @@ from raftcache.storage.lmdb.pages import CommitReader
 
 INTACT = b"intact\n"
 DAMAGED = b"damaged: "
-VerifierStep = int | list[tuple[bytes, bytes]] | UsageBreakdown
-"""The percentage of the file that is preloaded into the page cache, the next verified records, or their totals."""
+VerifierStep = int | VerifiedPart
+"""The percentage of the file that is preloaded into the page cache, or the next intact part of the state."""
 STEP: JsonFormat[VerifierStep] = JsonFormat(
     "a step of a verification", VerifierStep, ChildProcessError, sort_keys=False
 )
 
 
 def verdict_on(
-    path: str, root: bytes, cache_bytes: int, on_step: Callable[[VerifierStep], None] | None = None
+    path: str, root: bytes, on_step: Callable[[VerifierStep], None], *, start: bytes, cache_bytes: int, indexed: bool
 ) -> bytes:
     """Verifies the LMDB commit whose meta page is `root`, in the file at `path`, and returns the verdict."""
     try:
         with closing(CommitReader(path, root)) as reader:
             if reader.meta.file_bytes <= cache_bytes:
                 load_into_page_cache(path, reader.meta.file_bytes, on_step)
-            require_intact(reader, on_step)
+            require_intact(reader, on_step, start=start, builds_indexes=indexed)
     except Corruption as damage:
         return DAMAGED + damage.message.encode(errors="replace") + b"\n"
     return INTACT
@@ -66,5 +66,14 @@ if __name__ == "__main__":
             channel.write(STEP.encode(step) + b"\n")
             channel.flush()
 
-        path, root, cache_bytes, indexed = sys.argv[1:]
-        channel.write(verdict_on(path, bytes.fromhex(root), int(cache_bytes), send if int(indexed) else None))
+        path, root, start, cache_bytes, indexed = sys.argv[1:]
+        channel.write(
+            verdict_on(
+                path,
+                bytes.fromhex(root),
+                send,
+                start=bytes.fromhex(start),
+                cache_bytes=int(cache_bytes),
+                indexed=indexed == "1",
+            )
+        )

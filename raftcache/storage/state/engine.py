@@ -16,6 +16,7 @@ from raftcache.statemachine.tables.state_indexes import StateIndexes
 from raftcache.statemachine.verification import require_intact
 from raftcache.storage.fs.background import BackgroundTask
 from raftcache.storage.state.manifest import Checkpoint
+from raftcache.storage.state.verification_pass import VerificationPass
 
 
 class StateLost(RaftCacheError):
@@ -80,22 +81,26 @@ class StateVerifier(Protocol):
     """Checks a commit in a database file, and never writes to it. Even a badly damaged file cannot crash the node."""
 
     def verify(
-        self,
-        path: str,
-        root: bytes | None,
-        task: BackgroundTask,
-        indexes: StateIndexes | None = None,
-        cache_bytes: int = 0,
+        self, path: str, root: bytes | None, task: BackgroundTask, progress: VerificationPass | None = None
     ) -> Checkpoint:
         """Checks every page, record, count and hash of the commit `root` in the file at `path`, and describes it.
 
-        A `root` of None means the newest commit in the file. The call blocks until it ends or `task` is cancelled.
-        The same pass fills `indexes`, which are complete when the task's continuation runs. A file of up to
-        `cache_bytes` may be loaded into the page cache as a whole.
+        A `root` of None means the newest commit in the file. The call blocks until it ends or `task` is cancelled. It
+        continues where `progress` has got to, and advances it on the event loop before the task's continuation runs.
 
         Raises: `Corruption` if the commit is damaged or missing; another `RaftCacheError` if the check could not run;
         `TaskCancelled`.
         """
+        ...
+
+    def verify_without_keys(self, path: str, root: bytes, task: BackgroundTask, indexes: StateIndexes) -> Checkpoint:
+        """Like `verify`, but checks only the records that a state machine with a stored Merkle tree loads, and fills
+        `indexes` from them. Its time does not depend on the number of keys.
+        """
+        ...
+
+    def hash_free_list(self, path: str, root: bytes) -> str:
+        """Returns a hash of the list of free pages in the commit `root`. It blocks. Raises: `Corruption`, `OSError`."""
         ...
 
     def is_quick(self, root: bytes) -> bool:
@@ -113,7 +118,7 @@ class StateEngine(Protocol):
     """The name of the engine's file format. Nodes can exchange snapshots if their formats have the same name."""
 
     def open(self, directory: str, root: bytes | None) -> Records:
-        """Opens the database in `directory` at its verified commit `root`, and returns its records.
+        """Opens the database in `directory` at its commit `root`, and returns its records.
 
         All later commits are discarded. With a `root` of None it creates an empty database in that empty directory.
 

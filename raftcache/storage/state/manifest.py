@@ -39,7 +39,7 @@ class SyncFailed(RaftCacheError):
     reason = "SYNC_FAILED"
 
 
-class Checkpoint(msgspec.Struct, frozen=True):
+class Checkpoint(msgspec.Struct, frozen=True, omit_defaults=True):
     """Describes a checkpoint: the database commit that has a shard's complete state up to the log entry `index`."""
 
     format: str
@@ -56,6 +56,8 @@ class Checkpoint(msgspec.Struct, frozen=True):
     """The number of keys in the state."""
     state_hash: str
     """The sum of the checksums of all keys, as 32 hexadecimal digits."""
+    tree_root: str = ""
+    """The root of the state's Merkle tree in hexadecimal, or "" if the tree is not stored."""
 
     @staticmethod
     def of(records: Records, *, format: str, root: bytes) -> "Checkpoint":
@@ -69,6 +71,7 @@ class Checkpoint(msgspec.Struct, frozen=True):
             configuration=StoredConfiguration.load(records).data,
             record_count=state.record_count,
             state_hash=f"{state.state_hash:032x}",
+            tree_root=(state.tree_root or b"").hex(),
         )
 
     @property
@@ -77,13 +80,14 @@ class Checkpoint(msgspec.Struct, frozen=True):
         return SnapshotMeta(self.index, self.term, decode_configuration(self.configuration))
 
     def check_same_state(self, found: "Checkpoint") -> None:
-        """Raises `Corruption` unless `found` has the same log position, key count and hash as this checkpoint."""
+        """Raises `Corruption` unless `found` has the same log position, key count and hashes as this checkpoint."""
         if msgspec.structs.replace(found, root=self.root) != self:
             raise Corruption(f"it holds {found._summary()}, instead of {self._summary()}")
 
     def _summary(self) -> str:
         """Returns the log position, key count and hash of this state, for an error message."""
-        return f"entry {self.index} of term {self.term} with {self.record_count} records and the hash {self.state_hash}"
+        hashes = f"{self.state_hash}/{self.tree_root}".rstrip("/")
+        return f"entry {self.index} of term {self.term} with {self.record_count} records and the hash {hashes}"
 
 
 class CheckpointManifest(msgspec.Struct, frozen=True):
@@ -98,6 +102,10 @@ class CheckpointManifest(msgspec.Struct, frozen=True):
     """Why the replica must not use this state although its files may be intact, or "" if it may."""
     outdated: bool = False
     """Whether the database was discarded to make room for a snapshot, after the group had gone on without it."""
+    free_list_hash: str = ""
+    """The hash of the checkpoint's list of free pages, which the Merkle tree does not cover. It is "" without a
+    `Checkpoint.tree_root`, because such a state is verified as a whole before it is opened.
+    """
 
     def database_directory(self, directory: str) -> str:
         """Returns the path of the directory that holds the checkpoint's database, given the replica's `directory`."""

@@ -20,11 +20,12 @@ from raftcache.storage.state.manifest import (
 )
 from raftcache.storage.state.snapshot_file import SYNC_EVERY_BYTES, SnapshotDraft, SnapshotFile, storage_error
 from raftcache.storage.state.tasks import StateTasks
+from raftcache.storage.state.verification_pass import VerificationPass
 
 
 @dataclass(slots=True, frozen=True)
 class StateConfig:
-    """The settings of a `StateStore`: the rate of copying a state, and the disk space to leave free."""
+    """The settings of a `StateStore`: the rate of copying a state, the space to leave free, and what to verify."""
 
     copy_bytes_per_second: int = 128 << 20
     """The rate limit of the copy for a compaction, which leaves disk bandwidth for the WAL; 0 means unlimited.
@@ -35,6 +36,8 @@ class StateConfig:
     """The disk space that a copy or a received snapshot must leave free, so that the WAL can go on."""
     has_spare_memory: Callable[[], bool] = lambda: True
     """Returns whether the indexes of a snapshot may take more memory, beside those of the state that it will replace."""
+    verifies_first: bool = False
+    """Whether the checkpoint must be verified as a whole before it is first opened, because the process has crashed."""
 
 
 class StateCopies:
@@ -223,7 +226,7 @@ class StateCopies:
 
         def check(task: BackgroundTask) -> Checkpoint:
             expected = seal(task)
-            found = self._verifier.verify(draft.path, None, task, indexes)
+            found = self._verifier.verify(draft.path, None, task, VerificationPass(indexes))
             expected.check_same_state(found)
             return found
 

@@ -11,13 +11,19 @@ A checkpoint takes four steps, and costs the same however large the state is:
     3. Write both copies of the manifest.
     4. Release the previous checkpoint. Only now may its pages be reused, and the log be compacted.
 
-Every start goes back to the checkpoint: it makes both copies of the manifest equal and durable, verifies the commit
-that they name, opens the database at that commit, and retains it before any write.
+Every start goes back to the checkpoint: it makes both copies of the manifest equal and durable, checks the commit
+that they name, opens the database at that commit, and retains it before any write. How much is checked first depends on
+the state:
+
+    the Merkle tree is stored   Only the metadata and the free list. The tree verifies each key when it is read, and the
+                                whole checkpoint is verified later, while the replica serves.
+    it is not stored            Everything, because the tree has to be built from intact records.
+    damage is suspected         Everything. LMDB trusts its pages, so a damaged one could stop the replica again and again.
 
 Rules of this file:
 - **No page of a checkpoint is written while a manifest that names it could survive a power cut.**
-- **Nothing is read from a database before its checkpoint is verified**, also after a clean shutdown. A digest of the
-  file would be faster, but it would vouch for damage that the file already had when it was closed.
+- **Nothing is written to a database before its free list is checked.** One flipped bit there would let LMDB overwrite a
+  page that is in use.
 - A damaged or refused database is kept, for `raftcache debug recover`, until the manifest names its successor.
   Only `discard` deletes it sooner.
 - All methods are called on the event loop. Slow work runs as a background task.
@@ -32,7 +38,7 @@ from functools import partial
 
 from msgspec import structs
 
-from raftcache.errors import Corruption, RaftCacheError, Unavailable
+from raftcache.errors import Corruption, RaftCacheError
 from raftcache.raft.messages import SnapshotMeta
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.tables.state_indexes import StateIndexes
@@ -60,6 +66,7 @@ from raftcache.storage.state.manifest import (
 from raftcache.storage.state.snapshot_file import SnapshotFile, storage_error
 from raftcache.storage.state.state_copies import StateConfig, StateCopies
 from raftcache.storage.state.tasks import OnDone, StateTasks
+from raftcache.storage.state.verification_pass import CheckpointReplaced, VerificationPass
 
 __all__ = ["OnDone", "StateConfig", "StateLost", "StateStore"]
 
@@ -88,6 +95,9 @@ class StateStore:
         self.directory = directory
         self.needs_verification = False
         """Whether `open` has found a checkpoint that must pass `begin_verification` before it can be opened."""
+        self.verification: VerificationPass | None = None
+        """The verification of the whole checkpoint that is running, or that `continue_verification` has yet to finish."""
+        self._suspects_damage = config.verifies_first
         self._disk = disk
         self._live = live
         self._verifier = verifier
@@ -111,11 +121,9 @@ class StateStore:
         self._retained: RetainedCommit | None = None
         """The retained commit that `_manifest` names, or None while the database is closed."""
         self._verified = False
-        """Whether the checkpoint has passed verification, and its file has not been opened for writing since."""
+        """Whether the checkpoint may be opened, and its file has not been opened for writing since it was checked."""
         self._indexes: StateIndexes | None = None
         """The complete indexes of the verified checkpoint, until they are taken."""
-        self._building: StateIndexes | None = None
-        """The indexes that the running verification of the closed database builds."""
         self._damage = ""
         """The damage that verification has found in the checkpoint, or "". It stays until a snapshot is installed."""
         self._replaced_at_checkpoint = 0
@@ -148,12 +156,32 @@ class StateStore:
     @property
     def verification_progress(self) -> str:
         """How far the verification of the closed database has got, as a phrase for operators."""
-        indexes = self._building or self._indexes
-        if indexes is None:
-            return "queued"
-        if indexes.preloaded_percent and not indexes.count:
-            return f"{indexes.preloaded_percent} % of its file preloaded"
-        return f"{indexes.percent} % done"
+        progress = self.verification
+        if progress is None:
+            return "queued" if self._indexes is None else "100 % done"
+        if progress.preloaded_percent and not progress.record_count:
+            return f"{progress.preloaded_percent} % of its file preloaded"
+        total = max(1, progress.record_count, self.checkpoint_record_count)
+        return f"{100 * progress.record_count // total} % done"
+
+    @property
+    def checkpoint_record_count(self) -> int:
+        """The number of keys and pages of collections in the checkpoint."""
+        return self._require_manifest().checkpoint.record_count
+
+    @property
+    def is_small(self) -> bool:
+        """Whether the checkpoint is so small that a start verifies all of it without a delay."""
+        return self._verifier.is_quick(self._require_manifest().checkpoint.root)
+
+    @property
+    def opens_unverified(self) -> bool:
+        """Whether the checkpoint may be opened before its keys are verified."""
+        return bool(self._require_manifest().free_list_hash) and not self._suspects_damage
+
+    def suspect_damage(self) -> None:
+        """Has the whole checkpoint verified before it is opened the next time."""
+        self._suspects_damage = True
 
     def take_indexes(self) -> StateIndexes | None:
         """Hands over the indexes of the records that `open` or `install` has just returned."""
@@ -192,12 +220,12 @@ class StateStore:
             if manifest is None or manifest.outdated:
                 return None
             if not (self._indexes or self._damage or manifest.refused):
-                if not self._verifier.is_quick(manifest.checkpoint.root):
+                if not self.is_small:
                     self.needs_verification = True
                     return None
                 try:
                     indexes = StateIndexes()
-                    self._verify(self.data_path, manifest.checkpoint, BackgroundTask(), indexes)
+                    self._verify(self.data_path, manifest.checkpoint, BackgroundTask(), VerificationPass(indexes))
                     self._on_verified(indexes)
                 except Corruption as damage:
                     self._on_verified(damage)
@@ -246,9 +274,13 @@ class StateStore:
         self._swept = True
 
     def _open_database(self, manifest: CheckpointManifest) -> Records:
-        """Opens the database at the verified checkpoint that `manifest` names, retains it, and returns its records."""
+        """Opens the database at the checkpoint that `manifest` names, retains it, and returns its records."""
         self._verified = False
-        records = self._live.open(manifest.database_directory(self.directory), manifest.checkpoint.root)
+        try:
+            records = self._live.open(manifest.database_directory(self.directory), manifest.checkpoint.root)
+        except StateLost:
+            self.suspect_damage()
+            raise
         self._records, self._retained = records, self._live.retain_commit()
         self._replaced_at_checkpoint = self._live.replaced_bytes()
         self._allocated_at_checkpoint = self.allocated_bytes()
@@ -283,7 +315,9 @@ class StateStore:
         self._live.close()
         if not self._verified:
             self._indexes = None
-        self._records = self._retained = self._building = None
+        self._records = self._retained = None
+        if self.verification is not None and self.verification.indexes is not None:
+            self.verification = None
         self._checkpointing = False
         self.state_copies.close()
 
@@ -414,7 +448,7 @@ class StateStore:
         """Commits the state, and makes that commit the checkpoint in the background. Then it calls `on_done`.
 
         The state machine must have been flushed just now, and only one checkpoint may run at a time. After a failure
-        the previous checkpoint stays valid.
+        the previous checkpoint stays valid. `Corruption` means that the database's free list is damaged.
 
         Raises: `StateLost` or `Corruption` if the state cannot be committed or described.
         """
@@ -426,16 +460,17 @@ class StateStore:
             return
         self._checkpointing = True
 
-        def done(error: RaftCacheError | None) -> None:
+        def done(result: CheckpointManifest | RaftCacheError) -> None:
             self._checkpointing = False
-            if error is None:
-                self._on_checkpoint_durable(manifest, retained, replaced_bytes)
+            if isinstance(result, CheckpointManifest):
+                self._on_checkpoint_durable(result, retained, replaced_bytes)
+                on_done(None)
             else:
                 # One copy of the manifest may name the new commit. Retaining the older one protects that too.
                 retained.release()
-            on_done(error)
+                on_done(result)
 
-        self._tasks.run("checkpoint", lambda _: self._writer.publish(manifest, sync_database=True), done)
+        self._tasks.run("checkpoint", lambda _: self._publish_checkpoint(manifest), done)
 
     def checkpoint_now(self) -> None:
         """Commits the state and makes that commit the checkpoint, and blocks until it is durable.
@@ -477,8 +512,20 @@ class StateStore:
     def _checkpoint_now(self, generation: int) -> None:
         """Takes all steps of a checkpoint of the database with this `generation` in the calling thread."""
         manifest, retained, replaced_bytes = self._commit(generation)
+        self._on_checkpoint_durable(self._publish_checkpoint(manifest), retained, replaced_bytes)
+
+    def _publish_checkpoint(self, manifest: CheckpointManifest) -> CheckpointManifest:
+        """Syncs the database, and durably writes `manifest` with the hash of the free list. Returns what it has written."""
+        manifest = self._with_free_list_hash(manifest)
         self._writer.publish(manifest, sync_database=True)
-        self._on_checkpoint_durable(manifest, retained, replaced_bytes)
+        return manifest
+
+    def _with_free_list_hash(self, manifest: CheckpointManifest) -> CheckpointManifest:
+        """Adds the hash of the free list if the state has a stored Merkle tree. Raises: `Corruption`, `OSError`."""
+        if not manifest.checkpoint.tree_root:
+            return manifest
+        free_list_hash = self._verifier.hash_free_list(manifest.data_path(self.directory), manifest.checkpoint.root)
+        return structs.replace(manifest, free_list_hash=free_list_hash)
 
     def _publish_now(self, manifest: CheckpointManifest) -> None:
         """Durably replaces the manifest while the database is closed. Raises: `OSError`, `SyncFailed`."""
@@ -497,29 +544,59 @@ class StateStore:
     # --- Verification ---------------------------------------------------------------------------------------------
 
     def begin_verification(self, on_done: OnDone, cache_bytes: int = 0) -> None:
-        """Checks every page and record of the checkpoint in the background, and passes the outcome to `on_done`.
+        """Checks the checkpoint of the closed database in the background, builds its indexes, and calls `on_done`.
 
-        `Corruption` means that the checkpoint is damaged; any other error says nothing about it. If the database is
-        closed, the pass also builds its indexes, and the next `open` acts on the outcome. The check does not retain the
-        checkpoint, so it ends with `Unavailable` if a newer one is taken meanwhile. It may fill `cache_bytes` of the
-        page cache in advance.
+        `Corruption` means that the checkpoint is damaged; any other error says nothing about it. The next `open` acts on
+        the outcome. If the state `opens_unverified`, the keys are left to `continue_verification`. The pass over
+        the keys may fill `cache_bytes` of the page cache in advance.
         """
-        manifest, retained = self._require_manifest(), self._retained
-        self._building = indexes = StateIndexes() if retained is None else None
+        assert self._records is None, f"{self.directory} is open"
+        manifest, indexes, skips_keys = self._require_manifest(), StateIndexes(), self.opens_unverified
+        if skips_keys:
+            check = partial(self._verify_without_keys, manifest, indexes)
+        else:
+            self.verification = VerificationPass(indexes, cache_bytes=cache_bytes)
+            check = partial(self._verify, self.data_path, manifest.checkpoint, progress=self.verification)
 
         def done(error: RaftCacheError | None) -> None:
-            if self._building is indexes:
-                self._building = None
-            if indexes is not None and error is not None:
+            if error is not None:
                 indexes.abandon()
-            if retained is not self._retained:
-                error = Unavailable("the checkpoint was replaced while it was being verified")
-            elif indexes is not None and (error is None or isinstance(error, Corruption)):
+            if self.verification is not None and self.verification.indexes is indexes:
+                self.verification = None
+            if error is None and skips_keys:
+                self._verified, self._indexes = True, indexes
+                self.verification = self.verification or VerificationPass(cache_bytes=cache_bytes, follows_start=True)
+            elif error is None or isinstance(error, Corruption):
                 self._on_verified(error or indexes)
             on_done(error)
 
-        verify = partial(self._verify, self.data_path, manifest.checkpoint, indexes=indexes, cache_bytes=cache_bytes)
-        self._tasks.run("verification", verify, done)
+        self._tasks.run("verification", check, done)
+
+    def request_verification(self) -> None:
+        """Makes a verification of the whole checkpoint due, unless one is unfinished."""
+        self.verification = self.verification or VerificationPass()
+
+    def continue_verification(self, on_done: OnDone) -> None:
+        """Continues the `verification` of the open database in the background, and passes the outcome to `on_done`.
+
+        `Corruption` means that the checkpoint is damaged. After any other error the verification is unfinished, and a
+        later call continues it. That includes `CheckpointReplaced`, which is routine under load.
+        """
+        progress, retained = self.verification, self._retained
+        assert progress is not None, f"{self.directory} has no verification to continue"
+        assert retained is not None, f"{self.directory} is closed"
+
+        def done(error: RaftCacheError | None) -> None:
+            if isinstance(error, Corruption) and retained is not self._retained:
+                error = CheckpointReplaced("the checkpoint was overwritten while it was being verified")
+            if isinstance(error, Corruption):
+                self.suspect_damage()
+            if progress is self.verification and (error is None or isinstance(error, Corruption)):
+                self.verification = None
+            on_done(error)
+
+        checkpoint = self._require_manifest().checkpoint
+        self._tasks.run("verification", partial(self._verify, self.data_path, checkpoint, progress=progress), done)
 
     def begin_live_verification(self, on_done: OnDone) -> None:
         """Commits the state, checks every page and record of that commit in the background, and calls `on_done`.
@@ -564,23 +641,27 @@ class StateStore:
         self._tasks.run("manifest repair", repair, done)
 
     def _verify(
-        self,
-        path: str,
-        state: Checkpoint,
-        task: BackgroundTask,
-        indexes: StateIndexes | None = None,
-        cache_bytes: int = 0,
+        self, path: str, state: Checkpoint, task: BackgroundTask, progress: VerificationPass | None = None
     ) -> None:
         """Raises `Corruption` unless the file at `path` holds the commit `state`. It blocks."""
-        state.check_same_state(self._verifier.verify(path, state.root, task, indexes, cache_bytes))
+        state.check_same_state(self._verifier.verify(path, state.root, task, progress))
+
+    def _verify_without_keys(self, manifest: CheckpointManifest, indexes: StateIndexes, task: BackgroundTask) -> None:
+        """Raises `Corruption` unless the checkpoint's free list and metadata are those that `manifest` names. It blocks."""
+        path, state = manifest.data_path(self.directory), manifest.checkpoint
+        if self._verifier.hash_free_list(path, state.root) != manifest.free_list_hash:
+            raise Corruption("its list of free pages is damaged or outdated")
+        state.check_same_state(self._verifier.verify_without_keys(path, state.root, task, indexes))
 
     def _on_verified(self, outcome: StateIndexes | Corruption) -> None:
         """Records the outcome of verifying the closed database, for the next `open`. Damage is also reported."""
+        self.verification = None
         if isinstance(outcome, Corruption):
             self._verified, self._damage = False, outcome.message
             self._on_damage(self.data_path, outcome.message)
         else:
             self._verified, self._indexes = True, None if outcome.abandoned else outcome
+            self._suspects_damage = False
 
     # --- Snapshots ------------------------------------------------------------------------------------------------
 
@@ -633,7 +714,7 @@ class StateStore:
                 raise
             sync_directory(self._disk, self.directory)
             self._damage = ""
-            self._publish_now(manifest)
+            self._publish_now(self._with_free_list_hash(manifest))
             self._on_verified(snapshot.indexes)
 
     # --- Generations ----------------------------------------------------------------------------------------------

@@ -146,6 +146,8 @@ class TreeDatabase(PagedDatabase):
             for key, value in page.records.items()
         }
 
+    unchecked_records_of = records_of
+
     @staticmethod
     def compact_copy(file: DiskFile, root: bytes) -> bytes:
         contents, top = [b""], _read_commit(file, root)[0]

@@ -18,7 +18,7 @@ Rules of this file:
 `btree` has another layout of the file, whose sizes are those of LMDB.
 
 Caveat: reads never touch the file. Damage under a running replica shows only when the file is verified or copied,
-except for `PagedEngine.lose_write`.
+except for `PagedEngine.lose_write`. A leaf that is damaged when the database is opened is served as it is, as by LMDB.
 """
 
 import marshal
@@ -34,13 +34,14 @@ from zlib import crc32
 from raftcache.errors import Corruption, Unavailable
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.tables.state_indexes import StateIndexes
-from raftcache.statemachine.verification import require_intact
+from raftcache.statemachine.verification import require_intact, verify_without_keys
 from raftcache.storage.backup.stream import pack
 from raftcache.storage.fs.background import BackgroundRunner, BackgroundTask, Post
 from raftcache.storage.fs.disk import Disk, DiskFile
 from raftcache.storage.state.engine import ExportPiece, StateLost
 from raftcache.storage.state.manifest import DATA_FILE, Checkpoint
 from raftcache.storage.state.store import StateConfig, StateStore
+from raftcache.storage.state.verification_pass import VerificationPass
 from tests.framework.fakes.background import InlineBackground
 from tests.framework.fakes.disk import SimulatedFile
 from tests.framework.fakes.page_cache import CachedRecords, SimulatedPageCache
@@ -149,6 +150,21 @@ def read_extent(file: DiskFile, extent: Extent) -> bytes:
     return content
 
 
+def read_unchecked_leaf(file: DiskFile, extent: Extent) -> Leaf:
+    """Returns what the pages of a leaf hold. Of a damaged one, that is its records up to the first that makes no sense."""
+    content = file.pread(extent[1], extent[0] * PAGE_BYTES)
+    if crc32(content) == extent[2]:
+        return marshal.loads(content)  # type: ignore[no-any-return]
+    # `marshal` would allocate whatever a damaged size says.
+    parts, at = [], 1
+    while content[at : at + 1] == b"s" and (end := at + 5 + int.from_bytes(content[at + 1 : at + 5], "little")) < len(
+        content
+    ):
+        parts.append(content[at + 5 : end])
+        at = end
+    return {key: value for key, value in zip(parts[::2], parts[1::2], strict=False) if key}
+
+
 def encode(value: Any) -> bytes:
     """Returns the content of a leaf or a branch as bytes."""
     return marshal.dumps(value, _MARSHAL_VERSION)
@@ -166,22 +182,31 @@ class PagedVerifier:
         return self._quick
 
     def verify(
-        self,
-        path: str,
-        root: bytes | None,
-        task: BackgroundTask,
-        indexes: StateIndexes | None = None,
-        cache_bytes: int = 0,
+        self, path: str, root: bytes | None, task: BackgroundTask, progress: VerificationPass | None = None
     ) -> Checkpoint:
         task.check()
+        progress = progress or VerificationPass()
         try:
             root, records = read_commit(self._disk, path, root, self._database)
         except OSError as error:
             raise Unavailable(f"{path} could not be verified: {error}") from error
-        if indexes is not None:
-            indexes.begin(records)
-        require_intact(records, None if indexes is None else indexes.add)
+        require_intact(records, progress.add, start=progress.next_key, builds_indexes=progress.indexes is not None)
         return Checkpoint.of(records, format=FORMAT, root=root)
+
+    def verify_without_keys(self, path: str, root: bytes, task: BackgroundTask, indexes: StateIndexes) -> Checkpoint:
+        task.check()
+        if not self._disk.exists(path):
+            raise Corruption("the file is missing")
+        try:
+            with closing(self._disk.open(path)) as file:
+                records = MemoryRecords(self._database.unchecked_records_of(file, root))
+        except OSError as error:
+            raise Unavailable(f"{path} could not be verified: {error}") from error
+        verify_without_keys(records, indexes.add)
+        return Checkpoint.of(records, format=FORMAT, root=root)
+
+    def hash_free_list(self, path: str, root: bytes) -> str:
+        return "none"  # The engine finds its free pages by reading the branch.
 
 
 class PagedEngine:
@@ -399,6 +424,12 @@ class PagedDatabase:
         return contents
 
     @staticmethod
+    def unchecked_records_of(file: DiskFile, root: bytes) -> Leaf:
+        """Like `records_of`, but accepts damaged leaves."""
+        leaves = [read_unchecked_leaf(file, extent) for extent in extents_of(file, root)[1:]]
+        return {key: value for leaf in leaves for key, value in leaf.items()}
+
+    @staticmethod
     def compact_copy(file: DiskFile, root: bytes) -> bytes:
         """Returns a file that holds only the commit `root`. Raises: `Corruption`, `OSError`."""
         leaves = [read_extent(file, extent) for extent in extents_of(file, root)[1:]]
@@ -483,7 +514,7 @@ class PagedDatabase:
         """Reads the layout of the commit `root` into memory, and returns its extents and its records."""
         extents = extents_of(self.file, root)
         self._extents = dict(enumerate(extents, -1))
-        self._leaves = [marshal.loads(read_extent(self.file, extent)) for extent in extents[1:]]
+        self._leaves = [read_unchecked_leaf(self.file, extent) for extent in extents[1:]]
         self._leaf_of = {key: position for position, leaf in enumerate(self._leaves) for key in leaf}
         return extents, {key: value for leaf in self._leaves for key, value in leaf.items()}
 

@@ -7,8 +7,8 @@ written to the simulated disk, where a crash can lose, tear and reorder it.
 import os
 import shutil
 import tempfile
-from collections.abc import Callable
-from contextlib import closing
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 from raftcache.errors import Corruption
@@ -19,6 +19,7 @@ from raftcache.storage.lmdb.records import LmdbConfig
 from raftcache.storage.lmdb.state import LmdbEngine, SubprocessVerifier
 from raftcache.storage.state.manifest import DATA_FILE, Checkpoint
 from raftcache.storage.state.store import StateConfig, StateStore
+from raftcache.storage.state.verification_pass import VerificationPass
 from tests.framework.fakes.disk import PAGE_BYTES, SimulatedDisk
 
 StoreFactory = Callable[[str, SimulatedDisk, Post, BackgroundRunner], StateStore]
@@ -90,15 +91,23 @@ class _MirroredVerifier(SubprocessVerifier):
         self._scratch = scratch
 
     def verify(
-        self,
-        path: str,
-        root: bytes | None,
-        task: BackgroundTask,
-        indexes: StateIndexes | None = None,
-        cache_bytes: int = 0,
+        self, path: str, root: bytes | None, task: BackgroundTask, progress: VerificationPass | None = None
     ) -> Checkpoint:
+        with self._real_copy(path) as copy:
+            return super().verify(copy, root, task, progress)
+
+    def verify_without_keys(self, path: str, root: bytes, task: BackgroundTask, indexes: StateIndexes) -> Checkpoint:
+        with self._real_copy(path) as copy:
+            return super().verify_without_keys(copy, root, task, indexes)
+
+    def hash_free_list(self, path: str, root: bytes) -> str:
+        with self._real_copy(path) as copy:
+            return super().hash_free_list(copy, root)
+
+    @contextmanager
+    def _real_copy(self, path: str) -> Iterator[str]:
         if not self._disk.exists(path):
             raise Corruption("the file is missing")
         with tempfile.NamedTemporaryFile(dir=self._scratch) as copy:
             os.write(copy.fileno(), self._disk.content(path))
-            return super().verify(copy.name, root, task, indexes, cache_bytes)
+            yield copy.name

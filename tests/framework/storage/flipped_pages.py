@@ -28,13 +28,16 @@ OFFSETS = range(76)
 """The offsets of a page's header and its first record pointers, which no checksum covers."""
 
 
-def write(directory: Path) -> None:
+def write(directory: Path, *, stores_tree: bool) -> None:
     """Writes a state with `KEYS` in a random order."""
+    directory.mkdir()
     chance = random.Random(1)
     records = LmdbRecords(directory, LmdbConfig())
     shard = Shard(records=records)
     for key in chance.sample(KEYS, len(KEYS)):
         shard.one(Put(key, key * chance.randrange(1, 50)))
+    while stores_tree and not shard.machine.table.records.tree.is_stored:
+        shard.machine.table.records.tree.convert_some()
     shard.machine.flush()
     records.flush()
     records.close()
@@ -83,12 +86,12 @@ def outcome(records: LmdbRecords, file: Path, chance: random.Random) -> str:
 
 def main(first: int, last: int) -> None:
     with tempfile.TemporaryDirectory() as folder:
-        sound, damaged = Path(folder) / "sound", Path(folder) / "damaged"
-        sound.mkdir()
-        write(sound)
+        sound, damaged = [Path(folder, "tree in memory"), Path(folder, "stored tree")], Path(folder, "damaged")
+        write(sound[0], stores_tree=False)
+        write(sound[1], stores_tree=True)
         for number in range(first, last):
             damaged.mkdir()
-            shutil.copy(sound / DATA_FILE, damaged)
+            shutil.copy(sound[number % 2] / DATA_FILE, damaged)
             records = LmdbRecords(damaged, LmdbConfig())
             sys.stdout.write(f"{number} {outcome(records, damaged / DATA_FILE, random.Random(number))}\n")
             sys.stdout.flush()

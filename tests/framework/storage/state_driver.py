@@ -221,6 +221,16 @@ class Replica:
         """Receives another replica's `snapshot`, and makes it this replica's state."""
         self.adopt(self.store.install(finished(self.receive(snapshot)).meta))
 
+    def verify_checkpoint(self) -> RaftCacheError | None:
+        """Finishes a verification of the open database's checkpoint, and returns its outcome."""
+        self.store.request_verification()
+        return self.home.loop.result_of(self.store.continue_verification)
+
+    def convert(self) -> None:
+        """Stores the Merkle tree, as a node does at feature level 2."""
+        while not self.machine.table.records.tree.is_stored:
+            self.machine.table.records.tree.convert_some()
+
     def verify(self) -> None:
         """Checks the live records against their checksums and totals. Raises: `Corruption`."""
         self.machine.flush()

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from raftcache.errors import Corruption
+from raftcache.feature_level import BASE, NEWEST
 from raftcache.shard.rpc.messages import EVICTION_ORDER, USE_SKETCH
 from raftcache.statemachine.indexes.memtable import Memtable
 from raftcache.statemachine.machine import StateMachine
@@ -31,7 +32,9 @@ def filled(monkeypatch: pytest.MonkeyPatch, policy: str = "lru", **memory: bool)
     """Returns a cache whose first keys have been read, and a follower that has all keys in its checkpoint."""
     profile = EngineProfile(verifies_quickly=False, **memory)
     monkeypatch.setattr(cluster, "simulated_state_store", partial(simulated_state_store, profile=profile))
-    cache = Cache(InProcessCluster(3), policy, keys_max=100)
+    nodes = InProcessCluster(3, init=False)
+    nodes.init(1, feature_level=NEWEST if profile.has_spare_memory else BASE)  # A stored tree needs no memory.
+    cache = Cache(nodes, policy, keys_max=100)
     cache.nodes.tick(2)
     cache.put(KEYS, ttl_ms=3_600_000)
     cache.read(KEYS[:10])

@@ -30,7 +30,11 @@ class HeldVerifications:
     def release(self, nodes: InProcessCluster) -> None:
         """Runs the waiting verifications, and those that were queued behind them."""
         while self.waiting:
-            self._begin(*self.waiting.pop(0))
+            store, on_done, cache_bytes = self.waiting.pop(0)
+            if store.is_open:
+                on_done(None)  # A snapshot has overtaken it.
+            else:
+                self._begin(store, on_done, cache_bytes)
             nodes.run()
 
 

@@ -13,6 +13,7 @@ from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.scrub import STEP_BYTES
 from raftcache.storage.fs.disk import read_file, write_file_atomically
 from raftcache.storage.state.manifest import manifest_paths
+from raftcache.storage.state.verification_pass import CheckpointReplaced
 from tests.framework.nodes.cluster import InProcessCluster, InProcessNode, administer
 from tests.framework.nodes.replica_state import KEY, checkpoint, damage_checkpoint, machine_of, value
 from tests.framework.statemachine.shard import Shard
@@ -156,9 +157,9 @@ def test_verifier_that_cannot_run_is_reported_and_is_no_damage(monkeypatch: pyte
     nodes = InProcessCluster(1, scrub_bytes_per_second=5 * PASS_BYTES_MIN)
     node = nodes.lead()
     nodes.put(node, KEY)
-    monkeypatch.setattr(node.replica().state, "begin_verification", lambda done: done(Unavailable("no memory")))
-    passes(nodes, node, 2)
-    assert "state_verification_failed" in node.observer.names()
+    monkeypatch.setattr(node.replica().state, "continue_verification", lambda done: done(Unavailable("no memory")))
+    nodes.until(lambda: "state_verification_failed" in node.observer.names(), "the verification")
+    passes(nodes, node, 1)
     assert ([], b"v") == (findings(node), value(nodes, node))
 
 
@@ -169,12 +170,13 @@ def test_check_of_a_checkpoint_retains_nothing() -> None:
     nodes.put(node, KEY)
     state, outcomes = node.replica().state, list[RaftCacheError | None]()
     damage_checkpoint(node)
-    state.begin_verification(outcomes.append)
+    state.request_verification()
+    state.continue_verification(outcomes.append)
     machine_of(node).flush()
     state.checkpoint_now()
     assert 1 == len(state._live._database.retained_commits)
     nodes.run()
-    assert [Unavailable] == [type(outcome) for outcome in outcomes]
+    assert [CheckpointReplaced] == [type(outcome) for outcome in outcomes]
 
 
 @pytest.mark.slow

@@ -401,7 +401,7 @@ def test_a_voter_that_needs_a_snapshot_does_not_make_up_for_a_full_one() -> None
     nodes.until(lambda: bool(nodes.held_snapshots), "a snapshot to be on its way")
     nodes[3].disk_free = nodes[3].settings.storage.disk_free_bytes_min - 1
     nodes.tick(3 * POLL_EVERY_TICKS)
-    assert (False, -1) == (
+    assert (False, nodes[3].engine.space_guard.room_bytes(SHARD)) == (
         is_writable(nodes),
         leader.engine.leader_transfers.health_monitor.room_bytes(leader.replica()),
     )

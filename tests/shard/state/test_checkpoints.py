@@ -123,7 +123,7 @@ def test_retained_pages_make_a_checkpoint_due() -> None:
 def test_large_state_may_retain_an_eighth_of_its_size(begun: Begun, monkeypatch: pytest.MonkeyPatch) -> None:
     """The larger a state is, the more pages its checkpoint may retain before the next one is due."""
     monkeypatch.setattr(StateStore, "space", lambda self: (80_000_000, 0))
-    nodes = InProcessCluster(1, retained_bytes_min=1_000)
+    nodes = InProcessCluster(1, retained_bytes_min=10_000)
     node = nodes.lead()
     nodes.put(node, KEY)
     for retained, taken in ((7_000_000, False), (10_000_000, True)):

@@ -3,7 +3,7 @@
     retained pages      no page is written while a manifest that may survive a power cut names a commit that uses it
     checkpoint          a manifest names a whole, synced state, and no state is damaged unless a fault has done that
     log compaction      the log is compacted only up to a checkpoint that both durable copies of the manifest name
-    unverified state    a damaged commit is never opened
+    unverified state    a damaged commit is opened only if its Merkle tree is stored, and so protects its readers
     refused state       a refused database is never opened again
     retained bytes      only the checkpoint and background work retain commits, and an overdue checkpoint is taken
     checkpoint space    on a small disk, no commit runs out of space, and checkpoints continue while it is full
@@ -248,10 +248,23 @@ class CheckedEngine(PagedEngine):
         except StateLost as error:
             self._checker.fail("unverified state", error.message)
             raise
+        self._check_opened(f"{directory}/{DATA_FILE}", root, records)
         if _is_mid_entry(records):
             is_own = (parent_of(directory), root) in self._checker.mid_entry_commits
             self._node.world.checker.count(f"{'restarts' if is_own else 'snapshots'} inside an entry")
         return records
+
+    def _check_opened(self, path: str, root: bytes | None, records: Records) -> None:
+        if root is None or path not in self._node.disk.damaged:
+            return
+        try:
+            read_commit(self._node.disk.copy(), path, root, self.profile.database)
+        except Corruption as damage:
+            with suppress(Corruption):
+                if AppliedState.load(records).tree_root:
+                    self._node.world.checker.count("damaged states opened before their verification")
+                    return
+            self._checker.fail("unverified state", f"{path} was opened, although {damage.message}")
 
     def retain_commit(self) -> PagedRetainedCommit:
         database = self._require_open()

@@ -31,7 +31,7 @@ from raftcache.statemachine.split import SplitCopyBatch
 from raftcache.statemachine.tables.meta import ShardPhase
 from raftcache.statemachine.tables.namespaces import Namespace, QuotaShare
 from raftcache.statemachine.tables.state_indexes import StateIndexes
-from raftcache.statemachine.verification import verify
+from raftcache.statemachine.verification import require_intact, verify
 from tests.framework.statemachine.shard import TERM, Shard, commands_in, slot_for, token
 from tests.framework.statemachine.split import apply_command, copy_commands, split_machine
 
@@ -199,8 +199,7 @@ def test_the_verification_indexes_the_keys() -> None:
     """A state machine that starts from those indexes knows the keys of all segments."""
     shard, indexes = Shard(), StateIndexes()
     first = [write(shard, token(key), Put(b"k", bytes(2500), return_previous=True)) for key in range(1, 50)]
-    indexes.begin(shard.records)
-    assert verify(shard.records, indexes.add).ok
+    require_intact(shard.records, indexes.add, builds_indexes=True)
     shard.machine = StateMachine(shard.records, shard.limits, indexes)
     assert first == [write(shard, token(key)) for key in range(1, 50)]
 

@@ -8,6 +8,7 @@ from raftcache.errors import Corruption
 from raftcache.ids import Slot
 from raftcache.statemachine.indexes.split_copy_tracker import SplitCopyTracker
 from raftcache.statemachine.machine import StateMachine
+from raftcache.statemachine.merkle.tree import BUILT_LEAF_RECORDS
 from raftcache.statemachine.model.layout import DEFAULT_PREFIX
 from raftcache.statemachine.operations import (
     CompareAndSwap,
@@ -23,9 +24,9 @@ from raftcache.statemachine.operations import (
 )
 from raftcache.statemachine.split import SplitCopyBatch
 from raftcache.statemachine.tables.changes import ChangeKind
-from raftcache.statemachine.tables.state_indexes import STEP_RECORDS
 from tests.framework.fakes.records import MemoryRecords
 from tests.framework.statemachine.shard import Shard
+from tests.simulation.zoo import broken
 
 PREFIX = b"D\0\0\0\0"
 KEYS = [b"k%04d" % number for number in range(500)]
@@ -115,6 +116,14 @@ def test_a_scan_with_misplaced_keys_is_refused(met: list[int], method: str, monk
         shard.scan(Scan(b""))
 
 
+@pytest.mark.slow
+@pytest.mark.interpreted
+def test_broken_build_misses_a_hidden_key() -> None:
+    """A scan skips the key unless it is compared with the tree."""
+    with broken("scanned_keys_trusted"):
+        assert len(KEYS) - 1 == written(scans_find_it=False).scan(Scan(b"", count_only=True)).count
+
+
 def test_scans_elsewhere_and_other_misses_go_on() -> None:
     """Scans and lookups that do not touch the lost key still work."""
     shard = written(scans_find_it=False)
@@ -124,7 +133,7 @@ def test_scans_elsewhere_and_other_misses_go_on() -> None:
 
 def test_loaded_state_is_covered_at_once() -> None:
     """A key that is lost right after the load is noticed by its read, and one that was lost before by the count."""
-    shard, count = Shard(), STEP_RECORDS + 10
+    shard, count = Shard(), BUILT_LEAF_RECORDS + 10
     shard.run(*(Put(b"%06d" % number, b"") for number in range(count)))
     shard.reload()
     shard.records.delete(PREFIX + b"%06d" % (count - 5))

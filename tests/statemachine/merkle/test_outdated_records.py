@@ -9,13 +9,13 @@ from raftcache.errors import Corruption
 from raftcache.ids import Slot
 from raftcache.statemachine.indexes.split_copy_tracker import SplitCopyTracker
 from raftcache.statemachine.merkle.node import CHECKSUM_BYTES
+from raftcache.statemachine.merkle.tree import BUILT_LEAF_RECORDS
 from raftcache.statemachine.model.layout import DEFAULT_PREFIX
 from raftcache.statemachine.operations import Delete, Expire, Increment, Put, Scan, Touch
 from raftcache.statemachine.split import SplitCopyBatch
-from raftcache.statemachine.tables.state_indexes import STEP_RECORDS
 from tests.framework.statemachine.shard import TERM, Shard
 
-KEYS = [b"k%04d" % number for number in range(STEP_RECORDS + 10)]
+KEYS = [b"k%04d" % number for number in range(BUILT_LEAF_RECORDS + 10)]
 KEY = KEYS[-1]
 STORED = DEFAULT_PREFIX + KEY
 

@@ -10,11 +10,20 @@ from raftcache.errors import Corruption
 from raftcache.statemachine.indexes.memtable import Memtable
 from raftcache.statemachine.merkle import tree as tree_module
 from raftcache.statemachine.merkle import verified_records
-from raftcache.statemachine.merkle.node import Branch, Leaf, Node, entry_of, key_hash_of, node_key, split_entries
+from raftcache.statemachine.merkle.node import (
+    MerkleBranch,
+    MerkleLeaf,
+    MerkleNode,
+    entry_of,
+    key_hash_of,
+    node_key,
+    split_entries,
+)
 from raftcache.statemachine.merkle.node_cache import NodeCache
 from raftcache.statemachine.merkle.tree import LEAF_RECORDS_MAX, MerkleTree
 from raftcache.statemachine.model.layout import DEFAULT_PREFIX, KEYS_END, TABLE_DATA, TABLE_TREE, seal, table_end
 from tests.framework.fakes.records import MemoryRecords, empty_memtable
+from tests.simulation.zoo import broken
 
 TREE_END = table_end(TABLE_TREE)
 KEYS = [DEFAULT_PREFIX + b"%05d" % number for number in range(1000)]
@@ -66,12 +75,12 @@ def filled(records: MemoryRecords, keys: list[bytes] = KEYS) -> Memtable:
     return reopen(table)
 
 
-def check_node(table: Memtable, node: Node, lo: bytes, hi: bytes) -> list[bytes]:
+def check_node(table: Memtable, node: MerkleNode, lo: bytes, hi: bytes) -> list[bytes]:
     """Asserts that `node` lists exactly the stored records in `[lo, hi)`, and returns the record keys of its subtree."""
-    if isinstance(node, Leaf):
+    if isinstance(node, MerkleLeaf):
         assert sorted(entry_of(*item) for item in table.stored.scan(lo, hi)) == sorted(split_entries(node.entries))
         return [node_key(0, lo)]
-    assert isinstance(node, Branch)
+    assert isinstance(node, MerkleBranch)
     assert lo == node.starts[0]
     assert sorted({*node.starts, hi}) == [*node.starts, hi]
     names = [node_key(node.level, lo)]
@@ -225,6 +234,13 @@ def test_damaged_node_is_never_used(damage: str, level: int) -> None:
         records.put(KEYS[0], record_of(KEYS[0]))
     with pytest.raises(Corruption, match=r"Merkle tree|checksum"):
         reopen(table).get(KEYS[0])
+
+
+@pytest.mark.interpreted
+def test_broken_build_trusts_an_outdated_node() -> None:
+    """The test above fails if a node is not compared with the digest in its parent."""
+    with broken("outdated_node_trusted"), pytest.raises(pytest.fail.Exception, match="DID NOT RAISE"):
+        test_damaged_node_is_never_used("outdated", 0)
 
 
 def test_cache_stays_within_its_budget_and_keeps_what_is_used() -> None:

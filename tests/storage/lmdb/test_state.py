@@ -13,7 +13,8 @@ from pathlib import Path
 import pytest
 
 from raftcache.errors import Corruption, RaftCacheError, StorageFull, Unavailable
-from raftcache.statemachine.tables.state_indexes import STEP_RECORDS, StateIndexes
+from raftcache.statemachine.tables.state_indexes import StateIndexes
+from raftcache.statemachine.verification import PART_BYTES
 from raftcache.storage.backup.stream import pack
 from raftcache.storage.fs.child_process import CHANNEL_VARIABLE
 from raftcache.storage.fs.disk import OsDisk
@@ -159,7 +160,7 @@ def test_child_process_supplies_the_indexes_in_steps(home: Home) -> None:
     """They equal those that are read from the records, and the progress rises meanwhile."""
     replica = Replica(home).bootstrap()
     for step in range(4):
-        replica.put_many({b"\n\xff%d %d" % (step, key): bytes(3000) for key in range(STEP_RECORDS)})
+        replica.put_many({b"\n\xff%d %d" % (step, key): bytes(30_000) for key in range(PART_BYTES // 31_000 + 1)})
     replica.checkpoint()
     store, outcomes = replica.store, list[RaftCacheError | None]()
     store.close()
@@ -208,6 +209,7 @@ def test_verifier_ends_when_its_node_is_killed(tmp_path: Path) -> None:
         "raftcache.storage.lmdb.verify_checkpoint",
         str(tmp_path / "never written"),
         "00",
+        "",
         "0",
         "0",
     ]
@@ -230,7 +232,7 @@ def test_verifier_first_requests_the_whole_file_in_order(home: Home, monkeypatch
     with closing(CommitReader(path, None)) as reader:
         meta = reader.meta
     monkeypatch.setattr(os, "posix_fadvise", lambda _, *request: requests.append(request))
-    verify_checkpoint.verdict_on(path, meta.root, meta.page_count * meta.page_bytes)
+    verify_checkpoint.verdict_on(path, meta.root, lambda _: None, start=b"", cache_bytes=meta.file_bytes, indexed=False)
     step = REQUEST_BYTES
     expected = [(at, step, os.POSIX_FADV_WILLNEED) for at in range(0, meta.page_count * meta.page_bytes, step)]
     assert len(expected) > 5
@@ -250,7 +252,7 @@ def test_map_grows_with_the_state(home: Home) -> None:
             assert not replica.store.needs_to_grow()
             growths += 1
     assert (True, True) == (growths >= 3, file_bytes(replica) > 6 << 20)
-    assert home.loop.result_of(replica.store.begin_verification) is None
+    assert replica.verify_checkpoint() is None
 
 
 def test_full_map_loses_the_state_and_a_restart_enlarges_it(home: Home) -> None:
@@ -349,7 +351,7 @@ def test_checkpoint_survives_the_closing_of_its_idle_environment(
         monkeypatch.setattr(LmdbRetainedCommit, "attach", lambda retained, environment: None)
     rewrite(replica, 5)
 
-    assert retains_again == (home.loop.result_of(replica.store.begin_verification) is None)
+    assert retains_again == (replica.verify_checkpoint() is None)
 
 
 def test_damaged_free_list_is_found_while_the_database_is_open(home: Home) -> None:
@@ -357,8 +359,8 @@ def test_damaged_free_list_is_found_while_the_database_is_open(home: Home) -> No
     replica = Replica(home).bootstrap()
     rewrite(replica, 3)
     replica.checkpoint()
-    checks = (replica.store.begin_verification, replica.store.begin_live_verification)
-    assert [None, None] == [home.loop.result_of(check) for check in checks]
+    checks = (replica.verify_checkpoint, lambda: home.loop.result_of(replica.store.begin_live_verification))
+    assert [None, None] == [check() for check in checks]
     with open(replica.store.data_path, "r+b") as file:
         meta = MetaPage(read_root(file.fileno()))
         # A leaf is filled from its end, so it ends with the lowest page number of its first record.
@@ -367,7 +369,7 @@ def test_damaged_free_list_is_found_while_the_database_is_open(home: Home) -> No
         file.seek(-8, os.SEEK_CUR)
         file.write(struct.pack("=Q", number ^ 64))
 
-    assert [Corruption, Corruption] == [type(home.loop.result_of(check)) for check in checks]
+    assert [Corruption, Corruption] == [type(check()) for check in checks]
     assert replica.get(b"key0") is not None
 
 

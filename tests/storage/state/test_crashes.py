@@ -107,6 +107,9 @@ def life(create: StoreFactory) -> list[Moment]:
     run.attempt("bootstrap", first, replica.bootstrap)
     write(replica, 1)
     run.attempt("checkpoint", outcome_of(replica), checkpoint)
+    run.step = "conversion"
+    replica.convert()
+    write(replica, 1)
     run.attempt("second checkpoint", older := outcome_of(replica), checkpoint)
     snapshot = replica.compact_copy()
     run.attempt("blocking checkpoint", outcome_of(replica), replica.store.checkpoint_now)

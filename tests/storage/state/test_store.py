@@ -214,7 +214,7 @@ def test_damaged_checkpoint_is_not_sent(home: Home, replica: Replica) -> None:
     flip(home, replica.store.data_path, VALUE)
 
     assert isinstance(home.loop.result_of(replica.store.begin_compact_copy), Corruption)
-    assert isinstance(home.loop.result_of(replica.store.begin_verification), Corruption)
+    assert isinstance(replica.verify_checkpoint(), Corruption)
     with pytest.raises(Corruption):
         replica.snapshot()
 
@@ -363,17 +363,6 @@ def test_manifest_after_a_restart_is_newer_than_those_before_it(home: Home, repl
     write_file_atomically(home.disk, path, stale)
 
     assert 3 == replica.reopen()
-
-
-def test_verification_of_a_replaced_checkpoint_has_no_result(home: Home, replica: Replica) -> None:
-    """Its pages may have been reused while they were read, so the outcome is neither success nor damage."""
-    results: list[RaftCacheError | None] = []
-    replica.store.begin_verification(results.append)
-    rewrite(replica, 1)
-    replica.store.checkpoint_now()
-    home.loop.run_until(lambda: bool(results))
-
-    assert isinstance(results[0], Unavailable)
 
 
 def test_intact_copy_of_another_state_is_not_sent(home: Home, replica: Replica) -> None:

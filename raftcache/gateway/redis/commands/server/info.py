@@ -126,8 +126,7 @@ class InfoCommand:
             },
             "Memory": self._memory_section(client, counts) if "memory" in wanted else {},
             "Persistence": {
-                "loading": 0,
-                "async_loading": 0,
+                **_loading_fields(client),
                 "rdb_bgsave_in_progress": 0,
                 "aof_enabled": 1,
                 "aof_rewrite_in_progress": 0,
@@ -272,3 +271,28 @@ def _resident_bytes() -> int:
         return int(Path("/proc/self/statm").read_bytes().split()[1]) * mmap.PAGESIZE
     except OSError:
         return 0
+
+
+def _loading_fields(client: RedisClient) -> InfoFields:
+    """Returns the fields that say whether this node is still recovering, and how long that will take.
+
+    Clients such as ioredis send nothing while `loading` is 1. So it is set only while a shard waits for this node. Work
+    during which requests are served, by this node or by others, is reported as `async_loading`.
+    """
+    engine = client.env.node.engine
+    unfinished = [] if engine is None else engine.recovery_progress.current()
+    if engine is None or not unfinished:
+        return {"loading": 0, "async_loading": 0}
+    blocking = [
+        progress
+        for progress in unfinished
+        if progress.work.prevents_serving
+        and any(engine.registry.remote_leader(replica.shard) is None for replica in progress.replicas)
+    ]
+    shown = (blocking or unfinished)[0]
+    return {
+        "loading": int(bool(blocking)),
+        "async_loading": int(not blocking),
+        "loading_loaded_perc": f"{shown.percent:.2f}",
+        "loading_eta_seconds": shown.seconds_left or 1,  # Redis too reports 1 until it knows its rate.
+    }

@@ -6,7 +6,9 @@ import socket
 import subprocess
 import urllib.request
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 import pytest
 from redis import Redis
@@ -14,7 +16,10 @@ from redis import Redis
 from raftcache.config.settings import RedisSection
 from raftcache.gateway.redis.state.stats import ERROR_PREFIXES_MAX, RedisStats
 from raftcache.shard.activity import ActivityCounters
+from raftcache.storage.state.store import StateStore
+from tests.framework.fakes.state import EngineProfile, simulated_state_store
 from tests.framework.gateway.redis_servers import RedisServers, Wire, script
+from tests.framework.nodes import cluster
 from tests.framework.processes.cluster import running, wait_until
 from tests.framework.processes.ports import free_port
 
@@ -36,6 +41,30 @@ def test_info_counts_what_the_clients_of_this_node_did() -> None:
     assert ("2", "count=2") == (fields["total_error_replies"], fields["errorstat_ERR"])
     assert fields["cmdstat_mget"].startswith("calls=1,")
     assert 0 < int(fields["total_net_output_bytes"]) < len(wire.received)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("count", "field"), [(1, "loading"), (3, "async_loading")])
+def test_loading_is_set_only_while_no_other_node_serves(
+    monkeypatch: pytest.MonkeyPatch, count: int, field: str
+) -> None:
+    """Clients such as ioredis send nothing while it is set, although the node could forward their commands."""
+    profile = EngineProfile(verifies_quickly=False)
+    monkeypatch.setattr(cluster, "simulated_state_store", partial(simulated_state_store, profile=profile))
+    servers = RedisServers(count)
+    node, begin = servers.nodes[1], StateStore.begin_verification
+    held: list[tuple[Any, ...]] = []
+    with monkeypatch.context() as patch:
+        patch.setattr(StateStore, "begin_verification", lambda *arguments: held.append(arguments))
+        node.engine.lifecycle.rebuild(node.replica(), "a test")
+        servers.until(lambda: bool(held))
+    servers.nodes.tick(30)
+    wire = servers.connect(node)
+    fields = info(wire, "persistence")
+    assert [field] == [name for name in ("loading", "async_loading") if fields[name] == "1"]
+    assert ("0.00", "1") == (fields["loading_loaded_perc"], fields["loading_eta_seconds"])
+    begin(*held[0])
+    servers.until(lambda: "loading_loaded_perc" not in info(wire, "persistence"))
 
 
 @pytest.mark.slow

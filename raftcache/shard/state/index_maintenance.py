@@ -1,30 +1,37 @@
-"""Runs the background work on the expiry indexes of a node's replicas, leaders and followers alike.
+"""Runs the background work on the indexes of a node's replicas, leaders and followers alike.
 
-`statemachine/expiry_maintenance.py` describes that work. The node takes one step at a time, with I/O in between, round-
-robin over its replicas. Like applying, the steps stay within the memtables' memory and the allowance of
-`checkpoint_space`.
+There are two kinds of work, and neither changes the replicated state:
+
+- A Merkle tree that is still in memory is stored, once the feature level allows it. That happens after an upgrade from
+  0.5.0, and for each new shard, whose first state has no tree. It takes effect with the next checkpoint.
+- The expiry index is built, stored and trimmed, as `statemachine/expiry_maintenance.py` describes.
+
+The node takes one step at a time, with I/O in between, round-robin over its replicas. Like applying, the steps stay within
+the memtables' memory and the allowance of `checkpoint_space`. They wait while the disk has no room for what they store.
 """
 
 from typing import Final
 
 from raftcache.errors import NotCached
-from raftcache.feature_level import STORED_EXPIRY_INDEX
+from raftcache.feature_level import STORED_EXPIRY_INDEX, STORED_MERKLE_TREES
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
-from raftcache.shard.raft_groups.space_guard import SpaceGuard, margin_bytes
+from raftcache.shard.raft_groups.space_guard import SpaceGuard, is_disk_starved, margin_bytes, usable_bytes
 from raftcache.shard.replica.replica import Replica
-from raftcache.shard.state.checkpoint_space import CheckpointSpace
+from raftcache.shard.state.checkpoint_space import ROUND_BYTES, CheckpointSpace
 from raftcache.shard.state.checkpoints import Checkpointer
 from raftcache.shard.state.flusher import Flusher
 from raftcache.statemachine.machine import StateMachine
 
 STEPS_PER_TICK: Final = 32
-"""Limits the work to about a third of the event loop's time, in which a rebuild reads 80,000 keys a second."""
+"""Limits the work to about a third of the event loop's time. In that time, the node rebuilds the expiry index of 80,000
+keys a second, or stores the tree of a million.
+"""
 
 
-class ExpiryIndexer:
-    """Builds, converts and trims the expiry indexes of this node."""
+class IndexMaintainer:
+    """Stores the Merkle trees of this node's replicas, and maintains their expiry indexes."""
 
     def __init__(
         self,
@@ -58,7 +65,7 @@ class ExpiryIndexer:
             if (machine := replica.machine) is not None:
                 if may_store:
                     machine.expiry_maintenance.begin_storing()
-                if machine.expiry_maintenance.has_work(machine.clock_ms):
+                if self._must_store_tree(machine) or machine.expiry_maintenance.has_work(machine.clock_ms):
                     self._busy[replica] = None
         self._steps_left = STEPS_PER_TICK
         if not self._is_scheduled:
@@ -90,7 +97,32 @@ class ExpiryIndexer:
             self._env.prefetcher.wait_in_background(self._continue)
 
     def _step(self, replica: Replica, machine: StateMachine) -> bool:
-        """Is `ExpiryMaintenance.step`, unless the replica needs a checkpoint first. Raises also: `StateLost`."""
+        """Takes one step, and returns whether another can follow at once. Raises: `NotCached`, `Corruption`, `StateLost`."""
+        if self._must_store_tree(machine) and self._has_room_for_tree(replica):
+            self._store_tree_nodes(replica, machine)
+            return True
+        return self._step_expiry_index(replica, machine)
+
+    def _must_store_tree(self, machine: StateMachine) -> bool:
+        may_store = self._registry.metadata.feature_level >= STORED_MERKLE_TREES
+        return may_store and not machine.table.records.tree.is_stored
+
+    def _has_room_for_tree(self, replica: Replica) -> bool:
+        """Returns whether the next nodes fit outside the disk's reserve, or into free pages."""
+        has_space = usable_bytes(self._env) > 0 or replica.state.reusable_bytes() > 2 * ROUND_BYTES
+        return has_space and not is_disk_starved(self._env) and not self._space.is_used_up(replica)
+
+    def _store_tree_nodes(self, replica: Replica, machine: StateMachine) -> None:
+        tree = machine.table.records.tree
+        tree.convert_some()
+        replica.state.flush()
+        # A small state gains nothing from a checkpoint of its own, and a new cluster may have a thousand of them.
+        if tree.is_stored and not replica.state.is_small:
+            self._checkpointer.request(replica)
+            self._env.observer.event("state_converted", shard=replica.shard, keys=tree.record_count)
+
+    def _step_expiry_index(self, replica: Replica, machine: StateMachine) -> bool:
+        """Does `ExpiryMaintenance.step`, unless the replica needs a checkpoint first."""
         work, env = machine.expiry_maintenance, self._env
         if work.is_stored and work.is_large and self._space.is_used_up(replica):
             self._checkpointer.request(replica)

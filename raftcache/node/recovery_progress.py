@@ -1,0 +1,132 @@
+"""Tells operators what a node is still doing after its start or an upgrade, and how long that will take.
+
+Each kind of work is measured for the whole node, because its replicas take turns: the time that is left for one of them
+says little while others wait. The estimate assumes that the rate of the last half minute continues.
+"""
+
+from collections import deque
+from collections.abc import Iterator
+from dataclasses import dataclass
+from enum import Enum
+from typing import Final
+
+from raftcache.clock import NS_PER_SECOND
+from raftcache.feature_level import STORED_MERKLE_TREES
+from raftcache.shard.env import Env
+from raftcache.shard.raft_groups.registry import ReplicaRegistry
+from raftcache.shard.replica.replica import Replica
+
+RATE_SAMPLES: Final = 30
+"""The number of samples, one per second, from which the rate of a kind of work is computed."""
+
+
+class RecoveryWork(Enum):
+    """A kind of work. The value describes it for a number of replicas."""
+
+    VERIFICATION = "verifying the state of {} before serving from it"
+    REPLAY = "applying the log of {}"
+    BACKGROUND_VERIFICATION = "verifying the state of {} in the background"
+    TREE_CONVERSION = "storing the Merkle tree of {}"
+    EXPIRY_INDEX = "building the expiry index of {}"
+
+    @property
+    def prevents_serving(self) -> bool:
+        return self in (RecoveryWork.VERIFICATION, RecoveryWork.REPLAY)
+
+
+@dataclass(slots=True)
+class WorkProgress:
+    """How far a node has got with one kind of work."""
+
+    work: RecoveryWork
+    replicas: list[Replica]
+    """The replicas that have not finished it."""
+    percent: int
+    seconds_left: int | None
+    """The estimated time until all of them have, or None if there was no progress recently."""
+
+    def describe(self) -> str:
+        """Returns a phrase such as "applying the log of 2 replicas: 40 % done, about 5 s left"."""
+        subject = "1 replica" if len(self.replicas) == 1 else f"{len(self.replicas)} replicas"
+        left = "" if self.seconds_left is None else f", about {_format_seconds(self.seconds_left)} left"
+        return f"{self.work.value.format(subject)}: {self.percent} % done{left}"
+
+
+@dataclass(slots=True)
+class _History:
+    """The recent past of one kind of work, in its own units, such as keys or log entries."""
+
+    total: int
+    """The most work that the unfinished replicas had at one time."""
+    samples: deque[tuple[int, int]]
+    """The monotonic time and the remaining work at each of the last seconds."""
+
+
+class RecoveryProgress:
+    """Measures the unfinished work of this node's replicas. Call `sample` once a second."""
+
+    def __init__(self, env: Env, registry: ReplicaRegistry) -> None:
+        self._clock = env.clock
+        self._registry = registry
+        self._histories: dict[RecoveryWork, _History] = {}
+
+    def sample(self) -> None:
+        before, self._histories = self._histories, {}
+        for work, (_, remaining, total) in self._measure().items():
+            history = self._histories[work] = before.get(work) or _History(total, deque(maxlen=RATE_SAMPLES))
+            history.total = max(history.total, total)
+            if history.samples and remaining > history.samples[-1][1]:
+                history.samples.clear()  # Work that was added says nothing about the rate.
+            history.samples.append((self._clock.monotonic_ns(), remaining))
+
+    def current(self) -> list[WorkProgress]:
+        """Returns the progress of each kind of work that is unfinished, with that which prevents serving first."""
+        found = []
+        for work, (replicas, remaining, total) in self._measure().items():
+            seconds_left = None
+            if (history := self._histories.get(work)) is not None:
+                total, (since_ns, earlier) = max(total, history.total), history.samples[0]
+                if earlier > remaining:
+                    passed_ns = self._clock.monotonic_ns() - since_ns
+                    seconds_left = -(-remaining * passed_ns // ((earlier - remaining) * NS_PER_SECOND))
+            found.append(WorkProgress(work, replicas, min(99, 100 - 100 * remaining // total), seconds_left))
+        return found
+
+    def _measure(self) -> dict[RecoveryWork, tuple[list[Replica], int, int]]:
+        """Returns the replicas that have each kind of work, how much of it remains, and how much there is in all."""
+        found: dict[RecoveryWork, tuple[list[Replica], int, int]] = {}
+        for replica in self._registry.replicas.values():
+            for work, done, total in () if replica.stopped else self._work_of(replica):
+                replicas, remaining, all_work = found.get(work, ([], 0, 0))
+                replicas.append(replica)
+                found[work] = replicas, remaining + max(1, total - done), all_work + max(1, total)
+        return {work: found[work] for work in RecoveryWork if work in found}
+
+    def _work_of(self, replica: Replica) -> Iterator[tuple[RecoveryWork, int, int]]:
+        """Yields each unfinished kind of work, with the amount that is done and the total amount."""
+        state, machine = replica.state, replica.machine
+        verification = state.verification
+        verified = 0 if verification is None else verification.record_count
+        if replica.is_verifying:
+            yield RecoveryWork.VERIFICATION, verified, state.checkpoint_record_count
+        if machine is None or not state.is_open:
+            return
+        if replica.is_replaying and replica.staleness.caught_up_ns is None:
+            yield RecoveryWork.REPLAY, 0, replica.raft.commit - replica.raft.applied
+        if verification is not None and verification.follows_start:
+            yield RecoveryWork.BACKGROUND_VERIFICATION, verified, state.checkpoint_record_count
+        if state.is_small:
+            return  # The remaining work takes a moment, and every new shard has it.
+        tree = machine.table.records.tree
+        if not tree.is_stored and self._registry.metadata.feature_level >= STORED_MERKLE_TREES:
+            yield RecoveryWork.TREE_CONVERSION, tree.converted_records, tree.record_count
+        if (percent := machine.expiry_maintenance.percent) < 100:
+            yield (
+                RecoveryWork.EXPIRY_INDEX,
+                state.checkpoint_record_count * percent // 100,
+                state.checkpoint_record_count,
+            )
+
+
+def _format_seconds(seconds: int) -> str:
+    return f"{seconds} s" if seconds < 120 else f"{round(seconds / 60)} min"

@@ -1,0 +1,109 @@
+"""Verifies the checkpoints of running replicas in the background, one at a time.
+
+A replica with a stored Merkle tree serves before its keys are verified. The tree protects every read, but damage that no
+client reads would stay unnoticed while the other replicas might lose their copies too. So each start is followed by one
+pass at full speed, in a child process of low priority. The scrub repeats that pass later.
+
+A pass retains no commit, and therefore costs no disk space under any load (`storage/state/verification_pass.py`).
+"""
+
+from functools import partial
+from typing import Final
+
+from raftcache.clock import NS_PER_SECOND
+from raftcache.errors import Corruption, RaftCacheError, Unavailable
+from raftcache.shard.env import Env
+from raftcache.shard.raft_groups.registry import ReplicaRegistry
+from raftcache.shard.repair.state_repair import StateRepair
+from raftcache.shard.replica.replica import Replica
+from raftcache.storage.state.store import OnDone
+from raftcache.storage.state.verification_pass import CheckpointReplaced
+
+BEGIN_EVERY_TICKS: Final = 20
+"""How often (2 s) an idle verifier looks for work. A node that has just started thus serves its first requests before it
+starts a child process.
+"""
+RETRY_TICKS: Final = 100
+"""The pause (10 s) after a verification that could not run, for example for lack of memory."""
+
+
+class CheckpointVerifier:
+    """Finishes each `StateStore.verification` of this node's running replicas, and starts the repair of any damage."""
+
+    def __init__(self, env: Env, registry: ReplicaRegistry, repair: StateRepair) -> None:
+        self._env = env
+        self._registry = registry
+        self._repair = repair
+        self._is_running = self._is_closed = False
+        self._not_before = 0
+        """The tick before which no verification begins, because the last one has failed."""
+        self._last_replica = 0
+        """The replica that was verified last. The next one follows it, so that one that fails holds up no other."""
+        self._waiting: dict[Replica, OnDone] = {}
+
+    def verify(self, replica: Replica, on_done: OnDone) -> None:
+        """Verifies the replica's checkpoint when its turn comes, or joins the pass that is unfinished.
+
+        `on_done` receives None if it is intact, `Corruption` if it was damaged, and another error if the check could not
+        run. There must be only one call at a time for each replica.
+        """
+        replica.state.request_verification()
+        self._waiting[replica] = on_done
+        self._begin_next()
+
+    def tick(self) -> None:
+        if self._env.timers.is_due(BEGIN_EVERY_TICKS):
+            self._begin_next()
+
+    def close(self) -> None:
+        """Begins no further verification."""
+        self._is_closed = True
+
+    def _is_due(self, replica: Replica) -> bool:
+        return replica.state.verification is not None and self._registry.has_state(replica) and replica.state.is_open
+
+    def _begin_next(self) -> None:
+        if self._is_running or self._is_closed:
+            return
+        for replica in [each for each in self._waiting if not self._is_due(each)]:
+            self._waiting.pop(replica)(Unavailable(f"the state of shard {replica.shard} was closed or replaced"))
+        due = [each for each in self._registry.replicas.values() if self._is_due(each)]
+        if due and self._env.timers.now >= self._not_before:
+            replica = min(due, key=lambda each: (each.replica_id <= self._last_replica, each.replica_id))
+            self._is_running, self._last_replica = True, replica.replica_id
+            self._continue(replica, self._env.clock.monotonic_ns())
+
+    def _continue(self, replica: Replica, began_ns: int) -> None:
+        follows_start = replica.state.verification is not None and replica.state.verification.follows_start
+        replica.state.continue_verification(partial(self._on_stopped, replica, began_ns, follows_start))
+
+    def _on_stopped(self, replica: Replica, began_ns: int, follows_start: bool, error: RaftCacheError | None) -> None:
+        """Continues a pass whose checkpoint was replaced, or else reports its outcome."""
+        observer, is_running = self._env.observer, self._registry.has_state(replica) and not self._is_closed
+        if isinstance(error, CheckpointReplaced) and is_running and self._is_due(replica):
+            self._continue(replica, began_ns)
+            return
+        if isinstance(error, Corruption) and is_running:
+            observer.event("damage_found", shard=replica.shard, file=replica.state.data_path, reason=error.message)
+            self._repair.replace_checkpoint(replica, partial(self._on_repaired, replica, error))
+            return
+        if error is None and follows_start:
+            seconds = round((self._env.clock.monotonic_ns() - began_ns) / NS_PER_SECOND, 1)
+            observer.event("state_verified", shard=replica.shard, seconds=seconds)
+        elif error is not None and is_running and self._is_due(replica):
+            observer.event("state_verification_failed", shard=replica.shard, error=error.message)
+            self._not_before = self._env.timers.now + RETRY_TICKS
+        self._end(replica, error)
+
+    def _on_repaired(self, replica: Replica, damage: Corruption, error: RaftCacheError | None) -> None:
+        if error is not None and not isinstance(error, Corruption) and self._registry.has_state(replica):
+            # Nothing was repaired, so the damage must be found again.
+            replica.state.request_verification()
+            self._not_before = self._env.timers.now + RETRY_TICKS
+        self._end(replica, damage)
+
+    def _end(self, replica: Replica, outcome: RaftCacheError | None) -> None:
+        self._is_running = False
+        if (on_done := self._waiting.pop(replica, None)) is not None:
+            on_done(outcome)
+        self._env.scheduler.call_soon(self._begin_next)

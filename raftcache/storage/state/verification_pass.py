@@ -1,0 +1,43 @@
+"""The progress of one verification of a replica's state.
+
+Verifying a large state takes minutes, and a busy replica replaces its checkpoint every few seconds. Retaining one commit
+for the whole time could fill the disk, because no page could be reused meanwhile. So a pass retains nothing. When its
+checkpoint has been overwritten, it continues in the newest one, at the key that it had reached. That is sound because the
+Merkle tree lets each range of keys be checked without the others.
+"""
+
+from raftcache.errors import Unavailable
+from raftcache.statemachine.tables.state_indexes import StateIndexes, VerifiedPart
+
+
+class CheckpointReplaced(Unavailable):
+    """Ends a verification that has read pages which were reused after a newer checkpoint. It says nothing about damage."""
+
+
+class VerificationPass:
+    """One pass over all records of a state, in key order. Only the event loop may change it."""
+
+    def __init__(
+        self, indexes: StateIndexes | None = None, *, cache_bytes: int = 0, follows_start: bool = False
+    ) -> None:
+        self.follows_start = follows_start
+        """Whether the state was opened before this pass, and has not been verified since. If not, it is routine."""
+        self.indexes = indexes
+        """The indexes that the pass builds, if the state is about to be loaded."""
+        self.cache_bytes = cache_bytes
+        """A file of up to this size is first read into the page cache as a whole."""
+        self.next_key = b""
+        """All records before this record key have been found intact."""
+        self.record_count = 0
+        """The number of keys and pages of collections among those records."""
+        self.preloaded_percent = 0
+
+    def add(self, part: VerifiedPart) -> None:
+        """Notes that the next part of the state is intact."""
+        self.next_key = part.next_key
+        self.record_count += part.record_count
+        if self.indexes is not None:
+            self.indexes.add(part)
+
+    def on_preloaded(self, percent: int) -> None:
+        self.preloaded_percent = percent

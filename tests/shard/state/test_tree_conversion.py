@@ -1,0 +1,175 @@
+"""A node stores its Merkle trees once the feature level allows it, and from then on starts without reading its keys."""
+
+from functools import partial
+
+import pytest
+
+from raftcache.feature_level import BASE, NEWEST
+from raftcache.statemachine.merkle import tree
+from raftcache.statemachine.model.layout import DEFAULT_PREFIX, TABLE_TREE, table_end
+from raftcache.statemachine.operations import Delete, PutMany
+from raftcache.storage.state.store import StateLost, StateStore
+from tests.framework.fakes.state import EngineProfile, simulated_state_store
+from tests.framework.nodes import cluster
+from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, administer
+from tests.framework.nodes.replica_state import KEY, checkpoint, machine_of, value
+from tests.simulation.zoo import broken
+
+KEYS = [b"key%03d" % number for number in range(300)]
+
+
+@pytest.fixture(autouse=True)
+def large_states(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Makes every state count as too large to be verified on the event loop."""
+    profile = EngineProfile(verifies_quickly=False)
+    monkeypatch.setattr(cluster, "simulated_state_store", partial(simulated_state_store, profile=profile))
+
+
+def filled(level: int, count: int = 1) -> InProcessCluster:
+    """Returns a cluster whose nodes have `KEYS` and `KEY` in their checkpoints."""
+    nodes = InProcessCluster(count, init=False)
+    nodes.init(1, feature_level=level)
+    nodes.ask(nodes.lead(), PutMany([*KEYS, KEY], [*KEYS, b"v"]), shard=SHARD)
+    nodes.tick(12)
+    for node in nodes:
+        checkpoint(nodes, node)
+    return nodes
+
+
+def stored_nodes(node: InProcessNode) -> list[bytes]:
+    return machine_of(node).table.records.stored.keys(TABLE_TREE, table_end(TABLE_TREE), 9999)
+
+
+def restart(nodes: InProcessCluster, node: InProcessNode) -> bool:
+    """Cuts the power of `node` and starts it. Returns whether it has read all keys before it opened the shard."""
+    node.crash()
+    node.start()
+    nodes.until(lambda: node.replica().machine is not None, "the state")
+    return SHARD in [event["shard"] for event in node.observer.of("state_verifying")]
+
+
+def notices(node: InProcessNode) -> list[str]:
+    assert node.server is not None
+    return [text for text, code in node.server.status().findings.notices.items() if code == "recovering"]
+
+
+def test_tree_is_stored_only_after_the_level_is_raised() -> None:
+    """Until then 0.5.0 can open the file. Afterwards an idle replica takes a checkpoint, so that its next start is quick."""
+    nodes = filled(BASE)
+    assert ([], True) == (stored_nodes(nodes[1]), restart(nodes, nodes[1]))
+    nodes.lead()
+    administer(nodes, nodes[1].administration.raise_feature_level())
+    nodes.tick(30)
+    assert {"shard": SHARD, "keys": len(KEYS) + 1} in nodes[1].observer.of("state_converted")
+    assert not restart(nodes, nodes[1])
+    assert b"v" == value(nodes, nodes[1])
+
+
+def test_conversion_waits_for_disk_space() -> None:
+    """It must not use the reserve, which deletes need. Operators see that it is unfinished."""
+    nodes = filled(BASE)
+    node, free = nodes[1], nodes[1].disk_free
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(node.engine.index_maintainer, "_continue", lambda: None)
+        administer(nodes, node.administration.raise_feature_level())
+        node.disk_free = node.settings.storage.disk_free_bytes_min
+    nodes.tick(30)
+    assert [] == stored_nodes(node)
+    assert "it is storing the Merkle tree of 2 replicas: 0 % done" in notices(node)
+    node.disk_free = free
+    nodes.until(lambda: machine_of(node).table.records.tree.is_stored, "the conversion")
+
+
+@pytest.mark.interpreted
+def test_checkpoint_in_the_middle_of_a_conversion_is_a_state_without_a_tree(monkeypatch: pytest.MonkeyPatch) -> None:
+    """After a power cut the replica verifies everything, and converts again without leaving the first nodes behind."""
+    monkeypatch.setattr(tree, "CONVERTED_NODES", 1)
+    nodes = filled(BASE)
+    node = nodes[1]
+    monkeypatch.setattr(node.engine.index_maintainer, "_continue", lambda: None)
+    administer(nodes, node.administration.raise_feature_level())
+    for _ in range(2):
+        machine_of(node).table.records.tree.convert_some()
+    nodes.ask(node, Delete(KEYS[0]))
+    checkpoint(nodes, node)
+    abandoned = stored_nodes(node)[1]
+    assert restart(nodes, node)
+    nodes.tick(30)
+    assert abandoned not in stored_nodes(node)
+    assert not restart(nodes, node)
+    assert b"v" == value(nodes, node)
+
+
+def test_verification_follows_the_start_and_shows_its_progress(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The replica serves meanwhile, and the time that is left follows from the rate so far."""
+    nodes = filled(NEWEST)
+    node = nodes[1]
+    with monkeypatch.context() as patch:
+        held: list[tuple[StateStore, object]] = []
+        patch.setattr(StateStore, "continue_verification", lambda *call: held.append(call))
+        assert not restart(nodes, node)
+        assert b"v" == value(nodes, node)
+        nodes.until(lambda: bool(held), "the verification")
+    held[0][0].continue_verification(held[0][1])  # That of the catalog.
+    with monkeypatch.context() as patch:
+        patch.setattr(StateStore, "continue_verification", lambda *call: held.append(call))
+        nodes.tick(310)
+        for _ in range(30):
+            node.replica().state.verification.record_count += 5
+            nodes.tick(10)
+    assert ["it is verifying the state of 1 replica in the background: 50 % done, about 31 s left"] == notices(node)
+    held[1][0].continue_verification(held[1][1])
+    nodes.run()
+    assert ([], SHARD) == (notices(node), node.observer.of("state_verified")[-1]["shard"])
+
+
+def damage_record(node: InProcessNode) -> None:
+    """Flips a bit in the value of `KEYS[5]` wherever the node's file has it."""
+    path = node.replica().state.data_path
+    content, at = node.disk.content(path), 0
+    while (at := content.find(DEFAULT_PREFIX + KEYS[5], at) + 1) > 0:
+        node.disk.flip_bit(path, content.index(KEYS[5], at + len(DEFAULT_PREFIX)), 0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("finder", ["client", "verification"])
+def test_damage_in_an_unverified_state_is_repaired(finder: str) -> None:
+    """A client that reads the key first gets the right value. The replica then verifies everything, and loses its state
+    once instead of again and again.
+    """
+    nodes = filled(NEWEST, 3)
+    node = next(each for each in nodes if not each.leads())
+    damage_record(node)
+    assert not restart(nodes, node)
+    if finder == "client":
+        nodes.until(nodes.caught_up, "the replica to catch up")
+        assert "damage_found" not in node.observer.names()
+        asked = nodes.get(node, KEYS[5])
+        nodes.until(lambda: bool(asked.replies), "the read")
+        assert KEYS[5] == asked.result.entry.value
+    nodes.until(lambda: "snapshot_installed" in node.observer.names(), "the repair")
+    assert 1 == len(node.observer.of("state_verifying"))
+    assert KEYS[5] == nodes.get(node, KEYS[5]).result.entry.value
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+@pytest.mark.parametrize("bug", ["damaged_state_opened_again", "start_without_verification"])
+def test_broken_builds_never_repair_the_damage(bug: str) -> None:
+    """The test above fails without the verification after a start, or without the one after damage."""
+    with broken(bug), pytest.raises(AssertionError, match="the repair"):
+        test_damage_in_an_unverified_state_is_repaired("verification")
+
+
+@pytest.mark.parametrize("is_disk_full", [False, True])
+def test_failed_commit_causes_a_full_verification_unless_the_disk_is_full(is_disk_full: bool) -> None:
+    """A full disk explains the failure, and recovering from it should not take as long as the data is large."""
+    nodes = filled(NEWEST)
+    node = nodes[1]
+    node.observer.events.clear()
+    with pytest.MonkeyPatch.context() as patch:
+        if is_disk_full:
+            patch.setattr(node, "disk_free", 0)
+        node.engine.lifecycle.on_error(node.replica(), StateLost("the commit has failed"))
+    assert b"v" == value(nodes, node)
+    assert is_disk_full != ("state_verifying" in node.observer.names())
