@@ -288,11 +288,11 @@ class Memtable:
             self.active_bytes += ENTRY_OVERHEAD_BYTES + len(key)
             if replaced is None and key[0] == _DATA:
                 self._active_new.add(key)
+        self.active[key] = record
         if record is None:
             self._count_tombstone(key)
         else:
             self.active_bytes += len(record)
-        self.active[key] = record
 
     def _count_tombstone(self, key: bytes) -> None:
         self.removed += 1

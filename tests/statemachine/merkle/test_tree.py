@@ -258,6 +258,20 @@ def test_cache_stays_within_its_budget_and_keeps_what_is_used() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("is_stored", [False, True])
+@pytest.mark.parametrize(("step", "is_emptied"), [(1, True), (-1, True), (5, False), (-5, False)])
+def test_only_adjacent_deletions_empty_a_range(step: int, is_emptied: bool, is_stored: bool) -> None:
+    """The keys between scattered tombstones may be in the store or in the memtable."""
+    table, keys = empty_memtable(MemoryRecords()), [DEFAULT_PREFIX + b"%05d" % number for number in range(3000)]
+    for key in keys:
+        table.put(key, record_of(key))
+    if is_stored:
+        write_back(table)
+    for key in keys[::step][:600]:
+        table.delete(key)
+    assert is_emptied == table.has_emptied_range
+
+
 def test_random_keys_are_uniform_over_the_store_and_the_memtable() -> None:
     """Keys that are stored, overwritten, frozen or only buffered are all equally likely, and deleted ones never come."""
     table, keys = filled(MemoryRecords(), KEYS[:300]), KEYS[280:320]
