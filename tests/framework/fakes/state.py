@@ -32,6 +32,7 @@ from typing import Any
 from zlib import crc32
 
 from raftcache.errors import Corruption, Unavailable
+from raftcache.statemachine.model.layout import TABLE_EXPIRY, TABLE_TREE
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.tables.state_indexes import StateIndexes
 from raftcache.statemachine.verification import require_intact, verify_without_keys
@@ -51,7 +52,8 @@ FORMAT = "simulated pages"
 PAGE_BYTES = 512
 """The size of a page. It is one sector, which the disk writes whole or not at all."""
 LEAF_RECORDS = 8
-"""The most records in one leaf."""
+LEAF_BYTES = 16_000
+"""A leaf with this many records or bytes takes no more keys."""
 
 Extent = tuple[int, int, int]
 """The first page of a leaf or branch, the size of its content in bytes, and the CRC of that content."""
@@ -163,6 +165,11 @@ def read_unchecked_leaf(file: DiskFile, extent: Extent) -> Leaf:
         parts.append(content[at + 5 : end])
         at = end
     return {key: value for key, value in zip(parts[::2], parts[1::2], strict=False) if key}
+
+
+def _is_full(leaf: Leaf) -> bool:
+    """Returns whether a leaf takes no more keys. Each change copies it as a whole, which LMDB never does to large values."""
+    return len(leaf) >= LEAF_RECORDS or sum(map(len, leaf.values())) >= LEAF_BYTES
 
 
 def encode(value: Any) -> bytes:
@@ -405,6 +412,7 @@ class PagedDatabase:
         self._before_write = before_write
         self._leaves: list[Leaf] = []
         self._leaf_of: dict[bytes, int] = {}
+        self._open_leaf: dict[bool, int] = {}
         """The position in `_leaves` of the leaf that holds each key."""
         self._versions: dict[int, deque[bytes]] = {}
         """The last few contents that were written for each leaf, by its position."""
@@ -516,6 +524,7 @@ class PagedDatabase:
         self._extents = dict(enumerate(extents, -1))
         self._leaves = [read_unchecked_leaf(self.file, extent) for extent in extents[1:]]
         self._leaf_of = {key: position for position, leaf in enumerate(self._leaves) for key in leaf}
+        self._open_leaf = {}
         return extents, {key: value for leaf in self._leaves for key, value in leaf.items()}
 
     def _write_changes(self, keys: list[bytes]) -> Extent:
@@ -529,9 +538,13 @@ class PagedDatabase:
         """Brings the leaf of `key` up to date with the records in memory, and returns its position."""
         position, value = self._leaf_of.get(key), MemoryRecords.get(self.records, key)
         if position is None:
-            if not self._leaves or len(self._leaves[-1]) >= LEAF_RECORDS:
+            # As in LMDB, the often rewritten nodes of the indexes share no page with the keys.
+            is_index = key.startswith((TABLE_TREE, TABLE_EXPIRY))
+            position = self._open_leaf.get(is_index)
+            if position is None or _is_full(self._leaves[position]):
+                position = self._open_leaf[is_index] = len(self._leaves)
                 self._leaves.append({})
-            position = self._leaf_of[key] = len(self._leaves) - 1
+            self._leaf_of[key] = position
         if value is None:
             self._leaves[position].pop(key, None)
             del self._leaf_of[key]
