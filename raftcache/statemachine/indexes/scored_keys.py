@@ -118,16 +118,6 @@ class ScoredKeySet:
                     plain = unescape(item)
                     yield int.from_bytes(plain[:SCORE_BYTES], "big"), plain[SCORE_BYTES:]
 
-    def first(self, score_max: int, most: int) -> list[bytes]:
-        """Returns up to `most` keys whose score is at most `score_max`, lowest first."""
-        keys: list[bytes] = []
-        if score_max >= self.score_min():
-            for score, key in self.since(0):
-                if score > score_max or len(keys) >= most:
-                    break
-                keys.append(key)
-        return keys
-
     def _block_bytes_max(self) -> int:
         """Returns the size at which a block is split. One with less than a quarter of it is merged with a neighbour."""
         return SMALL_BLOCK_BYTES_MAX if self.count <= SMALL_SET_KEYS else BLOCK_BYTES_MAX

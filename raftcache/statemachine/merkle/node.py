@@ -161,10 +161,6 @@ def is_large_at(entries: bytes, offset: int) -> bool:
     return entries[offset + ENTRY_BYTES - 1] != 0
 
 
-def split_entries(entries: bytes) -> list[bytes]:
-    return [entries[at : at + ENTRY_BYTES] for at in range(0, len(entries), ENTRY_BYTES)]
-
-
 def has_keys(entries: bytes, keys: list[bytes]) -> bool:
     """Returns whether `entries` are those of exactly these `keys`. It compares the sums of each byte of their hashes."""
     hashes = b"".join(map(_digest, keys))

@@ -48,10 +48,11 @@ def test_order_of_many_blocks_is_that_of_a_sorted_set(seed: int) -> None:
             model.discard(pair)
         expected, score = sorted(model), rng.randrange(200, 300)
         assert (len(model), [pair for pair in expected if pair[0] >= score]) == (order.count, list(order.since(score)))
-        for through, most in ((300, 10_000), (score, rng.randrange(1_000)), (expected[0][0], 1), (199, 1)):
-            assert [key for at, key in expected if at <= through][:most] == order.first(through, most)
+        assert expected[0][0] == order.score_min()
+        for through in (300, score, expected[0][0], 199):
+            assert sum(at <= through for at, _ in expected) == order.count_through(through, 10_000)
     order.add(7, b"soonest")
-    assert [b"soonest"] == order.first(7, 9)
+    assert (7, (7, b"soonest")) == (order.score_min(), next(order.since(0)))
 
 
 @pytest.mark.slow
@@ -98,14 +99,6 @@ def test_a_key_with_a_ttl_and_an_eviction_policy_takes_little_memory() -> None:
         tracemalloc.stop()
     assert (count, count) == (order.count, policy.queues.count)
     assert full_bytes - empty_bytes < 100 * count
-
-
-def test_due_keys_stay_due_until_they_are_removed() -> None:
-    """Asking a `ScoredKeySet` twice for the keys up to a score gives the same keys."""
-    order = ScoredKeySet()
-    order.add(1, b"due")
-    order.add(9, b"later")
-    assert [[b"due"]] * 2 == [order.first(5, 9) for _ in range(2)]
 
 
 def test_the_garbage_collector_skips_the_lists_that_grow_with_the_keys() -> None:

@@ -11,13 +11,13 @@ from raftcache.statemachine.indexes.memtable import Memtable
 from raftcache.statemachine.merkle import tree as tree_module
 from raftcache.statemachine.merkle import verified_records
 from raftcache.statemachine.merkle.node import (
+    ENTRY_BYTES,
     MerkleBranch,
     MerkleLeaf,
     MerkleNode,
     entry_of,
     key_hash_of,
     node_key,
-    split_entries,
 )
 from raftcache.statemachine.merkle.node_cache import NodeCache
 from raftcache.statemachine.merkle.tree import LEAF_RECORDS_MAX, MerkleTree
@@ -78,7 +78,8 @@ def filled(records: MemoryRecords, keys: list[bytes] = KEYS) -> Memtable:
 def check_node(table: Memtable, node: MerkleNode, lo: bytes, hi: bytes) -> list[bytes]:
     """Asserts that `node` lists exactly the stored records in `[lo, hi)`, and returns the record keys of its subtree."""
     if isinstance(node, MerkleLeaf):
-        assert sorted(entry_of(*item) for item in table.stored.scan(lo, hi)) == sorted(split_entries(node.entries))
+        entries = [node.entries[at : at + ENTRY_BYTES] for at in range(0, len(node.entries), ENTRY_BYTES)]
+        assert sorted(entry_of(*item) for item in table.stored.scan(lo, hi)) == sorted(entries)
         return [node_key(0, lo)]
     assert isinstance(node, MerkleBranch)
     assert lo == node.starts[0]
