@@ -96,7 +96,7 @@ class CursorWindow:
             return
         self.keys.add(cursor, key)
         self._bytes += KEY_OVERHEAD_BYTES + len(key)
-        while self._bytes > self.bytes_max and (dropped := self.keys.pop_highest(above=self.lo)):
+        while self._bytes > self.bytes_max and (dropped := self.keys.pop_last_block(above=self.lo)):
             self.hi = min(self.hi, dropped[0][0])
             self._bytes -= sum([KEY_OVERHEAD_BYTES + len(each[1]) for each in dropped])
 

@@ -107,7 +107,7 @@ class NamespaceExpiries:
 
     def spill(self, kind: int, count: int) -> None:
         """Moves the latest `count` entries of a buffer into new segments."""
-        entries = self.queues[kind].buffer.pop_last(count)
+        entries = self.queues[kind].buffer.pop_last_items(count)
         begin = size = 0
         for position, entry in enumerate(entries):
             if size + len(entry) > SEGMENT_BYTES:

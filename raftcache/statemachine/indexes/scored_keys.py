@@ -45,7 +45,7 @@ class ScoredKeySet:
         return self._insert(_item(score, key), is_new)
 
     def add_item(self, item: bytes) -> None:
-        """Is `add` for an item that `pop_last` has returned."""
+        """Adds an item that `pop_last_items` has returned, unless the set has it already."""
         self._score_min = -1
         self._insert(item, False)
 
@@ -79,7 +79,7 @@ class ScoredKeySet:
         self._set_block(number, block)
         return True
 
-    def pop_last(self, count: int) -> list[bytes]:
+    def pop_last_items(self, count: int) -> list[bytes]:
         """Removes the last `count` items, which must exist, and returns them in ascending order."""
         items: list[bytes] = []
         while len(items) < count:
@@ -88,6 +88,17 @@ class ScoredKeySet:
         self._blocks.append(SEPARATOR.join([b"", *items[count:], b""]))
         self.count, self._score_min = self.count - count, -1
         return items[:count][::-1]
+
+    def pop_last_block(self, *, above: int) -> list[tuple[int, bytes]]:
+        """Removes the last block, and returns its `(score, key)` in ascending order. It does nothing if that is the only
+        block, or may hold a score that is not `above` the given one.
+        """
+        if not self._borders or self._borders[-1] < _item(above + 1, b""):
+            return []
+        self._borders.pop()
+        items = [unescape(item) for item in _sorted_items(self._blocks.pop())]
+        self.count, self._score_min = self.count - len(items), -1
+        return [(int.from_bytes(item[:SCORE_BYTES], "big"), item[SCORE_BYTES:]) for item in items]
 
     def score_min(self) -> int:
         """Returns the lowest score, or `NO_SCORE` if the set is empty."""
@@ -122,17 +133,6 @@ class ScoredKeySet:
         """Returns the size at which a block is split. One with less than a quarter of it is merged with a neighbour."""
         return SMALL_BLOCK_BYTES_MAX if self.count <= SMALL_SET_KEYS else BLOCK_BYTES_MAX
 
-    def pop_highest(self, *, above: int) -> list[tuple[int, bytes]]:
-        """Removes the last block, and returns its `(score, key)` in ascending order. It does nothing if that is the only
-        block, or may hold a score that is not `above` the given one.
-        """
-        if not self._borders or self._borders[-1] < _item(above + 1, b""):
-            return []
-        self._borders.pop()
-        items = [unescape(item) for item in _sorted_items(self._blocks.pop())]
-        self.count, self._score_min = self.count - len(items), -1
-        return [(int.from_bytes(item[:SCORE_BYTES], "big"), item[SCORE_BYTES:]) for item in items]
-
     def _set_block(self, number: int, block: bytes) -> None:
         """Replaces the block with this number by `block`, or by its two halves if it is too large."""
         if len(block) <= self._block_bytes_max() or block.count(SEPARATOR) < 3:
@@ -146,6 +146,7 @@ class ScoredKeySet:
 
 
 def score_of(item: bytes) -> int:
+    """Returns the score of an item that `ScoredKeySet.pop_last_items` has returned."""
     return int.from_bytes(unescape(item[: 2 * SCORE_BYTES])[:SCORE_BYTES], "big")
 
 
