@@ -51,7 +51,7 @@ from raftcache.server.node_files import DiskNodeFiles, is_replaceable
 from raftcache.server.peer_handler import NodePeerHandler
 from raftcache.server.quarantine_gc import QuarantineGc
 from raftcache.server.reclaim import truncate_to_checkpoints
-from raftcache.server.settings import engine_settings, fit_to_memory, node_cache_bytes, peer_settings, wal_config
+from raftcache.server.settings import engine_settings, fit_to_memory, merkle_cache_bytes, peer_settings, wal_config
 from raftcache.server.system import open_files, systemd
 from raftcache.server.system.bind import bind_listener
 from raftcache.server.system.crash_report import CrashReport
@@ -66,7 +66,7 @@ from raftcache.shard.env import Env
 from raftcache.shard.routing.hot_keys import KeySampler
 from raftcache.shard.rpc.declaration import BOOTSTRAP_RPCS
 from raftcache.shard.rpc.endpoint import RpcEndpoint
-from raftcache.statemachine.merkle.node_cache import NodeCache
+from raftcache.statemachine.merkle.node_cache import MerkleNodeCache
 from raftcache.storage.data_directory import DataDirectory
 from raftcache.storage.fs.disk import OsDisk
 from raftcache.storage.fs.page_cache import major_faults
@@ -312,7 +312,7 @@ class NodeProcess:
             scheduler=scheduler,
             prefetcher=prefetcher,
             open_state=open_state,
-            node_cache=NodeCache(node_cache_bytes(config)),
+            merkle_cache=MerkleNodeCache(merkle_cache_bytes(config)),
             disk_free=lambda: self._disk.free_bytes(data.path),
             cores=usable_cores(),
             cpu_ns=time.process_time_ns,

@@ -71,10 +71,10 @@ def wal_config(config: Config) -> WalConfig:
     return WalConfig(segment_bytes=config.storage.segment_bytes, cache_bytes_max=cache_bytes_max)
 
 
-def node_cache_bytes(config: Config) -> int:
+def merkle_cache_bytes(config: Config) -> int:
     """Returns the memory for cached nodes of Merkle trees. `config` must come from `fit_to_memory`.
 
-    A node that is missing costs a few microseconds, and no disk read while the page cache has it. So this stays small.
+    A miss costs a few microseconds, and no disk read while the page cache has the record. So this cache stays small.
     """
     return min(256 << 20, config.limits.memory_bytes_max // 16)
 

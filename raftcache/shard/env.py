@@ -21,7 +21,7 @@ from raftcache.shard.rpc.endpoint import RpcEndpoint
 from raftcache.shard.settings import EngineSettings
 from raftcache.shard.timers import Timers
 from raftcache.statemachine.indexes.cursor_windows import WindowBudget
-from raftcache.statemachine.merkle.node_cache import NodeCache
+from raftcache.statemachine.merkle.node_cache import MerkleNodeCache
 from raftcache.storage.boot_ids import BootHistory
 from raftcache.storage.fs.prefetch import Prefetcher
 from raftcache.storage.state.commit_stream import SnapshotReader
@@ -165,7 +165,7 @@ class Env:
     """Called at each tick with a shard that this node leads and its shard time, if fields of its hashes have expired."""
     window_budget: WindowBudget = field(default_factory=WindowBudget)
     """The memory with which all replicas list keys in slot order."""
-    node_cache: NodeCache = field(default_factory=NodeCache)
+    merkle_cache: MerkleNodeCache = field(default_factory=MerkleNodeCache)
     """The cache of nodes that the Merkle trees of all replicas share."""
     cores: int = 1
     """The number of CPU cores that this process may run on."""

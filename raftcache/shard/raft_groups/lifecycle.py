@@ -264,8 +264,8 @@ class ReplicaLifecycle:
             records, checkpoint = state.open(), state.newest()
             if checkpoint is None or (records is None and not state.is_verified):
                 return None
-            limits, node_cache = self._env.settings.limits, self._env.node_cache
-            machine = None if records is None else StateMachine(records, limits, state.take_indexes(), node_cache)
+            limits, merkle_cache = self._env.settings.limits, self._env.merkle_cache
+            machine = None if records is None else StateMachine(records, limits, state.take_indexes(), merkle_cache)
         except Corruption as damage:
             self._observer.event("state_lost", shard=shard, replica=replica_id, reason=str(damage))
             state.close()

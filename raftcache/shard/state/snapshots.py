@@ -118,7 +118,7 @@ class SnapshotTransfers:
         if records is None:
             self._lifecycle.restart(replica, "it builds the indexes of its snapshot")
             return
-        machine = StateMachine(records, self._env.settings.limits, replica.state.take_indexes(), self._env.node_cache)
+        machine = StateMachine(records, self._env.settings.limits, replica.state.take_indexes(), self._env.merkle_cache)
         assert machine.applied_index == snapshot.index, (
             f"snapshot {snapshot.index} holds the state at {machine.applied_index}"
         )

@@ -7,7 +7,7 @@ from typing import Final
 
 from raftcache.errors import Corruption
 from raftcache.statemachine.merkle.node import entry_of, find_entry, has_keys
-from raftcache.statemachine.merkle.node_cache import NodeCache
+from raftcache.statemachine.merkle.node_cache import MerkleNodeCache
 from raftcache.statemachine.merkle.tree import BUILT_LEAF_RECORDS, LEAF_RECORDS_MAX, MerkleTree
 from raftcache.statemachine.merkle.verified_records import separator_of
 from raftcache.statemachine.model.layout import KEYS_END, TABLE_DATA, damaged_record_error
@@ -51,7 +51,7 @@ class LeafChecker:
 
     def __init__(self, records: Records, root: bytes, start: bytes) -> None:
         start = max(start, TABLE_DATA)
-        self._tree = MerkleTree.open(records, NodeCache(CHECK_CACHE_BYTES), root)
+        self._tree = MerkleTree.open(records, MerkleNodeCache(CHECK_CACHE_BYTES), root)
         self._leaf = self._tree.locate(start)
         self._keys = records.keys(self._leaf.lo, start, LEAF_RECORDS_MAX + 1)
         """The keys of the current leaf that have passed."""

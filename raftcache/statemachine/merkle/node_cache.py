@@ -14,7 +14,7 @@ DEFAULT_CACHE_BYTES: Final = 32 << 20
 """The default budget, which always holds the nodes of 1.4 million keys."""
 
 
-class NodeCache:
+class MerkleNodeCache:
     """Holds recently used nodes in at most `bytes_max` of memory. A cached node must not be changed."""
 
     def __init__(self, bytes_max: int = DEFAULT_CACHE_BYTES) -> None:

@@ -23,7 +23,7 @@ from raftcache.statemachine.merkle.node import (
     encode_node,
     node_key,
 )
-from raftcache.statemachine.merkle.node_cache import NodeCache
+from raftcache.statemachine.merkle.node_cache import MerkleNodeCache
 from raftcache.statemachine.model.layout import HASH_BYTES, KEYS_END, TABLE_DATA, TABLE_TREE, table_end
 from raftcache.statemachine.model.records import RecordAccess, Records, require_cached
 
@@ -60,7 +60,7 @@ class MerkleTree:
     Each method that loads a node raises `Corruption` if that node is missing, damaged or outdated.
     """
 
-    def __init__(self, store: Records, cache: NodeCache, root: MerkleBranch, root_digest: bytes) -> None:
+    def __init__(self, store: Records, cache: MerkleNodeCache, root: MerkleBranch, root_digest: bytes) -> None:
         """Use `build` or `open`."""
         self._store = store
         self._cache = cache
@@ -72,7 +72,7 @@ class MerkleTree:
         """Nodes are stored only if their range ends at or before this key. A conversion moves it to `KEYS_END`."""
 
     @staticmethod
-    def build(store: Records, cache: NodeCache, starts: list[bytes], leaves: list[MerkleLeaf]) -> "MerkleTree":
+    def build(store: Records, cache: MerkleNodeCache, starts: list[bytes], leaves: list[MerkleLeaf]) -> "MerkleTree":
         """Returns a tree in memory with these `leaves`, whose ranges begin at `starts`. Both may be empty."""
         starts = starts or [TABLE_DATA]
         nodes: list[MerkleNode] = [*leaves] or [MerkleLeaf(b"")]
@@ -88,7 +88,7 @@ class MerkleTree:
             level, starts, nodes = level + 1, starts[::size], [*branches]
 
     @staticmethod
-    def open(store: Records, cache: NodeCache, root: bytes) -> "MerkleTree":
+    def open(store: Records, cache: MerkleNodeCache, root: bytes) -> "MerkleTree":
         """Returns the stored tree with this `root`. It reads one record. Raises: `Corruption`, `UnsupportedVersion`."""
         level, digest = root[0], root[1:]
         key = node_key(level, TABLE_DATA)
@@ -197,7 +197,7 @@ class MerkleTree:
 
     def request_change(self, key: bytes) -> bool:
         """Requests the pages of the stored nodes that a change of `key` replaces, and returns whether they are cached.
-        LMDB has to copy such a page even if its node is in the `NodeCache`.
+        LMDB has to copy such a page even if its node is in the `MerkleNodeCache`.
         """
         node: MerkleNode = self._root
         is_cached = True

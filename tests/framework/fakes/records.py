@@ -7,14 +7,14 @@ from bisect import bisect_left
 from collections.abc import Iterator
 
 from raftcache.statemachine.indexes.memtable import Memtable
-from raftcache.statemachine.merkle.node_cache import NodeCache
+from raftcache.statemachine.merkle.node_cache import MerkleNodeCache
 from raftcache.statemachine.merkle.tree import MerkleTree
 from raftcache.statemachine.model.records import RecordAccess, Records
 
 
-def empty_memtable(records: Records, cache: NodeCache | None = None) -> Memtable:
+def empty_memtable(records: Records, cache: MerkleNodeCache | None = None) -> Memtable:
     """Returns a memtable in front of `records`, which must have no keys in the data table."""
-    return Memtable(records, MerkleTree.build(records, cache or NodeCache(), [], []))
+    return Memtable(records, MerkleTree.build(records, cache or MerkleNodeCache(), [], []))
 
 
 class MemoryRecords:

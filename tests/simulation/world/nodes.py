@@ -26,7 +26,7 @@ from raftcache.server.node_files import DiskNodeFiles
 from raftcache.shard.env import Env
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.rpc.endpoint import RpcEndpoint
-from raftcache.statemachine.merkle.node_cache import NodeCache
+from raftcache.statemachine.merkle.node_cache import MerkleNodeCache
 from raftcache.storage.data_directory import DataDirectory
 from raftcache.storage.fs.background import do_nothing
 from raftcache.storage.state.store import StateStore
@@ -235,7 +235,7 @@ class SimulatedNode:
             fatal=self.fatal,
             observer=observer,
             # The trees of a simulation are tiny. Without a cache, their nodes are still read from the store.
-            node_cache=NodeCache(0) if world.plan.seed % 2 else NodeCache(),
+            merkle_cache=MerkleNodeCache(0) if world.plan.seed % 2 else MerkleNodeCache(),
         )
         entry = NodeMetadata(
             self.node, f"n{self.node}", address, address, address, **world.plan.site_of(self.node)._asdict()

@@ -19,7 +19,7 @@ from raftcache.statemachine.merkle.node import (
     key_hash_of,
     node_key,
 )
-from raftcache.statemachine.merkle.node_cache import NodeCache
+from raftcache.statemachine.merkle.node_cache import MerkleNodeCache
 from raftcache.statemachine.merkle.tree import LEAF_RECORDS_MAX, MerkleTree
 from raftcache.statemachine.model.layout import DEFAULT_PREFIX, KEYS_END, TABLE_DATA, TABLE_TREE, seal, table_end
 from tests.framework.fakes.records import MemoryRecords, empty_memtable
@@ -62,7 +62,7 @@ def convert(table: Memtable) -> None:
 
 
 def reopen(table: Memtable, cache_bytes: int = 1 << 20) -> Memtable:
-    return Memtable(table.stored, MerkleTree.open(table.stored, NodeCache(cache_bytes), table.tree.root))
+    return Memtable(table.stored, MerkleTree.open(table.stored, MerkleNodeCache(cache_bytes), table.tree.root))
 
 
 def filled(records: MemoryRecords, keys: list[bytes] = KEYS) -> Memtable:
@@ -116,7 +116,7 @@ def small_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_tree_agrees_with_a_dict_while_it_grows_converts_and_shrinks(seed: int) -> None:
     """Reads give no wrong answer and no false alarm, with a cache of a few nodes and writes that are half stored."""
     draw, now, levels = random.Random(seed), dict[bytes, bytes](), set[int]()
-    table = empty_memtable(MemoryRecords(), NodeCache(2000))
+    table = empty_memtable(MemoryRecords(), MerkleNodeCache(2000))
     for step in range(3000):
         key = draw.choice(KEYS[:400])
         if draw.random() < (0.8 if step < 1400 else 0.03):
