@@ -21,7 +21,9 @@ from raftcache.shard.rpc.endpoint import RpcEndpoint
 from raftcache.shard.settings import EngineSettings
 from raftcache.shard.timers import Timers
 from raftcache.statemachine.indexes.cursor_windows import WindowBudget
+from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.merkle.node_cache import MerkleNodeCache
+from raftcache.statemachine.model.records import Records
 from raftcache.storage.boot_ids import BootHistory
 from raftcache.storage.fs.prefetch import Prefetcher
 from raftcache.storage.state.commit_stream import SnapshotReader
@@ -172,3 +174,9 @@ class Env:
     tracer: Tracer = NO_TRACER
     realm: str = ""
     """The name that keeps a copy of a cluster apart from the original (`ids.cluster_id_in_realm`)."""
+
+    def load_machine(self, state: StateStore, records: Records) -> StateMachine:
+        """Loads the state machine from the `records` that `state` has just opened or installed. It shares this node's
+        caches with the other replicas. Raises: `Corruption`, `UnsupportedVersion`.
+        """
+        return StateMachine(records, self.settings.limits, state.take_indexes(), self.merkle_cache, self.window_budget)

@@ -264,8 +264,7 @@ class ReplicaLifecycle:
             records, checkpoint = state.open(), state.newest()
             if checkpoint is None or (records is None and not state.is_verified):
                 return None
-            limits, merkle_cache = self._env.settings.limits, self._env.merkle_cache
-            machine = None if records is None else StateMachine(records, limits, state.take_indexes(), merkle_cache)
+            machine = None if records is None else self._env.load_machine(state, records)
         except Corruption as damage:
             self._observer.event("state_lost", shard=shard, replica=replica_id, reason=str(damage))
             state.close()

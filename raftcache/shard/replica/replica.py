@@ -87,9 +87,6 @@ class Replica:
         the replica has just joined its group or has lost its state.
         """
         self._pending = pending
-        self._window_budget = env.window_budget
-        if machine is not None:
-            machine.table.window_budget = env.window_budget
 
         self.stopped = ""
         """Why the replica has stopped, or "" while it runs. It never runs again: a rebuild makes a new `Replica`."""
@@ -488,7 +485,6 @@ class Replica:
         if self.machine is not None:
             self.machine.table.free_indexes()
         self.machine = machine
-        machine.table.window_budget = self._window_budget
         self.unapplied.clear()
         self.unapplied_bytes = self._entry_work_bytes = self.checkpoint_log_bytes = 0
 

@@ -24,7 +24,6 @@ from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.state.snapshot_space import SnapshotSpace
 from raftcache.shard.state.write_pacer import WritePacer
-from raftcache.statemachine.machine import StateMachine
 from raftcache.storage.state.commit_stream import SnapshotReader
 from raftcache.storage.state.incoming_snapshot import IncomingSnapshotFile
 from raftcache.storage.state.manifest import SyncFailed
@@ -118,7 +117,7 @@ class SnapshotTransfers:
         if records is None:
             self._lifecycle.restart(replica, "it builds the indexes of its snapshot")
             return
-        machine = StateMachine(records, self._env.settings.limits, replica.state.take_indexes(), self._env.merkle_cache)
+        machine = self._env.load_machine(replica.state, records)
         assert machine.applied_index == snapshot.index, (
             f"snapshot {snapshot.index} holds the state at {machine.applied_index}"
         )

@@ -150,6 +150,7 @@ class KeyTable:
         revision: Revision,
         usage: dict[int, NamespaceUsage],
         indexes: StateIndexes,
+        window_budget: WindowBudget,
     ) -> None:
         self.records = records
         self.hashes = hashes
@@ -182,8 +183,7 @@ class KeyTable:
         """The local hits in each namespace with an `EvictionPolicy`, until the node sends them to the other replicas."""
         self.cursor_windows: list[CursorWindow] = []
         """The windows of the clients that are scanning in slot order. `window_budget` adds and removes them."""
-        self.window_budget = WindowBudget()
-        """The replica replaces this by the one budget of its node."""
+        self.window_budget = window_budget
         self.clock_ms = 0
         """The shard time in milliseconds, as of the last applied entry."""
         self.time_of_day_ms = 0
