@@ -32,7 +32,7 @@ from raftcache.gateway.redis.commands.collections.hashes.expirer import FieldExp
 from raftcache.gateway.redis.commands.collections.sorted_sets import algebra, members, pops, ranges
 from raftcache.gateway.redis.commands.collections.streams import entries, groups, pending, reads
 from raftcache.gateway.redis.commands.collections.streams import info as stream_info
-from raftcache.gateway.redis.commands.listing import keys as key_listing
+from raftcache.gateway.redis.commands.listing import keys as listing_keys
 from raftcache.gateway.redis.commands.listing.scan import scan_command
 from raftcache.gateway.redis.commands.scripting.bridge import ScriptContext
 from raftcache.gateway.redis.commands.scripting.functions import FunctionCommands
@@ -133,7 +133,7 @@ class RedisServer:
             *stream_info.COMMANDS,
             *databases.COMMANDS,
             scan_command(self.services.scan_cursors),
-            *key_listing.COMMANDS,
+            *listing_keys.COMMANDS,
             *transactions.COMMANDS,
             *self._scripting_commands(),
             *auth.COMMANDS,

@@ -91,14 +91,14 @@ def run_keys(view: SlotView, glob: bytes) -> object:
 
 def run_dbsize(view: SlotView) -> object:
     """Runs DBSIZE on `view`, and returns the number of keys that the user may read."""
-    listing = KeyMatcher(view, "dbsize", GlobPattern(b"*"))
-    return view.key_count() if listing.readable.everything else len(listing.existing(view))
+    matcher = KeyMatcher(view, "dbsize", GlobPattern(b"*"))
+    return view.key_count() if matcher.readable.everything else len(matcher.existing(view))
 
 
 def run_random_key(view: SlotView) -> object:
     """Runs RANDOMKEY on `view`. It returns a key that the commands have created only if there is no other."""
-    listing = KeyMatcher(view, "randomkey", GlobPattern(b"*"))
-    for lo, hi in view.random.sample(listing.ranges, len(listing.ranges)):
+    matcher = KeyMatcher(view, "randomkey", GlobPattern(b"*"))
+    for lo, hi in view.random.sample(matcher.ranges, len(matcher.ranges)):
         for start in (view.random_start(lo, hi), b""):
             scan, more = (
                 Scan(lo, hi, RANDOM_PAGE_KEYS, keys_only=True, namespace=view.call.namespace, start=start),
@@ -111,13 +111,13 @@ def run_random_key(view: SlotView) -> object:
                     if view.find(entry.key) is not None:
                         return entry.key
                 more, scan.start = page.more, page.next_key
-    created = [key for key in paced(listing.newly_created(view)) if view.find(key) is not None]
+    created = [key for key in paced(matcher.newly_created(view)) if view.find(key) is not None]
     return view.random.choice(created) if created else None
 
 
 def delete_all_keys(view: SlotView) -> None:
     """Deletes each key of the database, also those that the user may not read."""
-    listing = KeyMatcher(view, "flushdb", GlobPattern(b"*"))
-    listing.readable, listing.ranges = PrefixSet([b""]), [(b"", None)]
-    for key in paced(listing.existing(view)):
+    matcher = KeyMatcher(view, "flushdb", GlobPattern(b"*"))
+    matcher.readable, matcher.ranges = PrefixSet([b""]), [(b"", None)]
+    for key in paced(matcher.existing(view)):
         view.delete(key)

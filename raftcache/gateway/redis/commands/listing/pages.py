@@ -10,9 +10,7 @@ from raftcache.errors import BatchTooLarge
 from raftcache.gateway.fanout import Rounds, result_as
 from raftcache.gateway.redis.commands.arguments import NOVALUES_ERROR
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.dispatch.multi_shard import (
-    shards_served,
-)
+from raftcache.gateway.redis.dispatch.multi_shard import shards_served
 from raftcache.gateway.redis.execution.limits import command_memory
 from raftcache.gateway.redis.execution.syntax import ArgumentReader
 from raftcache.gateway.redis.protocol.patterns import GlobPattern, check_pattern

@@ -195,15 +195,15 @@ def _covers(position: ScanPosition, key: bytes) -> bool:
 class _ScriptScan:
     """Finds the pages of a call's consecutive SCANs with one pattern. They include the keys that the batch has created."""
 
-    def __init__(self, listing: KeyMatcher) -> None:
-        self.listing = listing
-        self._ranges = _key_ranges(listing.readable, listing.pattern)
+    def __init__(self, matcher: KeyMatcher) -> None:
+        self.matcher = matcher
+        self._ranges = _key_ranges(matcher.readable, matcher.pattern)
         self._created: list[tuple[bytes, bytes]] = []
         """The stored key and the key of each match that the batch has created, in order."""
 
     def page(self, view: SlotView, position: ScanPosition) -> tuple[ScanPosition, list[bytes]]:
         """Returns the next position, and up to `PAGE_KEYS_MAX` matches from `position` on. Some may have been deleted."""
-        for key in paced(self.listing.newly_created(view)):
+        for key in paced(self.matcher.newly_created(view)):
             at = bisect_left(self._created, item := (stored_key(key), key))
             if self._created[at : at + 1] != [item]:
                 self._created.insert(at, item)
@@ -223,7 +223,7 @@ class _ScriptScan:
             return [], b""
         page = view.list_keys(scan)
         assert isinstance(page, ScanResult), type(page)
-        matches = {stored_key(key): key for key in self.listing.matches(view, [each.key for each in page.entries])}
+        matches = {stored_key(key): key for key in self.matcher.matches(view, [each.key for each in page.entries])}
         first = bisect_left(self._created, (start, b""))
         created = self._created[first : first + most + 1]
         ends = [page.next_key if page.more else _start_after(self._ranges, scan)]
@@ -237,15 +237,15 @@ def _scan_in_script(cursors: ScanCursors, view: SlotView, cursor: int, reader: A
     Raises: `Unavailable` if another node has the cursor's position, which is here when the call is retried.
     """
     options, scan = parse_scan(reader), view.last_scan
-    listing, position = KeyMatcher(view, "scan", options.pattern), cursors.position(view.call.user, cursor)
+    matcher, position = KeyMatcher(view, "scan", options.pattern), cursors.position(view.call.user, cursor)
     if cursors.in_key_order():
-        if not isinstance(scan, _ScriptScan) or scan.listing.pattern.glob != options.pattern.glob:
-            scan = view.last_scan = _ScriptScan(listing)
+        if not isinstance(scan, _ScriptScan) or scan.matcher.pattern.glob != options.pattern.glob:
+            scan = view.last_scan = _ScriptScan(matcher)
         position, matches = scan.page(view, position)
         # A negative id cannot be mistaken for that of a connection to this node.
         cursor = cursors.table.issue(view.call.user, ~view.call.sender, position) if position.slots else 0
     else:
-        cursor, matches = slot_order.page_in_script(view, listing, position.cursor_min)
+        cursor, matches = slot_order.page_in_script(view, matcher, position.cursor_min)
     keys: list[object] = [
         key for key in paced(matches) if (item := view.find(key)) is not None and options.wants(item.value_type)
     ]

@@ -148,12 +148,12 @@ def _remaining_ranges(client: RedisClient, position: ScanPosition) -> list[tuple
 # --- In a script or transaction ---------------------------------------------------------------------------------------
 
 
-def page_in_script(view: SlotView, listing: KeyMatcher, cursor: int) -> Page:
+def page_in_script(view: SlotView, matcher: KeyMatcher, cursor: int) -> Page:
     """Runs one SCAN on `view`. Some of the keys may have been deleted."""
     scan = view.last_scan
-    if not isinstance(scan, _ScanProgress) or scan.listing.pattern.glob != listing.pattern.glob:
+    if not isinstance(scan, _ScanProgress) or scan.matcher.pattern.glob != matcher.pattern.glob:
         view.meter.release_read(scan.size if isinstance(scan, _ScanProgress) else 0)
-        scan = view.last_scan = _ScanProgress(listing)
+        scan = view.last_scan = _ScanProgress(matcher)
     cursor, matches = scan.page(view, min(max(1, cursor), CURSOR_END))
     return cursor % CURSOR_END, matches
 
@@ -165,15 +165,15 @@ class _ScanProgress:
     that order, or by reading all keys under the pattern's prefix. Either may be far cheaper, so a scan takes turns.
     """
 
-    def __init__(self, listing: KeyMatcher) -> None:
-        self.listing = listing
+    def __init__(self, matcher: KeyMatcher) -> None:
+        self.matcher = matcher
         self.size = 0
         """The bytes that the matches count for in the call's meter."""
         self._matches = ScoredKeySet()
 
     def page(self, view: SlotView, lo: int) -> Page:
         """Returns the next cursor, and about `PAGE_KEYS_MAX` matches from the cursor `lo` on."""
-        self._add(view, self.listing.newly_created(view))
+        self._add(view, self.matcher.newly_created(view))
         hi, last = self._search(view, lo), 0
         keys: list[bytes] = []
         for cursor, key in self._matches.since(lo):
@@ -187,16 +187,16 @@ class _ScanProgress:
 
     def _search(self, view: SlotView, lo: int) -> int:
         """Looks for more than a page of matches from `lo` on, and returns the cursor up to which all are known."""
-        listing, hi, found, pages = self.listing, lo, 0, 0
-        while listing.ranges:
+        matcher, hi, found, pages = self.matcher, lo, 0, 0
+        while matcher.ranges:
             # A cursor at which the search gives up may be that of a forbidden key.
-            if hi == CURSOR_END or found > PAGE_KEYS_MAX or (pages == SCAN_PAGES_MAX and listing.readable.everything):
+            if hi == CURSOR_END or found > PAGE_KEYS_MAX or (pages == SCAN_PAGES_MAX and matcher.readable.everything):
                 return hi
-            self._add(view, listing.next_stored(view))
-            if listing.ranges:
+            self._add(view, matcher.next_stored(view))
+            if matcher.ranges:
                 page = view.list_keys(ListKeys(hi, CURSOR_END, PAGE_KEYS_MAX, view.call.namespace))
                 assert isinstance(page, ListKeysResult), type(page)
-                keys = listing.matches(view, page.keys)
+                keys = matcher.matches(view, page.keys)
                 self._add(view, keys)
                 hi, found, pages = page.next_cursor, found + len(keys), pages + 1
         return CURSOR_END
