@@ -57,9 +57,10 @@ class ExpiryMaintenance:
         self._skim_keys: dict[int, bytes] = {}
         """The stored key at which each namespace is skimmed next."""
         self._turn = 0
-        self._read_at: int = table.revision
+        """Counts the steps, so that the namespaces that are skimmed take turns."""
+        self._read_revision: int = table.revision
         """The shard's revision when records were last read."""
-        self._trimmed_at = -1
+        self._trimmed_work_bytes = -1
         """The value of `KeyTable.work_bytes` when the queues were last trimmed."""
         if not isinstance(stored, UnsetType):
             for namespace, each in stored.items():
@@ -85,7 +86,7 @@ class ExpiryMaintenance:
         index = self._index
         for each in index.namespaces.values() if index.is_bounded else ():
             index.spill(each)
-        return {namespace: _describe(each) for namespace, each in sorted(index.namespaces.items())}
+        return {namespace: _to_stored(each) for namespace, each in sorted(index.namespaces.items())}
 
     @property
     def percent(self) -> int:
@@ -109,12 +110,13 @@ class ExpiryMaintenance:
         for namespace, each in self._index.namespaces.items():
             used = self._table.namespaces.usage(namespace)
             keys = used.volatile.plus(used.leased)
-            size += sum([queue.stored for queue in each.queues]) * (ENTRY_BYTES + keys.key_bytes // max(1, keys.keys))
+            entry_bytes = ENTRY_BYTES + keys.key_bytes // max(1, keys.keys)
+            size += entry_bytes * sum([queue.stored_count for queue in each.queues])
         return size
 
     def has_work(self, now_ms: int) -> bool:
         """Returns whether `step` has anything to do at the shard time `now_ms`. It reads no record."""
-        index, was_used = self._index, self._trimmed_at != self._table.work_bytes
+        index, was_used = self._index, self._trimmed_work_bytes != self._table.work_bytes
         for namespace, each in index.namespaces.items():
             if each.next_key is not None or each.sweep_key or each.damage or self._is_wasteful(namespace, each):
                 return True
@@ -183,7 +185,7 @@ class ExpiryMaintenance:
                 through_ms = NEVER if kind == VOLATILE and self._evicts_soonest(namespace) else now_ms
                 if not index.soonest(namespace, kind, through_ms, 1)[1] or index.handled >= handled_max:
                     return True
-        self._trimmed_at = self._table.work_bytes
+        self._trimmed_work_bytes = self._table.work_bytes
         return False
 
     def _evicts_soonest(self, namespace: int) -> bool:
@@ -233,9 +235,9 @@ class ExpiryMaintenance:
         """Returns the next `(stored key, verified record)` from `first_key` on, and the key at which to continue."""
         table, size = self._table, 0
         lo, hi = data_prefix(namespace) + first_key, data_prefix(namespace + 1)
-        factor = min(STEP_FACTOR_MAX, 1 + 2 * (table.revision - self._read_at) // STEP_RECORDS)
+        factor = min(STEP_FACTOR_MAX, 1 + 2 * (table.revision - self._read_revision) // STEP_RECORDS)
         require_cached(table.records.request_range(lo, hi, factor * STEP_RECORDS + 1, (factor + 1) * STEP_BYTES))
-        self._read_at = table.revision
+        self._read_revision = table.revision
         found: list[tuple[bytes, bytes]] = []
         for record_key, record in table.records.scan(lo, hi):
             verify_record(record_key, record)
@@ -248,13 +250,14 @@ class ExpiryMaintenance:
     def _add(self, expiries: NamespaceExpiries, records: list[tuple[bytes, bytes]], through_ms: list[int]) -> None:
         """Adds entries for the keys that are due by the time that `through_ms` has for each kind of queue."""
         for key, record in records:
-            if record[1] and RECORD_HEAD.unpack_from(record)[2] <= expiries.rebuild_revision:
+            _, flags, create_revision, _, _ = RECORD_HEAD.unpack_from(record)
+            if flags and create_revision <= expiries.rebuild_revision:
                 for kind in KINDS:
                     if 0 < (time_ms := time_in_queue(kind, record)) <= through_ms[kind]:
                         self._index.add(expiries.queues[kind], time_ms, key)
 
 
-def _describe(expiries: NamespaceExpiries) -> StoredExpiries:
+def _to_stored(expiries: NamespaceExpiries) -> StoredExpiries:
     """Returns what a flush stores about a namespace. If the segments lack entries, it asks for a rebuild."""
     queues, serial = expiries.queues, expiries.next_serial
     first_ms = queues[0].stored_ms, queues[1].stored_ms, queues[2].stored_ms
@@ -262,7 +265,7 @@ def _describe(expiries: NamespaceExpiries) -> StoredExpiries:
         return StoredExpiries(first_ms, (0, 0, 0), serial, serial, False, b"", 0, has_old_segments=True)
     return StoredExpiries(
         first_ms,
-        (queues[0].stored, queues[1].stored, queues[2].stored),
+        (queues[0].stored_count, queues[1].stored_count, queues[2].stored_count),
         expiries.first_serial,
         serial,
         expiries.is_complete,
@@ -278,4 +281,4 @@ def _restore(expiries: NamespaceExpiries, stored: StoredExpiries) -> None:
     if stored.has_old_segments:
         expiries.begin_sweep()
     for kind in KINDS:
-        expiries.queues[kind].stored_ms, expiries.queues[kind].stored = stored.first_ms[kind], stored.counts[kind]
+        expiries.queues[kind].stored_ms, expiries.queues[kind].stored_count = stored.first_ms[kind], stored.counts[kind]

@@ -48,7 +48,7 @@ class ExpiryQueue:
 
     def __init__(self) -> None:
         self.buffer = ScoredKeySet()
-        self.stored = 0
+        self.stored_count = 0
         """The number of entries in the segments of the current generation."""
         self.stored_ms = NEVER
         """No segment begins before this shard time. It is `NEVER` if there are none."""
@@ -58,7 +58,7 @@ class ExpiryQueue:
     @property
     def count(self) -> int:
         """The number of entries, without those in an old generation."""
-        return self.buffer.count + self.stored
+        return self.buffer.count + self.stored_count
 
     def first_ms(self) -> int:
         """Returns a shard time before which the queue has no entry. It reads nothing."""
@@ -99,7 +99,7 @@ class NamespaceExpiries:
         self.damage, self.next_key, self.read_keys, self.first_serial = "", b"", 0, self.next_serial
         self.rebuild_revision = revision
         for queue in self.queues:
-            queue.stored = 0
+            queue.stored_count = 0
 
     def begin_sweep(self) -> None:
         """Has `sweep` look at all segments of the namespace."""
@@ -122,7 +122,7 @@ class NamespaceExpiries:
         key = self._key_of(kind, first_ms) + self.next_serial.to_bytes(8, "big")
         self._records.set(key, seal(key, _VERSION + SEPARATOR.join(entries)))
         self.next_serial += 1
-        queue.stored += len(entries)
+        queue.stored_count += len(entries)
         if first_ms < queue.stored_ms:
             queue.stored_ms, queue.first_key = first_ms, key
 
@@ -143,7 +143,7 @@ class NamespaceExpiries:
             self._unpack(queue, key, segment)
         queue.first_key = keys[0] if keys else b""
         queue.stored_ms = min(NEVER - 1, int.from_bytes(keys[0][_TIME_AT:_SERIAL_AT], "big")) if keys else NEVER
-        if queue.stored < 0 or (queue.stored and not keys):
+        if queue.stored_count < 0 or (queue.stored_count and not keys):
             self.set_damaged(self.damage or "a segment is missing, or an outdated one has come back")
 
     def request_segments(self, kind: int, count: int) -> None:
@@ -158,7 +158,7 @@ class NamespaceExpiries:
         for entry in entries:
             queue.buffer.add_item(entry)
         if self._is_current(key):
-            queue.stored -= len(entries)
+            queue.stored_count -= len(entries)
 
     def sweep(self) -> None:
         """Deletes the next segments of the old generation. Raises: `NotCached`, before it has any effect."""
@@ -168,7 +168,7 @@ class NamespaceExpiries:
                 self._records.set(key, None)
         self.sweep_key = max(self.sweep_key, keys[-1]) + b"\0" if len(keys) == SWEPT_SEGMENTS else b""
         for queue in self.queues:
-            if not (self.sweep_key or queue.stored):
+            if not (self.sweep_key or queue.stored_count):
                 queue.stored_ms, queue.first_key = NEVER, b""
 
     def _is_current(self, key: bytes) -> bool:

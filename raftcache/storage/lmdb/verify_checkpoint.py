@@ -29,14 +29,20 @@ STEP: JsonFormat[VerifierStep] = JsonFormat(
 
 
 def verdict_on(
-    path: str, root: bytes, on_step: Callable[[VerifierStep], None], *, start: bytes, cache_bytes: int, indexed: bool
+    path: str,
+    root: bytes,
+    on_step: Callable[[VerifierStep], None],
+    *,
+    start: bytes,
+    cache_bytes: int,
+    builds_indexes: bool,
 ) -> bytes:
     """Verifies the LMDB commit whose meta page is `root`, in the file at `path`, and returns the verdict."""
     try:
         with closing(CommitReader(path, root)) as reader:
             if reader.meta.file_bytes <= cache_bytes:
                 load_into_page_cache(path, reader.meta.file_bytes, on_step)
-            require_intact(reader, on_step, start=start, builds_indexes=indexed)
+            require_intact(reader, on_step, start=start, builds_indexes=builds_indexes)
     except Corruption as damage:
         return DAMAGED + damage.message.encode(errors="replace") + b"\n"
     return INTACT
@@ -66,7 +72,7 @@ if __name__ == "__main__":
             channel.write(STEP.encode(step) + b"\n")
             channel.flush()
 
-        path, root, start, cache_bytes, indexed = sys.argv[1:]
+        path, root, start, cache_bytes, builds_indexes = sys.argv[1:]
         channel.write(
             verdict_on(
                 path,
@@ -74,6 +80,6 @@ if __name__ == "__main__":
                 send,
                 start=bytes.fromhex(start),
                 cache_bytes=int(cache_bytes),
-                indexed=indexed == "1",
+                builds_indexes=builds_indexes == "1",
             )
         )

@@ -232,7 +232,9 @@ def test_verifier_first_requests_the_whole_file_in_order(home: Home, monkeypatch
     with closing(CommitReader(path, None)) as reader:
         meta = reader.meta
     monkeypatch.setattr(os, "posix_fadvise", lambda _, *request: requests.append(request))
-    verify_checkpoint.verdict_on(path, meta.root, lambda _: None, start=b"", cache_bytes=meta.file_bytes, indexed=False)
+    verify_checkpoint.verdict_on(
+        path, meta.root, lambda _: None, start=b"", cache_bytes=meta.file_bytes, builds_indexes=False
+    )
     step = REQUEST_BYTES
     expected = [(at, step, os.POSIX_FADV_WILLNEED) for at in range(0, meta.page_count * meta.page_bytes, step)]
     assert len(expected) > 5
