@@ -66,7 +66,8 @@ NEW_SEGMENTS_MAX = 32
 COLD_MEMORY_DIVISOR = 16
 """Writes to cold pages are written back once the node has read `1 / COLD_MEMORY_DIVISOR` of its memory since the first.
 The page cache has about half of the memory, and each write passes about four pages through it: the leaf, its parent,
-and LMDB's copies of both. The last write is stored half a round later. Writing earlier would copy more branch pages.
+and LMDB's copies of both. The remaining margin is for the time that the write-back takes. Writing earlier would copy
+more branch pages.
 """
 RECORDS_PER_COLD_READ_MAX = 2
 """A memtable is written early only if it has at most this many records for each disk read that its writes needed."""
@@ -168,7 +169,7 @@ class Flusher:
             self._begin(replica, partial(machine.write_back.begin_storing, only_segments=True))
 
     def on_memtable_changed(self, replica: Replica, before_bytes: int) -> None:
-        """Is `on_applied` for background work, which may have written to the replica's memtable."""
+        """Like `on_applied`, but after background work that may have written to the replica's memtable."""
         if replica.machine is not None and replica.machine.write_back.unstored_bytes != before_bytes:
             self.on_applied(replica, before_bytes, cold_reads=0)
 

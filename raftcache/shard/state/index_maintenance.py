@@ -122,7 +122,7 @@ class IndexMaintainer:
             self._env.observer.event("state_converted", shard=replica.shard, keys=tree.record_count)
 
     def _step_expiry_index(self, replica: Replica, machine: StateMachine) -> bool:
-        """Does `ExpiryMaintenance.step`, unless the replica needs a checkpoint first."""
+        """Advances the work on the expiry index, unless the replica needs a checkpoint first. Returns as `_step` does."""
         work, env = machine.expiry_maintenance, self._env
         if work.is_stored and work.is_large and self._space.is_used_up(replica):
             self._checkpointer.request(replica)

@@ -50,7 +50,7 @@ _QUEUE_SHIFT: Final = 2
 
 
 class LruOrder:
-    """The order in which LRU evicts the keys of one namespace."""
+    """The order in which LRU evicts the keys of one namespace. As the base of `S3FifoOrder`, it is the type of both."""
 
     def __init__(self) -> None:
         self.queues = KeyQueues(MAIN + 1)

@@ -43,6 +43,7 @@ BUFFERED_MAX: Final = 4096
 STALE_PER_SEARCH: Final = 256
 """The most stale entries that one search handles. Reading their records takes about a millisecond."""
 SEGMENTS_PER_SEARCH: Final = 16
+"""The most segments that one search loads."""
 SAMPLE_KEYS: Final = 5
 """A search that samples returns the soonest of every so many keys, as Redis does by default."""
 BYTES_PER_SEARCH: Final = 2 << 20
@@ -119,7 +120,7 @@ class ExpiryIndex:
             self.added_fields += max(0, new.count - (0 if old is None else old.count))
 
     def add(self, queue: ExpiryQueue, time_ms: int, key: bytes, is_new: bool = False) -> None:
-        """Adds an entry, unless the buffer has it already. It may write segments."""
+        """Adds an entry, unless the buffer has it already. `is_new` promises that it has not. It may write segments."""
         if queue.buffer.add(time_ms, key, is_new):
             self.buffered += 1
             self._maybe_spill()
@@ -149,8 +150,9 @@ class ExpiryIndex:
             queue.buffer = ScoredKeySet()
 
     def check(self, namespace: int, record: bytes) -> None:
-        """Has a namespace rebuilt if it must have lost the entry of this verified record, because all its entries are
-        later. So every lost entry is found, at the latest when it is overdue.
+        """Marks a namespace as damaged if the key of this verified record is due before the first entry of its queue.
+
+        The key's own entry must then be lost. Every lost entry is found in this way, at the latest when it is overdue.
         """
         for kind in KINDS:
             if time_ms := time_in_queue(kind, record):

@@ -81,6 +81,7 @@ class NamespaceExpiries:
         self.rebuild_revision = NEVER
         """Keys that were created after this revision have an entry in the current generation, so a rebuild skips them."""
         self.next_serial = 0
+        """The serial number of the next segment that is written."""
         self.first_serial = 0
         """The serial number with which the current generation begins."""
         self.sweep_key = b""
@@ -102,7 +103,7 @@ class NamespaceExpiries:
             queue.stored_count = 0
 
     def begin_sweep(self) -> None:
-        """Has `sweep` look at all segments of the namespace."""
+        """Makes `sweep` start at the namespace's first segment."""
         self.sweep_key = self._prefix
 
     def spill(self, kind: int, count: int) -> None:

@@ -64,8 +64,9 @@ class KeyQueues:
         return len(self._hashes) - len(self.lengths)
 
     def free_some(self, most: int) -> int:
-        """Frees the memory of about `most` keys, and returns that number, or a lower one when none are left. No other
-        method may be called afterwards. Freeing millions of keys at once would block the event loop.
+        """Frees the memory of about `most` keys. Returns `most`, or a lower number if that has freed all keys.
+
+        No other method may be called afterwards. Freeing millions of keys at once would block the event loop.
         """
         freed = min(most, PAGE_KEYS * len(self._pages))
         del self._pages[-(freed // PAGE_KEYS) - 1 :]

@@ -92,7 +92,7 @@ class SortedKeyRuns:
         return sum([bisect_left(run, hi) - bisect_left(run, lo) for run in self._runs])
 
     def nth(self, lo: bytes, hi: bytes, number: int) -> bytes:
-        """Returns another key in `[lo, hi)` for each `number` below their `count`, in no particular order."""
+        """Returns the key at the position `number` among the `count` keys in `[lo, hi)`, which are not sorted."""
         for run in self._runs:
             begin, end = bisect_left(run, lo), bisect_left(run, hi)
             if number < end - begin:

@@ -41,7 +41,7 @@ _HASH_MASK: Final = (1 << 60) - 1
 _CELL_MASK: Final = CHUNK_BYTES - 1
 _DECAYED: Final = bytes([0, *range(255)])
 _UNUSED: Final = bytearray(CHUNK_BYTES)
-"""It stands for each chunk that was never written, so a large sketch is created without allocating its memory."""
+"""A placeholder for each chunk that was never written, so a large sketch is created without allocating its memory."""
 
 
 class UseSketch:

@@ -67,7 +67,7 @@ class MerkleTree:
         self._root = root
         """The root is always a branch, and stays in memory."""
         self._root_digest = root_digest
-        """It is empty while the root is modified."""
+        """The digest of the stored root, or b"" while the root is modified."""
         self._stored_below = KEYS_END if root_digest else b""
         """Nodes are stored only if their range ends at or before this key. A conversion moves it to `KEYS_END`."""
 
@@ -307,7 +307,7 @@ class MerkleTree:
             self._root_digest = self._put(self._root.level, TABLE_DATA, self._root)
 
     def _store_children(self, branch: MerkleBranch, end: bytes, below: bytes) -> None:
-        """Does `store_nodes` for the descendants of `branch`, whose range ends at `end`."""
+        """Stores those descendants of `branch` that `store_nodes` selects. The range of `branch` ends at `end`."""
         for at in range(bisect_right(branch.starts, below)):
             child = branch.children[at]
             if isinstance(child, MerkleNode):

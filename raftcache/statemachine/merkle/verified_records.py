@@ -140,7 +140,7 @@ class VerifiedRecords:
     # --- Pages that are not cached ------------------------------------------------------------------------------------
 
     def request(self, key: bytes, access: RecordAccess) -> bool:
-        """Does `Records.request`, and includes the pages that the tree needs."""
+        """Like `Records.request`, but includes the pages that the tree needs."""
         if key[0] != _DATA:
             return self.store.request(key, access)
         try:
@@ -157,7 +157,7 @@ class VerifiedRecords:
         return is_cached
 
     def request_range(self, lo: bytes, hi: bytes | None, most: int, bytes_max: int) -> bool:
-        """Does `Records.request_range`, and includes the leaves of those records and the other keys in these leaves."""
+        """Like `Records.request_range`, but includes the leaves of those records and the other keys in these leaves."""
         has_values = not bytes_max or self.store.request_range(lo, hi, most, bytes_max)
         begin, end = max(lo, TABLE_DATA), KEYS_END if hi is None else min(hi, KEYS_END)
         if begin >= end:

@@ -2,8 +2,8 @@
 
 Rules of this file:
 - Every change of a record goes through `_replace`. It also updates everything that depends on the records: the state
-  hash, the usage of namespaces, the expiry index, the eviction policies, the cursor windows, the key
-  lists of leases, the pages of collections, and the list of changes for subscribers.
+  hash, the usage of namespaces, the expiry index, the eviction policies, the cursor windows, the key lists of leases,
+  the pages of collections, and the list of changes for subscribers.
 - A `key` is the whole key unless it is called a stored key. The two differ for long keys (`model/long_keys.py`), and
   all indexes hold stored keys.
 - An expired key is absent for every reader and writer, although its record stays until the leader has it removed.
@@ -628,7 +628,7 @@ class KeyTable:
 
     def expire(self, keys: list[bytes], namespace: int) -> None:
         """Removes those of the stored `keys` that have expired, at one new revision, and reads each record only once.
-        It looks at the keys that `limit_by_record_bytes` returns.
+        It must stop at the same key as `limit_by_record_bytes`, which release 0.5.0 applies to the same entry.
         """
         prefix, size = data_prefix(namespace), 0
         expired: list[tuple[bytes, bytes]] = []

@@ -21,7 +21,7 @@ class VerificationPass:
         self, indexes: StateIndexes | None = None, *, cache_bytes: int = 0, follows_start: bool = False
     ) -> None:
         self.follows_start = follows_start
-        """Whether the state was opened before this pass, and has not been verified since. If not, it is routine."""
+        """Whether the state was opened before this pass, and has not been verified since. It is False for the scrub."""
         self.indexes = indexes
         """The indexes that the pass builds, if the state is about to be loaded."""
         self.cache_bytes = cache_bytes

@@ -31,7 +31,7 @@ class ScanPosition(Struct, array_like=True, frozen=True):
     """How far a SCAN has come."""
 
     slots: tuple[tuple[int, int], ...]
-    """The ranges of slots that the scan has yet to finish, in order. The first has its *current slots*."""
+    """The ranges of slots that the scan has yet to finish, in order. The first range is called the *current slots*."""
     start: bytes = b""
     """The stored key at which the scan continues in its current slots."""
     cursor_min: int = 0

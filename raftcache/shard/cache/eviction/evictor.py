@@ -250,7 +250,7 @@ class Evictor:
         self, replica: Replica, table: KeyTable, namespace: int, most: int, *, is_urgent: bool
     ) -> tuple[list[bytes], bool]:
         """Chooses up to `most` keys to evict, expired ones first. Returns `(keys, whether all keys of the namespace were
-        considered)`. While another replica may still say which keys are hot, it samples only if that `is_urgent`.
+        considered)`. While another replica may still say which keys are hot, it samples only if eviction `is_urgent`.
         """
         keys = table.expiries.soonest(namespace, VOLATILE, table.clock_ms, most)[0]
         policy = table.eviction_policies.get(namespace)
@@ -291,8 +291,10 @@ def _next_write_limit(present: int, *, space: int, protected: int) -> int:
 
 
 def _choose_soonest(table: KeyTable, namespace: int, most: int, *, is_behind: bool) -> tuple[list[bytes], bool]:
-    """Is `_choose_victims` for the policy `ttl`. While the expiry index is incomplete or is catching up with renewed
-    keys, it cannot tell which key expires soonest. If writes stall meanwhile, the soonest known keys are chosen.
+    """Chooses up to `most` keys to evict by the policy `ttl`. Returns `(keys, whether all keys were considered)`.
+
+    While the expiry index is incomplete or is catching up with renewed keys, it cannot tell which key expires soonest.
+    If eviction `is_behind` meanwhile, so that writes stall, the soonest known keys are chosen.
     """
     is_complete = table.expiries.is_complete(namespace)
     through_ms = NEVER if is_complete or is_behind else table.clock_ms

@@ -37,16 +37,19 @@ from raftcache.statemachine.model.records import require_cached
 from raftcache.statemachine.tables.keys import KeyTable, is_tracked_by
 
 WINDOWS: Final = 12
+"""The number of windows in a sample."""
 STEP_WINDOWS: Final = 4
+"""The number of windows that one step adds to a sample."""
 WINDOW_KEYS: Final = LEAF_RECORDS_MAX
-"""A leaf is about two thirds full, so a sample has about a thousand keys."""
+"""The most keys in a window. A leaf is about two thirds full, so a sample has about a thousand keys."""
 KEYS_PER_VICTIM: Final = 8
-"""One in this many sampled keys is evicted. Twice as many would not raise the hit ratio."""
+"""One in this many sampled keys is evicted. Sampling twice as many for each victim would not raise the hit ratio."""
 SAMPLE_VICTIMS_BYTES_MAX: Final = 4 << 20
 """About the most record bytes of the victims of one sample. They should still be cached when they are evicted."""
 READ_BYTES_PER_VICTIM: Final = 8 << 10
 """About the most record bytes that are read for each victim, to find the oldest among keys of equal credit."""
 STEP_RECORDS: Final = 128
+"""The most records that one step reads."""
 PROBED_STEP_RECORDS: Final = 32
 """A step reads fewer records if each must be probed first, which costs several times as much as reading it."""
 STEP_BYTES: Final = 1 << 20

@@ -90,7 +90,8 @@ def _scan_from_cursor(client: RedisClient, cursor: int, options: ScanOptions) ->
     """Returns the reply of SCAN. A cluster client's scan covers the slots that this node had when it began."""
     cursors, user = client.services.scan_cursors, client.access.call_user
     position = cursors.position(user, cursor)
-    if covers_own_slots_only(client) and position.cursor_min == cursor:  # No table has this cursor.
+    # The two are equal for 0 and for a cursor in slot order, which no table has issued.
+    if covers_own_slots_only(client) and position.cursor_min == cursor:
         if cursor:
             raise CommandError(INVALID_CURSOR)
         require_known_slots(client)
@@ -180,8 +181,8 @@ def _advance(position: ScanPosition, start: bytes) -> ScanPosition:
 
 
 def _covers(position: ScanPosition, key: bytes) -> bool:
-    """Returns whether a key of the current page is still due. It may not be if the feature level was raised, or the
-    database converted, during the scan.
+    """Returns whether the scan must return a key of the current page. The key may lie outside the current slots if the
+    database was converted during the scan, or have been returned in slot order before the feature level was raised.
     """
     lo, hi = position.slots[0]
     if (lo, hi) != ALL_SLOTS and not lo <= slot_of(key) < hi:
