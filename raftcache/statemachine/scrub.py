@@ -1,6 +1,6 @@
 """The scrub of a running replica's records: one pass, a few records at a time, while entries are applied in between.
 
-    each record     is intact and current, is found by a lookup, and is in the expiry index if it has a TTL
+    each record     is intact and current, is found by a lookup, and is not due before all entries of the expiry index
     each range      has all the keys that the Merkle tree lists
 
 Damage to the expiry index raises no error. It has the index rebuilt from the records.

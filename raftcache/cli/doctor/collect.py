@@ -94,7 +94,7 @@ def _check_status(cluster: Cluster) -> Iterator[CheckResult]:
     """Checks the cluster's status for problems, low fault tolerance, notices and an unfinished upgrade."""
     if cluster.problems:
         first, *more = cluster.problems
-        # A verification is a normal part of every start, and ends by itself.
+        # A verification before serving is normal after some starts, and ends by itself.
         passing = {finding.text for finding in cluster.findings if finding.code == "replica_verifying"}
         verdict = WARNING if passing.issuperset(cluster.problems) else FAILURE
         yield CheckResult(

@@ -1,4 +1,4 @@
-"""Packs many keys into one `bytes` object, for indexes that hold every key of a shard in memory.
+"""Packs many keys into one `bytes` object, for indexes that may hold millions of keys in memory.
 
 A `bytes` object of its own costs a key about 50 bytes beyond its length. Packed, it costs one byte: the `SEPARATOR`.
 Searching, splitting and joining packed keys are single calls of `bytes` methods, and so are fast even when interpreted.

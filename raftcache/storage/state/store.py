@@ -150,7 +150,9 @@ class StateStore:
 
     @property
     def is_verified(self) -> bool:
-        """Whether the closed database is known to be intact. It may still need a verification for its indexes."""
+        """Whether the closed database has passed the check that it needs before it is opened. If it `opens_unverified`,
+        that has left out its keys. It may still need a verification for its indexes.
+        """
         return self._verified
 
     @property

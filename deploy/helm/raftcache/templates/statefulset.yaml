@@ -112,7 +112,7 @@ spec:
             {{- end }}
             {{- end }}
           resources: {{- toYaml .Values.resources | nindent 12 }}
-          # A node verifies its data when it starts, and gets 15 minutes for that.
+          # A node may have to verify its data when it starts, and gets 15 minutes for that.
           startupProbe:
             httpGet: {path: /livez, port: admin, scheme: {{ $scheme }}}
             periodSeconds: 2
