@@ -253,6 +253,11 @@ def encode_lifetime(lifetime: Lifetime) -> tuple[int, bytes]:
     return 0, b""
 
 
+def is_recreated(old: bytes, new: bytes) -> bool:
+    """Returns whether two verified records of one key differ in their create revision."""
+    return old[2:10] != new[2:10]
+
+
 def mod_revision_of(record: bytes) -> int:
     """Returns the revision of the last write of a verified record."""
     revision: int = _MOD_REVISION.unpack_from(record)[0]

@@ -65,6 +65,7 @@ from raftcache.statemachine.model.layout import (
     encode_long_key,
     expiry_of,
     field_times_of,
+    is_recreated,
     is_sealed,
     lease_of,
     long_key_of,
@@ -744,11 +745,15 @@ class KeyTable:
             for window in self.cursor_windows:
                 if window.namespace == namespace:
                     window.update(key, exists=added > 0)
+        if (old_expiry_ms or old_times is not None) and old is not None and new is not None and is_recreated(old, new):
+            # A rebuild of the expiry index skips the keys that were created since it began.
+            self._reindex(namespace, key, old_expiry_ms, 0, old_lease != 0, False)
+            self._reindex_fields(namespace, key, old_times, None)
+            old_expiry_ms, old_times = 0, None
         if old_expiry_ms or new_expiry_ms:
             self._reindex(namespace, key, old_expiry_ms, new_expiry_ms, old_lease != 0, new_lease != 0)
         if old_times is not None or new_times is not None:
-            self.expiries.update_hash(namespace, key, old=old_times, new=new_times)
-            self.expiring_hashes += int(old_times is None) - int(new_times is None)
+            self._reindex_fields(namespace, key, old_times, new_times)
         if old_lease or new_lease:
             self.leased_expiries.update(record_key, new if new_lease else None)
         if self.eviction_policies and (policy := self.eviction_policies.get(namespace)) is not None:
@@ -786,7 +791,7 @@ class KeyTable:
 
     def _reindex(self, namespace: int, key: bytes, old_ms: int, new_ms: int, was_leased: bool, is_leased: bool) -> None:
         """Moves a key in the expiry index from the expiry `old_ms` to `new_ms`, where 0 means no TTL."""
-        if not (old_ms and new_ms):
+        if (old_ms == 0) != (new_ms == 0):
             self.expiring += 1 if new_ms else -1
             self.expiries.added += 1 if new_ms else 0
         if was_leased != is_leased:
@@ -794,6 +799,10 @@ class KeyTable:
             old_ms = 0
         if old_ms != new_ms:
             self.expiries.move(namespace, LEASED if is_leased else VOLATILE, key, old_ms=old_ms, new_ms=new_ms)
+
+    def _reindex_fields(self, namespace: int, key: bytes, old: FieldTimes | None, new: FieldTimes | None) -> None:
+        self.expiries.update_hash(namespace, key, old=old, new=new)
+        self.expiring_hashes += int(old is None) - int(new is None)
 
     # --- Collections --------------------------------------------------------------------------------------------------
 

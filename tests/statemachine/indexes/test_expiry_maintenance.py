@@ -14,7 +14,8 @@ from raftcache.statemachine.indexes.expiry_queues import NEVER, VOLATILE
 from raftcache.statemachine.indexes.leased_expiries import STEP_BYTES
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.layout import TABLE_DATA, TABLE_EXPIRY, table_end
-from raftcache.statemachine.operations import Delete, Expire, GetLease, GrantLease, Put, PutMany, Touch
+from raftcache.statemachine.model.requester import LeaseScope, Requester
+from raftcache.statemachine.operations import Delete, Expire, GetLease, GrantLease, KeepAlive, Put, PutMany, Touch
 from raftcache.statemachine.scrub import LiveStateCheck
 from raftcache.statemachine.tables.meta import AppliedState, ShardPhase
 from tests.framework.eviction.cache import CACHE, limits
@@ -95,6 +96,18 @@ def test_lease_hides_its_expired_keys_without_the_index() -> None:
     shard.one(Put(b"{t}b", bytes(STEP_BYTES), ttl_ms=1, lease=lease))
     shard.pass_time(1)
     assert [] == shard.ask(read).keys
+
+
+def test_key_that_is_created_anew_during_a_rebuild_is_indexed() -> None:
+    """The rebuild skips it for its new revision, so the write must add its entry although it only renews the TTL."""
+    shard = LeasingShard()
+    lease = shard.ask(GrantLease(b"ownerless", 5000)).lease
+    restart(shard)
+    shard.run(Put(b"a", b"v"), Put(b"b", b"v"))
+    shard.pass_time(10)
+    shard.ask(KeepAlive(lease, Requester(7, LeaseScope.UNOWNED)))  # The new owner's record replaces the old one.
+    shard.maintain()
+    assert ([], 1) == (unindexed(shard.machine.table), shard.machine.table.expiring)
 
 
 def test_leased_key_is_expired_but_never_offered_for_eviction() -> None:
