@@ -85,9 +85,8 @@ class CheckpointVerifier:
             return
         if isinstance(error, Corruption) and is_running:
             observer.event("damage_found", shard=replica.shard, file=replica.state.data_path, reason=error.message)
-            self._repair.replace_checkpoint(replica, partial(self._on_repaired, replica, error))
-            return
-        if error is None and follows_start:
+            self._repair.replace_checkpoint(replica, partial(self._on_repaired, replica))
+        elif error is None and follows_start:
             seconds = round((self._env.clock.monotonic_ns() - began_ns) / NS_PER_SECOND, 1)
             observer.event("state_verified", shard=replica.shard, seconds=seconds)
         elif error is not None and is_running and self._is_due(replica):
@@ -95,12 +94,11 @@ class CheckpointVerifier:
             self._not_before = self._env.timers.now + RETRY_TICKS
         self._end(replica, error)
 
-    def _on_repaired(self, replica: Replica, damage: Corruption, error: RaftCacheError | None) -> None:
+    def _on_repaired(self, replica: Replica, error: RaftCacheError | None) -> None:
         if error is not None and not isinstance(error, Corruption) and self._registry.has_state(replica):
             # Nothing was repaired, so the damage must be found again.
             replica.state.request_verification()
             self._not_before = self._env.timers.now + RETRY_TICKS
-        self._end(replica, damage)
 
     def _end(self, replica: Replica, outcome: RaftCacheError | None) -> None:
         self._is_running = False
