@@ -14,7 +14,6 @@ from raftcache.shard.repair.consistency_check import (
 )
 from raftcache.shard.rpc.messages import STATE_SUMMARY, DivergenceVerdict
 from raftcache.statemachine.machine import StateMachine
-from raftcache.statemachine.model.footprint import record_footprint
 from raftcache.statemachine.model.layout import DEFAULT_PREFIX, RECORD_HEAD, seal
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import OpenSession, Result, SessionResult, SessionStamp
@@ -35,7 +34,8 @@ def alter(machine: StateMachine) -> None:
     assert record is not None
     wrong = seal(record_key, record[: RECORD_HEAD.size] + b"wrong")
     keys.records.put(record_key, wrong)
-    keys.usage[0].record_bytes += record_footprint(len(KEY), wrong) - record_footprint(len(KEY), record)
+    keys.usage[0].count(len(KEY), record, -1, 0, 0)
+    keys.usage[0].count(len(KEY), wrong, 1, 0, 0)
     tally = keys.hashes.touch(slot_of(KEY))
     tally.subtract(record)
     tally.add(wrong)

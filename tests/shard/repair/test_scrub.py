@@ -7,6 +7,7 @@ import pytest
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError, Unavailable
+from raftcache.shard.repair.checkpoint_verification import RETRY_TICKS
 from raftcache.shard.repair.scrub import FILE_BYTES, PASS_BYTES_MIN, PIECE_BYTES
 from raftcache.statemachine.model.layout import DEFAULT_PREFIX
 from raftcache.statemachine.model.slots import slot_of
@@ -54,9 +55,9 @@ def findings(node: InProcessNode) -> list[str]:
     return [str(fields["file"]) for name, fields in node.observer.events if name in ("damage_found", "log_damaged")]
 
 
-def passes(nodes: InProcessCluster, node: InProcessNode, count: int) -> None:
+def passes(nodes: InProcessCluster, node: InProcessNode, count: int, ticks: int = 200) -> None:
     wanted = len(node.observer.of("scrub_finished")) + count
-    nodes.until(lambda: len(node.observer.of("scrub_finished")) >= wanted, "the scrub")
+    nodes.until(lambda: len(node.observer.of("scrub_finished")) >= wanted, "the scrub", ticks)
 
 
 @pytest.mark.slow
@@ -159,7 +160,7 @@ def test_verifier_that_cannot_run_is_reported_and_is_no_damage(monkeypatch: pyte
     nodes.put(node, KEY)
     monkeypatch.setattr(node.replica().state, "continue_verification", lambda done: done(Unavailable("no memory")))
     nodes.until(lambda: "state_verification_failed" in node.observer.names(), "the verification")
-    passes(nodes, node, 1)
+    passes(nodes, node, 1, ticks=4 * RETRY_TICKS)
     assert ([], b"v") == (findings(node), value(nodes, node))
 
 
