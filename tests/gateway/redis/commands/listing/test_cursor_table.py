@@ -1,5 +1,6 @@
 """Which cursors a full `CursorTable` keeps."""
 
+import gc
 import tracemalloc
 
 import pytest
@@ -71,6 +72,7 @@ def test_the_table_takes_no_more_memory_than_it_counts(table: CursorTable) -> No
             table.issue(1, 10 + number // 2, at(number))
             if number % 9 == 0:
                 table.remember(1, number, at(number))
+        gc.collect()  # It also empties the free lists of the interpreter.
         assert tracemalloc.get_traced_memory()[0] < 1.1 * scan_cursors.TABLE_BYTES_MAX
     finally:
         tracemalloc.stop()
