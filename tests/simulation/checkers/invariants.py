@@ -17,6 +17,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice, pairwise
@@ -291,7 +292,8 @@ class InvariantChecker:
             machine.subscribe(partial(self._on_changes, replica.shard))
         if replica.replica_id not in self._mirrors and not machine.table.is_filling:
             if not self._world.budget.has_outdated_keys(machine):
-                self._mirrors[replica.replica_id] = ChangeFeedCopy(machine)
+                with suppress(Corruption):  # A state is opened before it is verified. Its replica finds the damage.
+                    self._mirrors[replica.replica_id] = ChangeFeedCopy(machine)
 
     def _on_changes(self, shard: ShardId, index: Index, changes: ChangeList) -> None:
         found: dict[tuple[ShardId, int], list[Change]] = {}
