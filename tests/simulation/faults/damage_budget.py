@@ -24,12 +24,12 @@ from dataclasses import dataclass
 from random import Random
 from typing import TYPE_CHECKING
 
-from raftcache.errors import UnsupportedVersion
+from raftcache.errors import Corruption, UnsupportedVersion
 from raftcache.ids import Index, NodeId, ShardId
 from raftcache.shard.replica.replica import Replica
 from raftcache.statemachine.idempotency.records import segment_hash
 from raftcache.statemachine.machine import StateMachine
-from raftcache.statemachine.model.layout import TABLE_DATA, TABLE_IDEMPOTENCY, hash_of
+from raftcache.statemachine.model.layout import KEYS_END, TABLE_DATA, TABLE_IDEMPOTENCY, hash_of
 from raftcache.storage.state.manifest import GENERATION_PREFIX, MANIFEST_FILE
 from raftcache.storage.wal.format import (
     BATCH_MAGIC_BYTES,
@@ -118,10 +118,16 @@ class DamageBudget:
         return bool(self._lost_writes)
 
     def has_outdated_keys(self, machine: StateMachine) -> bool:
-        """Returns whether a lost write has left the state machine with other keys or values than it has written."""
+        """Returns whether a lost write has left the state machine with other keys or values than it has written, or with
+        an outdated node of its Merkle tree.
+        """
         if machine not in self._lost_writes:
             return False
         memtable = machine.table.records
+        try:
+            list(memtable.scan(TABLE_DATA, KEYS_END))
+        except Corruption:
+            return True
         records = dict(memtable.stored.scan(TABLE_DATA, None)) | memtable.frozen | memtable.active
         hashes = [hash_of(record) for key, record in records.items() if record and key.startswith(TABLE_DATA)]
         segments = {segment_hash(record) for key, record in records.items() if record and key[:1] == TABLE_IDEMPOTENCY}
