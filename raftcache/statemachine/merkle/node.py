@@ -156,6 +156,12 @@ def find_entry(entries: bytes, beginning: bytes, offset: int = 0) -> int:
     return at
 
 
+def has_checksum_at(entries: bytes, offset: int, record: bytes) -> bool:
+    """Returns whether the entry at `offset` has the checksum of `record`. It is faster than comparing two slices."""
+    at, end = offset + KEY_HASH_BYTES, len(record) - CHECKSUM_BYTES
+    return end >= 0 and all(entries[at + index] == record[end + index] for index in range(CHECKSUM_BYTES))
+
+
 def is_large_at(entries: bytes, offset: int) -> bool:
     """Returns whether the entry at `offset` stands for a record of at least `PROBED_RECORD_BYTES`."""
     return entries[offset + ENTRY_BYTES - 1] != 0

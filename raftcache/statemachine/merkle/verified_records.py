@@ -22,6 +22,7 @@ from raftcache.statemachine.merkle.node import (
     ENTRY_BYTES,
     entry_of,
     find_entry,
+    has_checksum_at,
     has_keys,
     is_large_at,
     key_hash_of,
@@ -65,7 +66,7 @@ class VerifiedRecords:
             # Either another key has the same hash, or the store hides this one.
             if key in self._keys_of(self.tree.locate(key), probe=nonblocking):
                 raise _hidden_keys_error(f"{key[:80]!r} is found by a scan only")
-        elif find_entry(entries, key_hash + record[-CHECKSUM_BYTES:], at) < 0:
+        elif not has_checksum_at(entries, at, record) and find_entry(entries, key_hash + record[-CHECKSUM_BYTES:]) < 0:
             raise _outdated_error(key, record)
         return record
 
