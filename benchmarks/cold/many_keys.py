@@ -54,16 +54,14 @@ class Load:
     wanted: str = ""
 
 
-WARM_LOADS = {
-    "warm": (
-        Load("warm GET", "GET", 200_000, 50, keys_max=WARM_KEYS, wanted="at most 1.05"),
-        Load("warm SET", "SET", 200_000, 50, keys_max=WARM_KEYS, wanted="at most 1.05"),
-    ),
-    "scattered": (
-        Load("scattered GET", "GET", 200_000, 50),
-        Load("scattered SET", "SET", 400_000, 50, wanted="at most 1.3"),
-    ),
-}
+WARM_LOADS = (
+    Load("warm GET", "GET", 200_000, 50, keys_max=WARM_KEYS, wanted="at most 1.05"),
+    Load("warm SET", "SET", 200_000, 50, keys_max=WARM_KEYS, wanted="at most 1.05"),
+)
+SCATTERED_LOADS = (
+    Load("scattered GET", "GET", 200_000, 50),
+    Load("scattered SET", "SET", 400_000, 50, wanted="at most 1.3"),
+)
 COLD_LOADS = (Load("cold GET", "GET", 30_000, 32), Load("cold SET", "SET", 120_000, 32))
 
 
@@ -120,9 +118,10 @@ class ManyKeys:
             self._restart()
         if "scan" in parts:
             self._scan()
-        warm_loads = [load for part, loads in WARM_LOADS.items() if part in parts for load in loads]
-        if warm_loads and self._can_compare():
-            self._warm(warm_loads)
+        if "warm" in parts and self._can_compare():
+            self._compare_cpu(WARM_LOADS, self._limited)
+        if "scattered" in parts and self._can_compare():
+            self._compare_cpu(SCATTERED_LOADS, self._ample)
         if "cold" in parts and self._can_compare():
             self._cold()
         if "peers" in parts:
@@ -218,9 +217,11 @@ class ManyKeys:
                 wait_idle(sides[-1].pid, seconds=IDLE_SECONDS)
             yield sides[0], sides[1]
 
-    def _warm(self, loads: list[Load]) -> None:
-        with self._sides(old=self._old().setup, new=self._ample) as sides:
-            files = [path for side in sides for path in side.container.data.rglob("data.mdb")]
+    def _compare_cpu(self, loads: tuple[Load, ...], new: Setup) -> None:
+        """The old node has ample memory. The files of each node that has are locked into the page cache."""
+        with self._sides(old=self._old().setup, new=new) as sides:
+            with_ample_memory = sides if new is self._ample else sides[:1]
+            files = [path for side in with_ample_memory for path in side.container.data.rglob("data.mdb")]
             with page_cache.resident(files):
                 for load in loads:
                     cpu, _ = self._compare(load, *sides)
