@@ -165,8 +165,11 @@ class _StateScan:
 
     def add(self, key: bytes, record: bytes) -> None:
         if self._part_bytes >= PART_BYTES or len(self._segments) == PART_SEGMENTS:
+            # A pass that continues from here would not check the earlier leaves.
             if key >= KEYS_END:
-                self.end_keys()  # A pass that continues from here would not check the last leaves.
+                self.end_keys()
+            elif self._checker is not None:
+                self._checker.end_leaves_before(key)
             self.end_part(key, is_last=False)
         self._part_bytes += RECORD_COST_BYTES + len(record)
         if key.startswith(TABLE_DATA):

@@ -57,11 +57,15 @@ class LeafChecker:
         """The keys of the current leaf that have passed."""
 
     def add(self, key: bytes, record: bytes) -> None:
-        while key >= self._leaf.hi:
-            self._next_leaf()
+        self.end_leaves_before(key)
         self._keys.append(key)
         if find_entry(self._leaf.entries, entry_of(key, record)) < 0:
             raise damaged_record_error(key, record, "is not the version that the Merkle tree lists")
+
+    def end_leaves_before(self, key: bytes) -> None:
+        """Checks that no record is missing from the leaves before the one that covers `key`."""
+        while key >= self._leaf.hi:
+            self._next_leaf()
 
     def finish(self) -> None:
         while self._leaf.hi < KEYS_END:
