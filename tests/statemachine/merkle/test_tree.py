@@ -11,6 +11,7 @@ from raftcache.statemachine.indexes.memtable import Memtable
 from raftcache.statemachine.merkle import tree as tree_module
 from raftcache.statemachine.merkle import verified_records
 from raftcache.statemachine.merkle.node import (
+    CHECKSUM_BYTES,
     ENTRY_BYTES,
     MerkleBranch,
     MerkleLeaf,
@@ -174,6 +175,38 @@ def test_keys_with_the_same_hash_keep_their_own_entries() -> None:
     assert [record_of(first, 3), None] == [table.get(first), table.get(second)]
 
 
+def test_damaged_checksum_is_not_taken_for_that_of_a_key_with_the_same_hash() -> None:
+    """A write-back would otherwise remove the entry of the wrong key."""
+    first, second = colliding_keys()
+    table = filled(MemoryRecords(), [first, second])
+    table.delete(first)
+    table.stored.put(first, record_of(first)[:-CHECKSUM_BYTES] + record_of(second)[-CHECKSUM_BYTES:])
+    with pytest.raises(Corruption, match="checksum"):
+        write_back(table)
+
+
+@pytest.mark.parametrize("at", range(-CHECKSUM_BYTES, 0))
+def test_each_byte_of_a_listed_checksum_is_compared(at: int) -> None:
+    """Each byte that is left out would let 256 times as many outdated records pass."""
+    table, record = filled(MemoryRecords(), KEYS[:1]), bytearray(record_of(KEYS[0]))
+    record[at] ^= 1
+    table.stored.put(KEYS[0], bytes(record))
+    with pytest.raises(Corruption, match="checksum"):
+        table.get(KEYS[0])
+
+
+@pytest.mark.parametrize("listed", [[0, 1, 3], [1, 0, 2]], ids=["another key", "another order"])
+def test_listing_with_the_right_number_of_keys_may_still_be_refused(
+    listed: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A listing reads no records, so no checksum would reveal a flipped bit in a key or in its position."""
+    records = MemoryRecords()
+    table = filled(records, KEYS[:3])
+    monkeypatch.setattr(records, "keys", lambda *_: [KEYS[at] for at in listed])
+    with pytest.raises(Corruption, match="hides keys"):
+        table.keys(TABLE_DATA, KEYS_END, 9)
+
+
 def test_nothing_is_stored_before_the_conversion() -> None:
     """Release 0.5.0 could not open such a file."""
     table = empty_memtable(MemoryRecords())
@@ -242,6 +275,16 @@ def test_broken_build_trusts_an_outdated_node() -> None:
     """The test above fails if a node is not compared with the digest in its parent."""
     with broken("outdated_node_trusted"), pytest.raises(pytest.fail.Exception, match="DID NOT RAISE"):
         test_damaged_node_is_never_used("outdated", 0)
+
+
+def test_change_does_not_reach_another_tree_through_the_cache() -> None:
+    """A replica that goes back to its checkpoint finds the nodes of its earlier state in the process's cache."""
+    records, cache = MemoryRecords(), MerkleNodeCache()
+    root = filled(records, KEYS[:3]).tree.root
+    changed, checkpoint = (Memtable(each, MerkleTree.open(each, cache, root)) for each in (records, records.copy()))
+    changed.delete(KEYS[0])
+    write_back(changed)
+    assert (None, record_of(KEYS[0])) == (changed.get(KEYS[0]), checkpoint.get(KEYS[0]))
 
 
 def test_cache_stays_within_its_budget_and_keeps_what_is_used() -> None:
