@@ -15,7 +15,7 @@ from raftcache.statemachine.model.slots import SLOT_COUNT, slot_of
 from raftcache.statemachine.operations import Delete, Put, SessionStamp, SetCachedSlots
 from raftcache.statemachine.tables.meta import CONFIGURATION_KEY, NAMESPACES_KEY, OWNERSHIP_KEY, SLOT_BITMAP_BYTES
 from raftcache.statemachine.tables.state_hash import PAGE_SLOTS, PAGE_VERSION, page_key
-from raftcache.statemachine.verification import PROBLEMS_MAX, verify
+from raftcache.statemachine.verification import PROBLEMS_MAX, verify, verify_without_keys
 from raftcache.storage.backup.stream import pack
 from tests.framework.fakes.records import MemoryRecords
 from tests.framework.statemachine.shard import TERM, Shard
@@ -197,7 +197,7 @@ def test_each_key_is_read_once(shard: Shard, monkeypatch: pytest.MonkeyPatch) ->
 
 @pytest.mark.parametrize("key", [CONFIGURATION_KEY, NAMESPACES_KEY, OWNERSHIP_KEY])
 def test_outdated_metadata_is_found(key: bytes) -> None:
-    """A state with an earlier version of a metadata record fails, and so becomes neither a snapshot nor a backup."""
+    """A state with an earlier version of a metadata record is not loaded, and becomes no snapshot or backup."""
     shard, versions = Shard(), []
     for number in (1, 2):
         shard.allocate()
@@ -209,3 +209,5 @@ def test_outdated_metadata_is_found(key: bytes) -> None:
     assert ["a metadata record is missing, or is an outdated version"] == verify(records).problems
     with pytest.raises(Corruption, match="outdated version"):
         next(pack(records))
+    with pytest.raises(Corruption, match="outdated version"):
+        verify_without_keys(records, lambda part: None)

@@ -31,7 +31,7 @@ from raftcache.statemachine.split import SplitCopyBatch
 from raftcache.statemachine.tables.meta import ShardPhase
 from raftcache.statemachine.tables.namespaces import Namespace, QuotaShare
 from raftcache.statemachine.tables.state_indexes import StateIndexes
-from raftcache.statemachine.verification import require_intact, verify
+from raftcache.statemachine.verification import require_intact, verify, verify_without_keys
 from tests.framework.statemachine.shard import TERM, Shard, commands_in, slot_for, token
 from tests.framework.statemachine.split import apply_command, copy_commands, split_machine
 
@@ -202,6 +202,16 @@ def test_the_verification_indexes_the_keys() -> None:
     require_intact(shard.records, indexes.add, builds_indexes=True)
     shard.machine = StateMachine(shard.records, shard.limits, indexes)
     assert first == [write(shard, token(key)) for key in range(1, 50)]
+
+
+def test_a_start_that_reads_no_keys_still_recognizes_a_retry() -> None:
+    """The segments are indexed by the check that precedes such a start."""
+    shard, indexes = Shard(), StateIndexes()
+    shard.machine.table.records.tree.convert_some()
+    write(shard, token(1))
+    verify_without_keys(shard.records, indexes.add)
+    shard.machine = StateMachine(shard.records, shard.limits, indexes)
+    assert [1, 2] == [write(shard, token(key)).value for key in (1, 2)]
 
 
 @pytest.mark.parametrize("damage", ["flipped", "outdated", "missing"])

@@ -9,8 +9,10 @@ from collections.abc import Iterator
 from contextlib import closing, nullcontext
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
+from msgspec import structs
 
 from raftcache.errors import Corruption, RaftCacheError
 from raftcache.statemachine.verification import PART_BYTES
@@ -18,7 +20,7 @@ from raftcache.storage.backup.stream import pack
 from raftcache.storage.lmdb.pages import LARGE_VALUE, CommitReader, MetaPage
 from raftcache.storage.lmdb.records import LmdbRecords
 from raftcache.storage.state.engine import StateLost
-from raftcache.storage.state.manifest import read_manifest
+from raftcache.storage.state.manifest import ManifestWriter, read_manifest
 from raftcache.storage.state.verification_pass import CheckpointReplaced
 from tests.framework.storage.state_driver import UNPACED, Home, Replica, blank, open_verified
 from tests.simulation.zoo import broken
@@ -135,6 +137,57 @@ def test_flipped_page_number_in_the_free_list_is_found_before_any_write(home: Ho
             os.pwrite(file.fileno(), struct.pack("=Q", number ^ 1), at)
         with nullcontext() if bug else pytest.raises(Corruption, match="list of free pages"):
             replica.reopen()
+
+
+def test_flipped_commit_number_in_the_free_list_is_found_before_any_write(home: Home) -> None:
+    """That number tells LMDB when the pages of its record may be reused."""
+    replica = converted(home)
+    replica.store.close()
+    meta = MetaPage(checkpoint_root(replica))
+    with closing(CommitReader(replica.store.data_path, meta.root)) as reader:
+        key, pages = [record for leaf in reader._leaves(meta.free_list, b"", None, None) for record in leaf][-1]
+    commit = int.from_bytes(key)
+    with open(replica.store.data_path, "r+b") as file:
+        at = file.read().index(struct.pack("=Q", commit) + pages, meta.free_list.root_page * meta.page_bytes)
+        os.pwrite(file.fileno(), struct.pack("=Q", commit ^ 64), at)
+    with pytest.raises(Corruption, match="list of free pages"):
+        replica.reopen()
+
+
+def test_continued_verification_finds_a_used_page_on_the_free_list(home: Home) -> None:
+    """A busy replica may never finish a pass in one checkpoint, so a continued one must check the free list too."""
+    replica = converted(home)
+    meta = MetaPage(checkpoint_root(replica))
+    with open(replica.store.data_path, "r+b") as file:
+        at = (meta.free_list.root_page + 1) * meta.page_bytes - 8
+        os.pwrite(file.fileno(), struct.pack("=Q", meta.records.root_page), at)
+    with closing(CommitReader(replica.store.data_path, meta.root)) as reader, pytest.raises(Corruption, match="page"):
+        list(reader.scan(b"D\0\0\0\0" + KEYS[-1], None))
+
+
+def test_start_refuses_another_state_than_its_manifest_names(home: Home) -> None:
+    """After lost writes, the checkpoint's pages may hold an earlier state that is intact in itself."""
+    replica = converted(home)
+    replica.store.close()
+    manifest, _ = read_manifest(home.disk, replica.store.directory)
+    assert manifest is not None
+    later = structs.replace(manifest.checkpoint, index=manifest.checkpoint.index + 1)
+    ManifestWriter(home.disk, replica.store.directory).publish(
+        structs.replace(manifest, checkpoint=later), sync_database=False
+    )
+    with pytest.raises(Corruption, match=f"instead of entry {later.index}"):
+        replica.reopen()
+
+
+def test_state_that_cannot_be_opened_is_verified_before_the_next_attempt(
+    home: Home, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """If a damaged page is the reason, every attempt would otherwise fail in the same way."""
+    replica = converted(home)
+    monkeypatch.setattr(LmdbRecords, "__init__", Mock(side_effect=StateLost("a page is damaged")))
+    with pytest.raises(StateLost):
+        replica.reopen()
+    assert not replica.store.opens_unverified
 
 
 @pytest.mark.slow
