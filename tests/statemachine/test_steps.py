@@ -10,6 +10,7 @@ from raftcache.shard.watch.history import WatchHistory
 from raftcache.statemachine import scan
 from raftcache.statemachine.applier import PUTS_AT_ONCE
 from raftcache.statemachine.codec import PutRun, encode_batch
+from raftcache.statemachine.model.layout import DEFAULT_PREFIX
 from raftcache.statemachine.model.lease_records import LEASES, key_of
 from raftcache.statemachine.model.results import GetResult, LeaseResult
 from raftcache.statemachine.model.slots import SHARD_WIDE, slot_of
@@ -226,6 +227,23 @@ def test_maintenance_stops_after_its_bytes(maintenance: Operation, at_ms: int, m
     shard.machine.subscribe(lambda _, step: told.extend(step))
     shard.run(maintenance, at_ms=at_ms)
     assert KEYS[:10] == told.keys
+
+
+@pytest.mark.interpreted
+@pytest.mark.parametrize("spare_bytes", [-1, 0, 1])
+def test_expire_stops_where_the_previous_release_does(spare_bytes: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Release 0.5.0 applies `limit_by_record_bytes` to the same entry, so the replicas of a mixed cluster would diverge
+    otherwise. Whole records count, even live ones, whereas absent and repeated keys do not.
+    """
+    shard, live, expired = Shard(), KEYS[0], KEYS[1:5]
+    shard.run(Put(live, VALUE), *[Put(key, VALUE, ttl_ms=100) for key in expired])
+    table, keys = shard.machine.table, [expired[0], b"absent", live, expired[0], *expired[1:]]
+    size = sum(len(table.records.get(DEFAULT_PREFIX + key) or b"") for key in (live, *expired[:2]))
+    monkeypatch.setattr(key_table, "MAINTENANCE_RECORD_BYTES_MAX", size + spare_bytes)
+    within_limit = [key for key in table.limit_by_record_bytes(keys, 0) if key in expired]
+    shard.run(Expire(TERM, keys), at_ms=100)
+    removed = [key for key in expired if table.stored(key, 0) is None]
+    assert expired[: 3 if spare_bytes > 0 else 2] == within_limit == removed
 
 
 @pytest.mark.interpreted
