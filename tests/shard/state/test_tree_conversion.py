@@ -5,6 +5,7 @@ from functools import partial
 import pytest
 
 from raftcache.feature_level import BASE, NEWEST
+from raftcache.shard.state.flusher import Flusher
 from raftcache.statemachine.merkle import tree
 from raftcache.statemachine.model.layout import DEFAULT_PREFIX, TABLE_TREE, table_end
 from raftcache.statemachine.operations import Delete, PutMany
@@ -77,6 +78,21 @@ def test_conversion_waits_for_disk_space() -> None:
     assert [] == stored_nodes(node)
     assert "it is storing the Merkle tree of 2 replicas: 0 % done" in notices(node)
     node.disk_free = free
+    nodes.until(lambda: machine_of(node).table.records.tree.is_stored, "the conversion")
+
+
+@pytest.mark.interpreted
+def test_conversion_waits_while_the_flusher_is_behind(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Work on the indexes waits as applying does, or it could fill the memtables without limit."""
+    nodes = filled(BASE)
+    node = nodes[1]
+    with monkeypatch.context() as patch:
+        patch.setattr(node.engine.index_maintainer, "_continue", lambda: None)
+        administer(nodes, node.administration.raise_feature_level())
+    with monkeypatch.context() as patch:
+        patch.setattr(Flusher, "is_behind", True)
+        nodes.tick(3)
+    assert [] == stored_nodes(node)
     nodes.until(lambda: machine_of(node).table.records.tree.is_stored, "the conversion")
 
 

@@ -205,6 +205,17 @@ def test_memory_is_bounded_and_random_ttls_come_out_in_order() -> None:
     assert ({}, {}, {}) == (shard.maintain(), segments(shard.machine.table), shard.machine.expiries.namespaces)
 
 
+@pytest.mark.interpreted
+def test_search_without_writes_keeps_the_memory_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The segments that it has loaded are spilled again, although no write asks for room."""
+    monkeypatch.setattr(expiry, "BUFFERED_MAX", 20)
+    shard, keys = storing(), keys_of(100)
+    put(shard, keys, 100)
+    put(shard, keys, DAY_MS)
+    assert [] == shard.expiring(100)
+    assert shard.machine.expiries.buffered <= 20
+
+
 @pytest.mark.slow
 def test_entries_of_deleted_keys_do_not_pile_up() -> None:
     """The index stays complete while it is rebuilt, so that keys expire in the meantime."""
@@ -280,6 +291,19 @@ def test_damaged_segment_only_delays_removal(harm: str, needs_scrub: bool) -> No
         scrub(shard)
         expire_all(shard, 9)
     assert (1, b"") == (shard.machine.record_count, shard.value(b"ke?"))
+
+
+def test_damage_is_repaired_although_a_restart_comes_first() -> None:
+    """The flush before it must ask for a rebuild, or the index would stay incomplete for ever."""
+    shard = storing()
+    shard.one(Put(b"key", b"", ttl_ms=5))
+    records = shard.records
+    ((key, segment),) = segments(shard.machine.table).items()
+    records.put(key, segment[:-1])
+    assert [] == shard.expiring()
+    restart(shard)
+    expire_all(shard, 5)
+    assert 0 == shard.machine.record_count
 
 
 def test_scrub_finds_a_damaged_segment_long_before_it_is_due() -> None:

@@ -241,6 +241,17 @@ def test_a_dropped_order_is_freed_in_steps(monkeypatch: pytest.MonkeyPatch) -> N
     assert queues() is None
 
 
+def test_an_order_counts_with_the_most_keys_that_it_has_held() -> None:
+    """Its arrays do not shrink, so a few long keys can exceed the budget after many short ones have gone."""
+    cache = Cache(InProcessCluster(1, eviction_bytes_max=budget_for(len(COLD) + 5)), "lru")
+    node = cache.nodes[1]
+    cache.put(COLD)
+    cache.nodes.ask(node, DeleteMany(COLD, as_of=cache.table.revision, namespace=CACHE), shard=SHARD)
+    cache.put(named("long" * 50, 10))
+    cache.nodes.tick(DIVIDE_EVERY_TICKS)
+    assert 1 == len(node.observer.of("eviction_sampling_started"))
+
+
 def test_an_order_gives_way_to_a_shortage_of_memory() -> None:
     """It is dropped before the node would reject writes, and returns when the shortage is over."""
     cache = Cache(InProcessCluster(1, eviction_bytes_max=budget_for(200)), "lru")
