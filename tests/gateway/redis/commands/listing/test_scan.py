@@ -14,7 +14,7 @@ from raftcache.gateway.redis.protocol.rpcs import FIND_CURSOR
 from raftcache.gateway.redis.state import scan_cursors
 from raftcache.statemachine.indexes import cursor_windows
 from raftcache.statemachine.indexes.cursor_windows import cursor_of
-from raftcache.statemachine.model.slots import slot_of
+from raftcache.statemachine.model.slots import SLOT_COUNT, slot_of, tag_of
 from tests.framework.auth import prefix_role
 from tests.framework.gateway.redis_servers import BOTH_KINDS, RedisServers, SecuredServers, Wire, opened, script
 from tests.framework.gateway.split_servers import SplitServers
@@ -114,6 +114,29 @@ def test_a_short_silence_of_its_node_does_not_restart_a_scan() -> None:
     servers.nodes.hold_calls = lambda call: False
     servers.nodes.held.pop().answer(Unavailable("the connection broke"))
     assert KEYS == keys + wire.replies(1)[0][1]
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+def test_a_scan_starts_again_if_two_nodes_have_issued_its_cursor(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Nodes whose ids end in the same bits can do that. Continuing at the other scan's position would skip keys."""
+    monkeypatch.setattr(scan_cursors, "_prefix_of", lambda node: scan_cursors.MARKER << scan_cursors.NODE_BITS)
+    monkeypatch.setattr(scan_cursors, "SERIALS_PER_MS", 0)
+    servers = RedisServers()
+    first, second, third = [servers.connect(node) for node in servers.nodes]
+    store(first)
+    cursor, _ = first.call("SCAN 0 COUNT 30")
+    assert cursor == second.call("SCAN 0 COUNT 5")[0]
+    assert KEYS == third.call([b"SCAN", cursor, b"COUNT", b"999"])[1]
+
+
+def test_a_scan_returns_the_keys_at_the_borders_of_its_shards() -> None:
+    """They are in the first and the last slot of each."""
+    servers, middle = RedisServers(1, shards=2, kind="sharded"), SLOT_COUNT // 2
+    wire = servers.connect(servers.nodes[1])
+    keys = [tag_of(slot) for slot in (0, middle - 1, middle, SLOT_COUNT - 1)]
+    store(wire, keys)
+    assert sorted(keys) == scan([wire])
 
 
 @pytest.mark.slow
