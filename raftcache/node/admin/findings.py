@@ -15,7 +15,7 @@ PROBLEMS: Final = {
     "no_leader": "an election takes seconds; if it lasts, `raftcache doctor` shows who cannot reach whom",
     "no_usable_state": "start its other nodes if they are down; otherwise restore a backup, or run `raftcache debug recover`; see `raftcache help corruption`",
     "disk_full": "free some disk space, delete keys, or give a namespace an eviction policy; see `raftcache help disk-full`",
-    "memory_full": "`raftcache namespace list` shows what uses the memory, and which caches lack an eviction policy; see `raftcache help troubleshooting`",
+    "memory_full": "raise its memory limit, move shards away, or restart it; deleting keys helps only below feature level 2; see `raftcache help troubleshooting`",
     "shard_full": "delete keys, let caches evict with `raftcache namespace set NAME --evict s3fifo`, or give its nodes more disk space or memory; see `raftcache help disk-full`",
     "disk_slow": "find what else uses the disk, or replace it; see `raftcache help slow-disk`",
     "log_damaged": "the node repairs it; check its disk; see `raftcache help corruption`",
