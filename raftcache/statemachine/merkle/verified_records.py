@@ -28,7 +28,14 @@ from raftcache.statemachine.merkle.node import (
     key_hash_of,
 )
 from raftcache.statemachine.merkle.tree import LEAF_RECORDS_MAX, LeafRange, MerkleTree
-from raftcache.statemachine.model.layout import KEYS_END, TABLE_DATA, damaged_record_error, is_sealed, verify_record
+from raftcache.statemachine.model.layout import (
+    KEYS_END,
+    RECORD_KEY_BYTES_MAX,
+    TABLE_DATA,
+    damaged_record_error,
+    is_sealed,
+    verify_record,
+)
 from raftcache.statemachine.model.records import RecordAccess, Records, require_cached
 
 SPLIT_MARGIN: Final = 2
@@ -96,12 +103,19 @@ class VerifiedRecords:
 
     def keys(self, lo: bytes, hi: bytes, most: int) -> list[bytes]:
         """Returns the first `most` keys in `[lo, hi)`, without reading their records."""
-        found = self.store.keys(lo, min(hi, TABLE_DATA), most) if lo < TABLE_DATA else []
+        found = self._other_keys(lo, min(hi, TABLE_DATA), most) if lo < TABLE_DATA else []
         for _, keys in self._leaves(lo, hi):
             found += keys
             if len(found) >= most:
                 return found[:most]
-        return found + self.store.keys(max(lo, KEYS_END), hi, most - len(found)) if hi > KEYS_END else found
+        return found + self._other_keys(max(lo, KEYS_END), hi, most - len(found)) if hi > KEYS_END else found
+
+    def _other_keys(self, lo: bytes, hi: bytes, most: int) -> list[bytes]:
+        """Is `keys` outside `TABLE_DATA`. An outdated page may hold keys of any table, which the caller must not delete."""
+        keys = self.store.keys(lo, hi, most)
+        if keys and (keys[0] < lo or keys != sorted(keys) or max(map(len, keys)) > RECORD_KEY_BYTES_MAX):
+            raise _hidden_keys_error(f"a scan from {lo[:80]!r} on finds keys that cannot be there")
+        return keys
 
     def rank_of(self, key: bytes, *, probe: bool) -> int:
         """Returns the number of keys before `key` in `TABLE_DATA`. With `probe` it raises `NotCached` instead of waiting

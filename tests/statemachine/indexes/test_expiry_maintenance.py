@@ -5,7 +5,7 @@ import random
 import pytest
 from msgspec import UNSET
 
-from raftcache.errors import NotCached
+from raftcache.errors import Corruption, NotCached
 from raftcache.statemachine import expiry_maintenance
 from raftcache.statemachine.expiry_maintenance import STALE_MIN, STEP_RECORDS
 from raftcache.statemachine.indexes import expiry, expiry_queues
@@ -13,7 +13,7 @@ from raftcache.statemachine.indexes.expiry import BUFFERED_MAX
 from raftcache.statemachine.indexes.expiry_queues import NEVER, VOLATILE
 from raftcache.statemachine.indexes.leased_expiries import STEP_BYTES
 from raftcache.statemachine.machine import StateMachine
-from raftcache.statemachine.model.layout import TABLE_DATA, TABLE_EXPIRY, table_end
+from raftcache.statemachine.model.layout import DEFAULT_PREFIX, TABLE_DATA, TABLE_EXPIRY, table_end
 from raftcache.statemachine.model.requester import LeaseScope, Requester
 from raftcache.statemachine.operations import Delete, Expire, GetLease, GrantLease, KeepAlive, Put, PutMany, Touch
 from raftcache.statemachine.scrub import LiveStateCheck
@@ -304,6 +304,24 @@ def test_damage_is_repaired_although_a_restart_comes_first() -> None:
     restart(shard)
     expire_all(shard, 5)
     assert 0 == shard.machine.record_count
+
+
+@pytest.mark.parametrize(
+    "stray", [DEFAULT_PREFIX + b"key", TABLE_EXPIRY + bytes(4) + b"\1" * 529], ids=["key", "too long"]
+)
+def test_rebuild_deletes_nothing_but_segments(monkeypatch: pytest.MonkeyPatch, stray: bytes) -> None:
+    """After a lost write, a page of segments may still hold the keys that it had before. A flipped bit may change the
+    length of a key.
+    """
+    shard = storing()
+    shard.one(Put(b"key", b"v", ttl_ms=DAY_MS))
+    records = shard.records
+    listed = records.keys
+    monkeypatch.setattr(records, "keys", lambda lo, *rest: listed(lo, *rest) + [stray] * lo.startswith(TABLE_EXPIRY))
+    shard.machine.expiries.of(0).set_damaged("a test")
+    with pytest.raises(Corruption, match="hides keys"):
+        shard.maintain()
+    assert b"v" == shard.value(b"key")
 
 
 def test_scrub_finds_a_damaged_segment_long_before_it_is_due() -> None:
