@@ -44,6 +44,10 @@ DELETIONS_PER_SAMPLE: Final = 128
 SAMPLES_PER_CHECK: Final = 4
 SAMPLE_KEYS: Final = 64
 """To find emptied ranges, the memtable samples its deletions, and later looks at this many keys after each sample."""
+SKIPPED_KEYS_MAX: Final = 256
+"""A read that skips this many tombstones in a row has found an emptied range. The samples miss one if other deletions
+come at regular intervals.
+"""
 PICK_ATTEMPTS: Final = 8
 """How often `pick_random` draws again when it hits a deleted key, before it takes the next key instead."""
 
@@ -316,16 +320,19 @@ class Memtable:
     ) -> Iterator[tuple[bytes, bytes]]:
         """`most` and `bytes_max` say how far a `nonblocking` caller expects to read."""
         stored = self._scan_cached(lo, hi, most, bytes_max) if self.nonblocking else self._verified.scan(lo, hi)
-        following = next(stored, None)
+        following, skipped = next(stored, None), 0
         for key in self._recent_keys(lo, hi):
             while following is not None and following[0] < key:
                 yield following
-                following = next(stored, None)
+                following, skipped = next(stored, None), 0
             if following is not None and following[0] == key:
                 following = next(stored, None)
             record = self._recent(key)
+            skipped = skipped + 1 if record is None else 0
             if record is not None:
                 yield key, record
+            elif skipped == SKIPPED_KEYS_MAX:
+                self.has_emptied_range = True
         while following is not None:
             yield following
             following = next(stored, None)
@@ -345,6 +352,8 @@ class Memtable:
             living = [key for key in recent if self._recent(key) is not None] if self.removed or self.frozen else recent
             merged = sorted([key for key in stored if key not in hidden] + living)
             found += merged[: bisect_right(merged, through)]
+            if len(recent) >= SKIPPED_KEYS_MAX and not found:
+                self.has_emptied_range = True
             if not ends:
                 break
             lo = through + b"\0"

@@ -314,6 +314,23 @@ def test_only_adjacent_deletions_empty_a_range(step: int, is_emptied: bool, is_s
     for key in keys[::step][:600]:
         table.delete(key)
     assert is_emptied == table.has_emptied_range
+    assert [key for key, _ in table.scan(TABLE_DATA, KEYS_END)] == table.keys(TABLE_DATA, KEYS_END, len(keys))
+    assert is_emptied == table.has_emptied_range
+
+
+@pytest.mark.parametrize("read", ["scan", "keys"])
+def test_read_finds_an_emptied_range_that_the_samples_miss(read: str) -> None:
+    """A worker deletes each job and then its lock, so every sampled deletion is that of the lock."""
+    table, lock = empty_memtable(MemoryRecords()), DEFAULT_PREFIX + b"lock"
+    for key in KEYS:
+        table.put(key, record_of(key))
+    write_back(table)
+    for key in KEYS[:600]:
+        table.put(lock, record_of(lock))
+        table.delete(key)
+        table.delete(lock)
+    first = next(table.scan(TABLE_DATA, KEYS_END))[0] if read == "scan" else table.keys(TABLE_DATA, KEYS_END, 1)[0]
+    assert (KEYS[600], True) == (first, table.has_emptied_range)
 
 
 def test_random_keys_are_uniform_over_the_store_and_the_memtable() -> None:
