@@ -384,14 +384,13 @@ class ReplicaLifecycle:
         verification but holds wrong data.
 
         The first attempt starts at once. If the state is lost again without progress (an entry that cannot be applied,
-        a full disk), the attempts back off.
+        a full disk), the attempts back off. The first of those verifies the checkpoint in any case, because a full disk
+        does not rule out damage.
         """
         if replica.stopped:
             return
         self._observer.event("state_lost", shard=replica.shard, replica=replica.replica_id, reason=reason)
         self._stop_for_rebuild(replica, reason, from_peers=from_peers)
-        if is_damaged:
-            replica.state.suspect_damage()
         if from_peers:
             # At once, so that no restart brings the wrong state back. If this fails, `_reopen` tries again.
             with suppress(StateLost, SyncFailed):
@@ -399,6 +398,8 @@ class ReplicaLifecycle:
         applied, repeats = self._state_losses.get(replica.replica_id, (Index(0), 0))
         repeats = 0 if replica.raft.applied > applied else repeats + 1
         self._state_losses[replica.replica_id] = (max(applied, replica.raft.applied), repeats)
+        if is_damaged or repeats == 1:
+            replica.state.suspect_damage()
         if repeats:
             self._rebuild_ticks[replica.replica_id] = self._timers.now + _backoff_ticks(repeats)
         else:

@@ -6,6 +6,7 @@ import pytest
 
 from raftcache.feature_level import BASE, NEWEST
 from raftcache.shard.state.flusher import Flusher
+from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.merkle import tree
 from raftcache.statemachine.model.layout import DEFAULT_PREFIX, TABLE_TREE, table_end
 from raftcache.statemachine.operations import Delete, PutMany
@@ -189,3 +190,18 @@ def test_failed_commit_causes_a_full_verification_unless_the_disk_is_full(is_dis
         node.engine.lifecycle.on_error(node.replica(), StateLost("the commit has failed"))
     assert b"v" == value(nodes, node)
     assert is_disk_full != ("state_verifying" in node.observer.names())
+
+
+def test_replay_that_fails_again_on_a_full_disk_causes_a_full_verification(monkeypatch: pytest.MonkeyPatch) -> None:
+    """LMDB reports a damaged page like a failed commit. The replica never runs long enough to find it in the background."""
+    nodes = filled(NEWEST)
+    node = nodes[1]
+    nodes.ask(node, Delete(KEYS[5]))
+
+    def fail(*_: object) -> None:
+        raise StateLost("LMDB get failed: MDB_CORRUPTED")
+
+    monkeypatch.setattr(StateMachine, "apply", fail)
+    node.disk_free = 0
+    restart(nodes, node)
+    nodes.until(lambda: "state_verifying" in node.observer.names(), "the verification", ticks=1000)
