@@ -539,10 +539,11 @@ class LmdbRetainedCommit:
         self.holders = 1
         """How many more calls of `release` it takes to release the commit."""
         self._owner = owner
+        self._transaction: lmdb.Transaction[bytes] | None = None
 
     def attach(self, environment: lmdb.Environment) -> None:
         """Retains this commit, which must be the last in `environment`. Call it again after each reopening."""
-        self._transaction: lmdb.Transaction[bytes] = environment.begin(write=False)
+        self._transaction = environment.begin(write=False)
 
     def retain(self) -> None:
         """Adds a holder: the commit stays retained, and the LMDB environment open, until the matching `release`.
@@ -554,11 +555,12 @@ class LmdbRetainedCommit:
 
     def release(self) -> None:
         """Drops one reference. The last lets LMDB reuse the commit's pages, and further calls do nothing."""
-        if self.holders == 1:
+        if self.holders == 1 and self._transaction is not None:
             self._owner._retained_commits.remove(self)
             self._owner._free_runs = None
             with suppress(lmdb.Error):
                 self._transaction.abort()
+            self._transaction = None  # Even an aborted transaction keeps its reader slot until it is freed.
         self.holders = max(0, self.holders - 1)
 
     def copy_bytes(self) -> int:

@@ -18,7 +18,8 @@ from raftcache.errors import Corruption, RaftCacheError
 from raftcache.statemachine.verification import PART_BYTES
 from raftcache.storage.backup.stream import pack
 from raftcache.storage.lmdb.pages import LARGE_VALUE, CommitReader, MetaPage
-from raftcache.storage.lmdb.records import LmdbRecords
+from raftcache.storage.lmdb.records import LmdbConfig, LmdbRecords
+from raftcache.storage.lmdb.state import SubprocessVerifier
 from raftcache.storage.state.engine import StateLost
 from raftcache.storage.state.manifest import ManifestWriter, read_manifest
 from raftcache.storage.state.verification_pass import CheckpointReplaced
@@ -233,6 +234,25 @@ def test_verification_continues_at_its_key_after_an_overwritten_checkpoint(home:
     assert store.verification is not None
     store.verification.next_key = b"D\0\0\0\0" + KEYS[1]
     assert home.loop.result_of(store.continue_verification) is None
+
+
+def test_interrupted_verifications_use_up_no_reader_slots(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The error of each attempt refers to its checkpoint until the garbage collector runs, which may take minutes."""
+    replica, errors = converted(home), list[Corruption]()
+    store = replica.store
+
+    def read_reused_page(*_: object) -> None:
+        errors.append(Corruption("the page was reused"))
+        raise errors[-1]
+
+    monkeypatch.setattr(SubprocessVerifier, "verify", read_reused_page)
+    store.request_verification()
+    for attempt in range(2 * LmdbConfig().readers_max):
+        store.continue_verification(lambda _: None)
+        store.checkpoint_now()
+        home.loop.run_until(lambda: not store._tasks._running)
+        assert attempt + 1 == len(errors)
+    assert store.is_open
 
 
 @pytest.mark.slow
