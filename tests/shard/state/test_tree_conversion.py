@@ -205,3 +205,16 @@ def test_replay_that_fails_again_on_a_full_disk_causes_a_full_verification(monke
     node.disk_free = 0
     restart(nodes, node)
     nodes.until(lambda: "state_verifying" in node.observer.names(), "the verification", ticks=1000)
+
+
+def test_conversion_that_ends_during_a_checkpoint_gets_another(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The running one has no tree. An idle replica would otherwise read all its keys at the next start."""
+    nodes = filled(BASE)
+    node, maintainer = nodes[1], nodes[1].engine.index_maintainer
+    with monkeypatch.context() as patch:
+        patch.setattr(maintainer, "_continue", lambda: None)
+        administer(nodes, node.administration.raise_feature_level())
+        node.engine.checkpointer.begin(node.replica())
+        maintainer._store_tree_nodes(node.replica(), machine_of(node))
+    nodes.tick(30)
+    assert not restart(nodes, node)
