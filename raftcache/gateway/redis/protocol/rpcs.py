@@ -36,6 +36,12 @@ class ScanPosition(Struct, array_like=True, frozen=True):
     """The stored key at which the scan continues in its current slots."""
     cursor_min: int = 0
     """How far the scan has come in slot order, before feature level 2. It has returned the keys with lower cursors."""
+    revision: int = 0
+    """A revision that the shard of the current slots has had during the scan, or 0. The scan skips keys that were created
+    after it.
+    """
+    namespace: int = 0
+    """The number of the namespace in which `revision` was read. A conversion or a restore gives the keys new revisions."""
 
 
 class CursorReport(Struct, array_like=True):

@@ -6,11 +6,16 @@ snapshot. Between two calls, `ScanCursors` keeps the scan's position.
 
 A position names slots and no shard, so it stays valid after a split. The scan then merges the pages of the children
 until it has finished their slots.
+
+A scan skips the keys that were created after it began. Otherwise a slow client would follow ascending names, such as
+timestamps, for ever. A key that one transaction deletes and sets again keeps its create revision, and is not skipped.
 """
 
 from bisect import bisect_left
 from collections.abc import Callable
 from functools import partial
+
+from msgspec.structs import replace
 
 from raftcache.auth.permissions import PrefixSet
 from raftcache.errors import RaftCacheError
@@ -56,7 +61,7 @@ from raftcache.key_range import KeyRange, prefix_end
 from raftcache.statemachine.indexes.cursor_windows import cursor_of
 from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX, stored_key
 from raftcache.statemachine.model.slots import is_pinned, slot_of
-from raftcache.statemachine.operations import Scan, ScanResult
+from raftcache.statemachine.operations import KeyEntry, Scan, ScanResult
 from raftcache.statemachine.operations.ranges.keyspace import PAGE_KEY_BYTES_MAX, PAGE_KEYS_MAX
 
 
@@ -112,13 +117,13 @@ def _scan_rounds(
     """Reads about COUNT keys from `position` on, one page per round. Returns the next position and the matches."""
     gateway, namespace, readable = client.env.gateway, namespace_of(client), readable_keys(client)
     pattern, count = options.pattern, options.count
-    ranges, found = _key_ranges(readable, pattern), FoundKeys(client)
+    ranges, found, skipped = _key_ranges(readable, pattern), FoundKeys(client), 0
     try:
         for _ in range(SCAN_PAGES_MAX):
             if not position.slots or count <= 0:
                 break
             position, shards = _next_shards(gateway, namespace, position)
-            scan = _next_scan(ranges, position.start, min(count, keys_per_page(pattern)), namespace)
+            scan = _next_scan(ranges, position.start, min(count + skipped, keys_per_page(pattern)), namespace)
             if scan is None:
                 position = _advance(position, b"")
                 continue
@@ -129,9 +134,15 @@ def _scan_rounds(
                 [page.next_key for page in pages if page.more],
                 scan.limit,
             )
-            keys = [each.key for each in entries if options.wants(each.value_type) and pattern.matches(each.key)]
+            position = _with_revision(position, namespace, max([page.revision for page in pages]))
+            older = _without_new_keys(position, namespace, entries)
+            keys = [each.key for each in older if options.wants(each.value_type) and pattern.matches(each.key)]
             found.add([key for key in keys if readable.contains(key) and _covers(position, key)])
-            position, count = _advance(position, next_key or _start_after(ranges, scan)), count - len(entries)
+            position = _advance(position, next_key or _start_after(ranges, scan))
+            if older:
+                count -= len(entries)
+            else:
+                skipped += len(entries)  # The pages grow, so that the scan overtakes the writers of new keys.
     finally:
         found.release()
     return position, found.keys
@@ -177,7 +188,22 @@ def _start_after(ranges: list[KeyRange], scan: Scan) -> bytes:
 
 def _advance(position: ScanPosition, start: bytes) -> ScanPosition:
     """Returns the position at the stored key `start` of the current slots or, if that is empty, after those slots."""
-    return ScanPosition(position.slots if start else position.slots[1:], start, position.cursor_min)
+    return replace(position, start=start) if start else ScanPosition(position.slots[1:], b"", position.cursor_min)
+
+
+def _with_revision(position: ScanPosition, namespace: int, revision: int) -> ScanPosition:
+    """Notes the `revision` of the page at `position`, unless the position has one for that namespace. The first page is
+    left out, so that scans which are abandoned after it still share a cursor.
+    """
+    if not position.start or (position.revision and position.namespace == namespace):
+        return position
+    return replace(position, revision=revision, namespace=namespace)
+
+
+def _without_new_keys(position: ScanPosition, namespace: int, entries: list[KeyEntry]) -> list[KeyEntry]:
+    if not position.revision or position.namespace != namespace:
+        return entries
+    return [each for each in entries if each.create_revision <= position.revision]
 
 
 def _covers(position: ScanPosition, key: bytes) -> bool:
@@ -212,24 +238,28 @@ class _ScriptScan:
         for _ in range(SCAN_PAGES_MAX):
             if not position.slots or len(keys) >= PAGE_KEYS_MAX:
                 break
-            matches, next_key = self._read(view, position.start, PAGE_KEYS_MAX - len(keys))
-            keys += [key for key in paced(matches) if _covers(position, key)]
-            position = _advance(position, next_key)
+            position, matches = self._read(view, position, PAGE_KEYS_MAX - len(keys))
+            keys += matches
         return position, keys
 
-    def _read(self, view: SlotView, start: bytes, most: int) -> tuple[list[bytes], bytes]:
-        """Returns up to `most` matches of the page at the stored key `start`, and the start of the next page or b""."""
-        scan = _next_scan(self._ranges, start, PAGE_KEYS_MAX, view.call.namespace)
+    def _read(self, view: SlotView, position: ScanPosition, most: int) -> tuple[ScanPosition, list[bytes]]:
+        """Returns the position of the next page, and up to `most` matches of the page at `position`."""
+        namespace = view.call.namespace
+        scan = _next_scan(self._ranges, position.start, PAGE_KEYS_MAX, namespace)
         if scan is None:
-            return [], b""
+            return _advance(position, b""), []
         page = view.list_keys(scan)
         assert isinstance(page, ScanResult), type(page)
-        matches = {stored_key(key): key for key in self.matcher.matches(view, [each.key for each in page.entries])}
-        first = bisect_left(self._created, (start, b""))
+        if not self._created:  # Those may be older than the scan, and will get a later revision than the page's.
+            position = _with_revision(position, namespace, page.revision)
+        older = [each.key for each in _without_new_keys(position, namespace, page.entries)]
+        matches = {stored_key(key): key for key in self.matcher.matches(view, older)}
+        first = bisect_left(self._created, (position.start, b""))
         created = self._created[first : first + most + 1]
         ends = [page.next_key if page.more else _start_after(self._ranges, scan)]
         ends += [stored for stored, _ in created[most:]]
-        return merge_in_order(matches | dict(created), [end for end in ends if end], most)
+        keys, next_key = merge_in_order(matches | dict(created), [end for end in ends if end], most)
+        return _advance(position, next_key), [key for key in paced(keys) if _covers(position, key)]
 
 
 def _scan_in_script(cursors: ScanCursors, view: SlotView, cursor: int, reader: ArgumentReader) -> object:

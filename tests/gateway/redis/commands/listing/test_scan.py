@@ -130,6 +130,73 @@ def test_a_scan_starts_again_if_two_nodes_have_issued_its_cursor(monkeypatch: py
     assert KEYS == third.call([b"SCAN", cursor, b"COUNT", b"999"])[1]
 
 
+@pytest.mark.slow
+@pytest.mark.interpreted
+@pytest.mark.parametrize(("kind", "in_script"), [("pinned", False), ("sharded", False), ("pinned", True)])
+def test_a_scan_ends_although_ascending_keys_are_created_ahead_of_it(
+    kind: str, in_script: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The database keeps its size, and between two calls it gains more keys than a call returns."""
+    monkeypatch.setattr(scan_module, "PAGE_KEYS_MAX", 7)
+    servers = RedisServers(1, kind=kind)
+    wire, jobs = servers.connect(servers.nodes[1]), [b"job:%04d" % number for number in range(1000)]
+    store(wire, [*jobs[:50], *KEYS])
+    cursor, found = b"0", []
+    for first in range(0, 900, 25):
+        call = [*script(IN_SCRIPT), cursor] if in_script else [b"SCAN", cursor, b"COUNT", b"7"]
+        cursor, page = wire.call(call)
+        found += page
+        if cursor == b"0":
+            break
+        store(wire, jobs[first + 50 : first + 75])
+        wire.call([b"DEL", *jobs[first : first + 25]])
+    assert (b"0", KEYS) == (cursor, [key for key in found if not key.startswith(b"job")])
+
+
+@BOTH_KINDS
+def test_a_key_that_is_replaced_at_once_does_not_count_as_new(kind: str) -> None:
+    """No client could see it missing, so the scan must return it."""
+    servers = RedisServers(1, kind=kind)
+    wire, (first, second, third, fourth) = servers.connect(servers.nodes[1]), [b"{z}%d" % each for each in range(4)]
+    store(wire, [*KEYS, first, second, third, fourth])
+
+    def replace_keys(turn: int) -> None:
+        if turn == 3:
+            for command in ([b"MULTI"], [b"DEL", first], [b"HSET", first, b"f", b"v"], [b"EXEC"]):
+                wire.call(command)
+            for command in ([b"SADD", b"{z}new", b"m"], [b"SUNIONSTORE", second, b"{z}new"], [b"SET", third, b"w"]):
+                wire.call(command)
+            assert b"OK" == wire.call([b"RENAME", b"{z}new", fourth])
+
+    assert [*KEYS, first, second, third, fourth] == scan([wire], between=replace_keys)
+
+
+def test_the_keys_of_a_database_that_takes_the_place_of_another_do_not_count_as_new() -> None:
+    """They have later revisions, but clients see the same keys before and after the swap."""
+    servers = RedisServers(1, kind="pinned")
+    wire, other = servers.connect(servers.nodes[1]), servers.connect(servers.nodes[1])
+    store(wire)
+    other.call("SELECT 1")
+
+    def swap(turn: int) -> None:
+        if turn == 3:
+            store(other)
+            assert b"OK" == other.call("SWAPDB 0 1")
+
+    assert KEYS == scan([wire], between=swap)
+
+
+@pytest.mark.interpreted
+def test_a_key_that_a_script_creates_before_it_begins_a_scan_is_not_new(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It is committed only after the script has read its pages."""
+    monkeypatch.setattr(scan_module, "PAGE_KEYS_MAX", 4)
+    servers = RedisServers(1, kind="pinned")
+    wire = servers.connect(servers.nodes[1])
+    store(wire)
+    cursor, _ = wire.call(script("redis.call('set', 'z', 1) return redis.call('scan', redis.call('scan', 0)[1])"))
+    assert [*KEYS[8:], b"z"] == scan([wire], cursor)
+
+
 def test_a_scan_returns_the_keys_at_the_borders_of_its_shards() -> None:
     """They are in the first and the last slot of each."""
     servers, middle = RedisServers(1, shards=2, kind="sharded"), SLOT_COUNT // 2
