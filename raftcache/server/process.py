@@ -96,6 +96,7 @@ SWEEP_NS = 100 * NS_PER_MS
 """How often idle LMDB databases are closed. At this rate, a thousand replicas close their files within 15 s."""
 EXIT_SECONDS_MAX = 30
 """SIGALRM kills the process this long after its event loop has ended. An exit normally takes a tenth of a second."""
+CRASH_REPORT_POLL_SECONDS = 0.1
 LISTENER_GRACE_SECONDS = 5.0
 """How long calls may go on when the listeners stop. Most take milliseconds; some wait for another node's leader."""
 
@@ -224,6 +225,7 @@ class NodeProcess:
                         _report_start(data, self._crash_report, telemetry.observer, entry)
                         tasks.create_task(self._quarantine_gc.run(handler.node, self._stopping), name="quarantine gc")
                         tasks.create_task(self._tick_events(), name="event replication")
+                        tasks.create_task(self._clear_crash_report(handler.node), name="crash report")
                         await self._serve_cluster(handler.node, network, peer, telemetry)
                     finally:
                         await network.aclose()
@@ -361,6 +363,17 @@ class NodeProcess:
             self._event_replicator.tick()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(1):
+                    await self._stopping.wait()
+
+    async def _clear_crash_report(self, node: Node) -> None:
+        """Waits until the node has verified its checkpoints, if a crash has made that necessary."""
+        while self._crash_report.may_have_crashed and not self._stopping.is_set():
+            replicas = [] if node.engine is None else node.engine.registry.replicas.values()
+            if self._opened and not any(each.is_verifying or each.has_lost_state for each in replicas):
+                await asyncio.to_thread(self._crash_report.mark_verified)
+                return
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(CRASH_REPORT_POLL_SECONDS):
                     await self._stopping.wait()
 
     def _lag_monitor(self, telemetry: NodeTelemetry) -> LoopLagMonitor:
@@ -534,6 +547,7 @@ def _report_start(data: DataDirectory, crash: CrashReport, observer: TelemetryOb
     """Logs the crash and the damage that opening the data directory has found, and whether it started over as a new node."""
     if crash.previous:
         observer.event("node_crashed", stack=crash.previous)
+    crash.mark_logged()
     for path in data.damaged:
         observer.event("damage_found", file=path, reason="it is unreadable or fails its checksum, and is written anew")
     if data.quarantine_reason:

@@ -9,7 +9,7 @@
     replicas/<id>/      the database of one replica, and the manifest of its checkpoint (`state/`)
     audit-*.log         the audit log, and its older parts; nothing depends on it
     events.log          the node's events, for operators; nothing depends on it
-    crash.log           the stack traces of a crash in native code, until the next start (`server/system/crash_report.py`)
+    crash.log           the stack traces of a crash in native code, until they are logged (`server/system/crash_report.py`)
     admin.token         a secret that signs in as an administrator at this node; new at each start
     *.mirror            second copies of the identity and the boot ids (`fs/mirrored.py`)
     nodes/<n>/          the data directories of the host's other nodes
