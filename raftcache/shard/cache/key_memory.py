@@ -3,27 +3,35 @@
 Only a replica whose Merkle tree or expiry index is not stored yet takes such memory: below feature level 2, and until
 its conversion has ended. Eviction policies do not count here, because they have a budget of their own.
 
+While the cluster may go back to release 0.5.0, a cache must stay small enough for that release. Its keys are then
+charged what they take there, which is more, and includes the eviction order.
+
 The heap cannot be measured per namespace, so each index is charged a measured constant per key, plus the key's length
 if it holds the key (`benchmarks/features/key_memory.py`).
 """
 
 from typing import Final
 
+from raftcache.statemachine.indexes.key_queues import HANDLE_BYTES
 from raftcache.statemachine.model.collection_records import PAGES
 from raftcache.statemachine.tables.keys import KeyTable
+from raftcache.statemachine.tables.namespaces import Eviction
 from raftcache.statemachine.tables.usage import KeyTotals
 
 KEY_BYTES: Final = 20
 """The memory of a key, or of a page of a collection, in a Merkle tree that is not stored."""
+PREVIOUS_KEY_BYTES: Final = 40
+"""The memory of a key without a TTL or an eviction policy, or of a page of a collection, in release 0.5.0."""
 
 
 class KeyMemory:
     """The bytes of memory that a replica's keys take at one moment."""
 
-    def __init__(self, table: KeyTable) -> None:
+    def __init__(self, table: KeyTable, *, may_go_back: bool = False) -> None:
         self._namespaces = table.namespaces
         self._expiries = table.expiries
-        self._key_bytes = 0 if table.records.tree.is_stored else KEY_BYTES
+        self._may_go_back = may_go_back
+        self._key_bytes = PREVIOUS_KEY_BYTES if may_go_back else 0 if table.records.tree.is_stored else KEY_BYTES
         self.grows_with_keys = self._key_bytes + self._of_expiries(KeyTotals(keys=1)) > 0
         """Whether more keys can take more memory."""
         self._pages = table.namespaces.usage(PAGES)
@@ -34,12 +42,12 @@ class KeyMemory:
         """Returns the memory of all keys of a namespace. Each leased key is charged as if it also had a TTL."""
         used = self._namespaces.usage(namespace)
         expiring = used.volatile.plus(used.leased)
-        return self._of_records(expiring.plus(used.permanent)) + self._of_expiries(expiring)
+        return self._of_records(expiring.plus(used.permanent)) + self._of_expiries(expiring) + self._of_order(namespace)
 
     def evictable(self, namespace: int) -> int:
         """Returns the memory of the keys that the namespace's policy may evict."""
         expiring, evictable = self._namespaces.usage(namespace).volatile, self._namespaces.evictable(namespace)
-        return self._of_records(evictable) + self._of_expiries(expiring)
+        return self._of_records(evictable) + self._of_expiries(expiring) + self._of_order(namespace)
 
     def keys_in(self, namespace: int, size: int) -> int:
         """Returns how many evictable keys the namespace can add with `size` more bytes of memory. If `size` is negative,
@@ -63,6 +71,12 @@ class KeyMemory:
     def _of_pages(self, totals: KeyTotals) -> int:
         # A page does not name its namespace, so the collections that have pages share them by size.
         return self._key_bytes * (self._pages.keys * totals.paged_bytes // self._paged_bytes)
+
+    def _of_order(self, namespace: int) -> int:
+        if not self._may_go_back or self._namespaces.evicting.get(namespace) is Eviction.TTL:
+            return 0
+        evictable = self._namespaces.evictable(namespace)
+        return HANDLE_BYTES * evictable.keys + evictable.key_bytes
 
     def _of_expiries(self, totals: KeyTotals) -> int:
         return self._expiries.memory_bytes(keys=totals.keys, key_bytes=totals.key_bytes)

@@ -17,6 +17,7 @@ from functools import partial
 from typing import Final
 
 from raftcache.errors import RaftCacheError
+from raftcache.feature_level import STORED_MERKLE_TREES
 from raftcache.ids import CATALOG_SHARD, NodeId, ShardId
 from raftcache.shard.cache.key_memory import KeyMemory
 from raftcache.shard.cache.space_budgets import CacheHolding, DelayedBudget, PageOverhead, disk_budget, divide_budget
@@ -268,7 +269,8 @@ class SpaceLimiter:
         the free memory nears its reserve.
         """
         env, reserve = self._env, self._env.settings.memory_reserve_bytes
-        memory = {shard: KeyMemory(state.table) for shard, state in states.items()}
+        may_go_back = self._registry.metadata.feature_level < STORED_MERKLE_TREES
+        memory = {shard: KeyMemory(state.table, may_go_back=may_go_back) for shard, state in states.items()}
         used = sum(
             [
                 memory[shard].total(number)

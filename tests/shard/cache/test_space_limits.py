@@ -14,7 +14,6 @@ from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.errors import QuotaExceeded
 from raftcache.feature_level import BASE, NEWEST
 from raftcache.shard.cache import space_budgets
-from raftcache.shard.cache.key_memory import KEY_BYTES
 from raftcache.shard.cache.space_limits import PROCESS_BYTES
 from raftcache.shard.settings import MIB, EngineSettings
 from raftcache.shard.state.headroom import key_room_bytes
@@ -117,9 +116,11 @@ class SmallNodes:
         return administer(self.nodes, self.admin.describe(name))[0].limited_by
 
 
-def memory_for(keys: int) -> dict[str, int]:
-    """Returns the options of `SmallNodes` with memory for this many keys without a TTL, which only level 1 limits."""
-    size = EngineSettings().memory_reserve_bytes + PROCESS_BYTES + 2 * keys * KEY_BYTES
+def memory_for(key_bytes: int) -> dict[str, int]:
+    """Returns the options of `SmallNodes` with this much memory for keys, which only feature level 1 limits. As in release
+    0.5.0, a key then takes 40 bytes, and about 95 if its policy keeps an order.
+    """
+    size = EngineSettings().memory_reserve_bytes + PROCESS_BYTES + 2 * key_bytes
     return {"memory_bytes_max": size, "feature_level": BASE}
 
 
@@ -138,19 +139,19 @@ def file_bytes(node: InProcessNode) -> int:
 
 @pytest.mark.slow
 def test_memory_limits_the_keys_of_a_cache_only() -> None:
-    """A cache keeps the keys that fit into memory, and gives way to a namespace without a policy."""
-    cluster = SmallNodes(**memory_for(10))
+    """A cache keeps the keys that would fit after a rollback, and gives way to a namespace without a policy."""
+    cluster = SmallNodes(**memory_for(1_000))
     cluster.create("cache")
     cluster.create("kept", Eviction.NONE)
     assert (10, ["memory of n1"]) == (cluster.write("cache", 20), cluster.causes("cache"))
-    assert (6, 4, []) == (cluster.write("kept", 6), cluster.keys("cache"), cluster.causes("kept"))
+    assert (12, 5, []) == (cluster.write("kept", 12), cluster.keys("cache"), cluster.causes("kept"))
     assert [{"namespace": "cache", "resource": "memory"}] == cluster.small.observer.of("space_limit_reached")
 
 
 @pytest.mark.slow
 def test_memory_does_not_limit_a_cache_whose_indexes_are_stored() -> None:
     """At feature level 2, neither its keys nor their TTLs take memory, so it gets no limit on their number."""
-    cluster = SmallNodes(**memory_for(10) | {"feature_level": NEWEST})
+    cluster = SmallNodes(**memory_for(1_000) | {"feature_level": NEWEST})
     cluster.create("cache")
     tree = cluster.small.replica().machine.table.records.tree
     while not tree.is_stored:
@@ -162,7 +163,7 @@ def test_memory_does_not_limit_a_cache_whose_indexes_are_stored() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "limit",
-    [{}, memory_for(100)],
+    [{}, memory_for(4_000)],
     ids=["disk", "memory"],
 )
 def test_a_cache_with_nothing_to_evict_is_not_said_to_evict(limit: dict[str, int]) -> None:
@@ -202,7 +203,7 @@ def test_large_keys_with_a_ttl_give_way_to_another_namespace() -> None:
 @pytest.mark.interpreted
 def test_the_memory_of_large_collections_is_not_charged_to_sessions() -> None:
     """The pages of hashes without a TTL exceed the budget, and the sessions fit into a cache's minimum."""
-    cluster = SmallNodes(**memory_for(250))
+    cluster = SmallNodes(**memory_for(10_000))
     cluster.disk_bytes *= 100
     cache_with_sessions(cluster, 10)
     assert 35 == cluster.write_hashes("cache", 25, fields=80)
@@ -212,7 +213,7 @@ def test_the_memory_of_large_collections_is_not_charged_to_sessions() -> None:
 @pytest.mark.interpreted
 def test_new_keys_are_not_expected_to_need_the_memory_of_a_large_collection() -> None:
     """Many small keys fit beside it, although a few more keys of the average size would not."""
-    cluster = SmallNodes(**memory_for(250))
+    cluster = SmallNodes(**memory_for(10_000))
     cluster.disk_bytes *= 100
     cluster.create("cache")
     cluster.write_hashes("cache", 1, fields=600)
@@ -237,10 +238,10 @@ def test_a_heap_that_does_not_shrink_causes_no_more_evictions(monkeypatch: pytes
     """When another process takes memory, a cache evicts what is lacking once, though no memory becomes free."""
     monkeypatch.setattr(space_budgets, "SHORTAGE_NS", 0)
     reserve = EngineSettings().memory_reserve_bytes
-    cluster = SmallNodes(**memory_for(52))
+    cluster = SmallNodes(**memory_for(5_000))
     cluster.create("cache")
     cluster.write("cache", 40)
-    cluster.small.memory_free = reserve * 3 // 2 - 10 * KEY_BYTES
+    cluster.small.memory_free = reserve * 3 // 2 - 950
     cluster.tick(150)
     assert 30 == cluster.keys("cache")
 
@@ -278,7 +279,7 @@ def test_a_nodes_limit_holds_while_it_verifies_its_state() -> None:
 @pytest.mark.slow
 def test_the_node_with_the_least_memory_decides() -> None:
     """More memory on one node does not let the cache outgrow the others."""
-    cluster = SmallNodes(3, **memory_for(10))
+    cluster = SmallNodes(3, **memory_for(1_000))
     node = cluster.nodes[cluster.small.engine.metadata.shards[SHARD].replicas[-1].node]
     node.stop()
     node.settings = with_settings(node.settings, memory_bytes_max=4 << 30)
@@ -358,7 +359,7 @@ def test_a_shortage_is_not_applied_at_once_to_a_state_that_arrives() -> None:
 @pytest.mark.interpreted
 def test_the_pages_of_collections_count_as_memory_of_their_keys() -> None:
     """Hashes of about ten pages each are evicted only as far as needed, although their pages alone exceed the budget."""
-    cluster = SmallNodes(**memory_for(250))
+    cluster = SmallNodes(**memory_for(10_000))
     cluster.disk_bytes *= 100
     cluster.create("cache", Eviction.NONE)
     cluster.write_hashes("cache", 25, fields=70)
