@@ -2113,7 +2113,7 @@ class NamespaceSettings(_message.Message):
     keys_max: _builtins.int
     """The limit of keys, of all shards together."""
     eviction: Global___Eviction.ValueType
-    """The eviction policy. It applies at a limit, and when the disk or memory of a node runs short."""
+    """The eviction policy. It applies at a limit, and when a node runs short of space."""
     default_ttl_ms: _builtins.int
     """The TTL of keys that are written without one."""
     kind: Global___NamespaceKind.ValueType

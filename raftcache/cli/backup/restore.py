@@ -328,7 +328,7 @@ def _restore_settings(admin: AdminClient, manifest: BackupManifest) -> None:
     for namespace in manifest.namespaces:
         change_namespace(admin, namespace.name, saved_settings(namespace))
         if namespace.eviction is not Eviction.NONE and not namespace.is_limited():
-            note(f"{namespace.name} has an eviction policy and no limit, so it evicts when disk or memory runs short")
+            note(f"{namespace.name} has an eviction policy and no limit, so it evicts when a node runs short of space")
     for name, value in manifest.settings.items():
         request = admin_pb2.ChangeSettingRequest(name=RENAMED_SETTINGS.get(name, name), value=value)
         admin.call_with_retries(request)

@@ -63,7 +63,7 @@ def _settings_options(function: Callable[..., None]) -> Callable[..., None]:
     @click.option(
         "--evict",
         type=click.Choice([NONE, "s3fifo", "lru", "ttl", "volatile-s3fifo", "volatile-lru"]),
-        help="At a limit, or when disk or memory runs short: refuse writes, or remove the keys not used again "
+        help="At a limit, or when a node runs short of space: refuse writes, or remove the keys not used again "
         "(recommended), used least recently, or expiring soonest. ttl and the volatile policies remove only keys with a TTL.",
     )
     @click.option(
@@ -123,7 +123,7 @@ def set_(name: str, settings: admin_pb2.NamespaceSettings, yes: bool, target: Ta
     """Change settings of a namespace.
 
     Settings that are not given stay as they are. With a limit below what is stored, the namespace evicts the excess, or
-    refuses to grow. A policy also evicts when disk or memory runs short. The command asks before it lets stored keys be
+    refuses to grow. A policy also evicts when a node runs short of space. The command asks before it lets stored keys be
     evicted.
 
     \b

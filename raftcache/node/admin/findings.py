@@ -50,7 +50,7 @@ NOTICES: Final = {
     "too_few_zones": "add nodes there, or lower the count with `raftcache cluster set replicas`; see `raftcache help membership`",
     "under_replicated": "see `raftcache help membership`",
     "damage_found": "`raftcache events --level warning` names the files; see `raftcache help corruption`",
-    "recovering": "nothing; it ends by itself; see `raftcache help corruption`",
+    "recovering": "wait; it ends by itself",
     "quarantined_data": "keep it until the cluster is healthy",
     "job_stalled": "`raftcache jobs show` says what it waits for; see `raftcache help membership`",
     "node_not_joined": "run that command, or lower `--processes` if you have decommissioned that node; see `raftcache help cores`",

@@ -350,7 +350,7 @@ def _policy_note(namespace: Namespace, requested: NamespaceChange) -> str:
     if namespace.eviction is Eviction.NONE or namespace.is_limited():
         return ""
     keys = "only keys with a TTL" if namespace.eviction.is_volatile else "keys"
-    return f"; it has no limit, and evicts {keys} when disk or memory runs short"
+    return f"; it has no limit, and evicts {keys} when a node runs short of space"
 
 
 def _may_lose_keys(*, old: Namespace, new: Namespace) -> bool:

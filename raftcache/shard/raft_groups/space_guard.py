@@ -249,8 +249,8 @@ class SpaceGuard:
         if free < reserve and not self.memory_low:
             self.memory_low = (
                 f"the memory of this node is full: less than {reserve // MIB} MiB are left; writes are refused "
-                "until memory is freed: delete keys, move shards away, or raise "
-                "limits.memory_bytes_max or the container's limit"
+                "until memory is freed: raise limits.memory_bytes_max or the container's limit, or move shards or "
+                "clients away"
             )
             env.observer.event("memory_low", reason=self.memory_low)
         elif self.memory_low and free >= reserve + reserve // 4:
