@@ -13,7 +13,7 @@ a rebuild with the segments, so a restart continues there. Only a conversion sta
 
 While the disk has no room, the index must not grow. Expired keys must still be found, because removing them may be what
 makes room. So a rebuild then keeps its position, and *skims* the remaining records again and again for keys that are
-due.
+due. Writes still add entries, so it starts over if most of those have become stale.
 """
 
 from typing import Final
@@ -27,7 +27,7 @@ from raftcache.statemachine.model.records import require_cached
 from raftcache.statemachine.tables.keys import KeyTable
 from raftcache.statemachine.tables.meta import StoredExpiries
 from raftcache.statemachine.tables.namespaces import Eviction
-from raftcache.statemachine.tables.usage import NamespaceUsage
+from raftcache.statemachine.tables.usage import KeyTotals, NamespaceUsage
 
 STEP_RECORDS: Final = 256
 STEP_BYTES: Final = 1 << 20
@@ -36,14 +36,20 @@ STEP_FACTOR_MAX: Final = 8
 """A step grows with the writes since the previous one, up to this factor. Otherwise ascending keys could outrun a rebuild."""
 STALE_MIN: Final = 1024
 """A namespace may always have this many stale entries, which take about 50 KiB."""
-BYTES_PER_STALE: Final = 512
-"""It may also have one for each so many bytes of its records, and for each key with a TTL. That limits how much a rebuild
-reads for each entry that it drops.
+STALE_DIVISOR: Final = 10
+"""It may also have one for each key with a TTL, or as many as take a tenth of the size of its records. That limits how much
+a rebuild reads for each entry that it drops.
 """
 
 
 def _entries_needed(used: NamespaceUsage) -> int:
     return used.expiring + used.expiring_hashes.keys
+
+
+def _entry_bytes(used: NamespaceUsage) -> int:
+    """Returns the mean size of a namespace's entries."""
+    keys = used.volatile.plus(used.leased)
+    return ENTRY_BYTES + keys.key_bytes // max(1, keys.keys)
 
 
 class ExpiryMaintenance:
@@ -69,6 +75,14 @@ class ExpiryMaintenance:
             if _entries_needed(used) and namespace not in self._index.namespaces:
                 self._index.of(namespace).is_complete = False
                 self._begin_rebuild(self._index.of(namespace))
+        self._loaded_bytes: int = sum(
+            [
+                _entry_bytes(table.namespaces.usage(namespace)) * queue.stored_count
+                for namespace, each in self._index.namespaces.items()
+                for queue in each.queues
+            ]
+        )
+        """The estimated size of the segments in the loaded state."""
 
     @property
     def _index(self) -> ExpiryIndex:
@@ -105,14 +119,12 @@ class ExpiryMaintenance:
         return self._table.expiring + self._table.expiring_hashes > BUFFERED_MAX
 
     def stored_bytes(self) -> int:
-        """Estimates the size of the segments."""
-        size = 0
-        for namespace, each in self._index.namespaces.items():
-            used = self._table.namespaces.usage(namespace)
-            keys = used.volatile.plus(used.leased)
-            entry_bytes = ENTRY_BYTES + keys.key_bytes // max(1, keys.keys)
-            size += entry_bytes * sum([queue.stored_count for queue in each.queues])
-        return size
+        """Estimates the size of the segments in the store, which includes those of an old generation."""
+        return max(0, self._loaded_bytes + self._table.records.added_segment_bytes)
+
+    def planned_bytes(self, keys: KeyTotals) -> int:
+        """Returns the disk space to plan for these keys with a TTL: their entries, and as many stale ones."""
+        return 2 * (ENTRY_BYTES * keys.keys + keys.key_bytes) if self.is_stored else 0
 
     def has_work(self, now_ms: int) -> bool:
         """Returns whether `step` has anything to do at the shard time `now_ms`. It reads no record."""
@@ -124,12 +136,15 @@ class ExpiryMaintenance:
                 return True
         return self.is_stored and not index.is_bounded
 
-    def begin_rebuilds(self) -> dict[int, str]:
-        """Begins the rebuilds that are due, and returns the damage that was found in each namespace."""
+    def begin_rebuilds(self, *, has_room: bool = True) -> dict[int, str]:
+        """Begins the rebuilds that are due, and returns the damage that was found in each namespace. `has_room` is as for
+        `step`.
+        """
         index = self._index
         found = {namespace: each.damage for namespace, each in index.namespaces.items() if each.damage}
         for namespace, each in index.namespaces.items():
-            if each.damage or self._is_wasteful(namespace, each):
+            is_running = each.sweep_key or (each.next_key is not None and (has_room or not self.is_large))
+            if each.damage or (not is_running and self._is_wasteful(namespace, each)):
                 if not _entries_needed(self._table.namespaces.usage(namespace)):
                     index.clear(each)
                 elif index.is_bounded:
@@ -144,15 +159,13 @@ class ExpiryMaintenance:
             expiries.begin_sweep()
 
     def _is_wasteful(self, namespace: int, expiries: NamespaceExpiries) -> bool:
-        """Returns whether a namespace has so many stale entries that it should be rebuilt, or needs none at all."""
-        if expiries.next_key is not None or expiries.sweep_key:
-            return False
+        """Returns whether the current generation has so many stale entries that it should be replaced, or needs none."""
         used = self._table.namespaces.usage(namespace)
         needed = _entries_needed(used)
         if not needed:
-            return True
+            return expiries.next_key is None
         stale = sum([queue.count for queue in expiries.queues]) - needed
-        by_size = (used.record_bytes - used.paged_bytes()) // BYTES_PER_STALE
+        by_size = (used.record_bytes - used.paged_bytes()) // (STALE_DIVISOR * _entry_bytes(used))
         return self._index.is_bounded and stale > max(STALE_MIN, needed, by_size)
 
     def step(self, now_ms: int, *, has_room: bool) -> bool:

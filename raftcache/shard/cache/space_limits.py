@@ -63,6 +63,8 @@ class _MeasuredState:
     reusable_bytes: int
     evictable: dict[int, KeyTotals]
     """The keys that may be evicted, by cache."""
+    evictable_bytes: dict[int, int]
+    """What those keys count for in `used_bytes`, which includes their part of the expiry index."""
 
 
 class SpaceLimiter:
@@ -190,14 +192,24 @@ class SpaceLimiter:
         # The footprint of a collection includes its pages, with up to a half more than they take.
         size = sum([used.record_bytes for number, used in table.usage.items() if number != PAGES])
         pages, reusable = replica.state.space()[0], replica.state.reusable_bytes()
-        overhead = self._overheads.setdefault(table, PageOverhead(pages))
+        # The expiry index grows and shrinks with its stale entries, so it counts with a planned size instead.
+        index = replica.machine.expiry_maintenance
+        record_pages = pages - index.stored_bytes()
+        overhead = self._overheads.setdefault(table, PageOverhead(record_pages))
         lowest = -namespaces.usage(PAGES).record_bytes // 2
-        size += overhead.update(page_bytes=pages, footprint_bytes=size, lowest_bytes=lowest)
+        size += overhead.update(page_bytes=record_pages, footprint_bytes=size, lowest_bytes=lowest)
         size -= namespaces.dropped_bytes()
+        planned = {
+            number: index.planned_bytes(used.volatile)
+            for number, used in table.usage.items()
+            if not namespaces.is_dropped(number)
+        }
+        size += sum(planned.values())
         caches = [each for each in namespaces.evicting if not is_pinned(each) or table.owned[pinned_slot(each)]]
         slots = sum([hi - lo for lo, hi in replica.machine.ranges])
         evictable = {number: namespaces.evictable(number) for number in caches}
-        return _MeasuredState(replica, table, slots, max(0, size), pages, file_bytes, reusable, evictable)
+        counted = {number: each.record_bytes + planned.get(number, 0) for number, each in evictable.items()}
+        return _MeasuredState(replica, table, slots, max(0, size), pages, file_bytes, reusable, evictable, counted)
 
     def _limit_disk(
         self, report: SpaceReport, states: dict[ShardId, _MeasuredState], *, file_bytes: int, temporary_bytes: int
@@ -307,14 +319,14 @@ def _limit_bytes(report: SpaceReport, resource: str, budget: int, states: dict[S
     if budget - used > DISK_MARGIN_BYTES:
         return
     for shard, state in states.items():
-        for number, evictable in state.evictable.items():
-            holdings.append(CacheHolding(shard, state.slots, number, evictable.record_bytes))
+        holdings += [CacheHolding(shard, state.slots, *each) for each in state.evictable_bytes.items()]
     for (shard, number), growth in divide_budget(budget, holdings, used=used).items():
-        size = states[shard].table.namespaces.usage(number).record_bytes
-        report.bytes_max[shard, number] = min(size + growth, report.bytes_max.get((shard, number), UNLIMITED))
-        _note_if_reached(
-            report, number, resource, evictable=states[shard].evictable[number].record_bytes, growth=growth
-        )
+        state = states[shard]
+        size, counted = state.table.namespaces.usage(number).record_bytes, state.evictable_bytes[number]
+        # The limit is on the records alone.
+        size += growth * state.evictable[number].record_bytes // counted if counted else growth
+        report.bytes_max[shard, number] = min(size, report.bytes_max.get((shard, number), UNLIMITED))
+        _note_if_reached(report, number, resource, evictable=counted, growth=growth)
 
 
 def _note_if_reached(report: SpaceReport, namespace: int, resource: str, *, evictable: int, growth: int) -> None:
@@ -338,4 +350,4 @@ def _file_bytes_without_quota(state: _MeasuredState) -> int:
 
 
 def _is_mostly_cache(state: _MeasuredState) -> bool:
-    return 2 * sum([each.record_bytes for each in state.evictable.values()]) > state.used_bytes
+    return 2 * sum(state.evictable_bytes.values()) > state.used_bytes

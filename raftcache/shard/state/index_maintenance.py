@@ -29,6 +29,10 @@ STEPS_PER_TICK: Final = 32
 """Limits the work to about a third of the event loop's time. In that time, the node rebuilds the expiry index of 80,000
 keys a second, or stores the tree of a million.
 """
+ROOM_DIVISOR: Final = 4
+"""An expiry index stops growing 16 MiB before the disk is full, with the default reserve. A cache on a small disk may never
+have much more than that.
+"""
 
 
 class IndexMaintainer:
@@ -131,10 +135,11 @@ class IndexMaintainer:
             return False
         now_ms = replica.clock.now_ms(env.clock.monotonic_ns()) if replica.is_clock_synced else machine.clock_ms
         before_bytes, was_ready = machine.write_back.unstored_bytes, work.percent == 100
+        has_room = self._guard.room_bytes(replica.shard) > margin_bytes(env) // ROOM_DIVISOR
         try:
-            for namespace, damage in work.begin_rebuilds().items():
+            for namespace, damage in work.begin_rebuilds(has_room=has_room).items():
                 env.observer.event("expiry_index_damaged", shard=replica.shard, namespace=namespace, reason=damage)
-            has_more = work.step(now_ms, has_room=self._guard.room_bytes(replica.shard) > margin_bytes(env))
+            has_more = work.step(now_ms, has_room=has_room)
         finally:
             self._flusher.on_memtable_changed(replica, before_bytes)
         if not was_ready and work.percent == 100 and work.is_stored and work.is_large:

@@ -178,6 +178,11 @@ class Memtable:
         self._is_cold = False
         self._unchecked_pages = PAGES_PER_CHECK
 
+    @property
+    def added_segment_bytes(self) -> int:
+        """See `VerifiedRecords.added_segment_bytes`."""
+        return self._verified.added_segment_bytes
+
     # --- Pages that are not cached ------------------------------------------------------------------------------------
 
     def is_cold(self) -> bool:

@@ -28,10 +28,12 @@ from raftcache.statemachine.merkle.node import (
     key_hash_of,
 )
 from raftcache.statemachine.merkle.tree import LEAF_RECORDS_MAX, LeafRange, MerkleTree
+from raftcache.statemachine.model.footprint import RECORD_BYTES, footprint
 from raftcache.statemachine.model.layout import (
     KEYS_END,
     RECORD_KEY_BYTES_MAX,
     TABLE_DATA,
+    TABLE_EXPIRY,
     damaged_record_error,
     is_sealed,
     verify_record,
@@ -53,6 +55,8 @@ class VerifiedRecords:
     def __init__(self, store: Records, tree: MerkleTree) -> None:
         self.store = store
         self.tree = tree
+        self.added_segment_bytes = 0
+        """By how much the pages of the expiry index have grown since the state was loaded. It may be negative."""
 
     # --- Reading ------------------------------------------------------------------------------------------------------
 
@@ -198,11 +202,15 @@ class VerifiedRecords:
                 self._add_entry(key, entry_of(key, record))
             else:
                 self._replace_entry(key, entry_of(key, record))
+        elif key.startswith(TABLE_EXPIRY):
+            self.added_segment_bytes += _footprint_of(key, record)
         self.store.put(key, record)
 
     def delete(self, key: bytes) -> None:
         """Removes the record under `key`. In `TABLE_DATA` there must be one."""
         if key[0] != _DATA:
+            if key.startswith(TABLE_EXPIRY) and (segment := self.store.get(key)) is not None:
+                self.added_segment_bytes -= _footprint_of(key, segment)
             self.store.delete(key)
             return
         self._replace_entry(key, b"")
@@ -257,6 +265,10 @@ def separator_of(before: bytes, key: bytes) -> bytes:
     while size < len(before) and before[size] == key[size]:
         size += 1
     return key[: size + 1]
+
+
+def _footprint_of(key: bytes, record: bytes) -> int:
+    return footprint(len(key), len(record) - RECORD_BYTES)
 
 
 def _outdated_error(key: bytes, record: bytes) -> Corruption:

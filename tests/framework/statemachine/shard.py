@@ -143,7 +143,7 @@ class Shard:
         """Does the background work on the expiry index until it waits for a tick. Returns the damage that was found."""
         work, damage = self.machine.expiry_maintenance, {}
         for _ in range(10_000):
-            damage |= work.begin_rebuilds()
+            damage |= work.begin_rebuilds(has_room=has_room)
             if not work.step(self.machine.clock_ms, has_room=has_room):
                 if not any(each.damage for each in self.machine.expiries.namespaces.values()):
                     return damage

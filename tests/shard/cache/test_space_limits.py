@@ -3,6 +3,7 @@
 import contextlib
 import random
 from dataclasses import replace
+from hashlib import sha512
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -17,8 +18,10 @@ from raftcache.shard.cache import space_budgets
 from raftcache.shard.cache.space_limits import PROCESS_BYTES
 from raftcache.shard.settings import MIB, EngineSettings
 from raftcache.shard.state.headroom import key_room_bytes
+from raftcache.statemachine import expiry_maintenance
 from raftcache.statemachine.collections.collection import new_collection
 from raftcache.statemachine.collections.field_map import FieldMap
+from raftcache.statemachine.indexes import expiry
 from raftcache.statemachine.model.results import ValueType
 from raftcache.statemachine.model.slots import pinned_slot
 from raftcache.statemachine.operations import Put, PutMany, WriteResult
@@ -379,6 +382,27 @@ def test_collections_count_for_the_disk_space_that_they_take() -> None:
     cluster.tick(10)
     counted = cluster.small.engine.space_limiter.own_report().used_bytes
     assert cluster.small.replica().state.space()[0] == pytest.approx(counted, rel=0.1)
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+def test_the_stale_entries_of_the_expiry_index_cost_no_keys(monkeypatch: pytest.MonkeyPatch) -> None:
+    """With long keys and short values, the index is as large as the records. The cache still keeps a steady size."""
+    for module in (expiry, expiry_maintenance):
+        monkeypatch.setattr(module, "BUFFERED_MAX", 64)
+    monkeypatch.setattr(expiry_maintenance, "STALE_MIN", 16)
+    cluster = SmallNodes()
+    cluster.disk_bytes *= 2
+    cluster.create("cache")
+    number, counts = cluster.small.engine.metadata.namespaces.named("cache").number, []
+    for turn in range(200):
+        keys = [sha512(b"%d %d" % (turn, each)).digest() * 3 for each in range(50)]
+        put = PutMany(keys, [b"1"] * len(keys), 1 << 30, number)
+        assert not isinstance(cluster.nodes.ask(cluster.small, put, shard=SHARD).result, Exception)
+        cluster.tick(4)
+        counts.append(cluster.small.replica().machine.table.usage[number].keys)
+    assert max(counts) < 2_500
+    assert min(counts[60:]) > 0.85 * max(counts)
 
 
 @pytest.mark.slow

@@ -108,7 +108,7 @@ def test_raising_the_level_converts_the_index_and_a_snapshot_carries_it() -> Non
     short, absent = [node for node in nodes if node is not leader]
     for number in range(2 * BUFFERED_MAX // len(KEYS)):
         put(nodes, [b"%d" % number + key for key in KEYS], HOUR_MS)
-    short.disk_free = short.settings.storage.disk_free_bytes_min * 9 // 8
+    short.disk_free = short.settings.storage.disk_free_bytes_min * 33 // 32
     administer(nodes, leader.administration.raise_feature_level(dry_run=False))
     nodes.until(lambda: "checkpoint_taken" in leader.observer.names(), "the conversion")
     assert table_of(leader).expiries.is_bounded

@@ -233,6 +233,42 @@ def test_entries_of_deleted_keys_do_not_pile_up() -> None:
 
 
 @pytest.mark.slow
+def test_entries_of_deleted_keys_do_not_pile_up_while_a_rebuild_waits_for_room() -> None:
+    """They would take the space that the rebuild is waiting for."""
+    shard = storing()
+    put(shard, keys_of(kept := BUFFERED_MAX + 1, b"kept"), DAY_MS)
+    for number in range(8):
+        put(shard, keys := keys_of(kept, b"%d" % number), DAY_MS)
+        shard.machine.flush()
+        shard.run(*map(Delete, keys))
+        for _ in range(3):
+            shard.maintain(has_room=False)
+        assert len(entries(shard.machine.table)) <= 2 * kept + 2 * STEP_RECORDS
+    shard.maintain()
+    assert (True, []) == (shard.machine.expiries.is_complete(0), unindexed(shard.machine.table))
+
+
+@pytest.mark.slow
+def test_stored_size_follows_the_store_through_a_rebuild() -> None:
+    """It includes the old generation until its removal is written back, and is known after a restart."""
+    shard = storing()
+    put(shard, keys_of(3 * BUFFERED_MAX), DAY_MS)
+    shard.machine.flush()
+    restart(shard)
+    work, sizes = shard.machine.expiry_maintenance, []
+    shard.machine.expiries.of(0).set_damaged("a test")
+    work.begin_rebuilds()
+    while work.has_work(0):
+        if not shard.machine.expiries.of(0).is_complete:
+            shard.machine.flush()
+        work.step(0, has_room=True)
+        sizes.append(work.stored_bytes())
+    shard.machine.flush()
+    size = sum(map(len, segments(shard.machine.table).values()))
+    assert pytest.approx([size, 2 * size, size], rel=0.15) == [sizes[0], sizes[-1], work.stored_bytes()]
+
+
+@pytest.mark.slow
 def test_rebuild_outruns_ascending_keys_and_does_not_index_them_twice() -> None:
     """More keys arrive between two steps than a step usually reads."""
     shard = storing()
