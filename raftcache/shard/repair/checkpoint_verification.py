@@ -4,7 +4,9 @@ A replica with a stored Merkle tree serves before its keys are verified. The tre
 client reads would stay unnoticed while the other replicas might lose their copies too. So each start is followed by one
 pass at full speed, in a child process of low priority. The scrub repeats that pass later.
 
-A pass retains no commit, and therefore costs no disk space under any load (`storage/state/verification_pass.py`).
+A pass normally retains no commit, and therefore costs no disk space (`storage/state/verification_pass.py`). But checkpoints
+may follow each other faster than a child process starts. So after an attempt that has verified nothing, the next one
+retains its checkpoint for one part. On a full disk the pass pauses instead.
 """
 
 from functools import partial
@@ -14,10 +16,11 @@ from raftcache.clock import NS_PER_SECOND
 from raftcache.errors import Corruption, RaftCacheError, Unavailable
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
+from raftcache.shard.raft_groups.space_guard import usable_bytes
 from raftcache.shard.repair.state_repair import StateRepair
 from raftcache.shard.replica.replica import Replica
 from raftcache.storage.state.store import OnDone
-from raftcache.storage.state.verification_pass import CheckpointReplaced
+from raftcache.storage.state.verification_pass import CheckpointReplaced, VerificationPass
 
 BEGIN_EVERY_TICKS: Final = 20
 """How often (2 s) an idle verifier looks for work. A node that has just started thus serves its first requests before it
@@ -73,20 +76,31 @@ class CheckpointVerifier:
             self._is_running, self._last_replica = True, replica.replica_id
             self._continue(replica, self._env.clock.monotonic_ns())
 
-    def _continue(self, replica: Replica, began_ns: int) -> None:
-        follows_start = replica.state.verification is not None and replica.state.verification.follows_start
-        replica.state.continue_verification(partial(self._on_stopped, replica, began_ns, follows_start))
+    def _continue(self, replica: Replica, began_ns: int, *, retains: bool = False) -> None:
+        progress = replica.state.verification
+        assert progress is not None, f"replica {replica.replica_id} has no verification to continue"
+        on_stopped = partial(self._on_stopped, replica, began_ns, progress, progress.part_count)
+        replica.state.continue_verification(on_stopped, retains=retains)
 
-    def _on_stopped(self, replica: Replica, began_ns: int, follows_start: bool, error: RaftCacheError | None) -> None:
+    def _on_stopped(
+        self,
+        replica: Replica,
+        began_ns: int,
+        progress: VerificationPass,
+        parts_before: int,
+        error: RaftCacheError | None,
+    ) -> None:
         """Continues a pass whose checkpoint was replaced, or else reports its outcome."""
         observer, is_running = self._env.observer, self._registry.has_state(replica) and not self._is_closed
         if isinstance(error, CheckpointReplaced) and is_running and self._is_due(replica):
-            self._continue(replica, began_ns)
-            return
+            is_stalled = progress.part_count == parts_before
+            if not is_stalled or usable_bytes(self._env):
+                self._continue(replica, began_ns, retains=is_stalled)
+                return
         if isinstance(error, Corruption) and is_running:
             observer.event("damage_found", shard=replica.shard, file=replica.state.data_path, reason=error.message)
             self._repair.replace_checkpoint(replica, partial(self._on_repaired, replica))
-        elif error is None and follows_start:
+        elif error is None and progress.follows_start:
             seconds = round((self._env.clock.monotonic_ns() - began_ns) / NS_PER_SECOND, 1)
             observer.event("state_verified", shard=replica.shard, seconds=seconds)
         elif error is not None and is_running and self._is_due(replica):

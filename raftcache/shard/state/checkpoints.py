@@ -296,7 +296,7 @@ class Checkpointer:
         self.checkpoints += 1
         if not usable_bytes(self._env):
             # A verification retains the pages that this checkpoint was to release.
-            replica.state.cancel_live_verifications()
+            replica.state.cancel_retaining_verifications()
         self._requested.pop(replica.replica_id, None)
         replica.log.set_snapshot(meta)
         replica.on_checkpoint(meta.index)

@@ -583,18 +583,21 @@ class StateStore:
         """Makes a verification of the whole checkpoint due, unless one is unfinished."""
         self.verification = self.verification or VerificationPass()
 
-    def continue_verification(self, on_done: OnDone) -> None:
+    def continue_verification(self, on_done: OnDone, *, retains: bool = False) -> None:
         """Continues the `verification` of the open database in the background, and passes the outcome to `on_done`.
 
         `Corruption` means that the checkpoint is damaged. After any other error the verification is unfinished, and a
-        later call continues it. That includes `CheckpointReplaced`, which is routine under load.
+        later call continues it. That includes `CheckpointReplaced`, which is routine under load. If the call
+        `retains`, the checkpoint is not overwritten before the next part has been verified.
         """
         progress, retained = self.verification, self._retained
         assert progress is not None, f"{self.directory} has no verification to continue"
         assert retained is not None, f"{self.directory} is closed"
+        part_count = progress.part_count
 
         def done(error: RaftCacheError | None) -> None:
-            if isinstance(error, Corruption) and retained is not self._retained:
+            was_retained = retained is self._retained or (retains and part_count == progress.part_count)
+            if isinstance(error, Corruption) and not was_retained:
                 error = CheckpointReplaced("the checkpoint was overwritten while it was being verified")
             if isinstance(error, Corruption):
                 self.suspect_damage()
@@ -602,8 +605,16 @@ class StateStore:
                 self.verification = None
             on_done(error)
 
-        checkpoint = self._require_manifest().checkpoint
-        self._tasks.run("verification", partial(self._verify, self.data_path, checkpoint, progress=progress), done)
+        verify = partial(self._verify, self.data_path, self._require_manifest().checkpoint, progress=progress)
+        if not retains:
+            self._tasks.run("verification", verify, done)
+            return
+        try:
+            retained.retain()
+        except StateLost as error:
+            self._tasks.post(partial(on_done, error))
+            return
+        progress.on_next_part = self._tasks.run_reader("verification", retained, verify, done)
 
     def begin_live_verification(self, on_done: OnDone) -> None:
         """Commits the state, checks every page and record of that commit in the background, and calls `on_done`.
@@ -623,8 +634,8 @@ class StateStore:
         state = Checkpoint.of(self._records, format=self._live.format, root=retained.root)
         self._tasks.run_reader("verification", retained, partial(self._verify, self.data_path, state), on_done)
 
-    def cancel_live_verifications(self) -> None:
-        """Ends each `begin_live_verification` with `Unavailable`, so that the pages of its commit can be reused."""
+    def cancel_retaining_verifications(self) -> None:
+        """Ends each verification that retains a commit with `Unavailable`, so that its pages can be reused."""
         for task in list(self._tasks.readers):
             self._tasks.abort(task)
 

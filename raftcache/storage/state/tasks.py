@@ -60,16 +60,24 @@ class StateTasks(BackgroundTasks):
 
     def run_reader(
         self, name: str, retained: RetainedCommit, read: Callable[[BackgroundTask], None], on_done: OnDone
-    ) -> None:
-        """Like `run`, for a task that reads the commit `retained`. The commit is released however the task ends."""
+    ) -> Callable[[], None]:
+        """Like `run`, for a task that reads the commit `retained`. The commit is released however the task ends.
+
+        Returns a function that releases it sooner, and lets the task go on.
+        """
+
+        def release() -> None:
+            if task in self.readers:
+                retained.release()
+                self.readers.remove(task)
 
         def done(error: RaftCacheError | None) -> None:
-            retained.release()
-            self.readers.remove(task)
+            release()
             on_done(error)
 
         task = self.run(name, read, done)
         self.readers.append(task)
+        return release
 
     def remove(self, path: str) -> None:
         """Deletes the directory `path` in the background. It ignores errors: the next start deletes what is left."""

@@ -1,13 +1,16 @@
 """The progress of one verification of a replica's state.
 
 Verifying a large state takes minutes, and a busy replica replaces its checkpoint every few seconds. Retaining one commit
-for the whole time could fill the disk, because no page could be reused meanwhile. So a pass retains nothing. When its
-checkpoint has been overwritten, it continues in the newest one, at the key that it had reached. That is sound because the
-Merkle tree lets each range of keys be checked without the others.
+for the whole time could fill the disk, because no page could be reused meanwhile. So a pass retains a commit for one
+part at most. When its checkpoint has been overwritten, it continues in the newest one, at the key that it had reached. That
+is sound because the Merkle tree lets each range of keys be checked without the others.
 """
+
+from collections.abc import Callable
 
 from raftcache.errors import Unavailable
 from raftcache.statemachine.tables.state_indexes import StateIndexes, VerifiedPart
+from raftcache.storage.fs.background import do_nothing
 
 
 class CheckpointReplaced(Unavailable):
@@ -30,12 +33,18 @@ class VerificationPass:
         """All records before this record key have been found intact."""
         self.record_count = 0
         """The number of keys and pages of collections among those records."""
+        self.part_count = 0
+        self.on_next_part: Callable[[], None] = do_nothing
+        """A callback that `add` calls once."""
         self.preloaded_percent = 0
 
     def add(self, part: VerifiedPart) -> None:
         """Notes that the next part of the state is intact."""
         self.next_key = part.next_key
         self.record_count += part.record_count
+        self.part_count += 1
+        on_part, self.on_next_part = self.on_next_part, do_nothing
+        on_part()
         if self.indexes is not None:
             self.indexes.add(part)
 

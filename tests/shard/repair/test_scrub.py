@@ -158,7 +158,7 @@ def test_verifier_that_cannot_run_is_reported_and_is_no_damage(monkeypatch: pyte
     nodes = InProcessCluster(1, scrub_bytes_per_second=5 * PASS_BYTES_MIN)
     node = nodes.lead()
     nodes.put(node, KEY)
-    monkeypatch.setattr(node.replica().state, "continue_verification", lambda done: done(Unavailable("no memory")))
+    monkeypatch.setattr(node.replica().state, "continue_verification", lambda done, **_: done(Unavailable("no memory")))
     nodes.until(lambda: "state_verification_failed" in node.observer.names(), "the verification")
     passes(nodes, node, 1, ticks=4 * RETRY_TICKS)
     assert ([], b"v") == (findings(node), value(nodes, node))

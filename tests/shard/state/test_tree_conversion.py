@@ -123,13 +123,13 @@ def test_verification_follows_the_start_and_shows_its_progress(monkeypatch: pyte
     node = nodes[1]
     with monkeypatch.context() as patch:
         held: list[tuple[StateStore, object]] = []
-        patch.setattr(StateStore, "continue_verification", lambda *call: held.append(call))
+        patch.setattr(StateStore, "continue_verification", lambda *call, **_: held.append(call))
         assert not restart(nodes, node)
         assert b"v" == value(nodes, node)
         nodes.until(lambda: bool(held), "the verification")
     held[0][0].continue_verification(held[0][1])  # That of the catalog.
     with monkeypatch.context() as patch:
-        patch.setattr(StateStore, "continue_verification", lambda *call: held.append(call))
+        patch.setattr(StateStore, "continue_verification", lambda *call, **_: held.append(call))
         nodes.tick(310)
         for _ in range(30):
             node.replica().state.verification.record_count += 5

@@ -236,6 +236,30 @@ def test_verification_continues_at_its_key_after_an_overwritten_checkpoint(home:
     assert home.loop.result_of(store.continue_verification) is None
 
 
+@pytest.mark.parametrize("is_damaged", [False, True])
+def test_verification_retains_its_checkpoint_for_one_part(home: Home, is_damaged: bool) -> None:
+    """It then gets ahead, or proves the damage, although the checkpoint is overwritten before the child process starts."""
+    keys = [b"key%03d" % number for number in range(2 * PART_BYTES // VALUE_BYTES)]
+    replica = converted(home, keys)
+    if is_damaged:
+        damage_value(replica, keys[7])
+    store, records, outcomes = replica.store, replica.records, list[tuple[object, int]]()
+    store.request_verification()
+    progress = store.verification
+    assert progress is not None
+    assert isinstance(records, LmdbRecords)
+    store.continue_verification(lambda error: outcomes.append((type(error), progress.part_count)), retains=True)
+    for _ in range(3):
+        replica.put_many(dict.fromkeys(keys[8:16], b"v"))
+        replica.machine.flush()
+        store.checkpoint_now()
+    assert 2 == len(records._retained_commits)
+    home.loop.run_until(lambda: 1 == len(records._retained_commits))
+    assert (([(Corruption, 0)], 0) if is_damaged else ([], 1)) == (outcomes, min(1, progress.part_count))
+    home.loop.run_until(lambda: bool(outcomes))
+    assert 1 == len(records._retained_commits)
+
+
 def test_interrupted_verifications_use_up_no_reader_slots(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
     """The error of each attempt refers to its checkpoint until the garbage collector runs, which may take minutes."""
     replica, errors = converted(home), list[Corruption]()
