@@ -26,14 +26,23 @@ from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
 from raftcache.shard.raft_groups.ready_queue import ReadyQueue
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
-from raftcache.shard.raft_groups.space_guard import flush_bytes_max, has_room_to_flush, margin_bytes, start_bytes
+from raftcache.shard.raft_groups.space_guard import (
+    PAGE_BYTES_PER_BYTE,
+    RECORD_COMMIT_BYTES,
+    RECORD_PAGE_BYTES,
+    flush_bytes_max,
+    has_room_to_flush,
+    margin_bytes,
+    start_bytes,
+)
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.state.write_pacer import WritePacer
+from raftcache.statemachine.tables.keys import RECORD_WORK_BYTES
 from raftcache.storage.state.store import StateLost
 
 ROUND_BYTES: Final = 8 << 20
 """The allowance on a full disk. Much less would gain little, because a checkpoint's own records take up to 400 KiB."""
-PAGE_BYTES_PER_WORK_BYTE: Final = 10
+PAGE_BYTES_PER_WORK_BYTE: Final = PAGE_BYTES_PER_BYTE + (RECORD_PAGE_BYTES + RECORD_COMMIT_BYTES) // RECORD_WORK_BYTES
 """The most by which `flush_bytes_max` rises for each byte of `KeyTable.work_bytes`."""
 REPLAY_EVERY_TICKS: Final = 50
 """How often (5 s) the node looks for replicas that must go back to their checkpoints."""

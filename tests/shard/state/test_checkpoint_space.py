@@ -10,11 +10,11 @@ from raftcache.errors import StorageFull, Unavailable
 from raftcache.feature_level import BASE, NEWEST
 from raftcache.ids import ShardId
 from raftcache.shard.raft_groups.peer_health import POLL_EVERY_TICKS
-from raftcache.shard.raft_groups.space_guard import flush_fits
+from raftcache.shard.raft_groups.space_guard import flush_bytes_max, flush_fits
 from raftcache.shard.request import Consistency, Request
 from raftcache.shard.rpc.messages import MakeBackupCopyRequest, ReleaseBackupCopyRequest
 from raftcache.shard.settings import MIB
-from raftcache.shard.state.checkpoint_space import REPLAY_EVERY_TICKS
+from raftcache.shard.state.checkpoint_space import PAGE_BYTES_PER_WORK_BYTE, REPLAY_EVERY_TICKS
 from raftcache.shard.state.checkpoints import FULL_DISK_EVERY_TICKS
 from raftcache.shard.state.commit_space import CommitSize
 from raftcache.statemachine.codec import encode_operation
@@ -25,6 +25,7 @@ from raftcache.statemachine.operations import (
     DeleteOnlyPart,
     OptimisticCommit,
     Put,
+    PutMany,
     Touch,
     WriteResult,
 )
@@ -487,3 +488,16 @@ def test_the_log_gives_back_the_space_that_writes_need(segments: float) -> None:
             nodes.until(
                 lambda: isinstance(nodes.put(nodes[1], b"hot", bytes(20_000)).result, WriteResult), "writes", 200
             )
+
+
+@pytest.mark.parametrize("key_bytes", [4, 480])
+def test_work_bounds_the_pages_that_it_takes(key_bytes: int) -> None:
+    """Otherwise a replica would pass its allowance before it reaches its next flush point."""
+    nodes = InProcessCluster(1)
+    node = nodes.lead()
+    replica, table = node.replica(), machine_of(node).table
+    work_bytes = table.work_bytes
+    nodes.ask(node, PutMany([b"{t}%0*d" % (key_bytes, number) for number in range(200)], [b""] * 200), shard=SHARD)
+    replica.space.state_bytes = 1 << 40  # In a large database, each record has pages of its own.
+    assert 200 <= machine_of(node).write_back.unstored_records
+    assert flush_bytes_max(replica) <= PAGE_BYTES_PER_WORK_BYTE * (table.work_bytes - work_bytes)
