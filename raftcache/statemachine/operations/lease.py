@@ -5,12 +5,13 @@ for it.
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import InvalidRequest, ValueTooLarge
 from raftcache.formats import U32, Local
 from raftcache.ids import NO_USER, Slot
+from raftcache.statemachine.indexes.leased_expiries import LeaseReadProgress
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, data_prefix
 from raftcache.statemachine.model.lease_records import (
     LEASES,
@@ -159,6 +160,8 @@ class GetLease(_LeaseIdOperation):
 
     lease: int
     requester: Requester = ANONYMOUS
+    progress: Local[LeaseReadProgress | None] = field(default=None, compare=False, repr=False)
+    """What an attempt that has raised `NotCached` leaves to the next one."""
 
     @staticmethod
     def writes() -> bool:
@@ -169,7 +172,9 @@ class GetLease(_LeaseIdOperation):
         if found is None:
             return LeaseResult(table.revision, 0, 0, 0, [])
         terms, left_ms = found
-        members = _live_members(table, self.lease)
+        progress = self.progress = self.progress or LeaseReadProgress()
+        members = _live_members(table, self.lease, progress)
+        self.progress = None
         keys, namespaces = [member[1] for member in members], [member[0] for member in members]
         return LeaseResult(
             table.revision, self.lease, terms.ttl_ms, left_ms, keys, namespaces, LEASE_TERMS.encode(terms)
@@ -275,7 +280,7 @@ class ObserveLock(LeaseOperation):
         return _lock_result(table, lock_key(self.namespace, self.name), self.lease if usable else 0)
 
 
-def _live_members(table: KeyTable, lease: int) -> list[LeasedKey]:
+def _live_members(table: KeyTable, lease: int, progress: LeaseReadProgress) -> list[LeasedKey]:
     """Returns the keys of a live lease, without those whose namespace is gone or whose own TTL has passed."""
     namespaces = table.namespaces
     members = [each for each in decode_members(table.lease_members(lease)) if each[0] in namespaces.shares]
@@ -284,7 +289,7 @@ def _live_members(table: KeyTable, lease: int) -> list[LeasedKey]:
         for namespace, key in members
         if namespaces.usage(namespace).expiring > namespaces.usage(namespace).volatile.keys
     }
-    expiries_ms, read_bytes = table.leased_expiries.read(list(may_expire))
+    expiries_ms, read_bytes = table.leased_expiries.read(list(may_expire), progress)
     table.work_bytes += read_bytes
     expired = {may_expire[key] for key, expiry_ms in expiries_ms.items() if expiry_ms and table.has_passed(expiry_ms)}
     return [each for each in members if each not in expired]

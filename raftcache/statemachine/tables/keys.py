@@ -755,7 +755,7 @@ class KeyTable:
         if old_times is not None or new_times is not None:
             self._reindex_fields(namespace, key, old_times, new_times)
         if old_lease or new_lease:
-            self.leased_expiries.update(record_key, new if new_lease else None)
+            self.leased_expiries.update(record_key, old if old_lease else None, new if new_lease else None)
         if self.eviction_policies and (policy := self.eviction_policies.get(namespace)) is not None:
             if kind is ChangeKind.EVICTED:
                 policy.on_evicted(key)
