@@ -91,6 +91,11 @@ class WriteBack:
         """Whether `store_some` has work to do, after `begin_storing` or `begin_flush`."""
         return self._is_first_step or bool(self._records.frozen) or self._flushing is not None
 
+    @property
+    def is_flushing(self) -> bool:
+        """Whether a flush has begun, and has not ended."""
+        return self._flushing is not None
+
     def begin_storing(self, *, only_segments: bool = False) -> None:
         """Freezes the memtable, so that later calls of `store_some` write it to the store.
 

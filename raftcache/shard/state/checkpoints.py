@@ -86,8 +86,8 @@ class Checkpointer:
         """Whether a database is being synced between two of its checkpoints."""
         self._due: dict[ReplicaId, None] = {}
         """The replicas that wait for a checkpoint. One that quiesces meanwhile would otherwise be overlooked."""
-        self._requested: dict[ReplicaId, None] = {}
-        """The replicas that go before `_due`, because their checkpoint is damaged or holds space on a full disk."""
+        self._requested: dict[ReplicaId, bool] = {}
+        """The replicas that go before `_due`, each with whether it needs a checkpoint that has yet to begin."""
         self._not_before: dict[ReplicaId, int] = {}
         """The tick before which a replica whose checkpoint has failed does not try again."""
         self._timers = env.timers
@@ -116,7 +116,7 @@ class Checkpointer:
             self._log.housekeep()  # Within the next second, a fast client could fill a small disk.
         if self._timers.is_due(VISIT_ALL_EVERY_TICKS):
             self._due |= {key: None for key, replica in self._replicas.items() if replica.state.wants_checkpoint()}
-            self._requested = {key: None for key in self._requested if key in self._replicas}
+            self._requested = {key: anew for key, anew in self._requested.items() if key in self._replicas}
             self._not_before = {key: tick for key, tick in self._not_before.items() if tick > self._timers.now}
         if self._timers.is_due(FULL_DISK_EVERY_TICKS):
             self._relieve_full_disks()
@@ -132,9 +132,11 @@ class Checkpointer:
             elif _followers_needing_snapshot(replica):
                 self._compact(replica)
 
-    def request(self, replica: Replica) -> None:
-        """Makes the replica take a checkpoint as soon as possible, because its present one is damaged or holds space."""
-        self._requested[replica.replica_id] = None
+    def request(self, replica: Replica, *, anew: bool = False) -> None:
+        """Makes the replica take a checkpoint as soon as possible. One that is running is enough to replace a checkpoint
+        that is damaged or holds space. With `anew`, the checkpoint must include the present state.
+        """
+        self._requested[replica.replica_id] = anew or self._requested.get(replica.replica_id, False)
 
     def maybe_pause(self, replica: Replica) -> bool:
         """Returns whether a replica at a flush point must wait for a checkpoint before it applies more, and if so
@@ -255,6 +257,10 @@ class Checkpointer:
     def begin(self, replica: Replica) -> None:
         """Begins a checkpoint of the replica by flushing its state."""
         self._set_running(replica.replica_id)
+        # A flush that this checkpoint joins may have frozen the state before the request.
+        is_joining = replica.machine is not None and replica.machine.write_back.is_flushing
+        if replica.replica_id in self._requested and not is_joining:
+            self._requested[replica.replica_id] = False
         self._flusher.flush(replica, partial(self._on_flushed, replica))
 
     def _on_flushed(self, replica: Replica) -> None:
@@ -297,7 +303,8 @@ class Checkpointer:
         if not usable_bytes(self._env):
             # A verification retains the pages that this checkpoint was to release.
             replica.state.cancel_retaining_verifications()
-        self._requested.pop(replica.replica_id, None)
+        if not self._requested.get(replica.replica_id):
+            self._requested.pop(replica.replica_id, None)
         replica.log.set_snapshot(meta)
         replica.on_checkpoint(meta.index)
         self._observer.event("checkpoint_taken", shard=replica.shard, index=meta.index)

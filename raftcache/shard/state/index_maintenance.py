@@ -23,7 +23,6 @@ from raftcache.shard.state.checkpoint_space import ROUND_BYTES, CheckpointSpace
 from raftcache.shard.state.checkpoints import Checkpointer
 from raftcache.shard.state.flusher import Flusher
 from raftcache.statemachine.machine import StateMachine
-from raftcache.storage.state.store import StateStore
 
 STEPS_PER_TICK: Final = 32
 """Limits the work to about a third of the event loop's time. In that time, the node rebuilds the expiry index of 80,000
@@ -70,8 +69,6 @@ class IndexMaintainer:
             if (machine := replica.machine) is not None:
                 if may_store:
                     machine.expiry_maintenance.begin_storing()
-                if machine.table.records.tree.is_stored and _lacks_tree(replica.state):
-                    self._checkpointer.request(replica)
                 if self._must_store_tree(machine) or machine.expiry_maintenance.has_work(machine.clock_ms):
                     self._busy[replica] = None
         self._steps_left = STEPS_PER_TICK
@@ -123,8 +120,9 @@ class IndexMaintainer:
         tree = machine.table.records.tree
         tree.convert_some()
         replica.state.flush()
-        if tree.is_stored and _lacks_tree(replica.state):
-            self._checkpointer.request(replica)
+        # A small state gains nothing from a checkpoint of its own, and a new cluster may have a thousand of them.
+        if tree.is_stored and not replica.state.is_small:
+            self._checkpointer.request(replica, anew=True)
             self._env.observer.event("state_converted", shard=replica.shard, keys=tree.record_count)
 
     def _step_expiry_index(self, replica: Replica, machine: StateMachine) -> bool:
@@ -143,13 +141,6 @@ class IndexMaintainer:
         finally:
             self._flusher.on_memtable_changed(replica, before_bytes)
         if not was_ready and work.percent == 100 and work.is_stored and work.is_large:
-            self._checkpointer.request(replica)  # An idle replica would otherwise repeat the work at each start.
+            # An idle replica would otherwise repeat the work at each start.
+            self._checkpointer.request(replica, anew=True)
         return has_more
-
-
-def _lacks_tree(state: StateStore) -> bool:
-    """Returns whether a start would be slow because the checkpoint has no tree, as when it began before the conversion ended.
-
-    A small state gains nothing from a checkpoint of its own, and a new cluster may have a thousand of them.
-    """
-    return not (state.has_stored_tree or state.is_small)

@@ -150,5 +150,5 @@ class Repacker:
             return
         self._pass, self._remaining_slack[replica] = None, running.slack_bytes - running.freed_bytes
         if running.freed_bytes:
-            self._checkpointer.request(replica)
+            self._checkpointer.request(replica, anew=True)
             self._env.observer.event("state_repacked", shard=replica.shard, bytes=running.freed_bytes)

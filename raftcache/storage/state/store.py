@@ -177,14 +177,9 @@ class StateStore:
         return self._verifier.is_quick(self._require_manifest().checkpoint.root)
 
     @property
-    def has_stored_tree(self) -> bool:
-        """Whether the checkpoint includes its Merkle tree."""
-        return bool(self._require_manifest().free_list_hash)
-
-    @property
     def opens_unverified(self) -> bool:
         """Whether the checkpoint may be opened before its keys are verified."""
-        return self.has_stored_tree and not self._suspects_damage
+        return bool(self._require_manifest().free_list_hash) and not self._suspects_damage
 
     def suspect_damage(self) -> None:
         """Has the whole checkpoint verified before it is opened the next time."""

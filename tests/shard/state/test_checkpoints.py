@@ -739,6 +739,31 @@ def test_failed_checkpoint_is_tried_again_after_a_pause(begun: Begun) -> None:
     assert 1 == len(begun)
 
 
+@pytest.mark.parametrize(("anew", "expected"), [(False, 1), (True, 2)])
+def test_running_checkpoint_serves_a_request_unless_that_needs_the_present_state(anew: bool, expected: int) -> None:
+    """A caller that asks at each tick until it has space causes no second checkpoint, and cancels no other request."""
+    nodes = InProcessCluster(1)
+    node = nodes.lead()
+    checkpointer = node.engine.checkpointer
+    checkpointer.begin(node.replica())
+    checkpointer.request(node.replica(), anew=anew)
+    checkpointer.request(node.replica())
+    nodes.tick(15)
+    assert expected == checkpointer.checkpoints
+
+
+def test_checkpoint_that_joins_an_earlier_flush_is_repeated_for_a_request() -> None:
+    """That flush has frozen the state before the request was made."""
+    nodes = InProcessCluster(1)
+    node = nodes.lead()
+    checkpointer = node.engine.checkpointer
+    node.engine.flusher.flush(node.replica(), lambda: None)
+    checkpointer.request(node.replica(), anew=True)
+    checkpointer.begin(node.replica())
+    nodes.tick(15)
+    assert 2 == checkpointer.checkpoints
+
+
 def test_request_makes_one_checkpoint() -> None:
     """A request for a checkpoint is forgotten once that is durable."""
     nodes = InProcessCluster(1)

@@ -124,3 +124,20 @@ def test_raising_the_level_converts_the_index_and_a_snapshot_carries_it() -> Non
     nodes.until(lambda: "snapshot_installed" in absent.observer.names(), "the snapshot")
     assert segments(table_of(leader)) == segments(table_of(absent))
     assert (True, []) == (table_of(absent).expiries.is_complete(0), unindexed(table_of(absent)))
+
+
+@pytest.mark.interpreted
+def test_rebuild_that_ends_during_a_checkpoint_gets_another(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The running one lacks the index. An idle replica would otherwise repeat the rebuild at each start."""
+    nodes = cluster(count=1)
+    node, engine = nodes[1], nodes[1].engine
+    put(nodes, KEYS[:20], HOUR_MS)
+    monkeypatch.setattr(type(machine_of(node).expiry_maintenance), "is_large", True)
+    table_of(node).expiries.of(0).set_damaged("a test")
+    machine_of(node).expiry_maintenance.begin_rebuilds()
+    before = engine.checkpointer.checkpoints
+    engine.checkpointer.begin(node.replica())
+    while engine.index_maintainer._step(node.replica(), machine_of(node)):
+        pass
+    nodes.tick(15)
+    assert before + 2 == engine.checkpointer.checkpoints
