@@ -1,15 +1,17 @@
 """Runs the background work on the indexes of a node's replicas, leaders and followers alike.
 
-There are two kinds of work, and neither changes the replicated state:
+There are three kinds of work, and none changes the replicated state:
 
 - A Merkle tree that is still in memory is stored, once the feature level allows it. That happens after an upgrade from
   0.5.0, and for each new shard, whose first state has no tree. It takes effect with the next checkpoint.
 - The expiry index is built, stored and trimmed, as `statemachine/expiry_maintenance.py` describes.
+- A `CursorWindow` is finished while another scan waits for its memory.
 
 The node takes one step at a time, with I/O in between, round-robin over its replicas. Like applying, the steps stay within
 the memtables' memory and the allowance of `checkpoint_space`. They wait while the disk has no room for what they store.
 """
 
+from functools import partial
 from typing import Final
 
 from raftcache.errors import NotCached
@@ -22,6 +24,7 @@ from raftcache.shard.replica.replica import Replica
 from raftcache.shard.state.checkpoint_space import ROUND_BYTES, CheckpointSpace
 from raftcache.shard.state.checkpoints import Checkpointer
 from raftcache.shard.state.flusher import Flusher
+from raftcache.statemachine.indexes.cursor_windows import CursorWindow
 from raftcache.statemachine.machine import StateMachine
 
 STEPS_PER_TICK: Final = 32
@@ -35,7 +38,7 @@ have much more than that.
 
 
 class IndexMaintainer:
-    """Stores the Merkle trees of this node's replicas, and maintains their expiry indexes."""
+    """Stores the Merkle trees of this node's replicas, and maintains their other indexes."""
 
     def __init__(
         self,
@@ -71,6 +74,10 @@ class IndexMaintainer:
                     machine.expiry_maintenance.begin_storing()
                 if self._must_store_tree(machine) or machine.expiry_maintenance.has_work(machine.clock_ms):
                     self._busy[replica] = None
+        if self._env.window_budget.is_contended:
+            for replica in self._registry.replicas.values():
+                if replica.machine is not None and _blocking_window(replica.machine) is not None:
+                    self._busy[replica] = None
         self._steps_left = STEPS_PER_TICK
         if not self._is_scheduled:
             self._continue()
@@ -105,7 +112,11 @@ class IndexMaintainer:
         if self._must_store_tree(machine) and self._has_room_for_tree(replica):
             self._store_tree_nodes(replica, machine)
             return True
-        return self._step_expiry_index(replica, machine)
+        if self._step_expiry_index(replica, machine):
+            return True
+        if (window := _blocking_window(machine)) is not None:
+            machine.table.records.read_cached(partial(window.extend, machine.table.records))
+        return window is not None
 
     def _must_store_tree(self, machine: StateMachine) -> bool:
         may_store = self._registry.metadata.feature_level >= STORED_MERKLE_TREES
@@ -144,3 +155,9 @@ class IndexMaintainer:
             # An idle replica would otherwise repeat the work at each start.
             self._checkpointer.request(replica, anew=True)
         return has_more
+
+
+def _blocking_window(machine: StateMachine) -> CursorWindow | None:
+    """Returns an unfinished window whose memory another scan may be waiting for, or None."""
+    windows = machine.table.cursor_windows if machine.table.window_budget.is_contended else []
+    return next((each for each in windows if not each.is_complete()), None)

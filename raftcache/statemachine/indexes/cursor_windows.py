@@ -7,7 +7,8 @@ and a scan that reaches the end of its window needs another pass for the next on
 
 Reads build a window in slices, and `KeyTable` keeps it up to date. A scan for which the budget has no room gets empty
 pages until another window can be dropped. A window is never dropped while it is being built for a client that keeps
-calling, because concurrent scans could then prevent each other from ever finishing a pass.
+calling, because concurrent scans could then prevent each other from ever finishing a pass. So that a slow client holds up no
+other, the node finishes all windows in the background once a scan has found no room.
 """
 
 from typing import Final
@@ -37,9 +38,9 @@ NODE_BYTES_MAX: Final = 32 << 20
 IDLE_TICKS_MAX: Final = 600
 """The ticks without use after which a window is dropped. With the default tick this is one minute."""
 CONTENDED_IDLE_TICKS_MAX: Final = 10
-"""Replaces `IDLE_TICKS_MAX` for a complete window when another scan needs its memory."""
+"""Replaces `IDLE_TICKS_MAX` for a window that was read, when another scan needs its memory."""
 CONTENDED_TICKS_MAX: Final = 100
-"""When another scan needs its memory, a window is dropped once it has been complete, or unused, for this long."""
+"""When another scan needs its memory, a window is dropped this long after its first page, or after its last use."""
 
 
 def cursor_of(key: bytes) -> int:
@@ -58,8 +59,10 @@ class CursorWindow:
         self.keys = ScoredKeySet()
         """The keys, each scored by its `cursor_of`. Those that score `hi` or more are out of date."""
         self.idle_ticks = 0
-        self.complete_ticks = 0
-        """The ticks since the window became complete."""
+        self.was_read = False
+        """Whether a scan has got a page from the window."""
+        self.read_ticks = 0
+        """The ticks since `was_read` was set."""
         self._bytes = 0
         self._next = data_prefix(namespace)
         self._end = data_prefix(namespace + 1)
@@ -69,9 +72,9 @@ class CursorWindow:
 
     def is_expendable(self) -> bool:
         """Returns whether the window may be dropped to make room for another."""
-        if self.is_complete() and self.idle_ticks >= CONTENDED_IDLE_TICKS_MAX:
+        if self.was_read and self.idle_ticks >= CONTENDED_IDLE_TICKS_MAX:
             return True
-        return max(self.idle_ticks, self.complete_ticks) >= CONTENDED_TICKS_MAX
+        return max(self.idle_ticks, self.read_ticks) >= CONTENDED_TICKS_MAX
 
     def extend(self, records: Memtable) -> None:
         """Reads up to `EXTEND_KEYS` more keys, unless the window is complete. Raises: `Corruption`."""
@@ -107,6 +110,8 @@ class WindowBudget:
     def __init__(self) -> None:
         self._lists: dict[CursorWindow, list[CursorWindow]] = {}
         """Every window, with the list of its replica."""
+        self.is_contended = False
+        """Whether a scan has found no room since all windows were last complete."""
 
     def window_at(self, own: list[CursorWindow], namespace: int, cursor: int, key_count: int) -> CursorWindow | None:
         """Returns the window of `own` that covers `cursor`, adding one if necessary, or None if there is no room.
@@ -124,6 +129,7 @@ class WindowBudget:
                 free += window.bytes_max
                 self._drop(window)
         if free < size:
+            self.is_contended = True
             return None
         own.append(CursorWindow(namespace, cursor, size))
         self._lists[own[-1]] = own
@@ -133,9 +139,10 @@ class WindowBudget:
         """Ages the windows, and drops the idle ones."""
         for window in list(self._lists):
             window.idle_ticks += 1
-            window.complete_ticks += int(window.is_complete())
+            window.read_ticks += int(window.was_read)
             if window.idle_ticks > IDLE_TICKS_MAX:
                 self._drop(window)
+        self.is_contended = self.is_contended and not all(each.is_complete() for each in self._lists)
 
     def _drop(self, window: CursorWindow) -> None:
         self._lists.pop(window).remove(window)

@@ -2,10 +2,13 @@
 
 import pytest
 
+from raftcache.feature_level import BASE
 from raftcache.statemachine.indexes import cursor_windows
-from raftcache.statemachine.indexes.cursor_windows import CURSOR_END, cursor_of
+from raftcache.statemachine.indexes.cursor_windows import CONTENDED_IDLE_TICKS_MAX, CURSOR_END, cursor_of
 from raftcache.statemachine.model.slots import SHARD_WIDE
-from raftcache.statemachine.operations import Delete, ListKeys, ListKeysResult, Put
+from raftcache.statemachine.operations import Delete, ListKeys, ListKeysResult, Put, PutMany
+from tests.framework.nodes.cluster import SHARD, InProcessCluster
+from tests.framework.nodes.replica_state import machine_of
 from tests.framework.statemachine.shard import Shard
 
 pytestmark = pytest.mark.interpreted
@@ -57,3 +60,28 @@ def test_a_window_follows_the_writes(shard: Shard) -> None:
     page = read(shard, 1, 999)
     assert page.next_cursor == window.hi < before
     assert [key for key in sorted(KEYS[1:] + created, key=cursor_of) if cursor_of(key) < window.hi] == page.keys
+
+
+def test_slow_scan_holds_up_no_other(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The node finishes the slow scan's window, which would take 150 calls. It keeps it until that scan has got a page."""
+    monkeypatch.setattr(cursor_windows, "EXTEND_KEYS", 2)
+    monkeypatch.setattr(cursor_windows, "WINDOW_BYTES_MAX", 8 << 10)
+    monkeypatch.setattr(cursor_windows, "NODE_BYTES_MAX", 8 << 10)
+    nodes = InProcessCluster(1, init=False)
+    nodes.init(1, feature_level=BASE)
+    node = nodes.lead()
+    nodes.ask(node, PutMany(KEYS, [b""] * len(KEYS)), shard=SHARD)
+
+    def first_key(cursor: int) -> list[bytes]:
+        page = machine_of(node).read(ListKeys(cursor, CURSOR_END, 1, 0), SHARD_WIDE)
+        assert isinstance(page, ListKeysResult), page
+        return page.keys
+
+    slow_cursor = cursor_of(KEYS[200])
+    assert [] == first_key(slow_cursor)
+    for _ in range(3 * CONTENDED_IDLE_TICKS_MAX):
+        assert [] == first_key(1)
+        nodes.tick()
+    assert [KEYS[200]] == first_key(slow_cursor)
+    nodes.tick(CONTENDED_IDLE_TICKS_MAX)
+    assert [KEYS[0]] == next(keys for _ in KEYS if (keys := first_key(1)))

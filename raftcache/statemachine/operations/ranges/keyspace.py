@@ -96,6 +96,7 @@ class ListKeys(KeyspaceRead):
             window.extend(table.records)
             if window.is_complete() and self.lo < window.hi:
                 page.next_cursor = self._fill(page, window, table)
+                window.was_read = True
         return page
 
     def _fill(self, page: ListKeysResult, window: CursorWindow, table: KeyTable) -> int:
