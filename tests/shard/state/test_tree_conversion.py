@@ -192,6 +192,7 @@ def test_failed_commit_causes_a_full_verification_unless_the_disk_is_full(is_dis
     assert is_disk_full != ("state_verifying" in node.observer.names())
 
 
+@pytest.mark.interpreted
 def test_replay_that_fails_again_on_a_full_disk_causes_a_full_verification(monkeypatch: pytest.MonkeyPatch) -> None:
     """LMDB reports a damaged page like a failed commit. The replica never runs long enough to find it in the background."""
     nodes = filled(NEWEST)
