@@ -96,7 +96,8 @@ class DelayedBudget:
 
 class PageOverhead:
     """Estimates what a database's pages take beyond the `footprint` of its keys. Removing scattered keys frees few
-    pages, so the estimate rises only while the pages reach a new peak.
+    pages, so the estimate rises only while the pages reach a new peak. Repacking lowers the estimate and the peak alike,
+    because new keys soon split the packed pages again.
     """
 
     def __init__(self, page_bytes: int) -> None:
@@ -104,7 +105,7 @@ class PageOverhead:
 
     def update(self, *, page_bytes: int, footprint_bytes: int, lowest_bytes: int = 0) -> int:
         """Returns the new estimate in bytes. `lowest_bytes` is negative if the footprint may exceed the pages."""
-        grown = max(0, page_bytes - self._peak_bytes)
-        self._peak_bytes += grown
-        self._bytes = max(lowest_bytes, min(page_bytes - footprint_bytes, self._bytes + OVERHEAD_GAIN * grown))
+        before, grown = self._bytes, max(0, page_bytes - self._peak_bytes)
+        self._bytes = max(lowest_bytes, min(page_bytes - footprint_bytes, before + OVERHEAD_GAIN * grown))
+        self._peak_bytes = max(page_bytes, self._peak_bytes - max(0, before - self._bytes))
         return self._bytes

@@ -33,6 +33,13 @@ def test_a_budget_falls_slowly_and_rises_at_once() -> None:
     assert [900, 800, 800, 700, 700, 650, 900, 800] == budgets
 
 
+def test_overhead_rises_again_after_repacking() -> None:
+    """New keys split the packed pages, which must count before they have reached their former peak."""
+    overhead = PageOverhead(0)
+    steps = [(1500, 1000), (1100, 1000), (1200, 1000)]
+    assert [500, 100, 200] == [overhead.update(page_bytes=pages, footprint_bytes=size) for pages, size in steps]
+
+
 def test_only_new_pages_raise_the_overhead() -> None:
     """Evictions that free no pages do not call for more evictions, but pages that grow under churn do."""
     overhead = PageOverhead(0)
