@@ -21,7 +21,7 @@ from raftcache.statemachine.operations import (
     TtlKind,
     WriteResult,
 )
-from tests.framework.eviction.cache import CACHE, Cache, table_of
+from tests.framework.eviction.cache import CACHE, Cache, limits, table_of
 from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode
 
 by_use = pytest.mark.parametrize("policy", ["lru", "s3fifo"])
@@ -223,6 +223,22 @@ def test_writers_cannot_outrun_eviction(monkeypatch: pytest.MonkeyPatch) -> None
     assert all(isinstance(each.result, PutManyResult) and not each.result.refused for each in asked)
     assert 100 + 40 < max(held) <= 100 + 40 + 2 * 50
     assert cache.nodes.lead().engine.evictions.stalls
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+def test_writers_cannot_keep_a_cache_above_a_lowered_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    """They could take the place of every victim. A disk would then fill up while its limit has long been lowered."""
+    monkeypatch.setattr(evictor, "SLACK_KEYS", 40)
+    monkeypatch.setattr(evictor, "VICTIMS_MAX", 16)
+    cache = Cache(InProcessCluster(3, entry_commands_max=1), "lru", keys_max=600)
+    cache.put(named("k", 600))
+    machine, held = cache.nodes.lead().replica().machine, []
+    cache.nodes.ask(cache.nodes.lead(), limits("lru", 2, keys_max=300), shard=SHARD, run=False)
+    asked = [cache.put(named(f"{number}-", 50), run=False) for number in range(100)]
+    machine.subscribe(lambda index, changes: asked[-1].replies or held.append(machine.namespaces.usage(CACHE).keys))
+    cache.nodes.run()
+    assert held[-1] <= 300 + 40 + 2 * 50
 
 
 @pytest.mark.slow

@@ -57,6 +57,10 @@ BACKLOG_VICTIMS: Final = 128
 """One `Evict` removes as many keys as were newly added, plus up to this many to work off an older excess over the
 quota. Evicting this many takes each replica a millisecond.
 """
+BACKLOG_DIVISOR: Final = 8
+"""At least one victim in so many works off an older excess. Writes would otherwise take the place of all victims for as
+long as those are scarce, as they are when they must be sampled.
+"""
 
 
 @dataclass(slots=True)
@@ -70,7 +74,7 @@ class EvictionProgress:
     """The `(bytes, keys)` that the namespace could not evict when `space_limits` was computed."""
     base_keys: int = UNLIMITED
     """Eviction has fallen behind if the number of keys grows more than `SLACK_KEYS` above this baseline. It equals the
-    share or, while the share is exceeded, the lowest number of keys seen in that time.
+    share or, while the share is exceeded, the lowest number of keys seen in that time. Each `Evict` lowers it a little.
     """
     base_bytes: int = UNLIMITED
     """Like `base_keys`, but in bytes."""
@@ -234,6 +238,8 @@ class Evictor:
         progress.awaits_caches = False
         if keys or (knows_all and exhausted != namespaces.is_over_share(namespace)):
             progress.in_flight = True
+            progress.base_keys -= len(keys) // BACKLOG_DIVISOR
+            progress.base_bytes -= len(keys) * mean_bytes // BACKLOG_DIVISOR
             evict = Evict(progress.term, keys, namespace, table.revision, progress.space_limits)
             self._proposals.propose(replica.shard, evict, partial(self._on_evicted, replica, progress))
         elif knows_all:
