@@ -28,6 +28,7 @@ class RecoveryWork(Enum):
     BACKGROUND_VERIFICATION = "verifying the state of {} in the background"
     TREE_CONVERSION = "storing the Merkle tree of {}"
     EXPIRY_INDEX = "building the expiry index of {}"
+    PAUSED_EXPIRY_INDEX = "waiting for disk space to build the expiry index of {}"
 
     @property
     def prevents_serving(self) -> bool:
@@ -120,12 +121,10 @@ class RecoveryProgress:
         tree = machine.table.records.tree
         if not tree.is_stored and self._registry.metadata.feature_level >= STORED_MERKLE_TREES:
             yield RecoveryWork.TREE_CONVERSION, tree.converted_records, tree.record_count
-        if (percent := machine.expiry_maintenance.percent) < 100:
-            yield (
-                RecoveryWork.EXPIRY_INDEX,
-                state.checkpoint_record_count * percent // 100,
-                state.checkpoint_record_count,
-            )
+        index, records = machine.expiry_maintenance, state.checkpoint_record_count
+        if (percent := index.percent) < 100:
+            work = RecoveryWork.PAUSED_EXPIRY_INDEX if index.is_paused else RecoveryWork.EXPIRY_INDEX
+            yield work, records * percent // 100, records
 
 
 def _format_seconds(seconds: int) -> str:

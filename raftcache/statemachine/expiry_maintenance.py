@@ -32,8 +32,12 @@ from raftcache.statemachine.tables.usage import KeyTotals, NamespaceUsage
 STEP_RECORDS: Final = 256
 STEP_BYTES: Final = 1 << 20
 """One step reads at most so many records or bytes, unless it has to keep up with writes."""
-STEP_FACTOR_MAX: Final = 8
-"""A step grows with the writes since the previous one, up to this factor. Otherwise ascending keys could outrun a rebuild."""
+READS_PER_WRITE: Final = 8
+"""A step reads this many more records for each write since the previous one. Ascending keys then cannot outrun a rebuild,
+and it ends before writes have added many entries to the two generations that the disk holds meanwhile.
+"""
+STEP_FACTOR_MAX: Final = 16
+"""Writes enlarge a step by at most this factor."""
 STALE_MIN: Final = 1024
 """A namespace may always have this many stale entries, which take about 50 KiB."""
 STALE_DIVISOR: Final = 10
@@ -59,13 +63,15 @@ class ExpiryMaintenance:
         """`stored` is what the loaded state says about its index. It reads no record."""
         self.is_stored = table.expiries.is_bounded = stored is not UNSET
         """Whether the index may be written to the store."""
+        self.is_paused = False
+        """Whether the last step could not add to the index, because the disk had no room."""
         self._table = table
         self._skim_keys: dict[int, bytes] = {}
         """The stored key at which each namespace is skimmed next."""
         self._turn = 0
         """Counts the steps, so that the namespaces that are skimmed take turns."""
-        self._read_revision: int = table.revision
-        """The shard's revision when records were last read."""
+        self._writes_at_read: int = self._count_writes()
+        """The value of `_count_writes` when records were last read."""
         self._trimmed_work_bytes = -1
         """The value of `KeyTable.work_bytes` when the queues were last trimmed."""
         if not isinstance(stored, UnsetType):
@@ -176,6 +182,7 @@ class ExpiryMaintenance:
         Raises: `NotCached`, `Corruption`, `UnsupportedVersion`.
         """
         index, has_room = self._index, has_room or not (self.is_stored and self.is_large)
+        self.is_paused = not has_room
         is_trimming = index.is_bounded and self._trim(now_ms)
         if self.is_stored and not index.is_bounded and has_room:
             self._convert()
@@ -244,13 +251,18 @@ class ExpiryMaintenance:
         self._add(expiries, records, through_ms)
         return sum([queue.count for queue in expiries.queues]) > before
 
+    def _count_writes(self) -> int:
+        """Returns a running total of the writes. One revision can give many keys a TTL, so those are counted too."""
+        return self._table.revision + self._index.added
+
     def _read(self, namespace: int, first_key: bytes) -> tuple[list[tuple[bytes, bytes]], bytes | None]:
         """Returns the next `(stored key, verified record)` from `first_key` on, and the key at which to continue."""
         table, size = self._table, 0
         lo, hi = data_prefix(namespace) + first_key, data_prefix(namespace + 1)
-        factor = min(STEP_FACTOR_MAX, 1 + 2 * (table.revision - self._read_revision) // STEP_RECORDS)
+        writes = self._count_writes()
+        factor = min(STEP_FACTOR_MAX, 1 + READS_PER_WRITE * (writes - self._writes_at_read) // STEP_RECORDS)
         require_cached(table.records.request_range(lo, hi, factor * STEP_RECORDS + 1, (factor + 1) * STEP_BYTES))
-        self._read_revision = table.revision
+        self._writes_at_read = writes
         found: list[tuple[bytes, bytes]] = []
         for record_key, record in table.records.scan(lo, hi):
             verify_record(record_key, record)

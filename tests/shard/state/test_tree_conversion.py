@@ -6,6 +6,7 @@ import pytest
 
 from raftcache.feature_level import BASE, NEWEST
 from raftcache.shard.state.flusher import Flusher
+from raftcache.statemachine.indexes.expiry import BUFFERED_MAX
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.merkle import tree
 from raftcache.statemachine.model.layout import DEFAULT_PREFIX, TABLE_TREE, table_end
@@ -219,3 +220,18 @@ def test_conversion_that_ends_during_a_checkpoint_gets_another(monkeypatch: pyte
         maintainer._store_tree_nodes(node.replica(), machine_of(node))
     nodes.tick(30)
     assert not restart(nodes, node)
+
+
+@pytest.mark.slow
+def test_status_says_that_an_expiry_index_waits_for_disk_space() -> None:
+    """The notice goes away once there is room."""
+    nodes = filled(BASE)
+    node, free = nodes[1], nodes[1].disk_free
+    for number in range(2 * BUFFERED_MAX // len(KEYS)):
+        nodes.ask(node, PutMany([b"%d" % number + key for key in KEYS], KEYS, 3_600_000), shard=SHARD)
+    node.disk_free = node.settings.storage.disk_free_bytes_min * 33 // 32
+    administer(nodes, node.administration.raise_feature_level(dry_run=False))
+    nodes.tick(30)
+    assert "it is waiting for disk space to build the expiry index of 1 replica: 0 % done" in notices(node)
+    node.disk_free = free
+    nodes.until(lambda: not notices(node), "the conversion")

@@ -284,6 +284,19 @@ def test_rebuild_outruns_ascending_keys_and_does_not_index_them_twice() -> None:
     assert len(entries(shard.machine.table)) <= shard.machine.record_count + 1
 
 
+@pytest.mark.slow
+def test_rebuild_ends_before_large_batches_have_added_many_entries() -> None:
+    """Each batch takes one revision. The disk holds two generations meanwhile, so the new one must stay small."""
+    shard, before = storing(), 40 * STEP_RECORDS
+    put(shard, keys_of(before), DAY_MS)
+    shard.machine.expiries.of(0).set_damaged("a test")
+    shard.machine.expiry_maintenance.begin_rebuilds()
+    for number in range(6):
+        put(shard, keys_of(STEP_RECORDS, b"%d" % number), DAY_MS)
+        shard.machine.expiry_maintenance.step(0, has_room=True)
+    assert shard.machine.expiries.is_complete(0)
+
+
 def test_filling_shard_indexes_the_copied_records_after_a_restart() -> None:
     """Their revisions are ahead of the shard's own."""
     parent, child = Shard(), Shard(ranges=(), phase=ShardPhase.FILLING)
