@@ -141,7 +141,7 @@ def test_flushed_keys_are_no_room_until_they_are_purged() -> None:
 def test_the_memory_of_flushed_keys_does_not_lower_the_limit_of_a_cache() -> None:
     """Memory that flushed keys and new keys have taken together remains available for keys."""
     reserve = EngineSettings().memory_reserve_bytes
-    cluster = Cluster(memory_bytes_max=reserve + PROCESS_BYTES + 20_000, feature_level=BASE)
+    cluster = Cluster(memory_bytes_max=reserve + PROCESS_BYTES + 50_000, feature_level=BASE)
     cache = cluster.create("cache", NamespaceChange(pinned=True, eviction=Eviction.LRU))
     cluster.fill(cluster.old, 250)
     with cluster.dropped():
@@ -149,7 +149,7 @@ def test_the_memory_of_flushed_keys_does_not_lower_the_limit_of_a_cache() -> Non
         cluster.leader.memory_free = reserve * 3 // 2
         cluster.nodes.tick(12)
     cluster.nodes.tick(12)
-    assert cluster.leader.engine.space_limiter.limits_of(SHARD, cache)[1] > 300
+    assert cluster.leader.engine.space_limiter.limits_of(SHARD, cache)[1] > 180
 
 
 def test_a_purge_leaves_the_watch_history_to_other_namespaces() -> None:

@@ -1243,8 +1243,8 @@ def _interrupted_entries(plan: Plan, script: _Script) -> Plan:
     return replace(plan, feature_level=NEWEST, mid_entry_pauses=0.1, flips_node=draw.randint(1, 3))
 
 
-SHORT_MEMORY_BYTES = EngineSettings().memory_reserve_bytes + PROCESS_BYTES + 1_300
-"""A memory limit that leaves space for 18 keys with a TTL, below feature level 2."""
+SHORT_MEMORY_BYTES = EngineSettings().memory_reserve_bytes + PROCESS_BYTES + 4_000
+"""A memory limit that leaves space for 18 keys with an eviction order, below feature level 2."""
 
 
 def _short_memory(plan: Plan, script: _Script) -> Plan:
