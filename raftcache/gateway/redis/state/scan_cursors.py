@@ -46,9 +46,9 @@ SERIALS_PER_MS: Final = 32
 """A node's first serial number follows the clock at this rate, which exceeds that of its SCANs. So a restarted node
 does not reuse a cursor of the last 99 days.
 """
-TABLE_BYTES_MAX: Final = 16 << 20
+TABLE_BYTES_MAX: Final = 20 << 20
 """The memory of the cursors that no connection holds. That is about 25,000 with keys of 40 bytes."""
-ENTRY_BYTES: Final = 640
+ENTRY_BYTES: Final = 800
 """The memory of a cursor, without its key and its slots."""
 HELD_CURSORS_MAX: Final = 4
 """How many unused cursors a connection holds. It needs several for nested scans, or as a part of a pool."""

@@ -66,13 +66,14 @@ def test_a_long_scan_displaces_only_its_own_used_cursors(table: CursorTable) -> 
 @pytest.mark.slow
 def test_the_table_takes_no_more_memory_than_it_counts(table: CursorTable) -> None:
     """Connections come and go, and the cursors of other nodes count too."""
+    gc.collect()  # Tuples from the interpreter's free lists would not be traced.
     tracemalloc.start()
     try:
         for number in range(20 * CAPACITY):
             table.issue(1, 10 + number // 2, at(number))
             if number % 9 == 0:
                 table.remember(1, number, at(number))
-        gc.collect()  # It also empties the free lists of the interpreter.
+        gc.collect()
         assert tracemalloc.get_traced_memory()[0] < 1.1 * scan_cursors.TABLE_BYTES_MAX
     finally:
         tracemalloc.stop()
