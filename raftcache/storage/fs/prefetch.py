@@ -41,6 +41,8 @@ PERIOD_BYTES: Final = 32 << 20
 """A period lasts a second, or until a busy disk has read this much. So it spans several attempts on a slow disk too."""
 AVERAGED_SECONDS: Final = 30
 """The time over which `recent_load` averages."""
+PROBED_PAGES_MAX: Final = 1024
+"""The most pages that probes remember, which take 4 MiB."""
 SLOW_READ_NS: Final[int] = 500 * NS_PER_MS
 """How long a read may take before parked work is woken without it."""
 
@@ -95,6 +97,8 @@ class Prefetcher:
         self._run_blocking = run_blocking
         self._faults = major_faults()
         self._probes_left = 0
+        self._probed_pages: dict[tuple[object, int], bytes] = {}
+        """Pages that probes have read since the last tick, by their commit and number."""
         self._requested: dict[_Read, None] = {}
         """The reads since the last wait that could not start at once."""
         self._writes, self._background = _PrefetchQueue(), _PrefetchQueue()
@@ -125,6 +129,18 @@ class Prefetcher:
     def count_probe(self, missing_pages: int) -> None:
         """Notes how many pages one lookup has found missing."""
         self._probes_left = max(0, min(PROBES_MAX, self._probes_left - 1 + PROBES_PER_MISS * missing_pages))
+
+    def probed_page(self, commit: object, number: int) -> bytes | None:
+        """Returns a page that `remember_page` was given a moment ago, so that it is still cached, or else None."""
+        return self._probed_pages.get((commit, number))
+
+    def remember_page(self, commit: object, number: int, page: bytes) -> None:
+        """Keeps a cached page until the next tick at most. A lookup is probed again after each wait, and neighbouring
+        keys share most of their pages, so this saves half of the system calls.
+        """
+        if len(self._probed_pages) >= PROBED_PAGES_MAX:
+            self._probed_pages.clear()
+        self._probed_pages[commit, number] = page
 
     def request(self, file: PrefetchedFile, offset: int, size: int) -> bool:
         """Has `size` bytes at `offset` of `file` loaded. Returns False if that has not helped before, in which case the
@@ -174,6 +190,7 @@ class Prefetcher:
     def tick(self) -> None:
         """Wakes all parked work if the disk hangs. Work that still has time then requests its pages again."""
         now_ns = self._clock.monotonic_ns()
+        self._probed_pages.clear()
         if now_ns - self._totals[-1][0] >= NS_PER_SECOND:
             if not self._in_flight or self.read_bytes >= self._period_end_bytes:
                 self._recent, self._period_end_bytes = {}, self.read_bytes + PERIOD_BYTES

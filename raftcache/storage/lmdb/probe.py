@@ -43,8 +43,6 @@ class PageProbe:
         self._prefetcher = prefetcher
         self._file = CachedFile(path, 2 * os.stat(path).st_size)
         self._meta = MetaPage(read_root(self._file.descriptor))
-        self._upper_pages: dict[int, bytes] = {}
-        """Pages of the two top levels that probes have read. They are used too often to be evicted."""
         self._missing_pages = 0
         self._records_left = self._bytes_left = self._records_per_leaf = 0
         """What the probe of a range has yet to cover, and how many records it assumes in a leaf that is not cached."""
@@ -90,12 +88,12 @@ class PageProbe:
             meta = MetaPage(read_root(self._file.descriptor))
             if meta.file_bytes > self._file.size_max:
                 self._file = CachedFile(self._file.path, 2 * meta.file_bytes)
-            self._meta, self._upper_pages, self.is_outdated = meta, {}, False
+            self._meta, self.is_outdated = meta, False
 
     def _visit_key(self, key: bytes, access: RecordAccess) -> None:
         number, parent, position = self._meta.records.root_page, b"", 0
         for level in range(self._meta.records.depth, 0, -1):
-            page = self._page(number, level)
+            page = self._page(number, remember=True)
             if page is None:
                 return
             at = _search(page, key)
@@ -119,7 +117,7 @@ class PageProbe:
 
     def _visit_range(self, number: int, level: int, lo: bytes, hi: bytes | None, *, with_values: bool) -> None:
         """Visits the records from `lo` on below one page. Like a cursor, it ends with the first one beyond `hi`."""
-        page = self._page(number, level)
+        page = self._page(number, remember=level > 1)
         if page is None:
             leaves = 1 if level == 1 else LEAVES_PER_BRANCH
             self._records_left -= leaves * self._records_per_leaf
@@ -162,15 +160,15 @@ class PageProbe:
         self._records_left, self._bytes_left, self._records_per_leaf = outer
         return size
 
-    def _page(self, number: int, level: int) -> bytes | None:
+    def _page(self, number: int, *, remember: bool) -> bytes | None:
         """Returns a branch or leaf page, or None if it was requested. Raises: `IndexError` if it is damaged."""
-        page = self._upper_pages.get(number)
+        page = self._prefetcher.probed_page(self._meta, number)
         if page is None and self._request_pages(number, 1):
             page = os.pread(self._file.descriptor, self._meta.page_bytes, number * self._meta.page_bytes)
             if read_u64(page, 0) != number or _node_count(page) <= 0:
                 raise IndexError(number)
-            if level > 2 and level >= self._meta.records.depth - 1:
-                self._upper_pages[number] = page
+            if remember:
+                self._prefetcher.remember_page(self._meta, number, page)
         return page
 
     def _request_pages(self, first: int, count: int) -> bool:

@@ -90,6 +90,18 @@ def test_lookups_are_probed_only_after_faults(database: ColdDatabase) -> None:
     assert not records.is_cold()
 
 
+def test_a_page_is_asked_for_once_in_a_tick(database: ColdDatabase, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A repeated probe makes no system call. After a tick it asks again, because the pages may have been evicted."""
+    request, asked = partial(database.records.request, KEYS[1000], RecordAccess.GET), []
+    database.load(request)
+    with monkeypatch.context() as patch:
+        patch.setattr(page_cache._libc, "mincore", lambda *arguments: asked.append(arguments))
+        assert (True, []) == (request(), asked)
+        database.prefetcher.tick()
+        assert request()
+        assert 4 <= len(asked)
+
+
 @pytest.mark.parametrize("access", list(RecordAccess))
 def test_a_probed_access_causes_no_fault(
     database: ColdDatabase, access: RecordAccess, monkeypatch: pytest.MonkeyPatch
