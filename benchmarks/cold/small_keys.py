@@ -28,6 +28,8 @@ TTL_DAYS = 365
 KEYS_PER_EXCHANGE = 500
 IDLE_CPU_SHARE = 0.15
 """A server is idle below this share of a core. The scrub alone may take 5 %."""
+IDLE_BYTES_PER_SECOND = 32 << 20
+"""An idle server reads less than this. With ten million keys, the scrub alone reads 9 MB a second."""
 IDLE_POLLS = 5
 
 
@@ -57,7 +59,8 @@ def wait_idle(pid: int, *, seconds: float) -> None:
     def is_idle() -> bool:
         seen.append((usage.cpu_seconds(pid), usage.read_bytes(pid)))
         cpu_seconds, read_bytes = (now - then for now, then in zip(seen[-1], seen[0], strict=True))
-        return len(seen) > IDLE_POLLS and cpu_seconds < IDLE_CPU_SHARE * seconds and read_bytes < (8 << 20) * seconds
+        is_quiet = cpu_seconds < IDLE_CPU_SHARE * seconds and read_bytes < IDLE_BYTES_PER_SECOND * seconds
+        return len(seen) > IDLE_POLLS and is_quiet
 
     wait_until(is_idle, "the server to be idle", WAIT_SECONDS_MAX, poll_seconds=seconds / IDLE_POLLS)
 
