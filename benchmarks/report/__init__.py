@@ -1,6 +1,7 @@
 """Turns results into tables, charts and verdicts.
 
 - `published`: the tables and the chart of `make bench`, and their places in the documents.
+- `many_keys`: the tables of `make bench-many-keys`.
 - `drawing`: draws line charts with matplotlib.
 - `tables`: the text tables of `make bench-details`.
 - `plots`: its charts.

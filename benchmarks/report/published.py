@@ -53,6 +53,7 @@ from benchmarks.overview.workloads import (
     VALKEY,
     WORKLOADS,
 )
+from benchmarks.report import many_keys
 from benchmarks.report.drawing import Chart, Line, write_svg
 from benchmarks.report.tables import markdown_table
 
@@ -129,10 +130,10 @@ def collection_targets_table(found: Results) -> str:
 
 
 def recovery_table(found: Results) -> str:
-    """Returns the table of how long a failover and a restart take."""
+    """Returns the table of how long a failover takes."""
     rows = [
         (target.what, number(target.of(result)))
-        for name, result in _valid(found, "kill-leader", "restart")
+        for name, result in _valid(found, "kill-leader")
         for target in TARGETS
         if target.workload == name
     ]
@@ -422,6 +423,13 @@ def draw(found: Results, path: Path) -> Path | None:
     return path
 
 
+MANY_KEYS_BLOCKS: dict[str, Callable[[Results], str]] = {
+    "many_keys_restart": lambda _: many_keys.restart_table(),
+    "many_keys_peers": lambda _: many_keys.peers_table(),
+    "many_keys_memory": lambda _: many_keys.memory_table(),
+    "many_keys_speed": lambda _: many_keys.speed_table(),
+}
+"""The parts that come from the result file of `make bench-many-keys`."""
 BLOCKS: dict[str, Callable[[Results], str]] = {
     "size": size_table,
     "recovery": recovery_table,
@@ -442,6 +450,7 @@ BLOCKS: dict[str, Callable[[Results], str]] = {
     "cold": cold_table,
     "headlines": headline_table,
     "origin": origin,
+    **MANY_KEYS_BLOCKS,
 }
 """The function that writes each generated part of a page, by the name in its marker. The name `chart` is the image."""
 
@@ -455,7 +464,7 @@ def objections(found: Results) -> list[str]:
 def report(found: Results) -> str:
     """Returns all tables, the objections and the warnings of a run, for the terminal."""
     only_collections = found and not any(each.name in found for each in OVERVIEW)
-    left_out = ("cold", "headlines", "origin", "recovery", "targets" if only_collections else "")
+    left_out = ("cold", "headlines", "origin", "recovery", *MANY_KEYS_BLOCKS, "targets" if only_collections else "")
     tables = [table(found) for name, table in BLOCKS.items() if name not in left_out]
     shares = {name: median_of(each.others_cpu_share for each in result.measurements) for name, result in found.items()}
     notes = objections(found) + [
