@@ -2,6 +2,7 @@
 
 import os
 import subprocess
+import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import closing
@@ -24,6 +25,8 @@ pytestmark = pytest.mark.long
 
 SMALL_LOG = {"storage.log_bytes_per_checkpoint": "64KiB", "storage.trailing_log_bytes": "0B"}
 """A node that was stopped then needs a snapshot, so each release reads those of the other."""
+UNRESPONSIVE_SECONDS = 2.5
+"""A leader keeps its log for a silent follower for two election timeouts, which is less than this."""
 HARMFUL_EVENTS = ("replicas_differ", "replica_stopped", "bad_request_from_node")
 
 Install = Callable[[Node], None]
@@ -96,6 +99,9 @@ def upgrade_and_go_back(cluster: Cluster, *, older: Install, newer: Install) -> 
                     node.kill()
                 else:
                     assert 0 == node.stop(), node.tail()
+                unresponsive_at = time.monotonic() + UNRESPONSIVE_SECONDS
+                while time.monotonic() < unresponsive_at:
+                    puts.progress(50)
                 write_samples(cluster.nodes[at - 1])
                 install(node)
                 cluster.restart(node)
