@@ -129,7 +129,7 @@ class ExpiryMaintenance:
         return max(0, self._loaded_bytes + self._table.records.added_segment_bytes)
 
     def planned_bytes(self, keys: KeyTotals) -> int:
-        """Returns the disk space to plan for these keys with a TTL: their entries, and as many stale ones."""
+        """Returns the disk space to reserve for indexing `keys`. It is twice their entries, to allow for stale ones."""
         return 2 * (ENTRY_BYTES * keys.keys + keys.key_bytes) if self.is_stored else 0
 
     def has_work(self, now_ms: int) -> bool:

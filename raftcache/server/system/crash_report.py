@@ -44,12 +44,12 @@ class CrashReport:
             faulthandler.enable(descriptor)
 
     def mark_logged(self) -> None:
-        """Removes `previous` from the file. The next start still finds that it `may_have_crashed`."""
+        """Erases the stack traces so that they are logged only once, but keeps the record that there was a crash."""
         if self.may_have_crashed:
             self._overwrite(b"\n")
 
     def mark_verified(self) -> None:
-        """Clears the file. Call it when the checkpoints have been verified."""
+        """Erases the record of a crash. Call it once the node has verified all its checkpoints."""
         self._overwrite(b"")
 
     def close(self) -> None:

@@ -87,7 +87,9 @@ class Checkpointer:
         self._due: dict[ReplicaId, None] = {}
         """The replicas that wait for a checkpoint. One that quiesces meanwhile would otherwise be overlooked."""
         self._requested: dict[ReplicaId, bool] = {}
-        """The replicas that go before `_due`, each with whether it needs a checkpoint that has yet to begin."""
+        """The replicas for which a checkpoint was requested. They have priority over those in `_due`. The value is True
+        if a checkpoint that is already running would not satisfy the request.
+        """
         self._not_before: dict[ReplicaId, int] = {}
         """The tick before which a replica whose checkpoint has failed does not try again."""
         self._timers = env.timers

@@ -60,9 +60,9 @@ class CursorWindow:
         """The keys, each scored by its `cursor_of`. Those that score `hi` or more are out of date."""
         self.idle_ticks = 0
         self.was_read = False
-        """Whether a scan has got a page from the window."""
+        """Whether any scan has read keys from this window."""
         self.read_ticks = 0
-        """The ticks since `was_read` was set."""
+        """The number of ticks since a scan first read from this window."""
         self._bytes = 0
         self._next = data_prefix(namespace)
         self._end = data_prefix(namespace + 1)

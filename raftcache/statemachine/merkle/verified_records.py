@@ -115,7 +115,9 @@ class VerifiedRecords:
         return found + self._other_keys(max(lo, KEYS_END), hi, most - len(found)) if hi > KEYS_END else found
 
     def _other_keys(self, lo: bytes, hi: bytes, most: int) -> list[bytes]:
-        """Is `keys` outside `TABLE_DATA`. An outdated page may hold keys of any table, which the caller must not delete."""
+        """Implements `keys` for the tables that the tree does not cover. It checks that the keys are plausible, because
+        an outdated page may return keys of another table, and the caller might delete them.
+        """
         keys = self.store.keys(lo, hi, most)
         if keys and (keys[0] < lo or keys != sorted(keys) or max(map(len, keys)) > RECORD_KEY_BYTES_MAX):
             raise _hidden_keys_error(f"a scan from {lo[:80]!r} on finds keys that cannot be there")
