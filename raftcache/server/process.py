@@ -361,9 +361,7 @@ class NodeProcess:
         while not self._stopping.is_set():
             self._outages.tick()
             self._event_replicator.tick()
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(1):
-                    await self._stopping.wait()
+            await self._sleep_unless_stopping(1)
 
     async def _clear_crash_report(self, node: Node) -> None:
         """Waits until the node has verified its checkpoints, if a crash has made that necessary."""
@@ -372,9 +370,12 @@ class NodeProcess:
             if self._opened and not any(each.is_verifying or each.has_lost_state for each in replicas):
                 await asyncio.to_thread(self._crash_report.mark_verified)
                 return
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(CRASH_REPORT_POLL_SECONDS):
-                    await self._stopping.wait()
+            await self._sleep_unless_stopping(CRASH_REPORT_POLL_SECONDS)
+
+    async def _sleep_unless_stopping(self, seconds: float) -> None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await self._stopping.wait()
 
     def _lag_monitor(self, telemetry: NodeTelemetry) -> LoopLagMonitor:
         def on_stall(lag_ns: int, faults: int) -> None:
