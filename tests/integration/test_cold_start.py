@@ -15,7 +15,7 @@ pytestmark = pytest.mark.long
 KEYS, SHARDS, LIMIT_BYTES = 40_000, 2, 192 << 20
 
 
-def test_start_reads_the_data_once_and_not_on_the_event_loop(tmp_path: Path) -> None:
+def test_a_node_serves_first_and_then_reads_its_data_once_off_the_event_loop(tmp_path: Path) -> None:
     """The values are small and large, have TTLs, and were written in random order. The node stays alive meanwhile."""
     cluster = Cluster(tmp_path, nodes=1, shards=SHARDS, settings={"storage.log_bytes_per_checkpoint": "8MiB"})
     node = cluster.nodes[0]
@@ -39,14 +39,17 @@ def test_start_reads_the_data_once_and_not_on_the_event_loop(tmp_path: Path) -> 
         assert 200 == node.http("/livez")[0]
         faults = loop_faults(node.process.pid)
 
-        def is_ready() -> bool:
+        def is_verified() -> bool:
             assert 200 == node.http("/livez")[0]
-            return node.http("/readyz")[0] == 200
+            return len(node.events("state_verified")) == SHARDS
 
-        wait_until(is_ready, "the verifications", 600, poll_seconds=0.5)
+        wait_until(lambda: node.http("/readyz")[0] == 200, "the node to serve", 600)
+        read_bytes_to_serve = disk.read_bytes
+        wait_until(is_verified, "the verifications", 600, poll_seconds=0.5)
         faults = loop_faults(node.process.pid) - faults
         log_bytes = sum(path.stat().st_size for path in node.data.rglob("*")) - size
         print(f"{disk.read_bytes} bytes were read of {size} + {log_bytes}; the event loop had {faults} faults")
+        assert read_bytes_to_serve <= 0.05 * size + log_bytes
         assert LIMIT_BYTES < disk.read_bytes <= 1.1 * size + log_bytes
         assert faults < 100
-        assert (SHARDS, 0) == (len(node.events("state_verified")), limit.oom_kills())
+        assert 0 == limit.oom_kills()
