@@ -11,6 +11,7 @@ import sys
 import tracemalloc
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
+from types import FrameType
 
 import pytest
 
@@ -46,6 +47,7 @@ from tests.framework.costs.redis_commands import (
     loads_of,
     restore_loads,
 )
+from tests.framework.fakes.state import PagedDatabase
 from tests.framework.gateway.redis_servers import DEFAULT_KIND, LONG_DEADLINE, RedisServers, Wire
 
 SCALE = 128
@@ -55,6 +57,8 @@ TURN_US = 2
 MEMORY_BYTES_MAX = (512 << 20) // SCALE
 SCRIPT_ARGUMENTS = 480
 """Reduced by less than `SCALE`. Their product with the size of a value must still exceed the bound on memory."""
+SIMULATED_COMMIT = PagedDatabase.commit.__code__
+"""Its calls are not counted. The simulated engine frees all pages of a released checkpoint one by one, unlike LMDB."""
 
 SCALED = {
     "STEP_ARGUMENTS_MAX": SCRIPT_ARGUMENTS + 10,
@@ -179,8 +183,9 @@ def cost_of(servers: RedisServers, load: Load) -> Cost:
     scheduler, clock, cost = servers.nodes[1].scheduler, servers.nodes[1].clock, Cost()
     plain_step = scheduler.step
 
-    def count(frame: object, event: str, argument: object) -> None:
-        clock._monotonic_ns += 1  # `advance_ns` would make the test twice as slow.
+    def count(frame: FrameType, event: str, argument: object) -> None:
+        if frame.f_code is not SIMULATED_COMMIT:
+            clock._monotonic_ns += 1  # `advance_ns` would make the test twice as slow.
 
     def step() -> bool:
         began_ns = clock.monotonic_ns()
