@@ -74,6 +74,8 @@ class ExpiryMaintenance:
         """The value of `_count_writes` when records were last read."""
         self._trimmed_work_bytes = -1
         """The value of `KeyTable.work_bytes` when the queues were last trimmed."""
+        self._trimmed_ms = 0
+        """The shard time through which they were trimmed."""
         if not isinstance(stored, UnsetType):
             for namespace, each in stored.items():
                 _restore(self._index.of(namespace), each)
@@ -134,11 +136,11 @@ class ExpiryMaintenance:
 
     def has_work(self, now_ms: int) -> bool:
         """Returns whether `step` has anything to do at the shard time `now_ms`. It reads no record."""
-        index, was_used = self._index, self._trimmed_work_bytes != self._table.work_bytes
+        index = self._index
         for namespace, each in index.namespaces.items():
             if each.next_key is not None or each.sweep_key or each.damage or self._is_wasteful(namespace, each):
                 return True
-            if index.is_bounded and (each.first_ms() <= now_ms or (was_used and self._evicts_soonest(namespace))):
+            if index.is_bounded and any(self._needs_trim(namespace, kind, now_ms) for kind in KINDS):
                 return True
         return self.is_stored and not index.is_bounded
 
@@ -202,15 +204,28 @@ class ExpiryMaintenance:
         index, handled_max = self._index, self._index.handled + STEP_RECORDS
         for namespace in index.namespaces:
             for kind in KINDS:
-                through_ms = NEVER if kind == VOLATILE and self._evicts_soonest(namespace) else now_ms
-                if not index.soonest(namespace, kind, through_ms, 1)[1] or index.handled >= handled_max:
-                    return True
-        self._trimmed_work_bytes = self._table.work_bytes
+                if self._needs_trim(namespace, kind, now_ms):
+                    through_ms = NEVER if self._evicts_soonest(namespace, kind) else now_ms
+                    if not index.soonest(namespace, kind, through_ms, 1)[1] or index.handled >= handled_max:
+                        return True
+        self._trimmed_work_bytes, self._trimmed_ms = self._table.work_bytes, now_ms
         return False
 
-    def _evicts_soonest(self, namespace: int) -> bool:
-        """Returns whether a namespace has the policy `ttl`, which needs the head of its queue before that is due."""
-        return self._table.namespaces.evicting.get(namespace) is Eviction.TTL
+    def _needs_trim(self, namespace: int, kind: int, now_ms: int) -> bool:
+        """Returns whether the head of a queue is needed at `now_ms`, and may be stale.
+
+        A head that was checked stays right until the next write. Checking it again would load the segment that each
+        flush writes, so a shard that keeps expired keys would never become idle.
+        """
+        first_ms = self._index.namespaces[namespace].queues[kind].first_ms()
+        was_used = self._trimmed_work_bytes != self._table.work_bytes
+        if self._evicts_soonest(namespace, kind):
+            return was_used
+        return first_ms <= now_ms and (was_used or first_ms > self._trimmed_ms)
+
+    def _evicts_soonest(self, namespace: int, kind: int) -> bool:
+        """Returns whether the policy `ttl` takes victims from a queue, and so needs its head before that is due."""
+        return kind == VOLATILE and self._table.namespaces.evicting.get(namespace) is Eviction.TTL
 
     def _convert(self) -> None:
         """Moves some entries of an index in memory to the store."""

@@ -150,6 +150,21 @@ def test_nothing_is_stored_below_the_feature_level() -> None:
     assert [] == shard.records.keys(TABLE_EXPIRY, table_end(TABLE_EXPIRY), 1)
 
 
+def test_expired_key_that_stays_is_checked_only_once() -> None:
+    """A closed shard keeps its expired keys. Loading their segment after each flush would make the next flush due."""
+    shard = storing()
+    shard.run(Put(b"a", b"", ttl_ms=5), Put(b"b", b"", ttl_ms=9))
+    machine, work = shard.machine, shard.machine.expiry_maintenance
+    work.step(5, has_room=True)
+    machine.flush()
+    work.step(20, has_room=True)
+    assert (False, 0) == (work.has_work(20), machine.write_back.unstored_records)
+    shard.run(Delete(b"a"))
+    assert work.has_work(20)
+    work.step(6, has_room=True)
+    assert (9, False, True) == (machine.expiries.of(0).first_ms(), work.has_work(8), work.has_work(9))
+
+
 def test_stored_index_is_complete_at_a_start() -> None:
     """It has nothing in memory and no work to do, and the state hash is that of a replica without it."""
     shard, plain = storing(), Shard()
