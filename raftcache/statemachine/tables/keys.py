@@ -407,6 +407,13 @@ class KeyTable:
 
     # --- Eviction -----------------------------------------------------------------------------------------------------
 
+    def policy_for_victims(self, namespace: int) -> EvictionPolicy | None:
+        """Returns the namespace's eviction policy, unless it has none or the settings now protect other keys. The next
+        tick replaces such a policy.
+        """
+        policy = self.eviction_policies.get(namespace)
+        return policy if policy is not None and policy.is_volatile == (namespace in self.namespaces.volatile) else None
+
     def count_use(self, entry: KeyEntry, namespace: int, *, in_log: bool) -> None:
         """Tells the namespace's eviction policy that `entry` was read.
 

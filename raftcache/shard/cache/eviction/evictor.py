@@ -259,9 +259,9 @@ class Evictor:
         considered)`. While another replica may still say which keys are hot, it samples only if eviction `is_urgent`.
         """
         keys = table.expiries.soonest(namespace, VOLATILE, table.clock_ms, most)[0]
-        policy = table.eviction_policies.get(namespace)
-        if policy is None or policy.is_volatile != (namespace in table.namespaces.volatile):
-            return keys, False  # The next tick replaces the policy.
+        policy = table.policy_for_victims(namespace)
+        if policy is None:
+            return keys, False
         keys += policy.victims(most - len(keys))
         if policy.has_complete_order:
             return keys, True

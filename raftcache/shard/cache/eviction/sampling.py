@@ -276,7 +276,7 @@ class BackgroundSampling:
             replica.is_leader
             and self._registry.is_running(replica)
             and replica.machine is not None
-            and replica.machine.table.eviction_policies.get(sampler.namespace) is sampler.policy
+            and replica.machine.table.policy_for_victims(sampler.namespace) is sampler.policy
             and not sampler.policy.has_complete_order
         )
 

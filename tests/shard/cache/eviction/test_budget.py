@@ -277,3 +277,17 @@ def test_a_sketch_follows_the_keys_up_to_the_budget(monkeypatch: pytest.MonkeyPa
     cache.set("lru", keys_max=10)
     cache.nodes.tick(3 * DIVIDE_EVERY_TICKS)
     assert ({2, 3}, 1) == (set(sizes) - {1}, sketch.size)
+
+
+def test_sampling_stops_when_the_settings_protect_other_keys() -> None:
+    """The policy is replaced only at the next tick. Until then it refuses keys that count as evictable, so sampling
+    for it would never end.
+    """
+    cache = Cache(InProcessCluster(1, eviction_bytes_max=0), "volatile_lru")
+    cache.put(COLD)
+    cache.put(HOT, ttl_ms=900_000)
+    cache.nodes.tick(DIVIDE_EVERY_TICKS)
+    cache.set("lru")
+    node = cache.nodes.lead()
+    node.engine.evictions._sampling.request(node.replica(), cache.table, CACHE, len(COLD))
+    assert not all(node.scheduler.step() for _ in range(1000))
