@@ -217,11 +217,11 @@ class Incident:
         """
         while True:
             await self._supervise()
-            if self._unread():
-                missing = "the scrub does not finish"
-            elif left := self._unrepaired():
+            # The node may report more damage until it has read everything, so the repairs are checked last.
+            missing = await self._context.cluster.health_problem() or await self._unread()
+            if left := self._unrepaired():
                 missing = f"not repaired: {', '.join(left)}"
-            elif not (missing := await self._context.cluster.health_problem()):
+            if not missing:
                 return time.monotonic() - self._began
             if time.monotonic() - self._began > self._seconds_max:
                 raise TimeoutError(f"{self._seconds_max:.0f} s after the damage to {self.victim.name}: {missing}")
@@ -239,15 +239,17 @@ class Incident:
         """Whether the damage is still in the victim's files. A node that has started over has new ones of the same names."""
         return place.remains() and not self.victim.events("data_quarantined", since=self._since)
 
-    def _unread(self) -> bool:
-        """Returns whether the victim may not have read the damaged places yet.
+    async def _unread(self) -> str:
+        """Returns why the victim may not have read the damaged places yet, or an empty string.
 
-        A start verifies all that it uses. A process that keeps running needs a whole pass of the scrub, after the one
-        in progress.
+        A new process reads them in the verification that follows its start. One that keeps running needs a whole pass of
+        the scrub, after the one in progress.
         """
-        if self._damaged_incarnation != self.victim.starts or all(map(self.reported, self.places)):
-            return False
-        return len(self.victim.events("scrub_finished", since=self._since)) < 2
+        if all(map(self.reported, self.places)):
+            return ""
+        if self._damaged_incarnation != self.victim.starts:
+            return await self._context.cluster.unfinished_recovery()
+        return "the scrub does not finish" if len(self.victim.events("scrub_finished", since=self._since)) < 2 else ""
 
     async def _supervise(self) -> None:
         for node in self._context.nodes:

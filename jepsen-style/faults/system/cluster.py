@@ -269,6 +269,14 @@ class Cluster:
             return f"it has {len(info.nodes)} nodes"
         return "; ".join(info.problems) or self._missing(info, LAG_UNDER_LOAD)
 
+    async def unfinished_recovery(self) -> str:
+        """Returns what nodes are still doing after their start, such as verifying their states, or an empty string."""
+        try:
+            info = await self.info()
+        except ClusterUnavailable as error:
+            return str(error)
+        return "; ".join(each.text for each in info.findings if each.code == "recovering")
+
     def _missing(self, info: admin_pb2.GetClusterResponse, lag_max: int) -> str:
         """Returns which shard is being split, lacks a leader or has a replica more than `lag_max` entries behind, or an empty
         string.
