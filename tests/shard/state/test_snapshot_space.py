@@ -217,6 +217,30 @@ def test_log_of_a_replica_without_a_state_makes_room_for_the_snapshot() -> None:
     assert bytes(STATE_BYTES // 10) == value(nodes, node)
 
 
+@pytest.mark.slow
+def test_writes_do_not_take_the_room_of_a_snapshot_that_the_majority_needs() -> None:
+    """The third voter is down, so the replica without a state could never drop these writes from its log."""
+    nodes = filled()
+    node = nodes[3]
+    nodes.hold_snapshots = True
+    restart_without_state(node)
+    node.measure_disk_free = lambda: 5 * STATE_BYTES - node.replica().log.data_bytes - node.replica().state.file_bytes()
+    with pytest.raises(StorageFull):
+        offer(node, SHARD, ahead=0, size=4 * STATE_BYTES)
+    nodes.until(lambda: bool(discards(node)), "the discard")
+    nodes[2].crash()
+    for _ in range(30):
+        write = nodes.put(nodes[1], KEY, bytes(STATE_BYTES // 10))
+        nodes.tick(2)
+    assert isinstance(write.result, StorageFull)
+    assert "snapshots that it waits for" in node.engine.space_guard.disk_low
+    assert node.replica().log.data_bytes < 2 * STATE_BYTES
+    nodes.hold_snapshots = False
+    for start in nodes.held_snapshots:
+        start()
+    nodes.until(lambda: node.replica().machine is not None and not node.engine.space_guard.disk_low, "the snapshot")
+
+
 def offer(node: InProcessNode, shard: ShardId, *, ahead: int, size: int) -> object:
     """Offers the node a snapshot that ends `ahead` entries after its log, and returns the transfer."""
     raft = node.replica(shard).raft
