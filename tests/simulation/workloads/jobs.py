@@ -169,7 +169,8 @@ class JobWorkload(Feature):
                 zones = Counter(metadata.nodes[placed.node].zone for placed in shard.replicas if placed.node != source)
                 for target in _free_nodes(metadata, shard, source):
                     gain = zones[metadata.nodes[source].zone] - zones[metadata.nodes[target].zone]
-                    if gain > 0 or (gain == 0 and held[source] > held[target] + 1 and shard.shard != CATALOG_SHARD):
+                    is_lighter = held[source] > held[target] + 1 and not _stays_for_balance(self.world, shard, source)
+                    if gain > 0 or (gain == 0 and is_lighter):
                         left.append(f"shard {shard.shard} should move from node {source} to {target}")
         return left
 
@@ -188,6 +189,16 @@ def unhealed(world: World) -> list[str]:
 def newest_metadata(world: World) -> ClusterMetadata:
     """Returns the cluster metadata with the highest epoch among the running nodes."""
     return max((node.engine.metadata for node in world.nodes.values() if node.engine), key=lambda each: each.epoch)
+
+
+def _stays_for_balance(world: World, shard: ShardMetadata, node: NodeId) -> bool:
+    """Returns whether balancing leaves the shard's replica on `node`. It moves neither the catalog, nor a preferred
+    leader whose own node sends most of its requests.
+    """
+    parts = [each.engine.controller.parts for each in world.nodes.values() if each.engine is not None]
+    measured = [each.balancer._stats.shards.get(shard.shard) for each in parts if each and each.balancer]
+    is_sender = any(each is not None and each.sender == node for each in measured)
+    return shard.shard == CATALOG_SHARD or (is_sender and node == shard.replicas[0].node)
 
 
 def _free_nodes(metadata: ClusterMetadata, shard: ShardMetadata, source: NodeId) -> list[NodeId]:
