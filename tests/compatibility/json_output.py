@@ -9,7 +9,7 @@ from typing import Any
 from click.testing import CliRunner
 
 from raftcache.cli.main import main
-from raftcache.v1 import lease_pb2
+from raftcache.v1 import kv_pb2, lease_pb2
 from tests.compatibility import baselines
 from tests.compatibility.baselines import Baseline
 from tests.framework.cli.shell import Shell
@@ -166,6 +166,9 @@ def describe(scratch: Path) -> Baseline:
             "XDG_STATE_HOME": str(scratch),
         }
         for line in SCRIPT:
+            if line == "scan --random":
+                # The backup's only binary key would be printed in another shape.
+                assert cluster.kv(first).Delete(kv_pb2.DeleteRequest(key=b"\x00\xff"), timeout=120).deleted
             if line == "lock held":
                 request = lease_pb2.LockRequest(name=b"held", ttl_ms=3_600_000)
                 cluster.kv(first).Lock(request, timeout=120)
