@@ -75,7 +75,7 @@ class ExpiryMaintenance:
         self._trimmed_work_bytes = -1
         """The value of `KeyTable.work_bytes` when the queues were last trimmed."""
         self._trimmed_ms = 0
-        """The shard time through which they were trimmed."""
+        """The shard time at which the queues were last trimmed."""
         if not isinstance(stored, UnsetType):
             for namespace, each in stored.items():
                 _restore(self._index.of(namespace), each)
@@ -224,7 +224,9 @@ class ExpiryMaintenance:
         return first_ms <= now_ms and (was_used or first_ms > self._trimmed_ms)
 
     def _evicts_soonest(self, namespace: int, kind: int) -> bool:
-        """Returns whether the policy `ttl` takes victims from a queue, and so needs its head before that is due."""
+        """Returns whether the eviction policy `ttl` takes its victims from this queue. If so, the queue's first entry
+        must be correct even before its key expires.
+        """
         return kind == VOLATILE and self._table.namespaces.evicting.get(namespace) is Eviction.TTL
 
     def _convert(self) -> None:

@@ -220,7 +220,10 @@ class SpaceGuard:
         self._unapplied_bytes = logged + min(unwritten, floor - floor // STARVED_DIVISOR)
 
     def _count_awaited_bytes(self) -> int:
-        """Returns the disk space that `awaited_snapshots` need beyond the states they replace, and forgets the rest."""
+        """Returns the disk space that `awaited_snapshots` still need, minus that of the files which they will replace.
+
+        It also removes the entries of replicas that no longer wait for a snapshot.
+        """
         total = 0
         for key, size in list(self.awaited_snapshots.items()):
             if (replica := self._replicas.get(key)) is not None and replica.raft.snapshot_wanted:

@@ -49,7 +49,9 @@ class SnapshotSpace:
             raise StorageFull(f"it needs {lacking // MIB + 1} MiB more of free disk space")
 
     def reserve(self, replica: Replica, size: int) -> None:
-        """Keeps `size` bytes free of new writes, for as long as the replica has no state."""
+        """Reserves `size` bytes of disk space for the snapshot that a replica without a state waits for. The node refuses
+        writes that would need that space. It does nothing for a replica that has a state.
+        """
         if replica.has_lost_state:
             self._guard.awaited_snapshots[replica.replica_id] = size
 
