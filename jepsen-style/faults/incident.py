@@ -218,7 +218,7 @@ class Incident:
         while True:
             await self._supervise()
             # The node may report more damage until it has read everything, so the repairs are checked last.
-            missing = await self._context.cluster.health_problem() or await self._unread()
+            missing = await self._unfinished_checks()
             if left := self._unrepaired():
                 missing = f"not repaired: {', '.join(left)}"
             if not missing:
@@ -239,17 +239,17 @@ class Incident:
         """Whether the damage is still in the victim's files. A node that has started over has new ones of the same names."""
         return place.remains() and not self.victim.events("data_quarantined", since=self._since)
 
-    async def _unread(self) -> str:
-        """Returns why the victim may not have read the damaged places yet, or an empty string.
+    async def _unfinished_checks(self) -> str:
+        """Returns why the cluster is unhealthy or the victim may not have read the damaged places, or an empty string.
 
         A new process reads them in the verification that follows its start. One that keeps running needs a whole pass of
         the scrub, after the one in progress.
         """
-        if all(map(self.reported, self.places)):
-            return ""
-        if self._damaged_incarnation != self.victim.starts:
-            return await self._context.cluster.unfinished_recovery()
-        return "the scrub does not finish" if len(self.victim.events("scrub_finished", since=self._since)) < 2 else ""
+        is_unread = not all(map(self.reported, self.places))
+        has_restarted = self._damaged_incarnation != self.victim.starts
+        if is_unread and not has_restarted and len(self.victim.events("scrub_finished", since=self._since)) < 2:
+            return "the scrub does not finish"
+        return await self._context.cluster.health_problem(verified=is_unread and has_restarted)
 
     async def _supervise(self) -> None:
         for node in self._context.nodes:

@@ -257,8 +257,11 @@ class Cluster:
             await asyncio.sleep(5 * POLL_SECONDS)
         raise TimeoutError(f"after {LEADER_SECONDS:.0f} s of a healed network with all nodes up: {missing}")
 
-    async def health_problem(self) -> str:
-        """Why the cluster is not whole and healthy while clients write; empty if it is."""
+    async def health_problem(self, *, verified: bool = False) -> str:
+        """Returns why the cluster is not whole and healthy while clients write, or an empty string if it is.
+
+        With `verified`, it also counts as a problem that a node is still verifying its states after a start.
+        """
         if down := [node.name for node in self.nodes if not node.listening]:
             return f"not listening: {', '.join(down)}"
         try:
@@ -267,15 +270,8 @@ class Cluster:
             return str(error)
         if len(info.nodes) != len(self.nodes):
             return f"it has {len(info.nodes)} nodes"
-        return "; ".join(info.problems) or self._missing(info, LAG_UNDER_LOAD)
-
-    async def unfinished_recovery(self) -> str:
-        """Returns what nodes are still doing after their start, such as verifying their states, or an empty string."""
-        try:
-            info = await self.info()
-        except ClusterUnavailable as error:
-            return str(error)
-        return "; ".join(each.text for each in info.findings if each.code == "recovering")
+        recoveries = [each.text for each in info.findings if verified and each.code == "recovering"]
+        return "; ".join([*info.problems, *recoveries]) or self._missing(info, LAG_UNDER_LOAD)
 
     def _missing(self, info: admin_pb2.GetClusterResponse, lag_max: int) -> str:
         """Returns which shard is being split, lacks a leader or has a replica more than `lag_max` entries behind, or an empty
