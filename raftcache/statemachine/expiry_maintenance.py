@@ -140,8 +140,9 @@ class ExpiryMaintenance:
         for namespace, each in index.namespaces.items():
             if each.next_key is not None or each.sweep_key or each.damage or self._is_wasteful(namespace, each):
                 return True
-            if index.is_bounded and any(self._needs_trim(namespace, kind, now_ms) for kind in KINDS):
-                return True
+            for kind in KINDS:
+                if index.is_bounded and self._needs_trim(namespace, kind, now_ms):
+                    return True
         return self.is_stored and not index.is_bounded
 
     def begin_rebuilds(self, *, has_room: bool = True) -> dict[int, str]:
