@@ -192,13 +192,15 @@ def newest_metadata(world: World) -> ClusterMetadata:
 
 
 def _stays_for_balance(world: World, shard: ShardMetadata, node: NodeId) -> bool:
-    """Returns whether balancing leaves the shard's replica on `node`. It moves neither the catalog, nor a preferred
-    leader whose own node sends most of its requests.
+    """Returns whether balancing leaves the shard's replica on `node`. It moves neither the catalog, nor the busiest
+    shard among those whose preferred leader and main sender the node is.
     """
+    shards = newest_metadata(world).shards.values()
+    led = {each.shard for each in shards if each.replicas[0].node == node} - {CATALOG_SHARD}
     parts = [each.engine.controller.parts for each in world.nodes.values() if each.engine is not None]
-    measured = [each.balancer._stats.shards.get(shard.shard) for each in parts if each and each.balancer]
-    is_sender = any(each is not None and each.sender == node for each in measured)
-    return shard.shard == CATALOG_SHARD or (is_sender and node == shard.replicas[0].node)
+    measured = [stats for each in parts if each and each.balancer for stats in each.balancer._stats.shards.items()]
+    loads = [(round(stats.load), number) for number, stats in measured if number in led and stats.sender == node]
+    return shard.shard == CATALOG_SHARD or (bool(loads) and shard.shard == max(loads)[1])
 
 
 def _free_nodes(metadata: ClusterMetadata, shard: ShardMetadata, source: NodeId) -> list[NodeId]:
