@@ -179,13 +179,7 @@ class Engine:
         self.write_pacer = pacer = WritePacer(env, self.registry, self.ready_queue, self.wal)
         self.backups = BackupCopies(env, self.registry, self.lifecycle, self.flusher, self.write_pacer)
         self.snapshots = SnapshotTransfers(
-            env,
-            self.registry,
-            self.ready_queue,
-            self.lifecycle,
-            self.write_pacer,
-            self.space_guard,
-            on_messages=self.on_messages,
+            env, self.registry, self.ready_queue, self.lifecycle, self.write_pacer, on_messages=self.on_messages
         )
         self.leader_transfers.is_sending = self.snapshots.is_sending
         self.compactor = StateCompactor(env, self.registry, self.lifecycle, self.leader_transfers)

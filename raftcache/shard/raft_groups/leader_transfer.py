@@ -433,6 +433,7 @@ class LeaderTransfers:
             space_guard.spare_bytes(),
             space_guard.reusable_bytes,
             space_guard.blocked_replicas(),
+            space_guard.snapshot_rooms(),
         )
 
 

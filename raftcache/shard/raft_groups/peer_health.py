@@ -8,6 +8,10 @@ With one full disk and one dead node out of three there is a leader, but no majo
 would wait for ever, and deletes behind them. So the leader refuses new writes, and those that already wait are pushed
 into the full log's reserve (`log_reserve`). Deletes go on in that reserve. They are refused too when it runs out, or
 when the full replica is too far behind to reach them.
+
+A follower without a state logs entries while it waits for a snapshot. If it forms a majority with the leader, it must keep
+them all, and they could leave no room for the snapshot. So its node counts as full for that shard once the snapshot would
+need the disk's reserve. Deletes are refused too while the snapshot only just fits.
 """
 
 from __future__ import annotations
@@ -24,9 +28,10 @@ from raftcache.raft.quorum import VoteResult, joint_index, joint_vote
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.ready_queue import ReadyQueue
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
-from raftcache.shard.raft_groups.space_guard import SpaceGuard, is_out_of_room
+from raftcache.shard.raft_groups.space_guard import SpaceGuard, is_out_of_room, margin_bytes
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.rpc.messages import PEER_HEALTH, PeerHealth
+from raftcache.statemachine.tables.namespaces import UNLIMITED
 from raftcache.storage.wal.wal import Wal
 
 POLL_EVERY_TICKS = 10
@@ -114,7 +119,7 @@ class PeerHealthMonitor:
     def _maybe_poll_peers(self) -> None:
         """Polls once a second, and sooner while writes could use up the reserve of a nearly full node in that time."""
         registry, written = self._registry, self._wal.stats.bytes - self._written_at_poll
-        spare = min([there.spare_bytes for there in self.peers.values()], default=ASSUMED_HEALTH.spare_bytes)
+        spare = min(map(_certain_spare_bytes, self.peers.values()), default=ASSUMED_HEALTH.spare_bytes)
         is_outrun = written > max(spare, self._env.settings.storage.disk_free_bytes_min // 4) // 8
         if not (is_outrun or self._env.timers.is_due(POLL_EVERY_TICKS)):
             return
@@ -129,7 +134,7 @@ class PeerHealthMonitor:
         if isinstance(response, RaftCacheError):
             return
         self.peers[node] = response
-        if response.spare_bytes < 0:
+        if response.spare_bytes < 0 or response.snapshot_rooms:
             for replica in list(self._registry.active.values()):
                 if replica.is_leader and not replica.space.quorum_refusal and self._full_nodes(replica):
                     self._check_quorum_space(replica, None)
@@ -139,9 +144,21 @@ class PeerHealthMonitor:
         full = [
             node
             for node, there in self.peers.items()
-            if not there.accepts_writes or is_out_of_room(self._env, there.room_bytes(replica.shard))
+            if not there.accepts_writes
+            or is_out_of_room(self._env, there.room_bytes(replica.shard))
+            or _spare_after_snapshot(there, replica) < 0
         ]
         return self._needed_for_quorum(replica, full)
+
+    def _accepts_deletes(self, node: NodeId, replica: Replica) -> bool:
+        """Returns whether a full node can log deletes for the leader `replica`, and still take the snapshot it needs.
+
+        If that snapshot is too large anyway, only deletes can make it smaller.
+        """
+        there, env = self.peers[node], self._env
+        spare = _spare_after_snapshot(there, replica)
+        fits = spare + env.settings.storage.disk_free_bytes_min >= margin_bytes(env)
+        return there.accepts_deletes and not (fits and is_out_of_room(env, spare))
 
     def _check_quorum_space(self, replica: Replica, probe: StallProbe | None) -> None:
         """Makes the leader refuse writes, or even deletes, for as long as no majority has space for them."""
@@ -157,7 +174,7 @@ class PeerHealthMonitor:
         replica.space.refuses_deletes = False
         if full or self._space_guard.write_refusal:
             refusing_deletes = self._needed_for_quorum(
-                replica, [node for node in full if not self.peers[node].accepts_deletes]
+                replica, [node for node in full if not self._accepts_deletes(node, replica)]
             )
             replica.space.refuses_deletes = self._probe_stall(replica, probe or StallProbe(), anyway=begins) or bool(
                 refusing_deletes
@@ -193,3 +210,15 @@ class PeerHealthMonitor:
         able = {peer: self._storing_node(replica, peer) not in (None, *unable) for peer in nodes}
         lost = joint_vote(configuration.voters, configuration.voters_outgoing, able) is VoteResult.LOST
         return sorted(node for node in unable if node in nodes.values()) if lost else []
+
+
+def _spare_after_snapshot(there: PeerHealth, leader: Replica) -> int:
+    """Returns the bytes beyond its reserve that a node would have left after a snapshot from `leader`. The result is
+    very large if the node needs no snapshot of that shard.
+    """
+    return there.snapshot_rooms.get(leader.shard, UNLIMITED) - leader.space.state_bytes
+
+
+def _certain_spare_bytes(there: PeerHealth) -> int:
+    """Returns a node's `spare_bytes`, or 0 if it waits for a snapshot, which may need all of them."""
+    return 0 if there.snapshot_rooms else there.spare_bytes

@@ -15,9 +15,6 @@ up for what the disk lacks. A shard can only use the pages of its own database, 
 
 A replica on a full disk applies entries more slowly than it can log them, and cannot reject them once they are committed.
 So the space that its unapplied entries will take does not count as free.
-
-A replica without a state logs entries while it waits for a snapshot. If it forms a majority with the leader, it must keep
-them all, and they could leave no room for the snapshot. So the disk counts as full once the snapshot needs the reserve.
 """
 
 from contextlib import suppress
@@ -134,8 +131,6 @@ class SpaceGuard:
         """The disk space that the committed but unapplied entries may take, beyond the free pages of their databases."""
         self.reusable_bytes: dict[ShardId, int] = {}
         """The bytes of free pages in each shard's database after its next checkpoint. It is empty above `AMPLE_BYTES`."""
-        self.awaited_snapshots: dict[ReplicaId, int] = {}
-        """The bytes that each replica without a state has yet to receive of the last snapshot that it was offered."""
         self._shard_refusals: dict[ShardId, str] = {}
 
     def growth_refusal(self, replica: Replica) -> str:
@@ -159,6 +154,16 @@ class SpaceGuard:
         spare = self.spare_bytes() + self._unapplied_bytes  # The snapshot replaces those entries.
         return {key: spare + self._replicas[key].state.file_bytes() for key in sorted(blocked)}
 
+    def snapshot_rooms(self) -> dict[ShardId, int]:
+        """Returns the shards whose replicas here have no state. Each maps to the size of the largest snapshot that
+        would leave the disk's reserve free, in place of the files that the replica has now.
+        """
+        return {
+            each.shard: self.spare_bytes() + each.state.file_bytes() + each.state.state_copies.draft_bytes()
+            for each in self._replicas.values()
+            if each.has_lost_state
+        }
+
     def delete_refusal(self, replica: Replica) -> str:
         """Returns why the leader `replica` must refuse even deletes, or "" if it may propose them."""
         return (
@@ -176,7 +181,7 @@ class SpaceGuard:
         come too late, because a fast client can use up the remaining space in a second.
         """
         self._count_unapplied()
-        if self.spare_bytes() < sum(self.awaited_snapshots.values()) and not self._disk_starved:
+        if self.spare_bytes() < 0 and not self._disk_starved:
             self.check_disk()
         else:
             self.check_memory()
@@ -195,8 +200,6 @@ class SpaceGuard:
         self._count_free_pages(free - floor)
         if not low and free < floor and not self._can_reuse_pages(free):
             low = f"{free // MIB} MiB are free, less than storage.disk_free_bytes_min ({floor / MIB:.0f} MiB)"
-        if (awaited := self._count_awaited_bytes()) and not low and free - awaited < floor:
-            low = f"{free // MIB} MiB are free, and snapshots that it waits for need {awaited // MIB + 1} MiB of them"
         self.refuses_deletes = bool(low) and log.wal.is_low_on_space
         if low and not self.disk_low:
             self.disk_low = f"the disk of this node is full: {low}; writes are refused until space is freed"
@@ -218,19 +221,6 @@ class SpaceGuard:
         # Entries that wait for the log must not keep it closed once the whole reserve is free, or they would wait for ever.
         floor = self._env.settings.storage.disk_free_bytes_min
         self._unapplied_bytes = logged + min(unwritten, floor - floor // STARVED_DIVISOR)
-
-    def _count_awaited_bytes(self) -> int:
-        """Returns the disk space that `awaited_snapshots` still need, minus that of the files which they will replace.
-
-        It also removes the entries of replicas that no longer wait for a snapshot.
-        """
-        total = 0
-        for key, size in list(self.awaited_snapshots.items()):
-            if (replica := self._replicas.get(key)) is not None and replica.raft.snapshot_wanted:
-                total += max(0, size - replica.state.file_bytes())
-            else:
-                del self.awaited_snapshots[key]
-        return total
 
     def _limit_idempotency_keys(self) -> None:
         """Gives the idempotency keys of all shards together an eighth of the room for databases, and at most a third of

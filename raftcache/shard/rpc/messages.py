@@ -99,6 +99,8 @@ class PeerHealth(Struct, frozen=True):
     """The free pages in the node's database of each shard, unless the disk has ample space."""
     blocked: dict[ReplicaId, int] = {}
     """The node's `SpaceGuard.blocked_replicas`."""
+    snapshot_rooms: dict[ShardId, int] = {}
+    """The node's `SpaceGuard.snapshot_rooms`."""
 
     def room_bytes(self, shard: ShardId) -> int:
         """Returns the shard's room on the node, as `space_guard` defines it."""

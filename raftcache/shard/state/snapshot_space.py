@@ -22,7 +22,7 @@ from raftcache.raft.messages import SnapshotMeta
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
-from raftcache.shard.raft_groups.space_guard import SpaceGuard, margin_bytes, usable_bytes
+from raftcache.shard.raft_groups.space_guard import margin_bytes, usable_bytes
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.rpc.messages import STORED_DATA, StoredData
 
@@ -35,11 +35,10 @@ MANIFEST_BYTES: Final = 8 << 10
 class SnapshotSpace:
     """Decides whether this node has room for an offered snapshot, and makes room where that is safe."""
 
-    def __init__(self, env: Env, registry: ReplicaRegistry, lifecycle: ReplicaLifecycle, guard: SpaceGuard) -> None:
+    def __init__(self, env: Env, registry: ReplicaRegistry, lifecycle: ReplicaLifecycle) -> None:
         self._env = env
         self._registry = registry
         self._lifecycle = lifecycle
-        self._guard = guard
         self._asking: set[ReplicaId] = set()
         """The replicas that wait to hear what the other voters store."""
 
@@ -47,13 +46,6 @@ class SnapshotSpace:
         """Raises `StorageFull` unless `size` more bytes of snapshots fit on the disk."""
         if (lacking := size - self._room_bytes()) > 0:
             raise StorageFull(f"it needs {lacking // MIB + 1} MiB more of free disk space")
-
-    def reserve(self, replica: Replica, size: int) -> None:
-        """Reserves `size` bytes of disk space for the snapshot that a replica without a state waits for. The node refuses
-        writes that would need that space. It does nothing for a replica that has a state.
-        """
-        if replica.has_lost_state:
-            self._guard.awaited_snapshots[replica.replica_id] = size
 
     def drop_unwritten_entries(self, replica: Replica, meta: SnapshotMeta) -> None:
         """Restarts a replica that has the entries up to a snapshot only in memory, because its disk is full. It has
@@ -72,8 +64,6 @@ class SnapshotSpace:
         room, discardable = self._room_bytes(), replica.state.file_bytes()
         if replica.has_lost_state:
             discardable += replica.log.bytes_between(Index(0), meta.index)
-        # A snapshot that can never fit must not stop the writes of other shards.
-        self.reserve(replica, size if size <= room + discardable else 0)
         if replica.replica_id not in self._asking and room < size <= room - promised + discardable:
             self._asking.add(replica.replica_id)
             listed = self._registry.metadata.shards.get(replica.shard)

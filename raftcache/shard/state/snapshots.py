@@ -21,7 +21,6 @@ from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
 from raftcache.shard.raft_groups.ready_queue import ReadyQueue
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
-from raftcache.shard.raft_groups.space_guard import SpaceGuard
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.state.snapshot_space import SnapshotSpace
 from raftcache.shard.state.write_pacer import WritePacer
@@ -50,7 +49,6 @@ class SnapshotTransfers:
         ready_queue: ReadyQueue,
         lifecycle: ReplicaLifecycle,
         pacer: WritePacer,
-        guard: SpaceGuard,
         *,
         on_messages: Callable[[NodeId, list[tuple[ShardId, Message]]], None],
     ) -> None:
@@ -71,7 +69,7 @@ class SnapshotTransfers:
         self._closed = False
         self.sent = 0
         self.received = 0
-        self.space = SnapshotSpace(env, registry, lifecycle, guard)
+        self.space = SnapshotSpace(env, registry, lifecycle)
         self._incoming: dict[ReplicaId, IncomingSnapshot] = {}
 
     def indexes_being_sent(self, replica: Replica) -> list[Index]:
@@ -265,7 +263,7 @@ class IncomingSnapshot:
         incoming: IncomingSnapshotFile,
         size: int,
     ) -> None:
-        self.missing_bytes = self._size = size
+        self.missing_bytes = size
         self._owner = owner
         self._replica = replica
         self._message = message
@@ -277,7 +275,6 @@ class IncomingSnapshot:
             self._owner.space.require(len(chunk))
             self._incoming.add(chunk)
             self.missing_bytes -= len(chunk)
-            self._owner.space.reserve(self._replica, self.missing_bytes)
         except RaftCacheError as error:
             self._owner._note_failure(self._replica.shard, "receive", error)
             raise
@@ -295,7 +292,6 @@ class IncomingSnapshot:
         """Discards the partly received snapshot, because its transfer has failed."""
         self._end()
         self._incoming.abandon()
-        self._owner.space.reserve(self._replica, self._size)
 
     def _end(self) -> None:
         if self._owner._incoming.get(self._message.to) is self:

@@ -1,7 +1,7 @@
 """A receiver without room for two states gives up its own, but only if nothing depends on it."""
 
 import errno
-from contextlib import suppress
+from contextlib import closing, suppress
 from itertools import count
 
 import pytest
@@ -9,6 +9,8 @@ import pytest
 from raftcache.errors import StorageFull, Unavailable
 from raftcache.ids import Index, ShardId
 from raftcache.raft.messages import InstallSnapshot, SnapshotMeta
+from raftcache.shard.state.snapshots import IncomingSnapshot
+from raftcache.statemachine.operations import Delete
 from raftcache.storage.state.commit_stream import SnapshotReader
 from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, administer, change
 from tests.framework.nodes.replica_state import KEY, damage_checkpoint, restart_verifying, restart_without_state, value
@@ -16,9 +18,9 @@ from tests.framework.nodes.replica_state import KEY, damage_checkpoint, restart_
 STATE_BYTES = 30_000
 
 
-def filled(voters: int = 3, *, shards: int = 1) -> InProcessCluster:
+def filled(voters: int = 3, *, shards: int = 1, reserve_bytes: int = 0) -> InProcessCluster:
     """Returns a cluster that node 1 leads, in which each shard has a checkpoint of about `STATE_BYTES` everywhere."""
-    nodes = InProcessCluster(voters, init=False, disk_free_bytes_min=0)
+    nodes = InProcessCluster(voters, init=False, disk_free_bytes_min=reserve_bytes)
     nodes.init(shards, replicas=voters)
     for shard in range(shards + 1):
         nodes.make_leader(nodes[1], ShardId(shard))
@@ -217,28 +219,90 @@ def test_log_of_a_replica_without_a_state_makes_room_for_the_snapshot() -> None:
     assert bytes(STATE_BYTES // 10) == value(nodes, node)
 
 
-@pytest.mark.slow
-def test_writes_do_not_take_the_room_of_a_snapshot_that_the_majority_needs() -> None:
-    """The third voter is down, so the replica without a state could never drop these writes from its log."""
-    nodes = filled()
-    node = nodes[3]
-    nodes.hold_snapshots = True
+RESERVE_BYTES = 2 * STATE_BYTES
+
+
+def waiting_beside_a_dead_voter(*, spare_bytes: int, shards: int = 1) -> InProcessCluster:
+    """Returns a cluster in which node 2 is down, and node 3 has no state of `SHARD`. It gets no snapshot yet, but has
+    `spare_bytes` beyond one and its reserve. It could never drop what it logs from now on.
+    """
+    nodes = filled(shards=shards, reserve_bytes=RESERVE_BYTES)
+    node, nodes.hold_snapshots = nodes[3], True
     restart_without_state(node)
-    node.measure_disk_free = lambda: 5 * STATE_BYTES - node.replica().log.data_bytes - node.replica().state.file_bytes()
-    with pytest.raises(StorageFull):
-        offer(node, SHARD, ahead=0, size=4 * STATE_BYTES)
-    nodes.until(lambda: bool(discards(node)), "the discard")
-    nodes[2].crash()
+    node.engine.lifecycle.discard_state(node.replica(), outdated=False)
+    nodes.tick(20)
+    nodes.away(nodes[2])
+    limit_disk(node, nodes[1].replica().space.state_bytes + RESERVE_BYTES + spare_bytes)
+    measure, logged = node.measure_disk_free, node.replica().log.data_bytes
+    node.measure_disk_free = lambda: measure() + logged - node.replica().log.data_bytes
+    nodes.tick(20)
+    return nodes
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("after", ["nothing", "a restart", "a broken transfer"])
+def test_writes_do_not_take_the_room_of_a_snapshot_that_the_majority_needs(after: str) -> None:
+    """Deletes may use a part of the reserve, but must stop before the snapshot no longer fits."""
+    nodes = waiting_beside_a_dead_voter(spare_bytes=STATE_BYTES // 2)
+    node = nodes[3]
+    if after == "a restart":
+        measure, free = node.measure_disk_free, node.measure_disk_free()
+        node.crash()
+        node.measure_disk_free = lambda: free
+        node.start()
+        node.measure_disk_free = measure
+        nodes.tick(5)
+    elif after == "a broken transfer":
+        receive_unfinished(nodes).abort()
     for _ in range(30):
         write = nodes.put(nodes[1], KEY, bytes(STATE_BYTES // 10))
         nodes.tick(2)
     assert isinstance(write.result, StorageFull)
-    assert "snapshots that it waits for" in node.engine.space_guard.disk_low
-    assert node.replica().log.data_bytes < 2 * STATE_BYTES
+    results = []
+    for number in range(350):
+        results.append(nodes.ask(nodes[1], Delete(b"%0200d" % number)).result)
+        nodes.tick(int(number % 2 == 0))
+    assert [False, True] == [isinstance(each, StorageFull) for each in (results[0], results[-1])]
     nodes.hold_snapshots = False
     for start in nodes.held_snapshots:
         start()
-    nodes.until(lambda: node.replica().machine is not None and not node.engine.space_guard.disk_low, "the snapshot")
+    nodes.until(lambda: node.replica().machine is not None, "the snapshot")
+
+
+def receive_unfinished(nodes: InProcessCluster) -> IncomingSnapshot:
+    """Lets node 3 receive all chunks of a snapshot, and returns the transfer before its end."""
+    raft = nodes[3].replica().raft
+    with closing(nodes[1].replica().state.open_snapshot()) as reader:
+        message = InstallSnapshot(raft.id, raft.leader, raft.term, reader.meta)
+        incoming = nodes[3].engine.snapshots.receive(nodes[1].node, SHARD, message, size=reader.size)
+        while chunk := reader.chunk():
+            incoming.add(chunk)
+    return incoming
+
+
+@pytest.mark.slow
+def test_room_is_kept_only_for_the_missing_part_of_a_snapshot() -> None:
+    """The chunks that have arrived are already missing from the free space."""
+    nodes = waiting_beside_a_dead_voter(spare_bytes=STATE_BYTES // 2)
+    receive_unfinished(nodes)
+    nodes.tick(20)
+    assert not isinstance(nodes.put(nodes[1], KEY, b"new").result, Exception)
+
+
+@pytest.mark.slow
+def test_snapshot_that_does_not_fit_stops_neither_deletes_nor_other_shards() -> None:
+    """Only deletes can make the snapshot smaller."""
+    nodes = waiting_beside_a_dead_voter(spare_bytes=100 * STATE_BYTES, shards=2)
+    leader, other = nodes[1].replica(), nodes[1].replica(ShardId(2))
+    for number in range(30):
+        nodes.put(nodes[1], b"more %d" % number, bytes(STATE_BYTES // 10))
+    compact(nodes, nodes[1])
+    assert leader.space.state_bytes > RESERVE_BYTES
+    nodes[3].measure_disk_free = lambda: RESERVE_BYTES + 1000
+    nodes.tick(20)
+    guard = nodes[1].engine.space_guard
+    assert "no majority" in guard.growth_refusal(leader)
+    assert ("", "") == (guard.delete_refusal(leader), guard.growth_refusal(other))
 
 
 def offer(node: InProcessNode, shard: ShardId, *, ahead: int, size: int) -> object:
