@@ -32,6 +32,7 @@ def test_a_node_serves_first_and_then_reads_its_data_once_off_the_event_loop(tmp
         for path in databases:
             drop_unmapped_pages(path)
         size = sum(path.stat().st_size for path in databases)
+        log_bytes = sum(path.stat().st_size for path in node.data.rglob("*")) - size
         node.prefix, disk.read_us, disk.read_bytes = limit.prefix, 1000, 0
         node.settings["storage.scrub_bytes_per_second"] = "0B"
         node.start()
@@ -47,7 +48,6 @@ def test_a_node_serves_first_and_then_reads_its_data_once_off_the_event_loop(tmp
         read_bytes_to_serve = disk.read_bytes
         wait_until(is_verified, "the verifications", 600, poll_seconds=0.5)
         faults = loop_faults(node.process.pid) - faults
-        log_bytes = sum(path.stat().st_size for path in node.data.rglob("*")) - size
         print(f"{disk.read_bytes} bytes were read of {size} + {log_bytes}; the event loop had {faults} faults")
         assert read_bytes_to_serve <= 0.05 * size + log_bytes
         assert LIMIT_BYTES < disk.read_bytes <= 1.1 * size + log_bytes

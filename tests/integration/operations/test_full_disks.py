@@ -2,6 +2,7 @@
 
 import os
 import shutil
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -23,6 +24,8 @@ pytestmark = pytest.mark.long
 
 DISK_BYTES = 200 * MIB
 VALUE_BYTES = 250_000
+LOG_KEPT_SECONDS = 3
+"""A leader keeps its log for a follower that has died until it counts as silent, which takes two election timeouts."""
 SETTINGS: dict[str, object] = {
     "storage.disk_free_bytes_min": "16MiB",
     "storage.segment_bytes": "8MiB",
@@ -94,8 +97,10 @@ def test_follower_catches_up_under_load_on_disks_that_are_four_fifths_full(tmp_p
         written = fill(cluster, 0.62)
         wait_until(cluster.caught_up, "all replicas")
         follower.kill()
-        for number in range(100):
+        number, silent_at = 0, time.monotonic() + LOG_KEPT_SECONDS
+        while number < 100:
             wait_until(lambda number=number: put(cluster, written, number), "a write")
+            number += time.monotonic() > silent_at
         for node in cluster.nodes:
             leave_free(node, shutil.disk_usage(node.data).total // 5)
         with Writers(cluster, threads=2, value_bytes=1000, pace_seconds=0.02) as writers:
