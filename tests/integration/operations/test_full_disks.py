@@ -105,8 +105,9 @@ def test_follower_catches_up_under_load_on_disks_that_are_four_fifths_full(tmp_p
             leave_free(node, shutil.disk_usage(node.data).total // 5)
         with Writers(cluster, threads=2, value_bytes=1000, pace_seconds=0.02) as writers:
             follower.start()
+            # A new leader counts the follower as healthy until it has heard how far behind it is.
+            wait_until(lambda: bool(follower.events("state_discarded")), "the follower to make room")
             wait_until(lambda: cluster.info().healthy, "the follower", poll_seconds=0.5)
-        assert follower.events("state_discarded")
         assert not [error for error in writers.errors if "RESOURCE_EXHAUSTED" in error]
         assert "disk_short" in codes(cluster)
         assert first.metric("raftcache_node_disk_lacking_bytes") > 0
