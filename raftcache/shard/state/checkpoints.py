@@ -352,7 +352,8 @@ class Checkpointer:
         replicas need. Some trailing entries also stay, unless the log exceeds its target.
         """
         newest = replica.log.snapshot()
-        if newest is None:
+        # A stopped replica may reopen from an older checkpoint than this one, as it does after `StateCompactor`'s switch.
+        if newest is None or replica.stopped:
             return
         compact_to = min(newest.index, replica.log.last_index(), self._needed_after(replica))
         if not (self._log_exceeds(self._log_target_bytes()) or _followers_needing_snapshot(replica)):

@@ -63,6 +63,29 @@ def test_emptied_database_gives_its_disk_space_back(count: int) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.interpreted
+def test_log_is_kept_between_the_switch_and_the_restart(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A slow sync delays the restart. The stopped replica still knows a checkpoint that is newer than the copy."""
+    nodes = InProcessCluster(1)
+    node = nodes.lead()
+    fill_and_empty(nodes, node)
+    nodes.until(lambda: bool(node.engine.compactor.indexes_needed(node.replica())), "the copy")
+    nodes.put(node, KEY, b"after the copy")
+    node.engine.checkpointer.begin(node.replica())
+    nodes.run()
+    monkeypatch.setattr(node.engine.lifecycle, "_reopen_soon", lambda replica: None)
+    nodes.until(lambda: "state_compacted" in node.observer.names(), "the switch")
+    monkeypatch.setattr(node.engine.checkpointer, "_oldest_segment_owner", node.replica)
+    node.engine.checkpointer._settings = with_settings(node.engine.settings, log_bytes_max=1)
+    nodes.tick(20)
+    monkeypatch.undo()
+    node.crash()
+    node.start()
+    assert not node.replica().has_lost_state
+    assert b"after the copy" == value(nodes, nodes.lead())
+
+
+@pytest.mark.slow
 def test_copy_is_dropped_when_the_log_after_it_must_go() -> None:
     """A replica never switches to a copy from which its log no longer continues."""
     nodes = InProcessCluster(3)
