@@ -221,12 +221,13 @@ class ReplicaLifecycle:
             checkpoint = state.newest() if machine is not None or state.needs_verification else None
             configuration = Configuration() if checkpoint is None else checkpoint.configuration
             applied = Index(0) if machine is None else machine.applied_index
+            configured_at = checkpoint.index if checkpoint is not None and machine is None else applied
             raft = Raft(
                 RaftConfig(replica_id, settings.raft, push_commits=settings.push_commits),
                 log,
                 hard_state=self._wal.hard_state(replica_id),
                 configuration=configuration,
-                configurations=log.configurations(after=applied),
+                configurations=log.configurations(after=configured_at),
                 applied=applied,
                 committed=min(log.committed, log.last_index()),
                 vote_floor=self._wal.floor(replica_id),

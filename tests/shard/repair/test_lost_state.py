@@ -5,6 +5,7 @@ from collections.abc import Callable
 import pytest
 
 from raftcache.errors import PreconditionFailed
+from raftcache.ids import Index
 from raftcache.node.admin.model import ClusterInfo
 from raftcache.raft.configuration import ConfigurationChange, is_joint
 from raftcache.server.http.readiness import readiness_checks
@@ -13,7 +14,7 @@ from raftcache.shard.repair.log_refill import LogRefill
 from raftcache.shard.rpc.messages import TransferLeaderRequest
 from raftcache.statemachine.operations import WriteResult
 from raftcache.storage.state.store import StateStore
-from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode
+from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, change, join, settled
 from tests.framework.nodes.metadata import cluster_info
 from tests.framework.nodes.replica_state import (
     KEY,
@@ -225,3 +226,20 @@ def test_retained_bytes_are_a_metric() -> None:
     assert _sample_replica(node.replica()).retained_bytes > 0
     checkpoint(nodes, node)
     assert 0 == _sample_replica(node.replica()).retained_bytes
+
+
+@pytest.mark.slow
+def test_verifying_replica_ignores_the_configurations_before_its_checkpoint() -> None:
+    """They would follow the checkpoint's configuration, although they are older."""
+    nodes = InProcessCluster(3)
+    leader, node, target = nodes.lead(), nodes[2], nodes.add()
+    join(nodes, target, leader)
+    change(nodes, leader, "move", nodes[3], target)
+    nodes.until(lambda: settled(nodes, leader), "the move")
+    nodes.tick(2)
+    checkpoint(nodes, node)
+    assert node.replica().log.configurations(after=Index(0))
+    restart_verifying(node)
+    raft = node.replica().raft
+    assert [leader.replica().raft.configuration] == [configuration for _, configuration in raft._configurations]
+    assert node.replica().log.start_index == raft.configuration_index
