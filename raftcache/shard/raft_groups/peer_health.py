@@ -220,5 +220,5 @@ def _spare_after_snapshot(there: PeerHealth, leader: Replica) -> int:
 
 
 def _certain_spare_bytes(there: PeerHealth) -> int:
-    """Returns a node's `spare_bytes`, or 0 if it waits for a snapshot, which may need all of them."""
+    """Returns a node's free disk space beyond its reserve. A node that waits for a snapshot counts as having none."""
     return 0 if there.snapshot_rooms else there.spare_bytes

@@ -100,7 +100,7 @@ class PeerHealth(Struct, frozen=True):
     blocked: dict[ReplicaId, int] = {}
     """The node's `SpaceGuard.blocked_replicas`."""
     snapshot_rooms: dict[ShardId, int] = {}
-    """The node's `SpaceGuard.snapshot_rooms`."""
+    """For each shard whose replica on the node has no state, the bytes that a snapshot may take without the reserve."""
 
     def room_bytes(self, shard: ShardId) -> int:
         """Returns the shard's room on the node, as `space_guard` defines it."""
