@@ -51,6 +51,9 @@ STORED_EXPIRY_INDEX: Final = 2
 KEY_ORDER_SCAN: Final = 2
 """Redis' SCAN goes in key order, and its cursors stand for positions that a node remembers (`ScanCursors`)."""
 
+RESUMED_SNAPSHOTS: Final = 2
+"""A snapshot whose transfer was interrupted continues where its receiver has got to (`RECEIVED_BYTES`)."""
+
 NEWEST: int = 2
 """The highest level that this release supports. It is not `Final`, so that compiled tests can make up another."""
 FIRST_RELEASES: Final = {1: "0.5.0", 2: "0.6.0"}

@@ -414,7 +414,7 @@ class StorageSection:
             1 * TIB,
             description="The maximum size of the log of all shards together. Beyond it, the shard with the oldest "
             "segment drops the log below its checkpoint; if that is not enough, it writes a new "
-            "checkpoint. While a replica catches up, the log may grow to eight times this size, as "
+            "checkpoint. While a replica is absent or catches up, the log may grow to eight times this size, as "
             "long as twice disk_free_bytes_min is free. It must hold four segments, which is 128 MiB.",
         ),
     )
@@ -465,6 +465,7 @@ class StorageSection:
     trailing_log_bytes: int = field(default=16 * MIB, metadata=_size(0, 64 * GIB))
     """The bytes of log that a shard keeps below its checkpoint, so that a follower that was briefly away needs no
     snapshot (etcd: 5,000 entries). With many shards each keeps less, because they share a quarter of log_bytes_max.
+    More is kept while a voter is absent, unless this is 0.
     """
     memtable_bytes: int = field(default=32 * MIB, metadata=_size(64 * KIB, 64 * GIB))
     """The memory for the recent writes of all shards together. They are flushed to LMDB in key order, which takes a

@@ -237,6 +237,10 @@ EVENTS: Mapping[str, tuple[EventLevel, str]] = {
         "Copying a shard for a backup failed; the backup tries another replica.",
     ),
     "snapshot_sent": (EventLevel.INFO, "A snapshot was sent to a follower; `ok` says whether it arrived."),
+    "snapshot_resumed": (
+        EventLevel.INFO,
+        "An interrupted snapshot continues after the `offset` bytes that have arrived.",
+    ),
     "snapshot_not_sent": (EventLevel.WARNING, "A snapshot did not arrive; the leader sends it again."),
     "snapshot_deferred": (EventLevel.DEBUG, "A snapshot waits because its sender or receiver is busy with others."),
     "snapshot_installed": (EventLevel.INFO, "A replica's state was replaced by its leader's snapshot."),

@@ -8,9 +8,10 @@
     receiver -> SNAPSHOT_RESULT  success u8, explanation        (a failure may come at any time)
 
 Rules of this file:
-- a snapshot arrives whole or not at all. Each frame has a checksum, SNAPSHOT_END has one over all chunks, and the
+- a snapshot is used whole or not at all. Each frame has a checksum, SNAPSHOT_END has one over all chunks, and the
   receiver's storage verifies what it wrote;
-- if the connection breaks, the receiver aborts and the sender fails. A transfer is never resumed;
+- if the connection breaks, the receiver aborts and the sender fails. The next transfer may then have only the rest
+  of the snapshot, which `shard/state/snapshots.py` arranges;
 - the sender reads one chunk ahead in a thread, waits while the socket is full, and keeps below a rate limit;
 - the receiver stops reading while its disk is behind;
 - there is one transfer per shard and receiving replica, and a few per node in each direction.
@@ -68,7 +69,11 @@ class SnapshotSource(Protocol):
 
     @property
     def size(self) -> int:
-        """The snapshot's total size in bytes."""
+        """The bytes of this transfer."""
+
+    @property
+    def whole_size(self) -> int:
+        """The bytes of the snapshot, including those that earlier transfers have delivered."""
 
     def chunk(self) -> bytes:
         """Returns the next bytes of the snapshot, or empty bytes at its end. It is called in a thread, never
@@ -79,6 +84,10 @@ class SnapshotSource(Protocol):
 
 class SnapshotSink(Protocol):
     """The destination of a snapshot that is being received. All its methods are called on the event loop."""
+
+    @property
+    def whole_size(self) -> int:
+        """The bytes of the snapshot, including those that earlier transfers have delivered."""
 
     def add(self, chunk: bytes) -> None:
         """Stores the next chunk. Raises: `RaftCacheError` if it cannot, which aborts the transfer."""
@@ -93,7 +102,7 @@ class SnapshotSink(Protocol):
         ...
 
     def abort(self) -> None:
-        """Discards the partly received snapshot. It is not called after `finish`."""
+        """Ends the transfer before all its bytes have arrived. It is not called after `finish`."""
         ...
 
 
@@ -202,7 +211,7 @@ class SnapshotReceiver:
         except RaftCacheError as error:
             self.fail(error.message)
             return
-        self._size = self._bytes_left = size
+        self._size, self._bytes_left = self._sink.whole_size, size
 
     def _require_sink(self) -> SnapshotSink:
         """Returns the sink that stores the arriving snapshot. Raises: `ProtocolError` if no transfer has begun."""
@@ -253,11 +262,11 @@ class SnapshotReceiver:
         self._abort_sink()
 
     def on_disconnected(self, error: RaftCacheError | OSError | None) -> None:
-        """Discards an incomplete snapshot, because its connection has closed. A complete snapshot is still verified."""
+        """Aborts an incomplete transfer, because its connection has closed. A complete snapshot is still verified."""
         self._abort_sink()
 
     def _abort_sink(self) -> None:
-        """Discards the snapshot and unregisters the transfer, unless it is complete and being verified."""
+        """Aborts and unregisters the transfer, unless it is complete and being verified."""
         sink, self._sink = self._sink, None
         if not self._verifying:
             self._owner.remove(self)
@@ -371,8 +380,8 @@ async def send_snapshot(
 
     `on_handshake` is called when the receiver has replied to the HELLO, even with a refusal.
 
-    Raises: `RaftCacheError` if the snapshot is refused or arrives damaged; `OSError`; `TimeoutError`. The receiver then
-    has nothing, unless the last byte was sent: in that case it may have all of it.
+    Raises: `RaftCacheError` if the snapshot is refused or arrives damaged; `OSError`; `TimeoutError`. The receiver may
+    have any part of the snapshot then.
     """
     settings = local.settings
     timeout_s = settings.dial_timeout_ms / 1000
@@ -398,7 +407,7 @@ async def send_snapshot(
             # The receiver may refuse at any time. If either the sending or the waiting fails, both end.
             result = group.create_task(_await_result(frames), name=f"snapshot-result-{shard}")
             await _send_chunks(local, writer, source, frame_bytes_max, rate_limit)
-            async with asyncio.timeout(_verify_ms(settings, source.size) / 1000):
+            async with asyncio.timeout(_verify_ms(settings, source.whole_size) / 1000):
                 await result
     except ExceptionGroup as failures:
         raise failures.exceptions[0] from failures

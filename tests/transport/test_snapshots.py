@@ -396,8 +396,8 @@ def test_beginning_with_an_impossible_configuration_is_refused() -> None:
 
 
 def test_time_for_a_verification_grows_with_the_snapshot() -> None:
-    """No size is too large for a receiver that verifies a megabyte per second."""
-    receiver = SnapshotReceiver(Mock(), TWO, Mock())
-    receiver.on_frame(FrameType.SNAPSHOT_BEGIN, SNAPSHOT_BEGIN.encode(SnapshotBegin(SHARD, offer(), 10**11)))
+    """No size is too large for a receiver that verifies a megabyte per second, even if only the rest was sent now."""
+    receiver = SnapshotReceiver(Mock(begin=lambda *_: Mock(whole_size=10**11)), TWO, Mock())
+    receiver.on_frame(FrameType.SNAPSHOT_BEGIN, SNAPSHOT_BEGIN.encode(SnapshotBegin(SHARD, offer(), 1000)))
     receiver._verifying = True
     assert receiver.timeout_ms(Mock(snapshot_verify_ms=1)) > 10**8

@@ -17,6 +17,7 @@ from raftcache.statemachine.idempotency.records import TOKEN_BYTES, IdempotencyT
 from raftcache.statemachine.model.slots import SLOT_COUNT
 from raftcache.statemachine.tables.changes import ChangeKind
 from raftcache.statemachine.tables.namespaces import UNLIMITED, NamespaceTotals, QuotaAllocation
+from raftcache.storage.state.manifest import Checkpoint
 
 # --- Routing ----------------------------------------------------------------------------------------------------------
 
@@ -501,7 +502,12 @@ class StoredData(Struct):
 
 
 STORED_DATA: Final = Rpc(37, ShardId, StoredData | None, timeout_ms=2000)
-"""Returns None if the node has no replica of the shard. A replica asks before it discards its own state."""
+"""Returns None if the node has no replica of the shard. A replica asks before it discards its own state, and before it
+compacts its log.
+"""
+
+RECEIVED_BYTES: Final = Rpc(40, tuple[ReplicaId, Checkpoint], int, timeout_ms=2000)
+"""Returns how many bytes of a checkpoint's file a replica has from an interrupted snapshot."""
 
 # --- Backups ----------------------------------------------------------------------------------------------------------
 

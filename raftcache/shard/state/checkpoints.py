@@ -14,6 +14,7 @@ Rules of this file:
 - entries that a live follower still lacks stay too, and so do those after a snapshot that is being sent. Otherwise its
   receiver would need one snapshot after another while clients write. For this the log may grow to `CATCH_UP_LOG_FACTOR`
   times `log_bytes_max`, if the disk has space;
+- `LogRetention` keeps further entries for absent voters, within tighter limits;
 - a follower with a full disk cannot reach the deletes that follow the entries it lacks. So these entries are dropped once
   a snapshot would fit on its disk, or if they would fill the leader's disk too;
 - all replicas of a node share one log, and a single old entry keeps all segments after it. So each replica has its
@@ -36,6 +37,7 @@ from raftcache.shard.state.checkpoint_space import CheckpointSpace
 from raftcache.shard.state.compaction import StateCompactor
 from raftcache.shard.state.flusher import Flusher
 from raftcache.shard.state.headroom import RETAINED_DIVISOR
+from raftcache.shard.state.log_retention import LogRetention
 from raftcache.shard.state.snapshots import SnapshotTransfers
 from raftcache.shard.state.write_pacer import CATCH_UP_LOG_FACTOR
 from raftcache.storage.state.manifest import SyncFailed
@@ -80,6 +82,7 @@ class Checkpointer:
         self._compactor = compactor
         self._flusher = flusher
         self._space = space
+        self._retention = LogRetention(env, registry, log.wal, snapshots, self._compact)
         self._running: ReplicaId = NO_REPLICA
         """The replica that is taking a checkpoint, or `NO_REPLICA`."""
         self._syncing = False
@@ -110,6 +113,7 @@ class Checkpointer:
 
     def tick(self) -> None:
         """Compacts a log that exceeds its target, and starts the next checkpoint and database sync if they are due."""
+        self._retention.tick()
         oldest_owner = self._oldest_segment_owner()
         if oldest_owner is not None:
             self._compact(oldest_owner)
@@ -356,6 +360,7 @@ class Checkpointer:
         if newest is None or replica.stopped:
             return
         compact_to = min(newest.index, replica.log.last_index(), self._needed_after(replica))
+        compact_to = self._retention.limit_compaction(replica, compact_to)
         if not (self._log_exceeds(self._log_target_bytes()) or _followers_needing_snapshot(replica)):
             trailing = min(self._settings.storage.trailing_log_bytes, self._log_share_bytes(4))
             compact_to = replica.log.index_keeping(trailing, upto=compact_to)
@@ -389,7 +394,8 @@ class Checkpointer:
 
     def _checkpoint_would_free_log(self, replica: Replica) -> bool:
         """Returns whether a new checkpoint would allow more of the replica's log to be compacted."""
-        return _applied_since_checkpoint(replica) and _checkpoint_index(replica) < self._needed_after(replica)
+        needed_after = min(self._needed_after(replica), self._retention.needed_after(replica))
+        return _applied_since_checkpoint(replica) and _checkpoint_index(replica) < needed_after
 
 
 def _followers_needing_snapshot(replica: Replica) -> list[ReplicaId]:

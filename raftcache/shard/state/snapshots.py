@@ -6,6 +6,7 @@
 Rules of this file:
 - a node sends at most `snapshots_out_max` snapshots at once, and one per follower. Raft retries one that was refused;
 - sending takes no disk space, except for the writes meanwhile, which `WritePacer` bounds;
+- an interrupted transfer is resumed (`interrupted_snapshots`);
 - a received snapshot is verified before the Raft core sees it, so that damage never spreads;
 - a replica that is killed at any step reopens as it was before that step or after it.
 """
@@ -13,7 +14,7 @@ Rules of this file:
 from collections.abc import Callable
 from functools import partial
 
-from raftcache.errors import Corruption, RaftCacheError
+from raftcache.errors import Corruption, Overloaded, RaftCacheError, StorageFull, Unavailable
 from raftcache.ids import NO_REPLICA, Index, NodeId, ReplicaId, ShardId
 from raftcache.raft.messages import InstallSnapshot, Message
 from raftcache.raft.ready import Ready
@@ -22,11 +23,13 @@ from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
 from raftcache.shard.raft_groups.ready_queue import ReadyQueue
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.replica.replica import Replica
+from raftcache.shard.rpc.messages import RECEIVED_BYTES
+from raftcache.shard.state.interrupted_snapshots import InterruptedSnapshots, OutgoingSnapshot
 from raftcache.shard.state.snapshot_space import SnapshotSpace
 from raftcache.shard.state.write_pacer import WritePacer
 from raftcache.storage.state.commit_stream import SnapshotReader
 from raftcache.storage.state.incoming_snapshot import IncomingSnapshotFile
-from raftcache.storage.state.manifest import SyncFailed
+from raftcache.storage.state.manifest import Checkpoint, SyncFailed
 from raftcache.storage.state.snapshot_file import SnapshotFile
 
 BYTES_PER_SECOND_MIN = 64 << 10
@@ -60,8 +63,9 @@ class SnapshotTransfers:
         self._on_messages = on_messages
         self._lifecycle = lifecycle
         self._pacer = pacer
-        self._outgoing: dict[ReplicaId, tuple[ReplicaId, SnapshotReader]] = {}
-        """The sending replica and the snapshot of each follower that is receiving one."""
+        self._outgoing: dict[ReplicaId, OutgoingSnapshot] = {}
+        """The snapshot of each follower that is receiving one."""
+        self._interrupted = InterruptedSnapshots(env, registry, pacer)
         self._not_before: dict[ReplicaId, int] = {}
         """The tick before which a follower is not offered another snapshot."""
         self._failures: dict[ShardId, tuple[str, type[RaftCacheError], int]] = {}
@@ -71,15 +75,24 @@ class SnapshotTransfers:
         self.received = 0
         self.space = SnapshotSpace(env, registry, lifecycle)
         self._incoming: dict[ReplicaId, IncomingSnapshot] = {}
+        self._verifying: set[ReplicaId] = set()
+        """The replicas whose snapshot has arrived completely, and is being verified."""
 
     def indexes_being_sent(self, replica: Replica) -> list[Index]:
-        return [reader.meta.index for sender, reader in self._outgoing.values() if sender == replica.replica_id]
+        return [reader.meta.index for reader in _readers_of(replica, self._outgoing)]
+
+    def indexes_interrupted(self, replica: Replica) -> list[Index]:
+        return [reader.meta.index for reader in _readers_of(replica, self._interrupted.outgoing)]
 
     def is_sending(self, replica: Replica) -> bool:
         """Returns whether the replica has sent so much of a snapshot that starting over would be costly."""
-        return any(
-            key == replica.replica_id and each.read_bytes > COSTLY_BYTES for key, each in self._outgoing.values()
-        )
+        readers = _readers_of(replica, self._outgoing | self._interrupted.outgoing)
+        return any(max(each.read_bytes, each.offset) > COSTLY_BYTES for each in readers)
+
+    @property
+    def lacks_space(self) -> bool:
+        """Whether a snapshot has lately not fitted on this node's disk."""
+        return any(kind is StorageFull for _, kind, _ in self._failures.values())
 
     def failures(self) -> dict[ShardId, str]:
         """Returns a message for each shard whose snapshot this node has lately been unable to make or to receive."""
@@ -96,7 +109,9 @@ class SnapshotTransfers:
             message = known[0]
         self._failures[shard] = message, type(error), self._env.timers.now
 
-    def forget_failures(self) -> None:
+    def expire(self) -> None:
+        """Forgets old failures, and gives up the interrupted snapshots that will not be resumed."""
+        self._interrupted.expire()
         oldest_tick = self._env.timers.now - FAILURE_TICKS
         self._failures = {shard: failure for shard, failure in self._failures.items() if failure[2] > oldest_tick}
         self._not_before = {key: tick for key, tick in self._not_before.items() if tick > self._env.timers.now}
@@ -139,17 +154,50 @@ class SnapshotTransfers:
         if replica.log.snapshot() is None or busy or waits or node is None:
             replica.raft.report_snapshot(to, False)
             return
+        if (snapshot := self._interrupted.take(to)) is not None:
+            self._outgoing[to] = snapshot
+            request = to, snapshot.reader.checkpoint
+            self._env.rpc.call(node, RECEIVED_BYTES, request, partial(self._resume, node, message))
+            return
         reader = replica.state.open_snapshot()
         self._pacer.add_snapshot(replica, reader)
-        self._outgoing[to] = replica.replica_id, reader
-        self._env.network.send_snapshot(
-            node,
-            replica.shard,
-            InstallSnapshot(to, message.from_, message.term, reader.meta),
-            reader,
-            partial(self._on_sent, replica, to),
-            partial(self._rate_limit, replica.shard, node, reader),
-        )
+        self._outgoing[to] = OutgoingSnapshot(replica, reader)
+        self._transmit(node, message)
+
+    def _resume(self, node: NodeId, message: InstallSnapshot, received: int | RaftCacheError) -> None:
+        """Continues an interrupted snapshot after the bytes that the follower has `received`."""
+        snapshot = self._outgoing[message.to]
+        if isinstance(received, RaftCacheError) or self._closed:
+            self._on_sent(message.to, False)
+            return
+        if received > snapshot.received_bytes:
+            snapshot.received_bytes, snapshot.end_tick = received, 0
+        if received > 0 and snapshot.reader.seek(received):
+            shard, offset = snapshot.replica.shard, snapshot.reader.offset
+            self._observer.event("snapshot_resumed", shard=shard, to=message.to, offset=offset)
+            self._transmit(node, message)
+        else:
+            self._interrupted.close(self._outgoing.pop(message.to))
+            self._report(snapshot.replica, message.to, False)
+
+    def _transmit(self, node: NodeId, message: InstallSnapshot) -> None:
+        """Connects to the follower and sends its snapshot, as soon as the reader has reached its offset."""
+        snapshot = self._outgoing[message.to]
+        shard, reader = snapshot.replica.shard, snapshot.reader
+        if self._closed or reader.error is not None:
+            self._on_sent(message.to, False)
+        elif reader.is_skipping:
+            # The receiver would take the silence for a broken connection.
+            self._env.scheduler.run_blocking(reader.skip_some, partial(self._transmit, node, message))
+        else:
+            self._env.network.send_snapshot(
+                node,
+                shard,
+                InstallSnapshot(message.to, message.from_, message.term, reader.meta),
+                reader,
+                partial(self._on_sent, message.to),
+                partial(self._rate_limit, shard, node, reader),
+            )
 
     def _rate_limit(self, shard: ShardId, node: NodeId, reader: SnapshotReader) -> int:
         """Returns the bytes per second allowed for a snapshot of `shard` to `node`, or 0 for no limit. All new replicas
@@ -162,12 +210,15 @@ class SnapshotTransfers:
             return 0
         return max(BYTES_PER_SECOND_MIN, limit // sum(len(each.receiving_nodes()) for each in metadata.shards.values()))
 
-    def _on_sent(self, replica: Replica, to: ReplicaId, ok: bool) -> None:
-        """Tells the Raft core whether a snapshot has arrived. If it was damaged here, the local replica is rebuilt."""
-        _, reader = self._outgoing.pop(to)
+    def _on_sent(self, to: ReplicaId, ok: bool) -> None:
+        """Handles the end of an attempt to send a snapshot. If that was damaged here, the local replica is repaired."""
+        snapshot = self._outgoing.pop(to)
+        replica, reader = snapshot.replica, snapshot.reader
         error = reader.error
-        reader.close()
-        self._pacer.remove(reader)
+        if ok or self._closed:
+            self._interrupted.close(snapshot)
+        else:
+            self._interrupted.keep_or_close(to, snapshot)
         if self._closed:
             return
         self.sent += ok
@@ -181,6 +232,10 @@ class SnapshotTransfers:
             self._observer.event("snapshot_unreadable", shard=replica.shard, error=error.message)
             if isinstance(error, Corruption):
                 self._lifecycle.on_error(replica, error)
+        self._report(replica, to, ok)
+
+    def _report(self, replica: Replica, to: ReplicaId, ok: bool) -> None:
+        """Tells the Raft core whether its snapshot has arrived."""
         # The replica may have been rebuilt meanwhile, and its new core may wait for this transfer (see `send`).
         current = self._registry.replicas.get(replica.replica_id)
         if current is not None and not current.stopped:
@@ -188,6 +243,23 @@ class SnapshotTransfers:
             self._ready_queue.add(current)
 
     # --- In -------------------------------------------------------------------------------------------------------------
+
+    def received_bytes(self, request: tuple[ReplicaId, Checkpoint]) -> int:
+        """Serves `RECEIVED_BYTES`. Raises: `RaftCacheError` if the sender should ask again later."""
+        replica_id, checkpoint = request
+        replica = self._registry.replicas.get(replica_id)
+        if replica is None:
+            raise Unavailable(f"there is no replica {replica_id} here")
+        if replica_id in self._verifying:
+            raise Overloaded("a complete snapshot is being verified")
+        self._abort_incoming(replica_id)
+        found = replica.state.state_copies.partial
+        return found.received_bytes if found is not None and found.checkpoint == checkpoint else 0
+
+    def _abort_incoming(self, replica_id: ReplicaId) -> None:
+        """Ends a transfer that its sender has given up, although this end has not noticed that yet."""
+        if (incoming := self._incoming.get(replica_id)) is not None:
+            incoming.abort()
 
     def receive(self, from_node: NodeId, shard: ShardId, message: InstallSnapshot, *, size: int) -> "IncomingSnapshot":
         """Begins to receive a snapshot, and returns the sink for its chunks.
@@ -208,12 +280,14 @@ class SnapshotTransfers:
             raise RaftCacheError(
                 f"snapshot {message.meta.index} of term {message.term} is old: this replica is at {replica.raft.commit}"
             )
-        if (earlier := self._incoming.get(message.to)) is not None:
-            earlier.abort()
-        promised = sum(each.missing_bytes for each in self._incoming.values())
+        self._abort_incoming(message.to)
+        promised, copies = sum(each.missing_bytes for each in self._incoming.values()), replica.state.state_copies
         try:
+            if copies.partial is not None and not copies.resumes(message.meta, size=size):
+                copies.discard_partial()
+                self.space.require(size + promised)  # Nothing else is discarded until that space is free.
             self.space.admit(replica, message.meta, size=size, promised=promised)
-            file = replica.state.state_copies.begin_incoming(message.meta, size=size)
+            file = copies.begin_incoming(message.meta, size=size)
         except RaftCacheError as error:
             self._note_failure(shard, "receive", error)
             raise
@@ -232,6 +306,7 @@ class SnapshotTransfers:
         """Passes a received snapshot to the Raft core if it was verified, and calls `done` with whether it was. Its
         file is deleted unless the core wants to install it.
         """
+        self._verifying.discard(replica.replica_id)
         if isinstance(result, RaftCacheError):
             if isinstance(result, SyncFailed):
                 self._lifecycle.on_error(replica, result)
@@ -252,6 +327,10 @@ class SnapshotTransfers:
         done(True)
 
 
+def _readers_of(replica: Replica, snapshots: dict[ReplicaId, OutgoingSnapshot]) -> list[SnapshotReader]:
+    return [each.reader for each in snapshots.values() if each.replica.replica_id == replica.replica_id]
+
+
 class IncomingSnapshot:
     """One snapshot that is being received. It implements the transport's `SnapshotSink`."""
 
@@ -264,6 +343,7 @@ class IncomingSnapshot:
         size: int,
     ) -> None:
         self.missing_bytes = size
+        self.whole_size = incoming.whole_size
         self._owner = owner
         self._replica = replica
         self._message = message
@@ -277,6 +357,7 @@ class IncomingSnapshot:
             self.missing_bytes -= len(chunk)
         except RaftCacheError as error:
             self._owner._note_failure(self._replica.shard, "receive", error)
+            self._incoming.abandon()
             raise
 
     def is_behind(self, resume: Callable[[], None]) -> bool:
@@ -286,12 +367,13 @@ class IncomingSnapshot:
     def finish(self, done: Callable[[bool], None]) -> None:
         """Verifies the complete snapshot and passes it to the Raft core. `done` gets whether it was verified."""
         self._end()
+        self._owner._verifying.add(self._replica.replica_id)
         self._incoming.finish(lambda result: self._owner._on_received(self._replica, self._message, result, done))
 
     def abort(self) -> None:
-        """Discards the partly received snapshot, because its transfer has failed."""
+        """Ends a transfer that has failed, and keeps what has arrived for the next one."""
         self._end()
-        self._incoming.abandon()
+        self._incoming.suspend()
 
     def _end(self) -> None:
         if self._owner._incoming.get(self._message.to) is self:

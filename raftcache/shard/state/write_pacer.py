@@ -7,7 +7,7 @@ are slowed evenly, and at any load they take about half of the room at most.
 
 Rules of this file:
 - the shard's leader enforces the limit, and may be another node. A limit ends unless it is renewed;
-- a transfer that has stalled limits nothing, and neither does a node that is too full to store any write;
+- a transfer that has stalled or was interrupted limits nothing, and neither does a node that is too full to store any write;
 - a transfer is given up before the disk fills, and much earlier if it has stalled;
 - the catalog's writes are never limited.
 """
@@ -104,14 +104,18 @@ class _Transfer:
     def advance(self, now: int) -> tuple[float, bool]:
         """Returns the fraction of the transfer that was done in the tick `now`, and whether it has stalled."""
         before, self.read_bytes = self.read_bytes, sum(each.stream.read_bytes for each in self.streams)
-        if self.read_bytes // PROGRESS_BYTES > before // PROGRESS_BYTES:
+        if self.read_bytes // PROGRESS_BYTES != before // PROGRESS_BYTES:
             self.progress_tick = now
-        if self.log is not None and self.streams[0].stream.is_complete:
+        first = self.streams[0].stream
+        if isinstance(first, SnapshotReader) and first.is_suspended:
+            return 0, True
+        if self.log is not None and first.is_complete:
             # The receiver verifies the snapshot now, which takes about as long as sending it did.
             ticks = self.progress_tick - self.began_tick + STALL_TICKS
             return 1 / ticks, now - self.progress_tick > 2 * ticks
         size = sum(each.stream.state_bytes for each in self.streams)
-        return (self.read_bytes - before) / size, now - self.progress_tick > STALL_TICKS
+        # A resumed snapshot may be read from its beginning again.
+        return max(0, self.read_bytes - before) / size, now - self.progress_tick > STALL_TICKS
 
 
 class WritePacer:

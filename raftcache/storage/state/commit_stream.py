@@ -4,9 +4,13 @@ Rules of this file:
 - The commit is verified while it is read, and the stream of a damaged one never reaches its end.
 - The database reuses no page that is replaced while a stream is open. `shard/state/write_pacer.py` bounds that.
 - Closing a stream never waits for the disk.
+- A commit always gives the same bytes, so a reader can continue at an earlier offset. Unless those bytes are still in
+  memory, that takes another pass over the commit up to there.
 """
 
+from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 
 from raftcache.errors import RaftCacheError, Unavailable
 from raftcache.storage.fs.background import POLL_MS
@@ -17,6 +21,10 @@ from raftcache.storage.state.snapshot_file import HEADER_LENGTH
 
 STUCK_MS = 30_000
 """After this time without a byte from the disk, a stream fails. A snapshot's receiver waits no longer either."""
+RECENT_BYTES_MAX = 16 << 20
+"""How many of the last bytes of a snapshot stay in memory. A broken connection loses fewer in its socket buffers."""
+PIECES_PER_STEP = 8
+"""The most pieces that one call of `SnapshotReader.skip_some` reads."""
 
 
 class CommitStream:
@@ -35,6 +43,7 @@ class CommitStream:
         self.is_open = True
         self._retained = retained
         self._expected = checkpoint
+        self._unflushed = unflushed
         self._export = retained.export(0 if checkpoint is None else None, unflushed)
 
     def close(self, reason: str = "the replica's state was closed or replaced") -> None:
@@ -45,6 +54,13 @@ class CommitStream:
                 self._fail(Unavailable(reason))
             self._export.close()
             self._retained.release()
+
+    def _restart(self, backup_offset: int | None) -> None:
+        """Begins another pass over the commit. Raises: `RaftCacheError` if that is no longer retained."""
+        if not self.is_open:
+            raise self.error or Unavailable("the state is no longer retained")
+        self._export.close()
+        self._export, self.is_complete = self._retained.export(backup_offset, self._unflushed), False
 
     def _fail(self, error: RaftCacheError) -> None:
         """Keeps only the first error: after `close`, a reading thread may take overwritten pages for damage."""
@@ -75,15 +91,81 @@ class SnapshotReader(CommitStream):
     def __init__(self, retained: RetainedCommit, checkpoint: Checkpoint) -> None:
         super().__init__(retained, checkpoint)
         header = seal(checkpoint)
-        self._head = HEADER_LENGTH.pack(len(header)) + header
+        self._header = self._unsent_header = HEADER_LENGTH.pack(len(header)) + header
+        self.checkpoint = checkpoint
         self.meta = checkpoint.meta
-        self.size = len(self._head) + self.state_bytes
-        """The total bytes of all chunks."""
+        self.size = self.whole_size = len(self._header) + self.state_bytes
+        """The total bytes of all chunks: since the last `seek`, and of the whole snapshot."""
+        self.offset = 0
+        """The offset in the file at which the next chunk begins."""
+        self.is_suspended = False
+        """Whether the transfer was interrupted, and waits for its receiver to return."""
+        self._exported_bytes = 0
+        self._recent: deque[bytes] = deque()
+        """The last pieces before `_exported_bytes`."""
+        self._recent_bytes = 0
 
     def chunk(self) -> bytes:
         """Returns the header, then the pieces of the file, and no bytes at the end. Raises: `error`."""
-        head, self._head = self._head, b""
-        return head or self.read_file()
+        header, self._unsent_header = self._unsent_header, b""
+        if header:
+            return header
+        assert not self.is_skipping, f"byte {self.offset} is wanted after {self._exported_bytes}"
+        data = self._recent_at(self.offset) or self._remember(self.read_file())
+        self.offset += len(data)
+        return data
+
+    def suspend(self) -> None:
+        """Notes that the transfer was interrupted. `seek` continues it."""
+        self.is_suspended = True
+
+    def seek(self, offset: int) -> bool:
+        """Begins a new series of chunks, with the header and the file from `offset` on. Call `skip_some` while the
+        reader `is_skipping`, and only then `chunk`.
+
+        Returns False if the offset is invalid, or needs the commit and that is no longer retained.
+        """
+        is_forgotten = offset < self._exported_bytes - self._recent_bytes
+        if offset > self.state_bytes or (is_forgotten and not self.is_open):
+            return False
+        if is_forgotten:
+            self._restart(None)
+            self._recent.clear()
+            self.read_bytes = self._exported_bytes = self._recent_bytes = 0
+        self.offset, self.size, self.is_suspended = offset, self.whole_size - offset, False
+        self._unsent_header = self._header
+        return True
+
+    @property
+    def is_skipping(self) -> bool:
+        """Whether bytes that the receiver already has must be read before the next chunk."""
+        return self._exported_bytes < self.offset and not self.is_complete
+
+    def skip_some(self) -> None:
+        """Reads some of those bytes. It blocks for a fraction of a second, and sets `error` instead of raising it."""
+        with suppress(RaftCacheError):
+            for _ in range(PIECES_PER_STEP):
+                if self.is_skipping:
+                    self._remember(self._read(POLL_MS))
+
+    def _remember(self, piece: bytes) -> bytes:
+        if piece:
+            self._recent.append(piece)
+            self._exported_bytes += len(piece)
+            self._recent_bytes += len(piece)
+            while self._recent_bytes - len(self._recent[0]) > RECENT_BYTES_MAX:
+                self._recent_bytes -= len(self._recent.popleft())
+        return piece
+
+    def _recent_at(self, offset: int) -> bytes:
+        """Returns the rest of the remembered piece that contains `offset`, or no bytes if that was not read yet."""
+        begin = self._exported_bytes
+        if offset < begin:
+            for piece in reversed(self._recent):
+                begin -= len(piece)
+                if begin <= offset:
+                    return piece[offset - begin :]
+        return b""
 
     def read_file(self, check: Callable[[], None] = lambda: None) -> bytes:
         """Like `chunk`, but without the header. It calls `check` while it waits, which may raise to stop it."""
@@ -100,7 +182,6 @@ class BackupReader(CommitStream):
 
     def __init__(self, retained: RetainedCommit, unflushed: bytes) -> None:
         super().__init__(retained, None, unflushed)
-        self._unflushed = unflushed
         self._offset = 0
         """The offset of the next byte that the export delivers."""
         self._last = b""
@@ -113,10 +194,7 @@ class BackupReader(CommitStream):
         if self._last and offset == self._offset - len(self._last):
             return self._last
         if offset != self._offset:
-            if not self.is_open:
-                raise self.error or Unavailable("the state is no longer retained")
-            self._export.close()
-            self._export, self.is_complete = self._retained.export(offset, self._unflushed), False
+            self._restart(offset)
         self._last = self._read(0)
         self._offset = offset + len(self._last)
         return self._last

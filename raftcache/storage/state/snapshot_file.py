@@ -1,9 +1,10 @@
 """A snapshot in a temporary file: a copy of a checkpoint that has been received, or will replace its source.
 
-    snapshot-<n>/data.mdb       deleted at the next start, unless it has become the replica's database
+    snapshot-<n>/data.mdb       deleted at the next start, unless it has become the replica's database or is partial
+    snapshot-<n>/partial.json   how much of an arriving snapshot is durable, so that its transfer can be resumed
 
 A snapshot is sent as one stream: the length of its header (u32, little-endian), the header, and the file. The header is
-a `Checkpoint` as JSON with a checksum.
+a `Checkpoint` as JSON with a checksum. A resumed transfer has the same header, and only the rest of the file.
 
 Rules of this file:
 - All I/O goes through `Disk`, so the simulator can crash at the same steps that production takes.
@@ -13,17 +14,22 @@ Rules of this file:
 import errno
 import struct
 from collections.abc import Callable
+from contextlib import closing, suppress
+
+import msgspec
 
 from raftcache.errors import Corruption, RaftCacheError, StorageFull, Unavailable
 from raftcache.statemachine.tables.state_indexes import StateIndexes
-from raftcache.storage.fs.disk import Disk
-from raftcache.storage.fs.mirrored import unseal
+from raftcache.storage.fs.disk import Disk, parent_of, read_file
+from raftcache.storage.fs.mirrored import seal, unseal
 from raftcache.storage.state.manifest import DATA_FILE, Checkpoint, fatal_on_error, sync_directory
 
 SYNC_EVERY_BYTES = 8 << 20
 """The bytes written to a large file between two syncs. Each sync can delay the WAL's fdatasync by up to 80 ms at 100
 MB/s.
 """
+
+PARTIAL_FILE = "partial.json"
 
 HEADER_BYTES_MAX = 64 << 10
 """The largest snapshot header that is accepted from a peer. A real one has about 500 bytes."""
@@ -44,19 +50,41 @@ def storage_error(error: RaftCacheError | OSError, *, action: str) -> RaftCacheE
     return Unavailable(f"{action}: {error}; check the disk")
 
 
+class PartialSnapshot(msgspec.Struct, frozen=True):
+    """Describes a snapshot of which only the beginning has arrived. It is the content of `partial.json`."""
+
+    checkpoint: Checkpoint
+    whole_size: int
+    """The bytes of the whole stream, including its header."""
+    received_bytes: int
+    """How many bytes of the file have arrived."""
+
+    @staticmethod
+    def read(disk: Disk, directory: str) -> "PartialSnapshot | None":
+        """Returns the partial snapshot in `directory`, or None if there is none or its description is damaged."""
+        with suppress(OSError, ValueError, Corruption), closing(disk.open(f"{directory}/{DATA_FILE}")) as file:
+            found = unseal(read_file(disk, f"{directory}/{PARTIAL_FILE}"), PartialSnapshot)
+            return found if found.received_bytes <= file.size() else None
+        return None
+
+
 class SnapshotDraft:
     """A temporary file to which a snapshot is being written. One thread at a time writes it."""
 
-    def __init__(self, disk: Disk, directory: str) -> None:
-        """Creates the new `directory` with an empty data file in it. Raises: `OSError`."""
+    def __init__(self, disk: Disk, directory: str, *, offset: int = 0) -> None:
+        """Creates the new `directory` with an empty data file in it. With an `offset`, it continues the existing file
+        there. Raises: `OSError`.
+        """
         self.directory = directory
         self.path = f"{directory}/{DATA_FILE}"
-        self.size = 0
+        self.size = offset
         self.unsynced = 0
         """The bytes appended since the last sync began. The code that starts a sync resets it."""
         self._disk = disk
-        disk.mkdir(directory)
-        self._file = disk.open(self.path, create=True)
+        self._has_description = False
+        if not offset:
+            disk.mkdir(directory)
+        self._file = disk.open(self.path, create=not offset)
 
     def append(self, data: bytes) -> None:
         """Appends `data` to the file, without a sync. Raises: `OSError`."""
@@ -68,6 +96,26 @@ class SnapshotDraft:
         """Makes all bytes that were appended so far durable. Raises: `SyncFailed`."""
         with fatal_on_error(self.path):
             self._file.fdatasync()
+
+    def describe(self, partial: PartialSnapshot) -> None:
+        """Durably records how much of the file is synced. It may do nothing on a full disk, and a power cut may tear
+        the record. Either only makes the transfer start over. Raises: `SyncFailed`.
+        """
+        path, content = f"{self.directory}/{PARTIAL_FILE}", seal(partial)
+        with suppress(OSError), closing(self._disk.open(path, create=True)) as file:
+            file.pwrite(content, 0)
+            file.truncate(len(content))
+            with fatal_on_error(path):
+                file.fdatasync()
+            if not self._has_description:
+                sync_directory(self._disk, self.directory)
+                sync_directory(self._disk, parent_of(self.directory))
+                self._has_description = True
+
+    def remove_description(self) -> None:
+        """Deletes what `describe` has written, before the directory becomes that of a database. Raises: `OSError`."""
+        with suppress(FileNotFoundError):
+            self._disk.unlink(f"{self.directory}/{PARTIAL_FILE}")
 
     def seal(self) -> None:
         """Makes the complete file and its name durable, and closes it.
@@ -112,7 +160,7 @@ class SnapshotStreamParser:
         self._size = size
         self._seen = 0
         self._front = bytearray()
-        self._header: Checkpoint | None = None
+        self.header: Checkpoint | None = None
 
     def feed(self, chunk: bytes) -> bytes:
         """Consumes the next chunk of an arriving snapshot, and returns the part of it that is data rather than header.
@@ -122,7 +170,7 @@ class SnapshotStreamParser:
         self._seen += len(chunk)
         if self._seen > self._size:
             raise Corruption(f"an incoming snapshot of {self._size} bytes has at least {self._seen}")
-        if self._header is not None:
+        if self.header is not None:
             return chunk
         self._front += chunk
         if len(self._front) < HEADER_LENGTH.size:
@@ -134,13 +182,13 @@ class SnapshotStreamParser:
         if len(self._front) < end:
             return b""
         try:
-            self._header = unseal(bytes(self._front[HEADER_LENGTH.size : end]), Checkpoint)
+            self.header = unseal(bytes(self._front[HEADER_LENGTH.size : end]), Checkpoint)
         except ValueError as error:
             raise Corruption(f"the header of an incoming snapshot is damaged: {error}") from error
         return bytes(self._front[end:])
 
     def complete(self) -> Checkpoint:
         """Returns the header after the last chunk. Raises: `Corruption` if bytes are missing."""
-        if self._header is None or self._seen != self._size:
+        if self.header is None or self._seen != self._size:
             raise Corruption(f"an incoming snapshot of {self._size} bytes ended after {self._seen}")
-        return self._header
+        return self.header

@@ -14,13 +14,21 @@ from raftcache.storage.fs.background import (
 from raftcache.storage.fs.disk import Disk
 from raftcache.storage.state.commit_stream import BackupReader, CommitStream, SnapshotReader
 from raftcache.storage.state.engine import RetainedCommit, StateEngine, StateLost, StateVerifier
-from raftcache.storage.state.incoming_snapshot import IncomingSnapshotFile, OnSnapshot
+from raftcache.storage.state.incoming_snapshot import IncomingSnapshotFile, OnSnapshot, SnapshotOffer
 from raftcache.storage.state.manifest import (
     Checkpoint,
 )
-from raftcache.storage.state.snapshot_file import SYNC_EVERY_BYTES, SnapshotDraft, SnapshotFile, storage_error
+from raftcache.storage.state.snapshot_file import (
+    SYNC_EVERY_BYTES,
+    PartialSnapshot,
+    SnapshotDraft,
+    SnapshotFile,
+    storage_error,
+)
 from raftcache.storage.state.tasks import StateTasks
 from raftcache.storage.state.verification_pass import VerificationPass
+
+DRAFT_PREFIX = "snapshot-"
 
 
 @dataclass(slots=True, frozen=True)
@@ -34,6 +42,8 @@ class StateConfig:
     """
     free_bytes_min: int = StorageSection().disk_free_bytes_min
     """The disk space that a copy or a received snapshot must leave free, so that the WAL can go on."""
+    sync_every_bytes: int = SYNC_EVERY_BYTES
+    """The bytes of an arriving snapshot between two syncs. Twice as many may arrive while one is running."""
     has_spare_memory: Callable[[], bool] = lambda: True
     """Returns whether the indexes of a snapshot may take more memory, beside those of the state that it will replace."""
     verifies_first: bool = False
@@ -68,6 +78,9 @@ class StateCopies:
         self._last_draft: SnapshotDraft | None = None
         self._incoming: IncomingSnapshotFile | None = None
         """The most recent incoming snapshot, whether it is finished or not."""
+        self.partial: PartialSnapshot | None = None
+        """The beginning of a snapshot whose transfer was interrupted, or None."""
+        self._partial_directory = ""
         self._received: list[SnapshotFile] = []
         """The snapshots that have arrived completely, and are neither installed nor discarded yet."""
 
@@ -81,7 +94,8 @@ class StateCopies:
         """Returns the size of the snapshot or compact copy that is neither installed nor deleted yet, or 0."""
         if self._last_draft is not None and not self._disk.exists(self._last_draft.path):
             self._last_draft = None
-        return 0 if self._last_draft is None else self._last_draft.size
+        partial_bytes = 0 if self.partial is None else self.partial.received_bytes
+        return partial_bytes + (0 if self._last_draft is None else self._last_draft.size)
 
     def retained_by(self, stream: CommitStream) -> int:
         """Returns the bytes of old pages that cannot be reused while `stream` is open. Raises: `StateLost`."""
@@ -143,12 +157,25 @@ class StateCopies:
     def begin_incoming(self, meta: SnapshotMeta, *, size: int) -> IncomingSnapshotFile:
         """Starts to receive a snapshot of `size` bytes, and returns the object that takes its chunks.
 
-        It abandons any earlier one. A finished snapshot must be passed to `take_received` or `discard_received`.
+        It continues `partial` if the transfer `resumes` that, and otherwise deletes it. A finished snapshot must be passed
+        to `take_received` or `discard_received`.
 
         Raises: `StorageFull` if the disk lacks space for it; `Unavailable` if the disk fails.
         """
-        self.abandon_incoming()
-        draft = self._new_draft(size, self._config.free_bytes_min // 4)
+        self.suspend_incoming()
+        if not self.resumes(meta, size=size):
+            self.discard_partial()
+        offer = SnapshotOffer(meta, size, self.partial)
+        offset = 0 if offer.resumed is None else offer.resumed.whole_size - size
+        draft = self._new_draft(size, self._config.free_bytes_min // 4, resume_at=offset)
+        self.partial = None
+
+        def stop(partial: PartialSnapshot | None) -> None:
+            if partial is None:
+                self._discard(draft)
+            else:
+                draft.close()
+                self.partial, self._partial_directory, self._last_draft = partial, draft.directory, None
 
         def complete(seal: Callable[[BackgroundTask], Checkpoint], on_done: OnSnapshot) -> None:
             def done(result: SnapshotFile | RaftCacheError) -> None:
@@ -160,14 +187,39 @@ class StateCopies:
 
         self._incoming = IncomingSnapshotFile(
             draft,
-            meta,
-            size=size,
+            offer,
             format=self._live.format,
+            sync_every_bytes=self._config.sync_every_bytes,
             tasks=self._tasks,
             complete=complete,
-            discard=partial(self._discard, draft),
+            stop=stop,
         )
         return self._incoming
+
+    def resumes(self, meta: SnapshotMeta, *, size: int) -> bool:
+        """Returns whether a transfer of `size` bytes can be the rest of the `partial` snapshot."""
+        partial = self.partial
+        if partial is None or partial.checkpoint.meta != meta:
+            return False
+        return 0 < partial.whole_size - size <= partial.received_bytes
+
+    def adopt_partial(self, name: str) -> bool:
+        """Makes the directory `name`, which an earlier process has left, the `partial` snapshot if it holds one and there
+        is no other. Returns whether it did.
+        """
+        number = name.removeprefix(DRAFT_PREFIX)
+        if self.partial is not None or not number.isdecimal():
+            return False
+        self._partial_directory = f"{self._directory}/{name}"
+        self.partial = PartialSnapshot.read(self._disk, self._partial_directory)
+        self._drafts = max(self._drafts, int(number))
+        return self.partial is not None
+
+    def discard_partial(self) -> None:
+        """Deletes the `partial` snapshot in the background, if there is one."""
+        if self.partial is not None:
+            self.partial = None
+            self._tasks.remove(self._partial_directory)
 
     def discard_received(self, snapshot: SnapshotFile) -> None:
         """Deletes a received snapshot that the replica turns out not to need."""
@@ -183,10 +235,10 @@ class StateCopies:
         self._received.remove(snapshot)
         return snapshot
 
-    def abandon_incoming(self) -> None:
-        """Deletes the snapshot that is still arriving, if there is one."""
+    def suspend_incoming(self) -> None:
+        """Ends the transfer of a snapshot that is still arriving, which makes that the `partial` one."""
         if self._incoming is not None:
-            self._incoming.abandon()
+            self._incoming.suspend()
             self._incoming = None
 
     def close(self) -> None:
@@ -202,16 +254,20 @@ class StateCopies:
         if free < needed:
             raise StorageFull(f"a copy of the state needs {needed} bytes of free disk space, and there are {free}")
 
-    def _new_draft(self, size: int, reserve: int) -> SnapshotDraft:
-        """Creates the temporary file for a snapshot of about `size` bytes, which must leave `reserve` bytes free.
+    def _new_draft(self, size: int, reserve: int, *, resume_at: int = 0) -> SnapshotDraft:
+        """Creates the temporary file for about `size` bytes of a snapshot, which must leave `reserve` bytes free. With
+        `resume_at`, it continues the `partial` snapshot at that offset.
 
         Raises: `StorageFull`, `Unavailable`.
         """
         self._drafts += 1
+        directory = self._partial_directory if resume_at else f"{self._directory}/{DRAFT_PREFIX}{self._drafts}"
         try:
             self._require_space(size + reserve)
-            self._last_draft = draft = SnapshotDraft(self._disk, f"{self._directory}/snapshot-{self._drafts}")
+            self._last_draft = draft = SnapshotDraft(self._disk, directory, offset=resume_at)
         except OSError as error:
+            if resume_at:
+                self.discard_partial()
             raise storage_error(error, action=f"a snapshot in {self._directory}") from error
         return draft
 
@@ -228,6 +284,7 @@ class StateCopies:
             expected = seal(task)
             found = self._verifier.verify(draft.path, None, task, VerificationPass(indexes))
             expected.check_same_state(found)
+            draft.remove_description()
             return found
 
         def done(result: Checkpoint | RaftCacheError) -> None:

@@ -268,10 +268,13 @@ class StateStore:
         return manifest
 
     def _sweep(self) -> None:
-        """Deletes the snapshot files and half-written manifests that an earlier process has left behind."""
+        """Deletes the snapshot files and half-written manifests that an earlier process has left behind. A partial
+        snapshot stays.
+        """
         for name in self._disk.listdir(self.directory):
             path = f"{self.directory}/{name}"
-            if not name.startswith(GENERATION_PREFIX) and path not in manifest_paths(self.directory):
+            is_state = name.startswith(GENERATION_PREFIX) or path in manifest_paths(self.directory)
+            if not is_state and not self.state_copies.adopt_partial(name):
                 remove_tree(self._disk, path)
         self._swept = True
 
@@ -312,7 +315,7 @@ class StateStore:
 
     def close(self) -> None:
         """Cancels all background work and closes the database. Changes since the checkpoint are lost. It never raises."""
-        self.state_copies.abandon_incoming()
+        self.state_copies.suspend_incoming()
         self._tasks.cancel_all()
         self._live.close()
         if not self._verified:

@@ -5,8 +5,7 @@ Rules of this file:
   Only `Wal` and recovery call the mutating methods.
 - An entry that `entries` returns was either cached since it was appended, or read back and checked against its
   checksum.
-- Indexes are consecutive: entry `i` is at position `i - start_index - 1` of each array. The index takes 21 bytes per
-  entry.
+- Indexes are consecutive: entry `i` is at position `i - start_index - 1` of each array.
 
 Invariants: `first_index() == start_index + 1`; the runs ascend and cover exactly the entries; the cached entries are
 the last ones of the log, without gaps.
@@ -32,6 +31,9 @@ from raftcache.storage.wal.segment import Segment, WalDamage
 
 UNKNOWN_SEGMENT = 0
 """The segment number of an entry that recovery knows to exist, but has not found in any segment yet."""
+
+INDEX_BYTES_PER_ENTRY = 21
+"""The memory that the index takes for each entry: its term, kind, length, offset and checksum."""
 
 ENTRY_OVERHEAD_BYTES = 128
 """The memory of a cached `Entry` beyond its data, which counts towards the cache's limit."""

@@ -303,6 +303,10 @@ class Wal:
         """Whether the last allocation of a segment found the disk full, so that proposals should be refused."""
         return self._tail.full
 
+    def entry_count(self) -> int:
+        """Returns the number of entries in the logs of all replicas."""
+        return sum([log.last_index() - log.start_index for log in self._logs.values()])
+
     def retained_by(self) -> ReplicaId | None:
         """Returns the replica with the largest log that keeps the oldest segment from being deleted, or None."""
         held = [

@@ -41,6 +41,7 @@ from raftcache.storage.fs.background import BackgroundRunner, BackgroundTask, Po
 from raftcache.storage.fs.disk import Disk, DiskFile
 from raftcache.storage.state.engine import ExportPiece, StateLost
 from raftcache.storage.state.manifest import DATA_FILE, Checkpoint
+from raftcache.storage.state.snapshot_file import SYNC_EVERY_BYTES
 from raftcache.storage.state.store import StateConfig, StateStore
 from raftcache.storage.state.verification_pass import VerificationPass
 from tests.framework.fakes.background import InlineBackground
@@ -81,6 +82,8 @@ class EngineProfile:
     """Whether the database asks for a checkpoint, so that it could be closed, whenever it has a newer commit."""
     has_spare_memory: bool = True
     """Whether a snapshot can be indexed while the state that it replaces is still open."""
+    sync_every_bytes: int = SYNC_EVERY_BYTES
+    """The bytes of an arriving snapshot between two syncs."""
     database: "type[PagedDatabase]" = field(default_factory=lambda: PagedDatabase)
     """The class that lays out the records in the file."""
 
@@ -113,6 +116,7 @@ def simulated_state_store(
         config=StateConfig(
             copy_bytes_per_second=0,
             free_bytes_min=free_bytes_min,
+            sync_every_bytes=engine.profile.sync_every_bytes,
             has_spare_memory=lambda: engine.profile.has_spare_memory,
         ),
     )

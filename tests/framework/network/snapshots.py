@@ -24,7 +24,7 @@ class Source:
     """A snapshot source that returns `data` in chunks, and fails after `fails_after` bytes if that is set."""
 
     def __init__(self, data: bytes, *, fails_after: int | None = None) -> None:
-        self.size = len(data)
+        self.size = self.whole_size = len(data)
         self._data = data
         self._fails_after = fails_after
         self._position = 0
@@ -55,7 +55,7 @@ class Receiver:
         self.offers.append((from_node, shard, message, size))
         if self.refuse is not None:
             raise self.refuse
-        sink = Sink(self)
+        sink = Sink(self, whole_size=size)
         self.sinks.append(sink)
         self.changed.set()
         return sink
@@ -72,6 +72,7 @@ class Sink:
     owner: Receiver
     data: bytearray = field(default_factory=bytearray)
     aborts: int = 0
+    whole_size: int = 0
     finished: Callable[[bool], None] | None = None
 
     def add(self, chunk: bytes) -> None:

@@ -14,6 +14,7 @@ from raftcache.ids import CATALOG_SHARD, Index, NodeId, ReplicaId, ShardId, Term
 from raftcache.raft.messages import AppendEntriesReply, Configuration, InstallSnapshot, Message, SnapshotMeta
 from raftcache.shard.cache.space_limits import SpaceLimiter
 from raftcache.shard.state import checkpoint_space, checkpoints
+from raftcache.shard.state.interrupted_snapshots import OutgoingSnapshot
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import WriteResult
 from raftcache.storage.state.commit_stream import SnapshotReader
@@ -637,7 +638,7 @@ def test_log_is_not_kept_for_followers_without_end() -> None:
     progress.pending_snapshot = Index(4)
     assert needed(replica) == 4, "the snapshot on its way brings what is before it"
     sent = engine.snapshots._outgoing
-    sent[follower.replica().replica_id] = replica.replica_id, SimpleNamespace(meta=SimpleNamespace(index=3))
+    sent[follower.replica().replica_id] = OutgoingSnapshot(replica, SimpleNamespace(meta=SimpleNamespace(index=3)))
     assert needed(replica) == 3, "nor does one that was asked for because a state was lost, and not the log"
     sent.clear()
     progress.pending_snapshot = Index(0)

@@ -439,8 +439,9 @@ def test_receiver_whose_disk_fills_midway_frees_the_space_and_catches_up_later(f
     node.start()
     node.disk.inject("pwrite", errno.ENOSPC, path_part="/snapshot-", skip=1)
     nodes.until(lambda: "/snapshot-" in node.engine.snapshots.failures().get(SHARD, ""), "the full disk")
-    assert ([], []) == (leftovers(node), nodes[1].replica().state.state_copies.streams)
+    assert [] == leftovers(node)
     nodes.until(nodes.caught_up, "the next snapshot")
+    assert [] == nodes[1].replica().state.state_copies.streams
     assert (b"new", {}) == (value(nodes, node), node.engine.snapshots.failures())
 
 
@@ -470,10 +471,11 @@ def test_sender_survives_a_power_cut_after_every_chunk(chunks: int, monkeypatch:
         nodes.held_snapshots.pop()()
     nodes.hold_snapshots = False
     nodes[2].crash()
-    assert (None, []) == (nodes[1].server, leftovers(nodes[3]))
+    assert nodes[1].server is None
     nodes[1].start()
     assert b"newest" == value(nodes, nodes.lead())
     nodes.until(nodes.caught_up, "the snapshot")
+    assert [] == leftovers(nodes[3])
 
 
 @pytest.mark.slow

@@ -342,7 +342,7 @@ class Plan:
             has_spare_memory=self.has_spare_memory,
         )
         if not self.disk_bytes:
-            return profile
+            return replace(profile, sync_every_bytes=1 << 10)
         waste_bytes_min = LmdbConfig().waste_bytes_min // SMALL_DISK_SCALE
         return replace(profile, database=TreeDatabase, waste_bytes_min=waste_bytes_min, waste_per_live_byte=2)
 

@@ -223,10 +223,11 @@ class _SnapshotTransfer:
         if not self._is_sending():
             return
         try:
-            chunk, last = header + self._reader.chunk(), self._reader.is_complete
+            chunk = header + self._reader.chunk()
         except RaftCacheError:
             self._world.after(0, lambda: self._end(False), node=self._sender)
             return
+        last = self._reader.is_complete and self._reader.offset == self._reader.state_bytes
         self._sent = sent = self._sent + 1
         self._world.after(STALL_NS, lambda: self._end(False) if sent == self._sent else None, node=self._sender)
         self._world.deliver(self._sender.node, self._receiver.node, chunk, lambda _: self._receive(chunk, last))
@@ -261,7 +262,7 @@ class _SnapshotTransfer:
             self._world.after(pause_ns, lambda: self._reply(b"more", self._send), node=peer)
 
     def _abort(self, received: int) -> None:
-        """Discards the snapshot at the receiver, unless more than `received` chunks have arrived."""
+        """Aborts the transfer at the receiver, unless more than `received` chunks have arrived."""
         if self._incoming is not None and received == self._received:
             self._incoming.abort()
 

@@ -143,7 +143,8 @@ def test_receipt_is_synced_every_stretch_and_not_every_chunk(home: Home, monkeyp
     for chunk in chunks:
         incoming.add(chunk)
         home.loop.drain()
-    assert (2, True) == (len(syncs), len(chunks) > 6)
+    assert ["data.mdb", "partial.json"] * 2 == [path.rpartition("/")[2] for path in syncs]
+    assert len(chunks) > 6
 
 
 def test_snapshot_that_cannot_be_written_leaves_nothing(disk: SimulatedDisk, home: Home, replica: Replica) -> None:

@@ -8,8 +8,8 @@ import pytest
 from raftcache.errors import Corruption, RaftCacheError, Unavailable, UnsupportedVersion
 from raftcache.ids import Index, Term
 from raftcache.raft.messages import SnapshotMeta
-from raftcache.storage.state import incoming_snapshot
 from raftcache.storage.state.snapshot_file import SnapshotDraft, SnapshotFile
+from raftcache.storage.state.store import StateConfig
 from tests.framework.storage.state_driver import (
     CONFIGURATION,
     FIRST,
@@ -112,11 +112,11 @@ def test_sender_waits_for_a_slow_disk_and_the_loop_does_not(tmp_path: Path, monk
     snapshot = sender.snapshot()
     in_time: list[bool] = []
     monkeypatch.setattr(SnapshotDraft, "sync", lambda *_: in_time.append(disk_responds.wait(TIMEOUT_SECONDS)))
-    monkeypatch.setattr(incoming_snapshot, "SYNC_EVERY_BYTES", 1000)
-    monkeypatch.setattr(incoming_snapshot, "UNSYNCED_BYTES_MAX", 2000)
     stream, resumed = b"".join(chunks_of(snapshot)), threading.Event()
 
-    sink = blank(home).store.state_copies.begin_incoming(FIRST, size=len(stream))
+    receiver = home.store(2, config=StateConfig(sync_every_bytes=1000))
+    receiver.open()
+    sink = receiver.state_copies.begin_incoming(FIRST, size=len(stream))
     sink.add(stream[:4000])
     assert not sink.is_behind(resumed.set)
     sink.add(stream[4000:])
