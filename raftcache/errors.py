@@ -322,6 +322,17 @@ class Corruption(RaftCacheError):
     definite = False
 
 
+class RecordDamaged(Corruption):
+    """Damage to a replica's state whose place is known, so that it may be repaired without a snapshot."""
+
+    case = "RECORD_DAMAGED"
+
+    @property
+    def record_key(self) -> bytes:
+        """The record key of the damaged record, or one in the range of a damaged page or node."""
+        return bytes.fromhex(self.metadata["record_key"])
+
+
 class StorageFull(RaftCacheError):
     """The disk, the memory or the shard is full. The request had no effect."""
 
@@ -475,6 +486,14 @@ class NotCached(Overloaded):
     """A read needs pages that are not in the page cache, and has requested them. The node runs it again."""
 
     case = "NOT_CACHED"
+
+
+class RecordLost(NotCached):
+    """A read needs a damaged record, of which no intact copy was found. Background work waits, and a client gets
+    `Corruption` with this message.
+    """
+
+    case = "RECORD_LOST"
 
 
 class MemoryShort(Overloaded):

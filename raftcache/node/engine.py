@@ -75,6 +75,7 @@ from raftcache.shard.repair.checkpoint_verification import CheckpointVerifier
 from raftcache.shard.repair.consistency_check import ConsistencyCheck
 from raftcache.shard.repair.log_refill import LogRefill
 from raftcache.shard.repair.log_repair import LogRepair
+from raftcache.shard.repair.record_repair import RecordRepair
 from raftcache.shard.repair.scrub import Scrubber
 from raftcache.shard.repair.state_repair import StateRepair
 from raftcache.shard.replica.pending_requests import PendingRequests
@@ -208,6 +209,7 @@ class Engine:
         env = self._env
         self.log_repair = LogRepair(env, self.registry, self.log, self.lifecycle)
         self.log_refill = LogRefill(env, self.registry, self.ready_queue, self.log, self.lifecycle)
+        self.record_repair = RecordRepair(env, self.registry, self.lifecycle, self.checkpointer)
         state_repair = StateRepair(self.lifecycle, self.flusher, self.checkpointer, self.compactor)
         self.consistency_check = ConsistencyCheck(env, self.registry, self.lifecycle, state_repair)
         self.checkpoint_verifier = verifier = CheckpointVerifier(env, self.registry, state_repair)
@@ -313,6 +315,7 @@ class Engine:
         serve(rpcs.LOG_SPANS, self.log_refill.on_spans_request)
         serve(rpcs.LOG_ENTRIES, self.log_refill.on_entries_request)
         serve(rpcs.OFFER_LOG, self.log_refill.on_offer)
+        serve_deferred(rpcs.FETCH_RECORDS, self.record_repair.on_fetch)
         serve(rpcs.STORED_DATA, self.snapshots.space.stored_data)
         serve(rpcs.RECEIVED_BYTES, self.snapshots.received_bytes)
         serve(rpcs.MAKE_BACKUP_COPY, self.backups.on_make)
@@ -354,6 +357,7 @@ class Engine:
         self.repacker.close()
         self.index_maintainer.close()
         self.checkpoint_verifier.close()
+        self.record_repair.close()
         self.backups.close()
         self.scrub.close()
         self.controller.stop()
@@ -718,6 +722,7 @@ class Engine:
         every(HOUSEKEEPING_TICKS, self.metadata_cache.retry_save)
         every(1, self.log_repair.tick)
         every(1, self.log_refill.tick)
+        every(1, self.record_repair.tick)
         self.lifecycle.start_timers()
         every(1, self.checkpoint_space.tick)
         every(1, self.checkpointer.tick)

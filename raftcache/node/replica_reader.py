@@ -17,6 +17,8 @@ from raftcache.errors import (
     Corruption,
     InvalidRequest,
     NotCached,
+    RecordDamaged,
+    RecordLost,
     Unavailable,
     UnsupportedVersion,
     error_from_reason,
@@ -47,7 +49,7 @@ from raftcache.statemachine.operations import (
     Scan,
     ScanResult,
 )
-from raftcache.statemachine.tables.keys import record_keys_of
+from raftcache.statemachine.tables.keys import KeyTable, record_keys_of
 from raftcache.statemachine.tables.namespaces import ANY_EPOCH
 from raftcache.storage.state.engine import StateLost
 
@@ -66,11 +68,22 @@ class ReadIndex:
     """The first reader sets it. Later ones must not see a rebuilt state machine, which may be older."""
 
 
+def _peek(table: KeyTable, key: bytes, namespace: int, is_stored_key: bool) -> KeyEntry | None:
+    """Reads an entry as `Memtable.read_cached` would, but without the cost of a closure."""
+    table.records.nonblocking = True
+    try:
+        return table.get_by_stored_key(key, namespace) if is_stored_key else table.stored(key, namespace)
+    except RecordDamaged as damage:
+        raise table.records.wait_for_repair(damage) from damage
+    finally:
+        table.records.nonblocking = False
+
+
 class ReplicaReader:
     """Reads the keys of one replica, and checks expiry against one time. The shard may apply entries between the reads.
 
     Each read raises `Unavailable` if `check_replica` does or the state is damaged. It may raise `NotCached`, unless
-    `wait_for_pages` is set.
+    `wait_for_pages` is set. It waits in the same way for the repair of a record, and raises `Corruption` if that fails.
     """
 
     def __init__(
@@ -193,17 +206,21 @@ class ReplicaReader:
         table = self._machine.table
         while True:
             self.check_replica()
-            table.records.nonblocking = True
             try:
-                return table.get_by_stored_key(key, namespace) if is_stored_key else table.stored(key, namespace)
-            except NotCached:
-                if self.wait_for_pages is None:
-                    raise
+                return _peek(table, key, namespace, is_stored_key)
+            except NotCached as reason:
+                wait = self._waiter(reason)
             except (Corruption, StateLost, UnsupportedVersion) as error:
                 raise self._stop_replica(error) from error
-            finally:
-                table.records.nonblocking = False
-            self.wait_for_pages()
+            wait()
+
+    def _waiter(self, reason: NotCached) -> Callable[[], None]:
+        """Returns `wait_for_pages` for a read that has raised `reason`, or raises the error for the caller."""
+        if isinstance(reason, RecordLost):
+            raise Corruption(reason.message)
+        if self.wait_for_pages is None:
+            raise reason
+        return self.wait_for_pages
 
     def call_without_waiting(self, read: Callable[[], object]) -> None:
         """Calls `read`, whose reads raise `NotCached` even if `wait_for_pages` is set."""
@@ -336,16 +353,15 @@ class ReplicaReader:
             self._work_before_read = self._machine.table.work_bytes
             try:
                 result = self._machine.read(operation, slot, now_ms, self._namespaces_epoch, True)
-            except NotCached:
-                if self.wait_for_pages is None:
-                    raise
+            except NotCached as reason:
+                wait = self._waiter(reason)
             except (Corruption, StateLost, UnsupportedVersion) as error:
                 raise self._stop_replica(error) from error
             else:
                 if isinstance(result, Failure):
                     raise error_from_reason(result.reason, result.message, definite=True)
                 return result
-            self.wait_for_pages()
+            wait()
 
     def _note_read(self) -> None:
         """Clears `is_snapshot` if the state has changed since the last read, or is in the middle of an atomic command."""

@@ -183,8 +183,9 @@ def node_status(
     network, latency, metadata = env.network, engine.log.latency, engine.metadata
     reserve = env.settings.memory_reserve_bytes
     notices = dict.fromkeys(engine.backups.notices() + engine.write_pacer.notices(), "node_notice")
-    notices |= dict.fromkeys(engine.scrub.notices(), "damage_found")
+    notices |= dict.fromkeys(engine.scrub.notices() + engine.record_repair.notices(), "damage_found")
     notices |= {f"it is {each.describe()}": "recovering" for each in engine.recovery_progress.current()}
+    problems = findings.problems | dict.fromkeys(engine.record_repair.problems(), "record_lost")
     notices |= dict.fromkeys(engine.controller.notices(), "not_healing")
     notices |= dict.fromkeys(engine.controller.split_notices(), "not_splitting")
     lacking, work = lacking_headroom(env, engine.registry)
@@ -220,7 +221,7 @@ def node_status(
         unreachable_peers=unreachable if env.timers.now >= CONNECT_TICKS else None,
         displaced_peers=[node for node in peers if network.is_address_taken(node)],
         stalled_jobs=engine.controller.stalled_jobs(),
-        findings=ProcessFindings(findings.problems, findings.notices | notices, findings.since_ms),
+        findings=ProcessFindings(problems, findings.notices | notices, findings.since_ms),
         replicas=[_replica_status(engine, each) for each in engine.replicas.values()],
         unopened=[
             UnopenedReplica(replica, each.shard, each.reason) for replica, each in engine.lifecycle.absent.items()

@@ -179,4 +179,8 @@ class Env:
         """Loads the state machine from the `records` that `state` has just opened or installed. It shares this node's
         caches with the other replicas. Raises: `Corruption`, `UnsupportedVersion`.
         """
-        return StateMachine(records, self.settings.limits, state.take_indexes(), self.merkle_cache, self.window_budget)
+        indexes = state.take_indexes()
+        machine = StateMachine(records, self.settings.limits, indexes, self.merkle_cache, self.window_budget)
+        machine.table.records.known_damage = state.known_damage
+        state.known_damage.on_wait = self.prefetcher.delay_next_wait
+        return machine

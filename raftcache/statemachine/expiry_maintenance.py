@@ -275,14 +275,19 @@ class ExpiryMaintenance:
 
     def _read(self, namespace: int, first_key: bytes) -> tuple[list[tuple[bytes, bytes]], bytes | None]:
         """Returns the next `(stored key, verified record)` from `first_key` on, and the key at which to continue."""
-        table, size = self._table, 0
+        table = self._table
         lo, hi = data_prefix(namespace) + first_key, data_prefix(namespace + 1)
         writes = self._count_writes()
         factor = min(STEP_FACTOR_MAX, 1 + READS_PER_WRITE * (writes - self._writes_at_read) // STEP_RECORDS)
         require_cached(table.records.request_range(lo, hi, factor * STEP_RECORDS + 1, (factor + 1) * STEP_BYTES))
         self._writes_at_read = writes
+        return table.records.read_or_repair(lambda: self._scan(lo, hi, factor))
+
+    def _scan(self, lo: bytes, hi: bytes, factor: int) -> tuple[list[tuple[bytes, bytes]], bytes | None]:
+        """Does the reading of `_read`, for `factor` steps."""
         found: list[tuple[bytes, bytes]] = []
-        for record_key, record in table.records.scan(lo, hi):
+        size = 0
+        for record_key, record in self._table.records.scan(lo, hi):
             verify_record(record_key, record)
             found.append((record_key[DATA_PREFIX_BYTES:], record))
             size += len(record)

@@ -44,6 +44,12 @@ class LiveStateCheck:
         """Requests the pages that the next `step` reads, and returns whether they are cached."""
         return self._table.records.request_range(self._cursor, None, STEP_RECORDS + 1, 2 * STEP_BYTES)
 
+    def skip_lost_records(self) -> None:
+        """Moves the pass beyond the next leaf of the Merkle tree that has a record without an intact copy."""
+        damage = self._table.records.known_damage
+        ends = [each.leaf_end for each in damage.records.values() if each.lost_message] if damage is not None else []
+        self._cursor = min([end for end in ends if end > self._cursor], default=self._cursor)
+
     def step(self, late: Callable[[], bool] = lambda: False) -> tuple[int, int]:
         """Checks the next records, and returns how many it checked and their size in bytes.
 

@@ -50,12 +50,11 @@ class SplitCopyBatch:
         before = self._tracker.changed_bytes
         changed = self._tracker.oldest_changed(min(bytes_max, self._bytes_max))
         self._table.records.require(changed)
-        for record_key in changed:
+        for record_key, record in self._table.records.read_or_repair(lambda: self._read_each(changed)):
             self._tracker.on_copied(record_key)
-            record = self._table.records.get(record_key)
             if record_key.startswith(TABLE_IDEMPOTENCY):
-                self._table.idempotency.check_range(record_key, record_key + b"\0", [(record_key, record or b"")])
-            self._add(record_key, record or b"")
+                self._table.idempotency.check_range(record_key, record_key + b"\0", [(record_key, record)])
+            self._add(record_key, record)
         return before - self._tracker.changed_bytes
 
     def add_next(self, bytes_max: int) -> tuple[int, int]:
@@ -64,34 +63,46 @@ class SplitCopyBatch:
 
         Raises: `NotCached`, before it has any effect; `Corruption`; `UnsupportedVersion`.
         """
-        end, bytes_max = table_end(self._tracker.cursor), min(bytes_max, self._bytes_max)
-        most = 2 + bytes_max // RECORD_COST_BYTES
-        require_cached(self._table.records.request_range(self._tracker.cursor, end, most, 2 * bytes_max))
-        found: list[tuple[bytes, bytes]] = []
-        size = 0
-        for record_key, record in self._table.records.scan(self._tracker.cursor, end):
-            if size + len(found) * RECORD_COST_BYTES >= bytes_max:
-                end = record_key
-                break
+        found, size, end = self._table.records.read_or_repair(lambda: self._read_next(min(bytes_max, self._bytes_max)))
+        for record_key, record in found:
             self._add(record_key, record)
-            found.append((record_key, record))
-            size += len(record_key) + len(record)
         self._table.idempotency.check_range(self._tracker.cursor, end, found)
         if end == table_end(TABLE_DATA):
             end = TABLE_IDEMPOTENCY if self._table.idempotency.index.segments else table_end(TABLE_IDEMPOTENCY)
         self._tracker.cursor = end
         return len(found), size
 
+    def _read_each(self, record_keys: list[bytes]) -> list[tuple[bytes, bytes]]:
+        """Returns each key with its verified record, which is empty if the key was removed."""
+        return [(key, _verified(key, self._table.records.get(key) or b"")) for key in record_keys]
+
+    def _read_next(self, bytes_max: int) -> tuple[list[tuple[bytes, bytes]], int, bytes]:
+        """Returns the keys and verified records from the cursor on, their size, and the key at which to continue."""
+        end, most = table_end(self._tracker.cursor), 2 + bytes_max // RECORD_COST_BYTES
+        require_cached(self._table.records.request_range(self._tracker.cursor, end, most, 2 * bytes_max))
+        found: list[tuple[bytes, bytes]] = []
+        size = 0
+        for record_key, record in self._table.records.scan(self._tracker.cursor, end):
+            if size + len(found) * RECORD_COST_BYTES >= bytes_max:
+                return found, size, record_key
+            found.append((record_key, _verified(record_key, record)))
+            size += len(record_key) + len(record)
+        return found, size, end
+
     def _add(self, record_key: bytes, record: bytes) -> None:
         """Adds a record to the part for the child that owns its slot, and a segment of idempotency keys to both."""
         parts = list(self.parts)
         if record_key.startswith(TABLE_DATA):
             parts = [parts[slot_of_record(record_key) >= self._at]]
-            if record:
-                verify_record(record_key, record)
         for part in parts:
             part.record_keys.append(record_key)
             part.records.append(record)
+
+
+def _verified(record_key: bytes, record: bytes) -> bytes:
+    if record and record_key.startswith(TABLE_DATA):
+        verify_record(record_key, record)
+    return record
 
 
 def open_commands(parent: StateMachine, now_ms: int) -> dict[ShardId, OpenShard]:

@@ -220,6 +220,14 @@ EVENTS: Mapping[str, tuple[EventLevel, str]] = {
     "non_member_refused": (EventLevel.WARNING, "A message was for or from a replica that is not a member here."),
     "request_failed": (EventLevel.ERROR, "A bug: a request failed with INTERNAL. Please report it."),
     "replies_lost": (EventLevel.ERROR, "A bug: replies were lost, and their callers time out. Please report it."),
+    "record_repaired": (
+        EventLevel.INFO,
+        "Damaged records were repaired in place, with `fetched_bytes` of intact copies.",
+    ),
+    "record_lost": (
+        EventLevel.ERROR,
+        "No reachable replica has an intact copy of a damaged record. Requests for it fail; other keys are served.",
+    ),
     "damage_found": (
         EventLevel.WARNING,
         "A `file` does not hold what was written. The node repairs it; check the disk.",

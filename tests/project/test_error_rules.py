@@ -80,4 +80,5 @@ def test_the_state_machine_raises_no_case(modules: list[Module]) -> None:
     nodes = [node for module in modules if module.name.startswith("raftcache/statemachine/") for node in module.nodes]
     assert cases
     # These end only an attempt to read, and never become a result.
-    assert {"FieldsDue", "NotCached"} == cases & {node.name for node in nodes if isinstance(node, ast.alias)}
+    interruptions = {"FieldsDue", "NotCached", "RecordDamaged", "RecordLost"}
+    assert interruptions == cases & {node.name for node in nodes if isinstance(node, ast.alias)}

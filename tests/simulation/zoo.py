@@ -108,6 +108,7 @@ from raftcache.shard.raft_groups.quiesce import Quiescer
 from raftcache.shard.raft_groups.space_guard import SpaceGuard
 from raftcache.shard.repair import log_refill
 from raftcache.shard.repair.checkpoint_verification import CheckpointVerifier
+from raftcache.shard.repair.record_repair import RecordRepair
 from raftcache.shard.repair.scrub import Scrubber
 from raftcache.shard.replica import reads as node_reads
 from raftcache.shard.replica import writes as node_writes
@@ -150,6 +151,7 @@ from raftcache.statemachine.merkle import tree as merkle_tree
 from raftcache.statemachine.merkle import verified_records
 from raftcache.statemachine.model import layout, splices
 from raftcache.statemachine.model.collection_records import PAGES
+from raftcache.statemachine.model.layout import is_sealed
 from raftcache.statemachine.model.lease_records import LEASES
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.model.ttl import Lifetime
@@ -186,6 +188,7 @@ from raftcache.storage.lmdb.state import SubprocessVerifier
 from raftcache.storage.state import store
 from raftcache.storage.state.commit_stream import CommitStream
 from raftcache.storage.state.manifest import Checkpoint, CheckpointManifest, ManifestWriter
+from raftcache.storage.state.record_repair import MissingRecords
 from raftcache.storage.state.store import StateStore
 from raftcache.storage.wal import format, hard_state, recovery, salvage
 from raftcache.storage.wal.format import WalBatchHeader, WalPosition
@@ -2357,7 +2360,7 @@ def entry_progress_ignored(patch: Patches) -> None:
     original = patch.set(EntryApplier, "restore", restore)
 
 
-# --- Lost writes ------------------------------------------------------------------------------------------------------
+# --- Damaged records --------------------------------------------------------------------------------------------------
 
 
 @_bug("a record with a valid checksum counts as current, and splices fit any page", "release 0.4.0", "outdated pages")
@@ -2365,6 +2368,19 @@ def outdated_record_trusted(patch: Patches) -> None:
     patch.set(verified_records.VerifiedRecords, "get", lambda self, key, nonblocking=False: self.store.get(key))
     patch.set(verified_records.VerifiedRecords, "scan", lambda self, lo, hi: self.store.scan(lo, hi))
     patch.set(splices, "xxh32_digest", lambda old: bytes(4))
+
+
+@_bug("a damaged record is replaced by whichever version a peer has", "read repair without versions", "flipped records")
+def any_version_repairs(patch: Patches) -> None:
+    def fetch(self: RecordRepair, attempt: Any, missing: MissingRecords, nodes: list[NodeId]) -> Any:
+        found = yield from original(self, attempt, missing, nodes[1:])
+        if found and attempt.replica.machine is not None:
+            attempt.replica.machine.table.records.put(attempt.key, attempt.copies[attempt.key])
+            attempt.replica.state.known_damage.records.pop(attempt.key, None)
+        return False
+
+    original = patch.set(RecordRepair, "_fetch", fetch)
+    patch.set(MissingRecords, "accepts", lambda self, key, record: key == self.likely_key and is_sealed(key, record))
 
 
 # --- The scrub: caught by tests/shard/repair/test_scrub.py ----------------------------------------------------------------------

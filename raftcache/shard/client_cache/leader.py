@@ -21,7 +21,7 @@ from itertools import islice
 from typing import Final
 
 from raftcache.clock import NS_PER_MS
-from raftcache.errors import RaftCacheError
+from raftcache.errors import RaftCacheError, RecordDamaged
 from raftcache.ids import NO_REPLICA, Index, Slot
 from raftcache.shard.client_cache.cached_keys import CachedKeyTable
 from raftcache.shard.client_cache.cached_slots import CachedSlots
@@ -323,7 +323,12 @@ class CacheLeader:
         delegation, machine = fetch.delegation, self._machine
         if not delegation.client.accepts_values():
             return "unavailable"
-        result = machine.read(Get(fetch.key, delegation.namespace), fetch.slot, self.replica.clock.now_ms(now_ns))
+        get, now_ms = Get(fetch.key, delegation.namespace), self.replica.clock.now_ms(now_ns)
+        try:
+            result = machine.read(get, fetch.slot, now_ms)
+        except RecordDamaged as damage:
+            machine.table.records.wait_for_repair(damage)
+            return "unavailable"  # The client sends an ordinary read instead, which waits for the repair.
         if not isinstance(result, GetResult):
             return "uncacheable"
         entry, valid_ms = result.entry, 0

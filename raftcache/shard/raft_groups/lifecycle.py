@@ -24,7 +24,7 @@ from functools import partial
 
 from raftcache.catalog.metadata import ShardMetadata
 from raftcache.catalog.shard_change import NewShard
-from raftcache.errors import Corruption, StorageFull, Unavailable, UnsupportedVersion
+from raftcache.errors import Corruption, RecordDamaged, StorageFull, Unavailable, UnsupportedVersion
 from raftcache.ids import NO_REPLICA, Index, ReplicaId, ShardId
 from raftcache.raft.core import Raft, RaftConfig
 from raftcache.raft.messages import Configuration
@@ -406,6 +406,12 @@ class ReplicaLifecycle:
         else:
             self._reopen_soon(replica)
 
+    def give_up_state(self, replica: Replica, reason: str) -> None:
+        """Restarts a replica without its state, whose damage cannot be repaired in place. It then asks for a snapshot."""
+        if not replica.stopped:
+            replica.state.mark_damaged(reason)
+            self.restart(replica, reason)
+
     def replace_state(self, replica: Replica, snapshot: SnapshotFile) -> None:
         """Restarts a replica from `snapshot`, a compact copy of one of its own checkpoints, to free disk space.
 
@@ -486,12 +492,23 @@ class ReplicaLifecycle:
                 "replica_stopped", shard=replica.shard, replica=replica.replica_id, reason=replica.stopped
             )
 
+    def on_read_error(self, replica: Replica, error: Exception) -> None:
+        """Like `on_error`, for work that has changed nothing. The replica keeps running if its damage can be repaired."""
+        if not replica.state.note_damage(error):
+            self.on_error(replica, error)
+
     def on_error(self, replica: Replica, error: Exception) -> None:
         """Handles an exception that a replica's code has raised. Damage to its state starts a rebuild, and a failed
         sync ends the process. Anything else is a bug, and stops the replica.
         """
         if isinstance(error, SyncFailed):
             self._env.fatal(f"the state of shard {replica.shard}: {error}")
+        elif isinstance(error, RecordDamaged) and replica.state.note_damage(error):
+            if replica.state.known_damage.add_stop(error).lost_message:
+                self.give_up_state(replica, f"{error}; no reachable replica has an intact copy")
+            else:
+                # The error may have interrupted a change, but it is no reason to verify everything before the restart.
+                self.rebuild(replica, str(error), is_damaged=False)
         elif isinstance(error, (Corruption, StateLost)):
             # LMDB does not always say why a commit has failed, but a full disk is no reason to suspect its pages.
             is_disk_full = self._env.disk_free() < self._env.settings.storage.segment_bytes

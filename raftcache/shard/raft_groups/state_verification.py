@@ -4,6 +4,9 @@ A checkpoint with a stored Merkle tree needs only a *quick check* of its metadat
 one that may be damaged, needs a *full verification*, which takes seconds per gigabyte. Meanwhile its replica runs without a
 state machine: it votes and acknowledges entries, and its node forwards the shard's requests. `ReplicaLifecycle` then opens
 the replica again, with its state if that is intact, and otherwise to fetch a snapshot.
+
+A verification that meets a damaged record waits for its repair, and then continues. A replica that was stopped by such a
+record waits here too.
 """
 
 from collections import deque
@@ -46,16 +49,30 @@ class VerificationQueue:
         """Quick checks have a queue of their own, so that one damaged replica does not delay the start of all others."""
         self._failed: list[Replica] = []
         """The replicas whose verification could not run. They are queued again after `RETRY_TICKS`."""
+        self._repairing: list[Replica] = []
+        """The replicas whose verification waits for the repair of a record."""
 
     def add(self, replica: Replica) -> None:
         """Queues the check of the replica's checkpoint, and starts it if few others are running."""
         if not replica.state.opens_unverified:
             self._env.observer.event("state_verifying", shard=replica.shard)
-        self._enqueue(replica)
-        self._start_next()
+        if replica.state.known_damage.delays_start:
+            self._repairing.append(replica)
+        else:
+            self._enqueue(replica)
+            self._start_next()
 
     def tick(self) -> None:
-        """Requeues, every `RETRY_TICKS`, the verifications that could not run."""
+        """Requeues, every `RETRY_TICKS`, the verifications that could not run, and at once those that were repaired."""
+        if self._repairing:
+            paused, self._repairing = filter(self._is_waiting, self._repairing), []
+            for replica in paused:
+                progress, damage = replica.state.verification, replica.state.known_damage
+                if not damage.delays_start and (progress is None or progress.may_continue(damage)):
+                    self._enqueue(replica)
+                else:
+                    self._repairing.append(replica)
+            self._start_next()
         if self._failed and self._env.timers.is_due(RETRY_TICKS):
             for replica in filter(self._is_waiting, self._failed):
                 self._enqueue(replica)
@@ -67,6 +84,7 @@ class VerificationQueue:
         self._quick.waiting.clear()
         self._full.waiting.clear()
         self._failed.clear()
+        self._repairing.clear()
 
     def _enqueue(self, replica: Replica) -> None:
         (self._quick if replica.state.opens_unverified else self._full).waiting.append(replica)
@@ -92,7 +110,9 @@ class VerificationQueue:
             if error is None and queue is self._full:
                 seconds = round((self._env.clock.monotonic_ns() - began_ns) / NS_PER_SECOND, 1)
                 self._env.observer.event("state_verified", shard=replica.shard, seconds=seconds)
-            if error is None or isinstance(error, Corruption):
+            if isinstance(error, Corruption) and queue is self._full and replica.state.verification is not None:
+                self._repairing.append(replica)
+            elif error is None or isinstance(error, Corruption):
                 self._on_verdict(replica)
             else:
                 self._env.observer.event("state_verification_failed", shard=replica.shard, error=error.message)

@@ -6,6 +6,7 @@
 - `log_refill`: fetches the entries that a damaged log has lost from the other replicas, even without a leader. It
   also copies the log of a replica without a state to one that can lead.
 - `consistency_check`: compares the state hashes of a shard's replicas, and rebuilds a replica that differs.
+- `record_repair`: fetches single damaged records from other replicas.
 - `state_repair`: verifies the state of a running replica, and repairs it from the best copy that the node has.
 - `slot_diff`: finds out in which slots replicas differ, for diagnosis.
 

@@ -6,7 +6,8 @@ pass at full speed, in a child process of low priority. The scrub repeats that p
 
 A pass normally retains no commit, and therefore costs no disk space (`storage/state/verification_pass.py`). But checkpoints
 may follow each other faster than a child process starts. So after an attempt that has verified nothing, the next one
-retains its checkpoint for one part. On a full disk the pass pauses instead.
+retains its checkpoint for one part. On a full disk the pass pauses instead. It also pauses at a damaged record, until
+`RecordRepair` has dealt with that.
 """
 
 from functools import partial
@@ -42,6 +43,8 @@ class CheckpointVerifier:
         """The tick before which no verification begins, because the last one has failed."""
         self._last_replica = 0
         """The replica that was verified last. The next one follows it, so that one that fails holds up no other."""
+        self._has_paused = False
+        """Whether a pass may be waiting for a repair, and should continue as soon as that has ended."""
         self._waiting: dict[Replica, OnDone] = {}
 
     def verify(self, replica: Replica, on_done: OnDone) -> None:
@@ -55,7 +58,7 @@ class CheckpointVerifier:
         self._begin_next()
 
     def tick(self) -> None:
-        if self._env.timers.is_due(BEGIN_EVERY_TICKS):
+        if self._has_paused or self._env.timers.is_due(BEGIN_EVERY_TICKS):
             self._begin_next()
 
     def close(self) -> None:
@@ -71,8 +74,10 @@ class CheckpointVerifier:
         for replica in [each for each in self._waiting if not self._is_due(each)]:
             self._waiting.pop(replica)(Unavailable(f"the state of shard {replica.shard} was closed or replaced"))
         due = [each for each in self._registry.replicas.values() if self._is_due(each)]
-        if due and self._env.timers.now >= self._not_before:
-            replica = min(due, key=lambda each: (each.replica_id <= self._last_replica, each.replica_id))
+        ready = [each for each in due if not _waits_for_repair(each)]
+        self._has_paused = len(ready) < len(due)
+        if ready and self._env.timers.now >= self._not_before:
+            replica = min(ready, key=lambda each: (each.replica_id <= self._last_replica, each.replica_id))
             self._is_running, self._last_replica = True, replica.replica_id
             self._continue(replica, self._env.clock.monotonic_ns())
 
@@ -97,10 +102,13 @@ class CheckpointVerifier:
             if not is_stalled or usable_bytes(self._env):
                 self._continue(replica, began_ns, retains=is_stalled)
                 return
+        if isinstance(error, Corruption) and replica.state.verification is progress:
+            self._is_running, self._has_paused = False, True
+            return
         if isinstance(error, Corruption) and is_running:
             observer.event("damage_found", shard=replica.shard, file=replica.state.data_path, reason=error.message)
             self._repair.replace_checkpoint(replica, partial(self._on_repaired, replica))
-        elif error is None and progress.follows_start:
+        elif error is None and progress.follows_start and not replica.state.known_damage.records:
             seconds = round((self._env.clock.monotonic_ns() - began_ns) / NS_PER_SECOND, 1)
             observer.event("state_verified", shard=replica.shard, seconds=seconds)
         elif error is not None and is_running and self._is_due(replica):
@@ -119,3 +127,8 @@ class CheckpointVerifier:
         if (on_done := self._waiting.pop(replica, None)) is not None:
             on_done(outcome)
         self._env.scheduler.call_soon(self._begin_next)
+
+
+def _waits_for_repair(replica: Replica) -> bool:
+    progress = replica.state.verification
+    return progress is not None and not progress.may_continue(replica.state.known_damage)

@@ -6,7 +6,7 @@ nodes are healthy.
     segments of the log                           by `LogRepair`
     a database's file on the disk                 by `StateRepair`
     the pages and the free list of a checkpoint   by `StateRepair`
-    live records                                  from checkpoint and log, which is why those are checked first
+    records, in a checkpoint or live              by `RecordRepair`
 
 Rules of this file:
 - a pass is a generator that yields how to schedule its next step. Files are read in a thread, checkpoints in a child
@@ -26,7 +26,7 @@ from functools import partial
 from typing import Final
 
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND
-from raftcache.errors import Corruption, RaftCacheError
+from raftcache.errors import Corruption, NotCached, RaftCacheError, RecordLost
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
 from raftcache.shard.raft_groups.log_writer import LogWriter
@@ -226,7 +226,7 @@ class Scrubber:
             self._count_finding()
 
     def _check_live_records(self, replica: Replica) -> Iterator[ScheduleStep]:
-        """Verifies the replica's live records, a few at a time. Damage makes it rebuild its state."""
+        """Verifies the replica's live records, a few at a time. It waits for the repair of a damaged one."""
         machine = replica.machine
         if machine is None:
             return
@@ -235,7 +235,11 @@ class Scrubber:
         while not audit.done and self._still_uses(replica, machine):
             is_cached = True
             try:
-                is_cached = self._check_some_records(audit)
+                is_cached = machine.table.records.read_or_repair(partial(self._check_some_records, audit))
+            except NotCached as wait:
+                is_cached = False
+                if isinstance(wait, RecordLost):
+                    audit.skip_lost_records()
             except Exception as error:  # noqa: BLE001 - the supervisor of replicas
                 if isinstance(error, (Corruption, StateLost)):
                     self._report(replica.state.data_path, error.message)

@@ -1,6 +1,7 @@
 """Verifies the state of a running replica, and repairs it from the best copy that the node still has.
 
     what is damaged                                 repaired from
+    single records or their pages                   another replica, by `RecordRepair`
     the disk, below intact pages in the page cache  a copy of the database, which reads those pages
     only pages of the checkpoint                    the live state, by a new checkpoint
     the live state                                  checkpoint and log, or else a snapshot from the leader
@@ -33,7 +34,7 @@ class StateRepair:
         self._compactor = compactor
 
     def verify(self, replica: Replica, on_done: OnDone) -> None:
-        """Flushes the replica's state machine, verifies all its pages and records, and rebuilds it if it is damaged.
+        """Flushes the replica's state machine, verifies all its pages and records, and has any damage repaired.
 
         `on_done` then receives None if the state is intact, `Corruption` if it is damaged, and another error if the
         check could not run. The flush waits while the disk is nearly full.
@@ -42,7 +43,7 @@ class StateRepair:
 
         def verified(error: RaftCacheError | None) -> None:
             if isinstance(error, Corruption):
-                self._lifecycle.on_error(replica, error)
+                self._lifecycle.on_read_error(replica, error)
             on_done(error)
 
         def flushed() -> None:

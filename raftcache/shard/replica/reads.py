@@ -13,7 +13,7 @@ Rules of this file:
   may just not have received yet;
 - a read needs a log entry if its key is due to expire, or has a sliding TTL to renew. A leader defers it until that
   entry is applied (`expiry`), and a follower redirects it;
-- a read whose pages are not cached is parked (`parked_reads`). A follower redirects it if its disk hangs;
+- a read whose pages are not cached, or whose record is being repaired, is parked (`parked_reads`). A follower redirects it if its disk hangs;
 - the reads of one event-loop iteration are bounded in time and bytes, by the caller's budget and by the
   `ResponseBudget` of forwarded requests.
 """
@@ -22,7 +22,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-from raftcache.errors import NotCached, NotLeader, Overloaded, Unavailable, error_from_reason
+from raftcache.errors import Corruption, NotCached, NotLeader, Overloaded, RecordLost, Unavailable, error_from_reason
 from raftcache.ids import NO_REPLICA, Index, ShardId
 from raftcache.raft.core import Raft
 from raftcache.raft.ready import RaftRole, ReadState
@@ -293,6 +293,9 @@ class PendingReads:
                 return 0
         try:
             return self._read(request, machine, now_ns)
+        except RecordLost as lost:
+            self._pending.reply(request, Corruption(lost.message), self._shard)
+            return 0
         except NotCached:
             parked.add(request, is_cached=False)
             return _PARKED

@@ -16,6 +16,7 @@ from typing import Final
 
 from raftcache.errors import (
     Contended,
+    Corruption,
     DeadlineExpired,
     InvalidRequest,
     NotLeader,
@@ -299,6 +300,9 @@ class PendingWrites:
                 continue
             if request.precondition is not None and not request.precondition(self._unapplied_operations(batch)):
                 self._pending.reply(request, Contended("an earlier write conflicts with this one"))
+                continue
+            if lost := machine.lost_message(request.operation):
+                self._pending.reply(request, Corruption(lost))  # No replica could apply it.
                 continue
             # If a bug stops the replica from here on, this write may be the cause, and must not reach the next leader.
             request.started = True

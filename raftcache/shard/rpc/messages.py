@@ -18,6 +18,7 @@ from raftcache.statemachine.model.slots import SLOT_COUNT
 from raftcache.statemachine.tables.changes import ChangeKind
 from raftcache.statemachine.tables.namespaces import UNLIMITED, NamespaceTotals, QuotaAllocation
 from raftcache.storage.state.manifest import Checkpoint
+from raftcache.storage.state.record_repair import MissingRecords
 
 # --- Routing ----------------------------------------------------------------------------------------------------------
 
@@ -508,6 +509,25 @@ compacts its log.
 
 RECEIVED_BYTES: Final = Rpc(40, tuple[ReplicaId, Checkpoint], int, timeout_ms=2000)
 """Returns how many bytes of a checkpoint's file a replica has from an interrupted snapshot."""
+
+
+class FetchRecordsRequest(Struct):
+    """A request for intact copies of records that a replica has lost. Its state includes the log up to `index`."""
+
+    shard: ShardId
+    index: Index
+    missing: MissingRecords
+
+
+class FetchedRecords(Struct):
+    """The requested records that a replica has, by their record key."""
+
+    copies: dict[bytes, bytes]
+    is_superseded: bool
+    """Whether it has none, and its checkpoint at or after the requested index has replaced or removed one of them."""
+
+
+FETCH_RECORDS: Final = Rpc(41, FetchRecordsRequest, FetchedRecords, timeout_ms=1500)
 
 # --- Backups ----------------------------------------------------------------------------------------------------------
 

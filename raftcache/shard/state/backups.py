@@ -163,8 +163,10 @@ class BackupCopies:
             data = reader.read(request.offset)
         except RaftCacheError as error:
             if isinstance(error, Corruption) and self._registry.has_state(held.replica):
-                self._lifecycle.on_error(held.replica, error)
-            raise self._fail(held, error.message) from error
+                self._lifecycle.on_read_error(held.replica, error)
+            if reader.damaged_key not in held.replica.state.known_damage.records:
+                raise self._fail(held, error.message) from error
+            data = b""  # The client asks again, and gets the next bytes after the repair.
         held.waiting_since_ns = 0 if data or reader.read_bytes > read_bytes else held.waiting_since_ns or now_ns
         if 0 < held.waiting_since_ns < now_ns - STUCK_NS:
             raise self._fail(held, "the disk is stuck, or too slow")

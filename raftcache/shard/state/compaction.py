@@ -118,7 +118,7 @@ class StateCompactor:
         if replica is self._replica:
             self._end()
         if isinstance(result, SyncFailed) or (isinstance(result, Corruption) and self._registry.has_state(replica)):
-            self._lifecycle.on_error(replica, result)
+            self._lifecycle.on_read_error(replica, result)
         elif self._registry.has_state(replica):
             self._env.observer.event("state_compaction_failed", shard=replica.shard, error=result.message)
 

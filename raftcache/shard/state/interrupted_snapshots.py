@@ -7,6 +7,7 @@ Rules of this file:
 - both ends wait for `KEEP_TICKS` at most, counted from the last progress;
 - an interrupted snapshot slows no writes. `WritePacer` closes it if its pages are needed, and `LogRetention` gives up the
   log after it in the same way as the log for an absent voter. The follower then gets a new snapshot;
+- a snapshot that has met a damaged record is interrupted too, and is resumed after the repair;
 - resuming is only an optimization: the receiver verifies the complete file in any case.
 """
 
@@ -62,6 +63,9 @@ class InterruptedSnapshots:
         if len(self.outgoing) > self._env.settings.raft.snapshots_out_max:
             self.close(self.outgoing.pop(next(iter(self.outgoing))))
 
+    def awaits_repair(self, follower: ReplicaId) -> bool:
+        return follower in self.outgoing and self.outgoing[follower].reader.damaged_key is not None
+
     def take(self, follower: ReplicaId) -> OutgoingSnapshot | None:
         """Hands over the snapshot that can be resumed for `follower`, if there is one."""
         self._close_useless()
@@ -92,7 +96,7 @@ class InterruptedSnapshots:
     def _is_useful(self, follower: ReplicaId, snapshot: OutgoingSnapshot) -> bool:
         """Returns whether the follower may still need the snapshot from this node, and could continue with the log."""
         replica, reader = snapshot.replica, snapshot.reader
-        if self._env.timers.now >= snapshot.end_tick or reader.error is not None:
+        if self._env.timers.now >= snapshot.end_tick or (reader.error is not None and reader.damaged_key is None):
             return False
         if not self._registry.has_state(replica) or replica.log.start_index > reader.meta.index:
             return False

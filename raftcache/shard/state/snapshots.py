@@ -150,7 +150,7 @@ class SnapshotTransfers:
         if to in self._outgoing:
             return  # It is on its way, perhaps for an earlier term. `_on_sent` tells the present core how that ends.
         busy = len(self._outgoing) >= self._env.settings.raft.snapshots_out_max
-        waits = self._env.timers.now < self._not_before.get(to, 0)
+        waits = self._env.timers.now < self._not_before.get(to, 0) or self._interrupted.awaits_repair(to)
         if replica.log.snapshot() is None or busy or waits or node is None:
             replica.raft.report_snapshot(to, False)
             return
@@ -172,7 +172,7 @@ class SnapshotTransfers:
             return
         if received > snapshot.received_bytes:
             snapshot.received_bytes, snapshot.end_tick = received, 0
-        if received > 0 and snapshot.reader.seek(received):
+        if snapshot.reader.seek(received):
             shard, offset = snapshot.replica.shard, snapshot.reader.offset
             self._observer.event("snapshot_resumed", shard=shard, to=message.to, offset=offset)
             self._transmit(node, message)
@@ -231,7 +231,7 @@ class SnapshotTransfers:
             self._note_failure(replica.shard, "make", error)
             self._observer.event("snapshot_unreadable", shard=replica.shard, error=error.message)
             if isinstance(error, Corruption):
-                self._lifecycle.on_error(replica, error)
+                self._lifecycle.on_read_error(replica, error)
         self._report(replica, to, ok)
 
     def _report(self, replica: Replica, to: ReplicaId, ok: bool) -> None:

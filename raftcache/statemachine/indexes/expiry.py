@@ -21,7 +21,7 @@ from bisect import bisect_left
 from itertools import islice
 from typing import Final
 
-from raftcache.errors import NotCached
+from raftcache.errors import NotCached, RecordDamaged
 from raftcache.statemachine.indexes.expiry_queues import (
     FIELDS,
     KINDS,
@@ -231,6 +231,16 @@ class ExpiryIndex:
             self.buffered += queue.buffer.count - before
             self.handled += queue.buffer.count - before
 
+    def _verified_record(self, record_key: bytes) -> bytes | None:
+        """Returns the record under `record_key`, or None. Raises: `NotCached`, also while it is being repaired."""
+        try:
+            record = self._records.get(record_key)
+            if record is not None:
+                verify_record(record_key, record)
+        except RecordDamaged as damage:
+            raise self._records.wait_for_repair(damage) from damage
+        return record
+
     def _read(
         self, queue: ExpiryQueue, kind: int, prefix: bytes, through_ms: int, most: int
     ) -> tuple[list[tuple[int, bytes]], int]:
@@ -247,7 +257,7 @@ class ExpiryIndex:
                 unread_ms = min(unread_ms, entry_ms)
                 break
             try:
-                record = self._records.get(prefix + key)
+                record = self._verified_record(prefix + key)
             except NotCached:
                 for later_ms, later in islice(entries, max(most - exact, len(stale))):
                     if later_ms <= through_ms:
@@ -255,7 +265,6 @@ class ExpiryIndex:
                 unread_ms = entry_ms
                 break
             if record is not None:
-                verify_record(prefix + key, record)
                 size += len(record)
                 if time_ms := time_in_queue(kind, record):
                     due_ms[key] = time_ms

@@ -13,6 +13,7 @@ Rules of this file:
 - A removed key stays in its table as a tombstone (None) until it is removed from the store as well.
 - Every answer of the store is verified against the Merkle tree (`merkle/`), or the read raises `Corruption`.
 - A read that is `nonblocking` raises `NotCached` rather than wait for the disk. It must have no effect up to there.
+  It does the same instead of raising `RecordDamaged`, and so waits for the repair.
 """
 
 from bisect import bisect_left, bisect_right
@@ -22,6 +23,8 @@ from typing import Final, TypeVar
 
 from xxhash import xxh3_64_intdigest
 
+from raftcache.errors import RaftCacheError, RecordDamaged
+from raftcache.statemachine.merkle.known_damage import KnownDamage
 from raftcache.statemachine.merkle.tree import LEAF_RECORDS_MAX, MerkleTree
 from raftcache.statemachine.merkle.verified_records import VerifiedRecords
 from raftcache.statemachine.model.footprint import records_per_leaf
@@ -175,6 +178,8 @@ class Memtable:
         """
         self.nonblocking = False
         """Whether reads raise `NotCached` for pages that are not cached. Whoever sets it must reset it before yielding."""
+        self.known_damage: KnownDamage | None = None
+        """Where damaged records are reported, or None if nobody repairs them."""
         self._is_cold = False
         self._unchecked_pages = PAGES_PER_CHECK
 
@@ -186,19 +191,34 @@ class Memtable:
     # --- Pages that are not cached ------------------------------------------------------------------------------------
 
     def is_cold(self) -> bool:
-        """Returns the store's recent answer to `Records.is_cold`. It is cheap enough for every operation."""
+        """Returns the store's recent answer to `Records.is_cold`, or True while records are being repaired. It is cheap
+        enough for every operation.
+        """
         if self._unchecked_pages >= PAGES_PER_CHECK:
-            self._is_cold, self._unchecked_pages = self.stored.is_cold(), 0
+            has_damage = self.known_damage is not None and bool(self.known_damage.records)
+            self._is_cold, self._unchecked_pages = self.stored.is_cold() or has_damage, 0
         return self._is_cold
 
     def request(self, key: bytes, access: RecordAccess = RecordAccess.GET) -> bool:
-        if key in self.active or key in self.frozen or self._verified.request(key, access):
+        """Like `Records.request`. A record that waits for its repair counts as not cached."""
+        if self.is_buffered(key):
             return True
+        try:
+            if self.known_damage is not None and key in self.known_damage.records:
+                self.known_damage.on_wait()
+            elif self._verified.request(key, access):
+                return True
+        except RecordDamaged as damage:
+            self.wait_for_repair(damage)
         self._is_cold = True
         return False
 
     def request_range(self, lo: bytes, hi: bytes | None, most: int, bytes_max: int) -> bool:
-        return self._verified.request_range(lo, hi, most, bytes_max)
+        try:
+            return self._verified.request_range(lo, hi, most, bytes_max)
+        except RecordDamaged as damage:
+            self.wait_for_repair(damage)
+            return False
 
     def require(self, keys: list[bytes]) -> None:
         """Requests the pages of all `keys`, even if the store is not cold. Raises: `NotCached` unless all are cached."""
@@ -208,9 +228,38 @@ class Memtable:
         """Calls `read` while reads are `nonblocking`, and returns its result. Raises: `NotCached`."""
         before, self.nonblocking = self.nonblocking, True
         try:
-            return read()
+            return self.read_or_repair(read)
         finally:
             self.nonblocking = before
+
+    # --- Damaged records ----------------------------------------------------------------------------------------------
+
+    def read_or_repair(self, read: Callable[[], _T]) -> _T:
+        """Returns the result of `read`, which must be safe to repeat. Raises: `NotCached` if that needs a record which
+        has to be repaired first.
+        """
+        try:
+            return read()
+        except RecordDamaged as damage:
+            raise self.wait_for_repair(damage) from damage
+
+    def wait_for_repair(self, damage: RecordDamaged) -> RaftCacheError:
+        """Reports `damage`, and returns the `NotCached` with which the caller waits. Raises: `damage` if no repair is
+        possible, because the Merkle tree is not stored.
+        """
+        if self.known_damage is None or not self.tree.is_stored:
+            raise damage
+        self._is_cold = True
+        return self.known_damage.wait_for(damage)
+
+    def is_buffered(self, key: bytes) -> bool:
+        """Returns whether a newer record or a tombstone hides what the store has under `key`."""
+        return key in self.active or key in self.frozen
+
+    def buffered(self, lo: bytes, hi: bytes, most: int) -> list[tuple[bytes, bytes]]:
+        """Returns each version in memory of the first `most` buffered keys in `[lo, hi)`, with its key."""
+        keys = self._first_recent(lo, hi, most)
+        return [(key, record) for key in keys for record in (self.active.get(key), self.frozen.get(key)) if record]
 
     def next_frozen(self, most: int) -> list[bytes]:
         """Returns the keys of the next `most` records that `write_back` stores."""

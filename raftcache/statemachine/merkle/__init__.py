@@ -13,6 +13,7 @@ or of backups. Snapshots include it.
 - `verified_records`: `VerifiedRecords`, which reads and writes the store through the tree. Start here.
 - `tree`: `MerkleTree`, which finds, changes, splits, merges and stores nodes.
 - `bulk`: builds or checks all leaves during a full verification.
+- `known_damage`: the records that were found damaged, and wait for their repair.
 - `node_cache`: the nodes that were read and verified recently, for all shards of a process.
 - `node`: leaves and branches, and their stored format.
 """

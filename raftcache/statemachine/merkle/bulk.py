@@ -5,12 +5,11 @@ Neither needs more memory than one leaf.
 
 from typing import Final
 
-from raftcache.errors import Corruption
 from raftcache.statemachine.merkle.node import entry_of, find_entry, has_keys
 from raftcache.statemachine.merkle.node_cache import MerkleNodeCache
 from raftcache.statemachine.merkle.tree import BUILT_LEAF_RECORDS, LEAF_RECORDS_MAX, MerkleTree
 from raftcache.statemachine.merkle.verified_records import separator_of
-from raftcache.statemachine.model.layout import KEYS_END, TABLE_DATA, damaged_record_error
+from raftcache.statemachine.model.layout import KEYS_END, TABLE_DATA, damage_at, damaged_record_error
 from raftcache.statemachine.model.records import Records
 
 CHECK_CACHE_BYTES: Final = 1 << 20
@@ -78,7 +77,8 @@ class LeafChecker:
 
     def _check_keys(self) -> None:
         if not has_keys(self._leaf.entries, self._keys):
-            raise Corruption(
+            raise damage_at(
+                self._leaf.lo,
                 f"{len(self._keys)} keys are found from {self._leaf.lo[:80]!r} on, where the Merkle tree lists "
-                f"{self._leaf.record_count}"
+                f"{self._leaf.record_count}",
             )

@@ -24,7 +24,7 @@ from xxhash import xxh3_64_digest
 
 from raftcache.errors import Corruption
 from raftcache.formats import U64, VersionedFormat, newer_version_error
-from raftcache.statemachine.model.layout import HASH_BYTES, PROBED_RECORD_BYTES, TABLE_TREE, seal, unseal
+from raftcache.statemachine.model.layout import HASH_BYTES, PROBED_RECORD_BYTES, TABLE_TREE, damage_at, is_sealed, seal
 
 KEY_HASH_BYTES: Final = 3
 CHECKSUM_BYTES: Final = 4
@@ -116,9 +116,11 @@ def decode_node(level: int, key: bytes, record: bytes | None, digest: bytes) -> 
 
     Raises: `Corruption` unless it is the node with this `digest`; `UnsupportedVersion`.
     """
-    if record is None or not record.endswith(digest):
-        raise Corruption(f"the node {key[:80]!r} of the Merkle tree is missing, damaged or an outdated version")
-    body = unseal(key, record)
+    if record is None or not record.endswith(digest) or not is_sealed(key, record):
+        error = damage_at(key, f"the node {key[:80]!r} of the Merkle tree is missing, damaged or an outdated version")
+        error.metadata |= {"node_key": key.hex(), "digest": digest.hex()}
+        raise error
+    body = record[:-HASH_BYTES]
     node: MerkleNode
     if level:
         starts, counts, digests = _BRANCH.decode(body)

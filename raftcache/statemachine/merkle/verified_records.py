@@ -16,7 +16,7 @@ from bisect import bisect_left
 from collections.abc import Iterator
 from typing import Final
 
-from raftcache.errors import Corruption, NotCached
+from raftcache.errors import Corruption, NotCached, RecordDamaged
 from raftcache.statemachine.merkle.node import (
     CHECKSUM_BYTES,
     ENTRY_BYTES,
@@ -34,6 +34,7 @@ from raftcache.statemachine.model.layout import (
     RECORD_KEY_BYTES_MAX,
     TABLE_DATA,
     TABLE_EXPIRY,
+    damage_at,
     damaged_record_error,
     is_sealed,
     verify_record,
@@ -75,11 +76,20 @@ class VerifiedRecords:
         record = self.store.get(key)
         if record is None:
             # Either another key has the same hash, or the store hides this one.
-            if key in self._keys_of(self.tree.locate(key), probe=nonblocking):
-                raise _hidden_keys_error(f"{key[:80]!r} is found by a scan only")
+            self._check_absent(key, probe=nonblocking)
         elif not has_checksum_at(entries, at, record) and find_entry(entries, key_hash + record[-CHECKSUM_BYTES:]) < 0:
             raise _outdated_error(key, record)
         return record
+
+    def _check_absent(self, key: bytes, *, probe: bool) -> None:
+        """Raises `Corruption` for damage at `key`, unless the keys of its leaf are complete without it."""
+        leaf = self.tree.locate(key)
+        try:
+            keys = self._keys_of(leaf, probe=probe)
+        except RecordDamaged as damage:
+            raise damage_at(key, damage.message) from damage
+        if key in keys:
+            raise _hidden_keys_error(key, f"{key[:80]!r} is found by a scan only")
 
     def _request_large(self, key: bytes, nonblocking: bool) -> None:
         """Has the disk read all pages of a large record together, instead of one in each page fault."""
@@ -98,7 +108,7 @@ class VerifiedRecords:
             for expected in keys:
                 key, record = next(records, (b"", b""))
                 if key != expected:
-                    raise _hidden_keys_error(f"{expected[:80]!r} is found by one scan and not by another")
+                    raise _hidden_keys_error(expected, f"{expected[:80]!r} is found by one scan and not by another")
                 if find_entry(leaf.entries, key_hash_of(key) + record[-CHECKSUM_BYTES:]) < 0:
                     raise _outdated_error(key, record)
                 yield key, record
@@ -120,7 +130,7 @@ class VerifiedRecords:
         """
         keys = self.store.keys(lo, hi, most)
         if keys and (keys[0] < lo or keys != sorted(keys) or max(map(len, keys)) > RECORD_KEY_BYTES_MAX):
-            raise _hidden_keys_error(f"a scan from {lo[:80]!r} on finds keys that cannot be there")
+            raise _hidden_keys_error(lo, f"a scan from {lo[:80]!r} on finds keys that cannot be there")
         return keys
 
     def rank_of(self, key: bytes, *, probe: bool) -> int:
@@ -153,9 +163,11 @@ class VerifiedRecords:
             require_cached(self.store.request_range(leaf.lo, leaf.hi, most, 0))
         keys = self.store.keys(leaf.lo, leaf.hi, most)
         if not has_keys(leaf.entries, keys):
-            raise _hidden_keys_error(f"{len(keys)} are found where {most - 1} were written, or they are others")
+            raise _hidden_keys_error(
+                leaf.lo, f"{len(keys)} are found where {most - 1} were written, or they are others"
+            )
         if keys != sorted(keys):
-            raise _hidden_keys_error("a scan finds them out of order")
+            raise _hidden_keys_error(leaf.lo, "a scan finds them out of order")
         return keys
 
     # --- Pages that are not cached ------------------------------------------------------------------------------------
@@ -217,7 +229,7 @@ class VerifiedRecords:
             return
         self._replace_entry(key, b"")
         if not self.store.delete(key):
-            raise _hidden_keys_error(f"{key[:80]!r} is not found for its removal")
+            raise _hidden_keys_error(key, f"{key[:80]!r} is not found for its removal")
 
     def _add_entry(self, key: bytes, entry: bytes) -> None:
         if len(self.tree.entries_for(key)) >= LEAF_RECORDS_MAX * ENTRY_BYTES:
@@ -242,7 +254,7 @@ class VerifiedRecords:
             return at
         record = self.store.get(key)
         if record is None:
-            raise _hidden_keys_error(f"{key[:80]!r} is not found")
+            raise _hidden_keys_error(key, f"{key[:80]!r} is not found")
         at = find_entry(entries, key_hash + record[-CHECKSUM_BYTES:])
         # A damaged checksum must not be taken for that of the other key.
         if at < 0 or not is_sealed(key, record):
@@ -279,6 +291,6 @@ def _outdated_error(key: bytes, record: bytes) -> Corruption:
     return damaged_record_error(key, record, "is an outdated version: the disk has lost a write")
 
 
-def _hidden_keys_error(how: str) -> Corruption:
-    """Returns the error for a damaged store whose lookups or scans miss stored keys. `how` describes the symptom."""
-    return Corruption(f"the live state hides keys: {how}")
+def _hidden_keys_error(key: bytes, how: str) -> Corruption:
+    """Returns the error for a damaged store whose lookups or scans miss keys near `key`. `how` is the symptom."""
+    return damage_at(key, f"the live state hides keys: {how}")

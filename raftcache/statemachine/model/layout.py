@@ -26,7 +26,7 @@ from typing import Final
 
 from xxhash import xxh3_64, xxh3_64_digest
 
-from raftcache.errors import Corruption
+from raftcache.errors import Corruption, RecordDamaged
 from raftcache.formats import newer_version_error
 from raftcache.ids import Slot
 from raftcache.statemachine.model.results import VALUE_TYPES, KeyEntry
@@ -154,11 +154,18 @@ def hash_of(record: bytes) -> int:
 
 
 def damaged_record_error(record_key: bytes, record: bytes, why: str = "fails its checksum") -> Corruption:
-    """Returns the `Corruption` error for a damaged record. The message leaves out the value, which is user data."""
-    return Corruption(
-        f"the record under {record_key[:80]!r} ({len(record)} bytes) {why}",
-        metadata={"record_key": record_key.hex(), "record_bytes": str(len(record))},
-    )
+    """Returns the error for a damaged record. The message leaves out the value, which is user data."""
+    return damage_at(record_key, f"the record under {record_key[:80]!r} ({len(record)} bytes) {why}")
+
+
+def damage_at(record_key: bytes, message: str) -> Corruption:
+    """Returns the error for damage at or near `record_key`. It is a `RecordDamaged` if the Merkle tree covers that key.
+    A node of the tree counts as damage at the first key that it covers.
+    """
+    place = record_key[2:] if record_key.startswith(TABLE_TREE) else record_key
+    if place.startswith(TABLE_DATA):
+        return RecordDamaged(message, metadata={"record_key": place.hex()})
+    return Corruption(message)
 
 
 # --- Records of keys ---------------------------------------------------------------------------------------------

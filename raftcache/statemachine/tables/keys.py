@@ -21,6 +21,7 @@ from typing import Final
 from xxhash import xxh3_64_digest
 
 from raftcache.config.settings import KEY_BYTES_CEILING
+from raftcache.errors import RecordDamaged
 from raftcache.ids import Revision, Slot
 from raftcache.statemachine.idempotency.index import IdempotencyIndex
 from raftcache.statemachine.idempotency.table import IdempotencyTable
@@ -275,21 +276,26 @@ class KeyTable:
         return None if record is None else decode_record(record_key, record)
 
     def request_write(self, record_key: bytes, *, removes: bool = False) -> bool:
-        """Requests the pages that a write of this record would read, and returns whether they are cached."""
+        """Requests the pages that a write of this record would read, and returns whether they are cached. A record
+        that turns out to be damaged counts as not cached, so that the write waits for its repair.
+        """
         records = self.records
         if not records.request(record_key):
             return False
         if not record_key.startswith(TABLE_DATA):
             return True
-        record = records.get(record_key)
+        try:
+            record = self._verified_record(record_key)
+        except RecordDamaged as damage:
+            records.wait_for_repair(damage)
+            return False
         if record is None:
             return True
-        self.work_bytes += len(record)
-        head = root_head_of(self._verified_record(record_key)) if removes else b""
+        head = root_head_of(record) if removes else b""
         if head and last_page_number_of(head):  # Removing this collection writes a garbage record.
             if not self.request_write(data_prefix(GARBAGE) + garbage_of_root(slot_of_record(record_key), head)[0]):
                 return False
-        lease = lease_of(record) if len(record) > 1 else 0  # The write itself verifies the record.
+        lease = lease_of(record)
         return not lease or all(records.request(data_prefix(each) + key_of(lease)) for each in (LEASES, MEMBERS))
 
     def if_alive(self, entry: KeyEntry) -> KeyEntry | None:

@@ -31,7 +31,9 @@ from raftcache.statemachine.model.layout import (
     COLLECTION,
     HASH_BYTES,
     TABLE_DATA,
+    damage_at,
     decode_record,
+    is_sealed,
     namespace_of,
     table_end,
 )
@@ -228,7 +230,8 @@ def verify_records(head: BackupShardHeader, columns: Iterable[Columns]) -> Itera
     for keys, records in columns:
         seals = b"".join(map(xxh3_64_digest, map(add, keys, map(_body_of, records)), map(len, keys)))
         if seals != b"".join(map(_seal_of, records)):
-            raise Corruption(f"a record of shard {head.shard} fails its checksum")
+            key = next((key for key, record in zip(keys, records, strict=True) if not is_sealed(key, record)), b"")
+            raise damage_at(key, f"the record under {key[:80]!r} of shard {head.shard} fails its checksum")
         count += len(keys)
         total += sum(struct.unpack(f">{len(keys)}Q", seals))
         yield keys, records

@@ -9,6 +9,7 @@ Rules of this file:
   misses, and the first misses after a quiet time are page faults.
 - Writes, small reads, large reads and background work each have a queue, and the queues share the disk equally. Work
   requests its pages and then waits at once, which puts them into its queue.
+- Work that needs a damaged record waits here too, until a repair has ended or the next tick.
 - No work is parked for ever. A page that does not stay cached is left to a page fault, and while the disk hangs, all
   work is woken at each tick to check its deadline.
 """
@@ -116,6 +117,9 @@ class Prefetcher:
         """The time, `busy_ns` and the major faults at each of the last seconds."""
         self._waiting: deque[tuple[int, _Callback]] = deque()
         """The callbacks of work whose reads have started, each with the value that `reads` must reach first."""
+        self._is_next_delayed = False
+        self._delayed: list[_Callback] = []
+        """The callbacks of work that waits for a repair."""
         self._awaited_since_ns = -1
         """When the thread began to wait for its current reads, or -1 if it has none."""
 
@@ -175,6 +179,15 @@ class Prefetcher:
         """Is `wait` for work that no client waits for."""
         self._park(self._background, then, NO_DEADLINE)
 
+    def delay_next_wait(self) -> None:
+        """Makes the work that is about to wait stay parked until `wake_delayed`, because it needs a damaged record."""
+        self._is_next_delayed = True
+
+    def wake_delayed(self) -> None:
+        delayed, self._delayed, self._is_next_delayed = self._delayed, [], False
+        for then in delayed:
+            self._call_soon(then)
+
     def pending_ns(self) -> int:
         """Returns for how long the oldest reads in flight have been awaited, or 0 if there are none."""
         since_ns = self._awaited_since_ns  # The thread may reset it at any time.
@@ -191,6 +204,7 @@ class Prefetcher:
         """Wakes all parked work if the disk hangs. Work that still has time then requests its pages again."""
         now_ns = self._clock.monotonic_ns()
         self._probed_pages.clear()
+        self.wake_delayed()
         if now_ns - self._totals[-1][0] >= NS_PER_SECOND:
             if not self._in_flight or self.read_bytes >= self._period_end_bytes:
                 self._recent, self._period_end_bytes = {}, self.read_bytes + PERIOD_BYTES
@@ -203,6 +217,10 @@ class Prefetcher:
                 self._call_soon(self._waiting.popleft()[1])
 
     def _park(self, queue: _PrefetchQueue, then: _Callback, deadline_ns: int) -> None:
+        if self._is_next_delayed:
+            self._is_next_delayed = False
+            self._delayed.append(then)
+            return
         if not self._in_flight:
             self._call_soon(then)
             return
@@ -265,6 +283,7 @@ class Prefetcher:
 
     def _on_finished(self, reads: list[_Read]) -> None:
         if self._requested:
+            self._is_next_delayed = False
             self.wait(lambda: None)  # These pages were requested ahead of their use.
         for file, offset, size in reads:
             if (queue := self._in_flight.pop((file, offset, size))) is not None:

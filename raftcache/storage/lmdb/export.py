@@ -6,12 +6,11 @@ The child does all reading, so cold pages, damaged pages and a disk that hangs a
 import os
 import threading
 
-from raftcache.errors import Corruption
 from raftcache.storage.fs.child_process import ChildProcess
 from raftcache.storage.fs.mirrored import unseal
 from raftcache.storage.lmdb import export_commit
 from raftcache.storage.lmdb.export_commit import DAMAGED, FRAME, INTACT
-from raftcache.storage.lmdb.pages import MetaPage
+from raftcache.storage.lmdb.pages import MetaPage, decode_damage
 from raftcache.storage.state.engine import ExportPiece
 from raftcache.storage.state.manifest import Checkpoint
 
@@ -47,7 +46,7 @@ class LmdbExport:
             del self._frames[:end]
             piece.read_bytes += read_bytes
             if kind == DAMAGED:
-                raise Corruption(f"{self._path} is damaged: {data.decode(errors='replace')}")
+                raise decode_damage(data, prefix=f"{self._path} is damaged: ")
             if kind == INTACT:
                 piece.is_last, piece.verified = True, unseal(data, Checkpoint) if data else None
             else:

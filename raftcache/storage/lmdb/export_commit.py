@@ -16,7 +16,7 @@ from raftcache.storage.backup.stream import blocks_of, pack
 from raftcache.storage.fs.child_process import open_channel
 from raftcache.storage.fs.mirrored import seal
 from raftcache.storage.lmdb.compact_copy import CompactCopy
-from raftcache.storage.lmdb.pages import FORMAT, CommitReader
+from raftcache.storage.lmdb.pages import FORMAT, CommitReader, encode_damage
 from raftcache.storage.state.manifest import Checkpoint
 
 FRAME = struct.Struct("<BII")
@@ -52,7 +52,7 @@ def export(
                     backup_offset = max(0, backup_offset - len(block.data))
                 send(b"", 0, INTACT)
     except Corruption as damage:
-        send(damage.message.encode(errors="replace"), 0, DAMAGED)
+        send(encode_damage(damage), 0, DAMAGED)
 
 
 def main(path: str, root: str, backup_offset: str = "") -> None:

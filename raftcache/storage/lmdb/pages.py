@@ -28,7 +28,8 @@ from typing import Final
 
 from xxhash import xxh3_64
 
-from raftcache.errors import Corruption
+from raftcache.errors import Corruption, RecordDamaged
+from raftcache.statemachine.model.layout import TABLE_DATA, damage_at
 from raftcache.statemachine.model.records import RecordAccess
 from raftcache.storage.fs.page_cache import REQUEST_BYTES
 from raftcache.storage.fs.small_files import RESOURCE_ERRNOS
@@ -163,6 +164,18 @@ def restore_root(descriptor: int, root: bytes) -> None:
     os.ftruncate(descriptor, meta.file_bytes)
 
 
+def encode_damage(damage: Corruption) -> bytes:
+    """Returns one line with which a child process reports `damage`: its record key in hexadecimal, and its message."""
+    key = damage.record_key if isinstance(damage, RecordDamaged) else b""
+    return f"{key.hex()} {damage.message}".encode(errors="replace")
+
+
+def decode_damage(line: bytes, *, prefix: str = "") -> Corruption:
+    """Returns the error for the result of `encode_damage`, with `prefix` before its message."""
+    key, _, message = line.decode(errors="replace").partition(" ")
+    return damage_at(bytes.fromhex(key), prefix + message)
+
+
 OnPage = Callable[[int, bytes, list[int]], None]
 """Receives a page's level, its bytes and its nodes' offsets. Level 0 is a large value with the header of its pages."""
 CHUNK_LEVEL: Final = -1
@@ -261,7 +274,7 @@ class CommitReader:
     def keys(self, lo: bytes, hi: bytes, most: int) -> list[bytes]:
         found: list[bytes] = []
         for number, first, end in self._pages_of(self.meta.records, 1, lo, min(hi, CHUNK_PREFIX), None):
-            keys = self._read_nodes(self.meta.records, number, 1, first, end)[2]
+            keys = self.read_leaf(number, first, end)[2]
             found += keys[bisect_left(keys, lo) : bisect_left(keys, min(hi, CHUNK_PREFIX))]
             if len(found) >= most:
                 break
@@ -286,6 +299,23 @@ class CommitReader:
             tally.check_totals(self.meta.records)
             if (lost := tally.seen.find(0)) >= 0:
                 raise Corruption(f"page {lost} is neither used nor on the free list")
+
+    def leaf_pages(self, lo: bytes, hi: bytes) -> Iterator[_PageRange]:
+        """Yields the leaf pages that may have keys in `[lo, hi)`, without reading them."""
+        return self._pages_of(self.meta.records, 1, lo, hi, None)
+
+    def read_leaf(self, number: int, first: bytes, end: bytes | None) -> tuple[bytes, list[int], list[bytes]]:
+        """Returns the bytes of one of the `leaf_pages`, and its nodes' offsets and keys."""
+        try:
+            return self._read_nodes(self.meta.records, number, 1, first, end)
+        except Corruption as damage:
+            raise _damaged_leaf_error(first, damage.message) from damage
+
+    def read_large_value(self, first: int, size: int) -> bytes:
+        """Returns the value of `size` bytes in the overflow pages from `first` on."""
+        batch = _RecordBatch()
+        batch.records, batch.large = [(b"", b"")], [(first, size, 0)]
+        return self._read_values(batch, None)[0][1]
 
     def _join(self, stubs: list[tuple[bytes, bytes]], tally: _PageTally | None) -> Iterator[bytes]:
         """Yields the record of each `(key, stub)`. The chunks of several are requested from the disk together."""
@@ -363,7 +393,11 @@ class CommitReader:
         """
         requested, batch = _RecordBatch(), _RecordBatch()
         for number, first, end in self._read_ahead(self._pages_of(tree, 1, lo, hi, None if joins else tally)):
-            page, offsets, keys = self._read_nodes(tree, number, 1, first, end)
+            page, offsets, keys = (
+                self._read_nodes(tree, number, 1, first, end)
+                if tree.is_free_list
+                else self.read_leaf(number, first, end)
+            )
             if tally is not None and not joins:
                 tally.mark(number, 1)
                 tally.leaf_pages += 1
@@ -379,7 +413,8 @@ class CommitReader:
                     if joins or not keys[at].startswith(CHUNK_PREFIX):
                         batch.large.append((read_u64(page, start), size, len(batch.records)))
                 else:
-                    raise Corruption(f"a node of page {number} is damaged")
+                    message = f"a node of page {number} is damaged"
+                    raise Corruption(message) if tree.is_free_list else _damaged_leaf_error(first, message)
                 batch.records.append((keys[at], value))
                 batch.size += key_bytes + size
                 if len(batch.large) == BATCH_READS or batch.size >= BATCH_BYTES:
@@ -447,7 +482,7 @@ class CommitReader:
         The keys must ascend within `[first, end)`. The first key of a branch page is not stored, and is returned as
         `first`. The keys of the free list, which are numbers, are returned in big-endian order.
         """
-        page = self._read(number, 0, self._page_bytes)
+        page = self.read_bytes(number, 0, self._page_bytes)
         found = read_u64(page, 0)
         flags, lower, upper = read_u16(page, 10), read_u16(page, 12), read_u16(page, 14)
         count = (lower - HEADER_BYTES) // 2
@@ -484,13 +519,13 @@ class CommitReader:
     def _read_values(self, batch: _RecordBatch, tally: _PageTally | None) -> list[tuple[bytes, bytes]]:
         """Returns the records of `batch` with their large values, whose pages are counted in `tally` if there is one."""
         for first, size, at in batch.large:
-            header = self._read(first, 0, HEADER_BYTES)
+            header = self.read_bytes(first, 0, HEADER_BYTES)
             found, _, kind, count = OVERFLOW_HEADER.unpack(header)
             # The run may be longer than its value needs, because LMDB lets a value shrink in place.
             fits = HEADER_BYTES + size <= count * self._page_bytes and first + count <= self.meta.page_count
             if found != first or kind != OVERFLOW or not fits:
                 raise Corruption(f"the overflow page {first} is damaged, or a leaf wrongly points to it")
-            value = self._read(first, HEADER_BYTES, size)
+            value = self.read_bytes(first, HEADER_BYTES, size)
             if tally is not None:
                 tally.mark(first, count)
                 tally.overflow_pages += count
@@ -501,7 +536,7 @@ class CommitReader:
             batch.records[at] = batch.records[at][0], value
         return batch.records
 
-    def _read(self, number: int, offset: int, size: int) -> bytes:
+    def read_bytes(self, number: int, offset: int, size: int) -> bytes:
         """Returns `size` bytes from `offset` in the page `number` on. They may extend into the following pages."""
         if not _META_PAGES <= number < self.meta.page_count:
             raise Corruption(f"page {number} does not exist: the last one is {self.meta.page_count - 1}")
@@ -514,6 +549,11 @@ class CommitReader:
         if len(data) != size:
             raise Corruption(f"the file ends before the end of page {number}")
         return data
+
+
+def _damaged_leaf_error(first: bytes, message: str) -> Corruption:
+    """Returns the error for a leaf page whose range begins at the key `first`."""
+    return damage_at(max(first, TABLE_DATA), message) if first[:1] <= TABLE_DATA else Corruption(message)
 
 
 # Compiled, these functions take a fraction of the time of `struct`, which a start would call for every record.

@@ -18,8 +18,10 @@ from raftcache.storage.fs.background import POLL_MS, BackgroundTask, Post, Threa
 from raftcache.storage.fs.child_process import CHANNEL_BYTES, ChildProcess
 from raftcache.storage.fs.disk import Disk, OsDisk
 from raftcache.storage.lmdb import verify_checkpoint
-from raftcache.storage.lmdb.pages import FORMAT, CommitReader, MetaPage, restore_root
+from raftcache.storage.lmdb.editor import LmdbEditor
+from raftcache.storage.lmdb.pages import FORMAT, CommitReader, MetaPage, decode_damage, restore_root
 from raftcache.storage.lmdb.records import LmdbConfig, LmdbRecords, LmdbRetainedCommit
+from raftcache.storage.state.engine import FileWrite
 from raftcache.storage.state.manifest import DATA_FILE, Checkpoint
 from raftcache.storage.state.store import StateConfig, StateStore
 from raftcache.storage.state.verification_pass import VerificationPass
@@ -69,6 +71,12 @@ class LmdbEngine:
 
     def retain_commit(self) -> LmdbRetainedCommit:
         return self._require_open().retain_commit()
+
+    def overwrite(self, path: str, writes: list[FileWrite]) -> None:
+        # LMDB's memory map shows the page cache, so it sees these writes at once.
+        with closing(OsDisk().open(path)) as file:
+            for offset, data in writes:
+                file.pwrite(data, offset)
 
     def close(self) -> None:
         records, self._records = self._records, None
@@ -148,6 +156,9 @@ class SubprocessVerifier:
             verify_without_keys(reader, lambda part: task.call_on_loop(partial(indexes.add, part)))
             return Checkpoint.of(reader, format=FORMAT, root=root)
 
+    def open_editor(self, path: str, root: bytes | None) -> LmdbEditor:
+        return LmdbEditor(path, root)
+
     def hash_free_list(self, path: str, root: bytes) -> str:
         with closing(CommitReader(path, root)) as reader:
             return reader.hash_free_list()
@@ -181,7 +192,7 @@ def _verify_in_child(path: str, root: bytes, task: BackgroundTask, progress: Ver
             )
     verdict = line + b"\n"
     if verdict.startswith(verify_checkpoint.DAMAGED):
-        raise Corruption(verdict.removeprefix(verify_checkpoint.DAMAGED).decode(errors="replace").strip())
+        raise decode_damage(line.removeprefix(verify_checkpoint.DAMAGED))
     if verdict != verify_checkpoint.INTACT:
         raise ChildProcessError(f"the child process sent {verdict[:100]!r} instead of a verdict")
 

@@ -17,7 +17,7 @@ from raftcache.statemachine.verification import require_intact
 from raftcache.storage.fs.child_process import open_channel
 from raftcache.storage.fs.page_cache import REQUEST_BYTES
 from raftcache.storage.fs.prefetch import BYTES_IN_FLIGHT_MAX
-from raftcache.storage.lmdb.pages import CommitReader
+from raftcache.storage.lmdb.pages import CommitReader, encode_damage
 
 INTACT = b"intact\n"
 DAMAGED = b"damaged: "
@@ -44,7 +44,7 @@ def verdict_on(
                 load_into_page_cache(path, reader.meta.file_bytes, on_step)
             require_intact(reader, on_step, start=start, builds_indexes=builds_indexes)
     except Corruption as damage:
-        return DAMAGED + damage.message.encode(errors="replace") + b"\n"
+        return DAMAGED + encode_damage(damage) + b"\n"
     return INTACT
 
 

@@ -11,5 +11,7 @@ The *live state* is the database that the replica serves from. The checkpoint is
 - `snapshot_file`: writes a snapshot to a temporary file.
 - `incoming_snapshot`: writes a snapshot to disk while it arrives.
 - `file_check`: compares a database's file on the disk with its pages in the page cache.
+- `record_repair`: plans the repair of damaged records in place, and finds copies for other replicas.
+- `commit_repair`: runs those functions in the background, and writes the repairs.
 - `commit_stream`: reads a retained commit as a snapshot or a backup stream.
 """

@@ -1,7 +1,8 @@
 """Reads a retained commit of a replica's database as a snapshot or as a backup stream, without a copy on disk.
 
 Rules of this file:
-- The commit is verified while it is read, and the stream of a damaged one never reaches its end.
+- The commit is verified while it is read, and the stream of a damaged one never reaches its end. A stream that
+  has met a damaged record can continue once that is repaired.
 - The database reuses no page that is replaced while a stream is open. `shard/state/write_pacer.py` bounds that.
 - Closing a stream never waits for the disk.
 - A commit always gives the same bytes, so a reader can continue at an earlier offset. Unless those bytes are still in
@@ -12,7 +13,7 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 
-from raftcache.errors import RaftCacheError, Unavailable
+from raftcache.errors import RaftCacheError, RecordDamaged, Unavailable
 from raftcache.storage.fs.background import POLL_MS
 from raftcache.storage.fs.mirrored import seal
 from raftcache.storage.state.engine import RetainedCommit
@@ -23,6 +24,8 @@ STUCK_MS = 30_000
 """After this time without a byte from the disk, a stream fails. A snapshot's receiver waits no longer either."""
 RECENT_BYTES_MAX = 16 << 20
 """How many of the last bytes of a snapshot stay in memory. A broken connection loses fewer in its socket buffers."""
+UNVERIFIED_BYTES_MAX = 20 << 20
+"""How far the pages of a snapshot may be ahead of its verification: two batches of a scan, and the largest record."""
 PIECES_PER_STEP = 8
 """The most pieces that one call of `SnapshotReader.skip_some` reads."""
 
@@ -41,7 +44,7 @@ class CommitStream:
         self.error: RaftCacheError | None = None
         """Why the stream cannot be completed, or None. `Corruption` means that the database is damaged."""
         self.is_open = True
-        self._retained = retained
+        self.retained = retained
         self._expected = checkpoint
         self._unflushed = unflushed
         self._export = retained.export(0 if checkpoint is None else None, unflushed)
@@ -53,14 +56,29 @@ class CommitStream:
             if not self.is_complete:
                 self._fail(Unavailable(reason))
             self._export.close()
-            self._retained.release()
+            self.retained.release()
+
+    @property
+    def damaged_key(self) -> bytes | None:
+        """The record key at which the open stream has stopped until `on_repaired` is called, or None."""
+        return self.error.record_key if self.is_open and isinstance(self.error, RecordDamaged) else None
+
+    def on_repaired(self) -> None:
+        """Lets a stream with a `damaged_key` continue."""
+        if self.damaged_key is not None:
+            self.error = None
+            self._rewind()
+
+    def _rewind(self) -> None:
+        """Restarts the export, so that the next read does not deliver what was read before a repair."""
+        raise NotImplementedError
 
     def _restart(self, backup_offset: int | None) -> None:
         """Begins another pass over the commit. Raises: `RaftCacheError` if that is no longer retained."""
         if not self.is_open:
             raise self.error or Unavailable("the state is no longer retained")
         self._export.close()
-        self._export, self.is_complete = self._retained.export(backup_offset, self._unflushed), False
+        self._export, self.is_complete = self.retained.export(backup_offset, self._unflushed), False
 
     def _fail(self, error: RaftCacheError) -> None:
         """Keeps only the first error: after `close`, a reading thread may take overwritten pages for damage."""
@@ -100,6 +118,8 @@ class SnapshotReader(CommitStream):
         """The offset in the file at which the next chunk begins."""
         self.is_suspended = False
         """Whether the transfer was interrupted, and waits for its receiver to return."""
+        self._sent_bytes = 0
+        """The most bytes of the file that a receiver can have intact."""
         self._exported_bytes = 0
         self._recent: deque[bytes] = deque()
         """The last pieces before `_exported_bytes`."""
@@ -113,6 +133,7 @@ class SnapshotReader(CommitStream):
         assert not self.is_skipping, f"byte {self.offset} is wanted after {self._exported_bytes}"
         data = self._recent_at(self.offset) or self._remember(self.read_file())
         self.offset += len(data)
+        self._sent_bytes = max(self._sent_bytes, self.offset)
         return data
 
     def suspend(self) -> None:
@@ -120,21 +141,29 @@ class SnapshotReader(CommitStream):
         self.is_suspended = True
 
     def seek(self, offset: int) -> bool:
-        """Begins a new series of chunks, with the header and the file from `offset` on. Call `skip_some` while the
-        reader `is_skipping`, and only then `chunk`.
+        """Begins a new series of chunks, with the header and the file from `offset` on, or from an earlier offset after
+        a repair. Call `skip_some` while the reader `is_skipping`, and only then `chunk`.
 
-        Returns False if the offset is invalid, or needs the commit and that is no longer retained.
+        Returns False if that is the file's beginning, or needs the commit and that is no longer retained.
         """
+        offset = min(offset, self._sent_bytes)
         is_forgotten = offset < self._exported_bytes - self._recent_bytes
-        if offset > self.state_bytes or (is_forgotten and not self.is_open):
+        if offset <= 0 or (is_forgotten and not self.is_open):
             return False
         if is_forgotten:
-            self._restart(None)
-            self._recent.clear()
-            self.read_bytes = self._exported_bytes = self._recent_bytes = 0
+            self._export_again()
         self.offset, self.size, self.is_suspended = offset, self.whole_size - offset, False
         self._unsent_header = self._header
         return True
+
+    def _rewind(self) -> None:
+        self._sent_bytes = min(self._sent_bytes, self._exported_bytes - UNVERIFIED_BYTES_MAX)
+        self._export_again()
+
+    def _export_again(self) -> None:
+        self._restart(None)
+        self._recent.clear()
+        self.read_bytes = self._exported_bytes = self._recent_bytes = 0
 
     @property
     def is_skipping(self) -> bool:
@@ -195,6 +224,10 @@ class BackupReader(CommitStream):
             return self._last
         if offset != self._offset:
             self._restart(offset)
+            self._offset, self._last = offset, b""
         self._last = self._read(0)
         self._offset = offset + len(self._last)
         return self._last
+
+    def _rewind(self) -> None:
+        self._restart(self._offset)

@@ -7,6 +7,7 @@ disk.
 `storage/lmdb/state.py` implements the interfaces for production, and the simulator has a model of them.
 """
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import ClassVar, Protocol
 
@@ -77,6 +78,42 @@ class RetainedCommit(Protocol):
         ...
 
 
+FileWrite = tuple[int, bytes]
+"""An offset in a database's file, and the bytes to write there."""
+
+
+@dataclass(slots=True)
+class RecordPage:
+    """One page of a commit that holds records, and the range `[lo, hi)` of the keys that belong into it."""
+
+    number: int
+    lo: bytes
+    hi: bytes
+    keys: list[bytes] | None
+    """The keys that it holds, or None if its structure is damaged."""
+
+
+class CommitEditor(Protocol):
+    """Reads one commit despite damaged pages, and computes how to repair them. It writes nothing itself.
+
+    Each method raises `Corruption` if it is stopped by damage, and `OSError`.
+    """
+
+    records: Records
+
+    def pages(self, lo: bytes, hi: bytes) -> Iterator[RecordPage]:
+        """Yields the pages that may have keys in `[lo, hi)`, in key order."""
+        ...
+
+    def rewrite(self, pages: list[RecordPage], added: dict[bytes, bytes], removed: set[bytes]) -> list[FileWrite]:
+        """Returns the writes after which each of `pages` holds the `added` records in its range, and its present ones
+        except for the `removed` keys. They use no other page than the commit does.
+        """
+        ...
+
+    def close(self) -> None: ...
+
+
 class StateVerifier(Protocol):
     """Checks a commit in a database file, and never writes to it. Even a badly damaged file cannot crash the node."""
 
@@ -101,6 +138,10 @@ class StateVerifier(Protocol):
 
     def hash_free_list(self, path: str, root: bytes) -> str:
         """Returns a hash of the list of free pages in the commit `root`. It blocks. Raises: `Corruption`, `OSError`."""
+        ...
+
+    def open_editor(self, path: str, root: bytes | None) -> CommitEditor:
+        """Opens the commit `root`, or the newest one for None. It blocks. Raises: `Corruption`, `OSError`."""
         ...
 
     def is_quick(self, root: bytes) -> bool:
@@ -132,6 +173,11 @@ class StateEngine(Protocol):
     def retain_commit(self) -> RetainedCommit:
         """Retains the last commit, so that later commits do not overwrite its pages. Raises: `StateLost`, `OSError`."""
         ...
+
+    def overwrite(self, path: str, writes: list[FileWrite]) -> None:
+        """Writes a repair to the database's file at `path`, without a sync. If the database is open, it reads the new
+        bytes from now on. Raises: `OSError`.
+        """
 
     def close(self) -> None:
         """Closes the database, if it is open, without a commit or a sync. That releases all retained commits."""

@@ -21,7 +21,8 @@ the state:
     damage is suspected         Everything. LMDB trusts its pages, so a damaged one could stop the replica again and again.
 
 Rules of this file:
-- **No page of a checkpoint is written while a manifest that names it could survive a power cut.**
+- **No page of a checkpoint is written while a manifest that names it could survive a power cut.** The one exception
+  is a repair, which restores what a damaged page held (`record_repair.py`).
 - **Nothing is written to a database before its free list is checked.** One flipped bit there would let LMDB overwrite a
   page that is in use.
 - A damaged or refused database is kept, for `raftcache debug recover`, until the manifest names its successor.
@@ -38,8 +39,10 @@ from functools import partial
 
 from msgspec import structs
 
-from raftcache.errors import Corruption, RaftCacheError
+from raftcache.errors import Corruption, RaftCacheError, RecordDamaged
+from raftcache.ids import Index
 from raftcache.raft.messages import SnapshotMeta
+from raftcache.statemachine.merkle.known_damage import KnownDamage
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.tables.state_indexes import StateIndexes
 from raftcache.storage.fs.background import (
@@ -48,6 +51,7 @@ from raftcache.storage.fs.background import (
     Post,
 )
 from raftcache.storage.fs.disk import Disk, make_directory, parent_of, remove_tree
+from raftcache.storage.state.commit_repair import CommitRepairs, OnCopies, OnPlan
 from raftcache.storage.state.commit_stream import SnapshotReader
 from raftcache.storage.state.engine import RetainedCommit, StateEngine, StateLost, StateVerifier
 from raftcache.storage.state.file_check import FileCheck
@@ -63,6 +67,7 @@ from raftcache.storage.state.manifest import (
     repair_manifest,
     sync_directory,
 )
+from raftcache.storage.state.record_repair import Copies, MissingRecords
 from raftcache.storage.state.snapshot_file import SnapshotFile, storage_error
 from raftcache.storage.state.state_copies import StateConfig, StateCopies
 from raftcache.storage.state.tasks import OnDone, StateTasks
@@ -113,6 +118,8 @@ class StateStore:
             config=config,
             new_indexes=partial(StateIndexes, is_wanted=self._may_index_copy),
         )
+        self.known_damage = KnownDamage()
+        self.repairs = CommitRepairs(live, verifier, self._tasks, self._writer)
         self._on_damage: OnDamage = lambda path, found: None
         self._manifest: CheckpointManifest | None = None
         """The newest manifest of which both copies are known to be durable, or None if the replica has no state."""
@@ -172,6 +179,11 @@ class StateStore:
         return self._require_manifest().checkpoint.record_count
 
     @property
+    def checkpoint_index(self) -> Index:
+        """The last log entry that the checkpoint includes, or 0 if there is none."""
+        return Index(0) if self._manifest is None else self._manifest.checkpoint.index
+
+    @property
     def is_small(self) -> bool:
         """Whether the checkpoint is so small that a start verifies all of it without a delay."""
         return self._verifier.is_quick(self._require_manifest().checkpoint.root)
@@ -222,21 +234,29 @@ class StateStore:
             if manifest is None or manifest.outdated:
                 return None
             if not (self._indexes or self._damage or manifest.refused):
-                if not self.is_small:
+                if self.is_small and not self.known_damage.records:
+                    self._verify_now(manifest.checkpoint)
+                if not (self._indexes or self._damage):
                     self.needs_verification = True
                     return None
-                try:
-                    indexes = StateIndexes()
-                    self._verify(self.data_path, manifest.checkpoint, BackgroundTask(), VerificationPass(indexes))
-                    self._on_verified(indexes)
-                except Corruption as damage:
-                    self._on_verified(damage)
             if reason := manifest.refused or self._damage:
                 raise Corruption(
                     f"{self.data_path} cannot be used: {reason}. The replica fetches a snapshot from its leader. If no "
                     "replica of the shard has a state, see `raftcache debug recover --help`"
                 )
             return self._open_database(manifest)
+
+    def _verify_now(self, checkpoint: Checkpoint) -> None:
+        """Verifies a small checkpoint in the calling thread. Damage that can be repaired is left to `begin_verification`."""
+        try:
+            indexes = StateIndexes()
+            self._verify(self.data_path, checkpoint, BackgroundTask(), VerificationPass(indexes))
+            self._on_verified(indexes)
+        except Corruption as damage:
+            if self.note_damage(damage):
+                self.suspect_damage()
+            else:
+                self._on_verified(damage)
 
     def _load_manifest(self) -> CheckpointManifest | None:
         """Reads the manifest, makes both of its copies equal and durable, and returns it, or None if there is none.
@@ -321,7 +341,7 @@ class StateStore:
         if not self._verified:
             self._indexes = None
         self._records = self._retained = None
-        if self.verification is not None and self.verification.indexes is not None:
+        if self.verification is not None and self.verification.precedes_open:
             self.verification = None
         self._checkpointing = False
         self.state_copies.close()
@@ -554,19 +574,28 @@ class StateStore:
         `Corruption` means that the checkpoint is damaged; any other error says nothing about it. The next `open` acts on
         the outcome. If the state `opens_unverified`, the keys are left to `continue_verification`. The pass over
         the keys may fill `cache_bytes` of the page cache in advance.
+
+        If `note_damage` accepts the error, there is no outcome yet. Call it again once the `verification` `may_continue`.
         """
         assert self._records is None, f"{self.directory} is open"
         manifest, indexes, skips_keys = self._require_manifest(), StateIndexes(), self.opens_unverified
+        progress = self.verification
         if skips_keys:
-            check = partial(self._verify_without_keys, manifest, indexes)
+            check, progress = partial(self._verify_without_keys, manifest, indexes), None
         else:
-            self.verification = VerificationPass(indexes, cache_bytes=cache_bytes)
-            check = partial(self._verify, self.data_path, manifest.checkpoint, progress=self.verification)
+            if progress is not None and progress.precedes_open:
+                indexes.abandon()  # The pass continues after a repair, so the quick check will build them.
+            else:
+                progress = self.verification = VerificationPass(indexes, cache_bytes=cache_bytes)
+            check = partial(self._verify, self.data_path, manifest.checkpoint, progress=progress)
 
         def done(error: RaftCacheError | None) -> None:
             if error is not None:
                 indexes.abandon()
-            if self.verification is not None and self.verification.indexes is indexes:
+            if progress is not None and self._pause_for_repair(progress, error):
+                on_done(error)
+                return
+            if progress is self.verification:
                 self.verification = None
             if error is None and skips_keys:
                 self._verified, self._indexes = True, indexes
@@ -585,7 +614,8 @@ class StateStore:
         """Continues the `verification` of the open database in the background, and passes the outcome to `on_done`.
 
         `Corruption` means that the checkpoint is damaged. After any other error the verification is unfinished, and a
-        later call continues it. That includes `CheckpointReplaced`, which is routine under load. If the call
+        later call continues it. That includes `CheckpointReplaced`, which is routine under load, and damage that
+        `note_damage` accepts. If the call
         `retains`, the checkpoint is not overwritten before the next part has been verified.
         """
         progress, retained = self.verification, self._retained
@@ -597,9 +627,10 @@ class StateStore:
             was_retained = retained is self._retained or (retains and part_count == progress.part_count)
             if isinstance(error, Corruption) and not was_retained:
                 error = CheckpointReplaced("the checkpoint was overwritten while it was being verified")
-            if isinstance(error, Corruption):
+            is_damaged = isinstance(error, Corruption) and not self._pause_for_repair(progress, error)
+            if is_damaged:
                 self.suspect_damage()
-            if progress is self.verification and (error is None or isinstance(error, Corruption)):
+            if progress is self.verification and (error is None or is_damaged):
                 self.verification = None
             on_done(error)
 
@@ -679,6 +710,41 @@ class StateStore:
             self._verified, self._indexes = True, None if outcome.abandoned else outcome
             self._suspects_damage = False
 
+    # --- Repair of records ----------------------------------------------------------------------------------------
+
+    def note_damage(self, error: Exception | None) -> bool:
+        """Adds `error` to `known_damage` and returns True, if it is damage that a repair in place may undo."""
+        if not isinstance(error, RecordDamaged) or self._manifest is None or not self._manifest.checkpoint.tree_root:
+            return False
+        self.known_damage.add(error)
+        return True
+
+    def _pause_for_repair(self, progress: VerificationPass, error: RaftCacheError | None) -> bool:
+        """Returns whether the pass has ended with an `error` whose repair it should wait for."""
+        if not (isinstance(error, RecordDamaged) and self.note_damage(error)):
+            return False
+        progress.damaged_key, progress.indexes = error.record_key, None
+        return True
+
+    def mark_damaged(self, reason: str) -> None:
+        """Makes each further `open` of this process raise `Corruption`, until a snapshot is installed."""
+        self._on_verified(Corruption(reason))
+
+    def repair_checkpoint(self, key: bytes, copies: Copies, on_done: OnPlan) -> None:
+        """Does one step of `CommitRepairs` on the checkpoint. Raises: `StateLost`."""
+        if self._retained is not None:
+            self.repairs.repair_retained(self.data_path, self._retained, key, copies, on_done)
+        else:
+            self.repairs.repair_closed(self.data_path, self._require_manifest().checkpoint.root, key, copies, on_done)
+
+    def find_copies(self, missing: MissingRecords, recent: list[tuple[bytes, bytes]], on_done: OnCopies) -> None:
+        """Looks for another replica's `missing` records among the `recent` ones of the memtable, and in the file."""
+        copies = {key: record for key, record in recent if missing.accepts(key, record)}
+        if self._manifest is None:
+            on_done((copies, False))
+        else:
+            self.repairs.find_copies(self.data_path, self._manifest.checkpoint.root, missing, copies, on_done)
+
     # --- Snapshots ------------------------------------------------------------------------------------------------
 
     def open_snapshot(self) -> SnapshotReader:
@@ -730,6 +796,7 @@ class StateStore:
                 raise
             sync_directory(self._disk, self.directory)
             self._damage = ""
+            self.known_damage.records.clear()
             self._publish_now(self._with_free_list_hash(manifest))
             self._on_verified(snapshot.indexes)
 

@@ -59,7 +59,11 @@ class StateTasks(BackgroundTasks):
         return self.start(name, guarded, partial(on_done, cancelled))
 
     def run_reader(
-        self, name: str, retained: RetainedCommit, read: Callable[[BackgroundTask], None], on_done: OnDone
+        self,
+        name: str,
+        retained: RetainedCommit,
+        read: Callable[[BackgroundTask], _Result],
+        on_done: Callable[[_Result | RaftCacheError], None],
     ) -> Callable[[], None]:
         """Like `run`, for a task that reads the commit `retained`. The commit is released however the task ends.
 
@@ -71,9 +75,9 @@ class StateTasks(BackgroundTasks):
                 retained.release()
                 self.readers.remove(task)
 
-        def done(error: RaftCacheError | None) -> None:
+        def done(result: _Result | RaftCacheError) -> None:
             release()
-            on_done(error)
+            on_done(result)
 
         task = self.run(name, read, done)
         self.readers.append(task)

@@ -9,6 +9,7 @@ is sound because the Merkle tree lets each range of keys be checked without the 
 from collections.abc import Callable
 
 from raftcache.errors import Unavailable
+from raftcache.statemachine.merkle.known_damage import KnownDamage
 from raftcache.statemachine.tables.state_indexes import StateIndexes, VerifiedPart
 from raftcache.storage.fs.background import do_nothing
 
@@ -27,6 +28,10 @@ class VerificationPass:
         """Whether the state was opened before this pass, and has not been verified since. It is False for the scrub."""
         self.indexes = indexes
         """The indexes that the pass builds, if the state is about to be loaded."""
+        self.precedes_open = indexes is not None
+        """Whether the database must stay closed until the pass ends."""
+        self.damaged_key = b""
+        """The record key at which the pass has last stopped for a repair, or b""."""
         self.cache_bytes = cache_bytes
         """A file of up to this size is first read into the page cache as a whole."""
         self.next_key = b""
@@ -47,6 +52,13 @@ class VerificationPass:
         on_part()
         if self.indexes is not None:
             self.indexes.add(part)
+
+    def may_continue(self, damage: KnownDamage) -> bool:
+        """Returns False while the pass waits for a repair. If that has found no copy, the pass skips the record's leaf."""
+        found = damage.records.get(self.damaged_key)
+        if found is not None and found.leaf_end:
+            self.next_key = max(self.next_key, found.leaf_end)
+        return found is None or bool(found.leaf_end)
 
     def on_preloaded(self, percent: int) -> None:
         self.preloaded_percent = percent

@@ -6,7 +6,8 @@ The engine serves from records in memory, and writes each commit to pages of a f
     branch      the extent of each leaf
     leaf        a few records, in no order
 
-An *extent* is a run of pages with the checksum of its content, so the verifier finds any damage and any stale page.
+An *extent* is a run of pages with the checksum of its content, so the verifier finds any damage and any stale page. As in
+LMDB, a leaf whose records can still be told apart is read as it is, and only their own checksums reveal the damage.
 
 Rules of this file:
 - As in LMDB, a commit writes changed leaves to new pages, and a replaced page is reused only when no older commit is
@@ -18,12 +19,12 @@ Rules of this file:
 `btree` has another layout of the file, whose sizes are those of LMDB.
 
 Caveat: reads never touch the file. Damage under a running replica shows only when the file is verified or copied,
-except for `PagedEngine.lose_write`. A leaf that is damaged when the database is opened is served as it is, as by LMDB.
+except for `PagedEngine.lose_write` and `PagedEngine.flip_bit`. A leaf that is damaged when the database is opened is served as it is, as by LMDB.
 """
 
 import marshal
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import closing
 from dataclasses import dataclass, field
 from random import Random
@@ -39,7 +40,7 @@ from raftcache.statemachine.verification import require_intact, verify_without_k
 from raftcache.storage.backup.stream import pack
 from raftcache.storage.fs.background import BackgroundRunner, BackgroundTask, Post
 from raftcache.storage.fs.disk import Disk, DiskFile
-from raftcache.storage.state.engine import ExportPiece, StateLost
+from raftcache.storage.state.engine import ExportPiece, FileWrite, RecordPage, StateLost
 from raftcache.storage.state.manifest import DATA_FILE, Checkpoint
 from raftcache.storage.state.snapshot_file import SYNC_EVERY_BYTES
 from raftcache.storage.state.store import StateConfig, StateStore
@@ -171,6 +172,17 @@ def read_unchecked_leaf(file: DiskFile, extent: Extent) -> Leaf:
     return {key: value for key, value in zip(parts[::2], parts[1::2], strict=False) if key}
 
 
+def read_leaf(file: DiskFile, extent: Extent) -> Leaf:
+    """Returns the records of a leaf, damaged or not. Raises: `Corruption` if its structure is damaged; `OSError`."""
+    content = file.pread(extent[1], extent[0] * PAGE_BYTES)
+    if content and crc32(content) == extent[2]:
+        return marshal.loads(content)  # type: ignore[no-any-return]
+    leaf = read_unchecked_leaf(file, extent)
+    if len(content) != extent[1] or encode(leaf) != content:
+        raise Corruption(f"page {extent[0]} is damaged, or was overwritten")
+    return leaf
+
+
 def _is_full(leaf: Leaf) -> bool:
     """Returns whether a leaf takes no more keys. Each change copies it as a whole, which LMDB never does to large values."""
     return len(leaf) >= LEAF_RECORDS or sum(map(len, leaf.values())) >= LEAF_BYTES
@@ -219,6 +231,38 @@ class PagedVerifier:
     def hash_free_list(self, path: str, root: bytes) -> str:
         return "none"  # The engine finds its free pages by reading the branch.
 
+    def open_editor(self, path: str, root: bytes | None) -> "PagedEditor":
+        return PagedEditor(self._disk, path, root, self._database)
+
+
+class PagedEditor:
+    """A `CommitEditor` to which the whole commit is one page. It can replace a record by one of the same size."""
+
+    def __init__(self, disk: Disk, path: str, root: bytes | None, database: "type[PagedDatabase]") -> None:
+        self._root, self.records = read_commit(disk, path, root, database)
+        self._file = disk.open(path)
+
+    def pages(self, lo: bytes, hi: bytes) -> Iterator[RecordPage]:
+        yield RecordPage(0, lo, hi, self.records.keys(lo, hi, 1 << 30))
+
+    def rewrite(self, pages: list[RecordPage], added: dict[bytes, bytes], removed: set[bytes]) -> list[FileWrite]:
+        new_keys = sorted(key for key in added if self.records.get(key) is None)
+        if len(new_keys) != len(removed):
+            raise Corruption("a page has lost or gained keys")
+        names = dict(zip(sorted(removed), new_keys, strict=True)) | {key: key for key in added}
+        writes = []
+        for extent in extents_of(self._file, self._root)[1:] if added else ():
+            old = read_leaf(self._file, extent)
+            new = encode({names.get(key, key): added.get(names.get(key), value) for key, value in old.items()})
+            if len(new) != extent[1]:
+                raise Corruption(f"the repaired records do not fit into page {extent[0]}")
+            if new != encode(old):
+                writes.append((extent[0] * PAGE_BYTES, new))
+        return writes
+
+    def close(self) -> None:
+        self._file.close()
+
 
 class PagedEngine:
     """A `StateEngine` that serves from memory, and commits by copy-on-write to a file on a `Disk`."""
@@ -262,6 +306,13 @@ class PagedEngine:
         if not self._disk.exists(database.path):
             raise StateLost(f"{database.path} is missing")
         return PagedRetainedCommit(database)
+
+    def overwrite(self, path: str, writes: list[FileWrite]) -> None:
+        with closing(self._disk.open(path)) as file:
+            for offset, data in writes:
+                file.pwrite(data, offset)
+        if self._database is not None and self._database.path == path:
+            self._database.reload({offset // PAGE_BYTES for offset, _ in writes})
 
     def close(self) -> None:
         database, self._database = self._database, None
@@ -321,6 +372,16 @@ class PagedEngine:
         Returns the offset of that leaf in the file and its earlier bytes, or None if no leaf has such a version.
         """
         return self._require_open().revert_leaf(draw)
+
+    def committed_records(self) -> Leaf:
+        """Returns the records of the last commit, as readers see them."""
+        return {key: record for leaf in self._require_open().leaves() for key, record in leaf.items()}
+
+    def flip_bit(self, key: bytes, at: int, *, in_key: bool = False) -> FileWrite | None:
+        """Flips a bit in byte `at` of a committed record or of its key, as readers see it. Returns what the caller must
+        write to the file for that, or None if the record is not committed.
+        """
+        return self._require_open().flip_bit(key, at, in_key=in_key)
 
     def _require_open(self) -> "PagedDatabase":
         assert self._database is not None, "the database is closed"
@@ -432,7 +493,7 @@ class PagedDatabase:
         """Returns all records of the commit `root`. Raises: `Corruption`, `OSError`."""
         contents: Leaf = {}
         for extent in extents_of(file, root)[1:]:
-            contents |= marshal.loads(read_extent(file, extent))
+            contents |= read_leaf(file, extent)
         return contents
 
     @staticmethod
@@ -444,7 +505,7 @@ class PagedDatabase:
     @staticmethod
     def compact_copy(file: DiskFile, root: bytes) -> bytes:
         """Returns a file that holds only the commit `root`. Raises: `Corruption`, `OSError`."""
-        leaves = [read_extent(file, extent) for extent in extents_of(file, root)[1:]]
+        leaves = [encode(read_leaf(file, extent)) for extent in extents_of(file, root)[1:]]
         parts, extents, first = [], [], 1
         for leaf in leaves:
             extents.append((first, len(leaf), crc32(leaf)))
@@ -503,6 +564,10 @@ class PagedDatabase:
         """Does `PagedEngine.repack`, except for the commit."""
         return hi  # A leaf takes only the pages that its records need.
 
+    def leaves(self) -> list[Leaf]:
+        """Returns the leaves of the last commit."""
+        return self._leaves
+
     def revert_leaf(self, draw: Random) -> tuple[int, bytes] | None:
         """Does `PagedEngine.lose_write`. A leaf with uncommitted writes is not read from the disk, and so is spared."""
         dirty = {self._leaf_of.get(key) for key in self.records.written_keys()}
@@ -521,6 +586,38 @@ class PagedDatabase:
             self.records.put(key, value)
         first, size, _ = self._extents[position]
         return first * PAGE_BYTES, content[:size]
+
+    def flip_bit(self, key: bytes, at: int, *, in_key: bool) -> FileWrite | None:
+        """Does `PagedEngine.flip_bit`."""
+        position = self._leaf_of.get(key)
+        if position is None or self.records.written_keys():
+            return None
+        old = bytearray(key if in_key else self._leaves[position][key])
+        old[at % len(old)] ^= 1
+        if in_key and bytes(old) in self._leaf_of:
+            return None
+        damaged = (bytes(old), self._leaves[position][key]) if in_key else (key, bytes(old))
+        leaf = dict(damaged if each[0] == key else each for each in self._leaves[position].items())
+        self._adopt(position, leaf)
+        return self._extents[position][0] * PAGE_BYTES, encode(leaf)
+
+    def reload(self, first_pages: set[int]) -> None:
+        """Lets readers see what was written over the leaves that begin at these pages."""
+        for position, extent in self._extents.items():
+            if position >= 0 and extent[0] in first_pages:
+                self._adopt(position, read_unchecked_leaf(self.file, extent))
+
+    def _adopt(self, position: int, leaf: Leaf) -> None:
+        """Replaces a committed leaf in memory. Uncommitted writes stay, and the rest does not count as written."""
+        uncommitted = set(self.records.written_keys())
+        for key in self._leaves[position]:
+            self._leaf_of.pop(key, None)
+            if key not in uncommitted:
+                self.records._data.pop(key, None)
+        self._leaves[position] = leaf
+        self._leaf_of |= dict.fromkeys(leaf, position)
+        self.records._data |= {key: value for key, value in leaf.items() if key not in uncommitted}
+        self.records._order = None
 
     def _load(self, root: bytes) -> tuple[list[Extent], Leaf]:
         """Reads the layout of the commit `root` into memory, and returns its extents and its records."""

@@ -11,10 +11,11 @@ import pytest
 
 from raftcache.statemachine.indexes.memtable import PAGES_PER_CHECK
 from raftcache.statemachine.machine import StateMachine
+from raftcache.statemachine.model.layout import DEFAULT_PREFIX
 from raftcache.statemachine.operations import GetResult
 from raftcache.storage.fs.prefetch import PROBES_MAX
 from raftcache.storage.state.manifest import read_manifest
-from tests.framework.fakes.state import PAGE_BYTES, EngineProfile, extents_of, simulated_state_store
+from tests.framework.fakes.state import PAGE_BYTES, EngineProfile, PagedEngine, extents_of, simulated_state_store
 from tests.framework.nodes import cluster
 from tests.framework.nodes.cluster import TIMEOUT_NS, InProcessCluster, InProcessNode
 
@@ -42,14 +43,27 @@ def value(nodes: InProcessCluster, node: InProcessNode) -> bytes:
 
 
 def damage_checkpoint(node: InProcessNode) -> str:
-    """Flips a bit on the disk in a page that the running node's checkpoint uses, and returns the path of its file."""
+    """Damages the structure of a page that the running node's checkpoint uses, on the disk, so that it cannot be
+    repaired in place. Returns the path of its file.
+    """
     state = node.replica().state
     manifest, _ = read_manifest(node.disk, state.directory)
     assert manifest is not None
     with closing(node.disk.open(state.data_path)) as file:
         first_page = extents_of(file, manifest.checkpoint.root)[1][0]
-    node.disk.flip_bit(state.data_path, first_page * PAGE_BYTES + 7, 3)
+    node.disk.flip_bit(state.data_path, first_page * PAGE_BYTES + 1, 3)
     return state.data_path
+
+
+def damage_record(node: InProcessNode, key: bytes, *, at: int = 30, in_key: bool = False) -> None:
+    """Flips a bit in byte `at` of the stored record of `key`, or of its key, for readers and on the disk."""
+    state = node.replica().state
+    assert isinstance(state._live, PagedEngine)
+    flipped = state._live.flip_bit(DEFAULT_PREFIX + key, at, in_key=in_key)
+    assert flipped is not None, f"{key!r} is not stored"
+    content = bytearray(node.disk.content(state.data_path))
+    content[flipped[0] : flipped[0] + len(flipped[1])] = flipped[1]
+    node.disk.damage(state.data_path, bytes(content))
 
 
 def restart_without_state(node: InProcessNode) -> None:

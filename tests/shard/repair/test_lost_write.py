@@ -28,7 +28,7 @@ def test_increment_of_an_outdated_counter_gets_the_result_of_the_majority(leads:
     stamp = SessionStamp(nodes.ask(leader, OpenSession(), shard=SHARD).result.session, 1, 1)
     first = nodes.ask(leader, Increment(KEY, 1), stamp=stamp).result
     assert not first.definite if isinstance(first, RaftCacheError) else 3 == first.value
-    nodes.until(lambda: "snapshot_installed" in damaged.observer.names() and nodes.caught_up(), "the repair")
+    nodes.until(lambda: nodes.caught_up() and not damaged.replica().state.known_damage.records, "the repair")
     assert 3 == nodes.ask(nodes.lead(), Increment(KEY, 1), stamp=stamp).result.value
     assert [b"3"] * 3 == [value(nodes, node) for node in nodes]
     assert [damaged] == [node for node in nodes if "state_lost" in node.observer.names()]

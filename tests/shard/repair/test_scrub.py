@@ -98,10 +98,11 @@ def test_live_record_is_repaired_though_the_checkpoint_is_damaged_too() -> None:
 def test_live_record_is_repaired_before_anybody_reads_it() -> None:
     """The scrub repairs a damaged live record that nobody reads, and `status` advises to check the disk."""
     nodes, node = scrubbing()
-    machine_of(node).table.records.stored.put(DEFAULT_PREFIX + KEY, b"rotten")
+    stored = machine_of(node).table.records.stored
+    stored.put(DEFAULT_PREFIX + KEY, stored.get(DEFAULT_PREFIX + KEY)[:-1] + b"?")
     passes(nodes, node, 2)
     assert [node.replica().state.data_path] == findings(node)
-    nodes.until(nodes.caught_up, "the rebuilt state")
+    assert 1 == len(node.observer.of("record_repaired"))
     assert machine_of(node).table.get(KEY) is not None
     assert any("check its disk" in notice for notice in administer(nodes, node.administration.cluster()).notices)
 

@@ -24,7 +24,8 @@ def test_damaged_cold_record_is_never_served() -> None:
     leader.page_cache.drop()
     assert b"precious" == value(nodes, leader)
     assert leader.page_cache.prefetcher.reads > 0
-    nodes.until(lambda: leader.replica() is not replica and nodes.caught_up(), "the repair")
+    nodes.until(lambda: "record_repaired" in leader.observer.names(), "the repair")
+    assert leader.replica() is replica
 
 
 def test_parked_read_moves_on_when_its_replica_is_rebuilt() -> None:

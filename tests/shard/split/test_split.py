@@ -14,7 +14,7 @@ from raftcache.errors import OutcomeUnknown, SessionExpired, Unavailable, WrongS
 from raftcache.ids import ShardId
 from raftcache.shard.request import Consistency
 from raftcache.shard.routing.forwarding import decode_requests
-from raftcache.shard.rpc.messages import FORWARD, PULL_METADATA, PUSH_METADATA
+from raftcache.shard.rpc.messages import FETCH_RECORDS, FORWARD, PULL_METADATA, PUSH_METADATA
 from raftcache.shard.settings import EngineSettings
 from raftcache.shard.split import split_copy
 from raftcache.shard.split.split_copy import LAST_STEP_BATCHES
@@ -43,6 +43,7 @@ from tests.framework.nodes.cluster import (
     at_end_nothing_in_flight,
     join,
 )
+from tests.framework.nodes.replica_state import checkpoint, damage_record
 from tests.framework.nodes.split_cluster import HIGH_KEY, LOW_KEY, LOWER, MIDDLE, UPPER, SplitCluster
 
 
@@ -110,6 +111,28 @@ def test_children_serve_all_keys_and_the_parent_is_removed_later() -> None:
     nodes.until(lambda: not any(node.engine.local(SHARD) for node in nodes), "the parent's replicas to be deleted")
     assert (4, 5) == nodes.split(UPPER, 12_000)
     assert b"v" == nodes.value(HIGH_KEY)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("damaged", ["leader", "all in different records"])
+def test_record_that_is_damaged_during_a_split_moves_intact(damaged: str) -> None:
+    """The copy waits for the repair. A follower of the parent may still be damaged when the children take over."""
+    nodes = loaded(300)
+    nodes.tick(3)
+    for node in nodes:
+        checkpoint(nodes, node)
+    keys = {2: HIGH_KEY} if damaged == "leader" else {1: LOW_KEY, 2: HIGH_KEY, 3: b"k7"}
+    for number, key in keys.items():
+        damage_record(nodes[number], key)
+    nodes.hold_calls = lambda call: call.kind == FETCH_RECORDS.number
+    job = nodes.begin_split()
+    nodes.until(lambda: bool(nodes.held), "the leader to ask for its record")
+    nodes.tick(5)
+    assert nodes.job(job).is_open
+    release(nodes)
+    assert JobState.DONE is nodes.end_of(job).state
+    assert {b"old"} == {nodes.value(key, node) for key in keys.values() for node in nodes}
+    assert (1, []) == (len(nodes[2].observer.of("record_repaired")), nodes[2].observer.of("state_lost"))
 
 
 @pytest.mark.slow

@@ -1,5 +1,6 @@
 """A node stores its Merkle trees once the feature level allows it, and from then on starts without reading its keys."""
 
+from contextlib import closing
 from functools import partial
 
 import pytest
@@ -9,10 +10,10 @@ from raftcache.shard.state.flusher import Flusher
 from raftcache.statemachine.indexes.expiry import BUFFERED_MAX
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.merkle import tree
-from raftcache.statemachine.model.layout import DEFAULT_PREFIX, TABLE_TREE, table_end
+from raftcache.statemachine.model.layout import DEFAULT_PREFIX, TABLE_DATA, TABLE_TREE, table_end
 from raftcache.statemachine.operations import Delete, PutMany
 from raftcache.storage.state.store import StateLost, StateStore
-from tests.framework.fakes.state import EngineProfile, simulated_state_store
+from tests.framework.fakes.state import PAGE_BYTES, EngineProfile, extents_of, read_leaf, simulated_state_store
 from tests.framework.nodes import cluster
 from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, administer
 from tests.framework.nodes.replica_state import KEY, checkpoint, machine_of, value
@@ -152,9 +153,7 @@ def damage_record(node: InProcessNode) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("finder", ["client", "verification"])
 def test_damage_in_an_unverified_state_is_repaired(finder: str) -> None:
-    """A client that reads the key first gets the right value. The replica then verifies everything, and loses its state
-    once instead of again and again.
-    """
+    """A client that reads the key first gets the right value. The replica fetches that record, and keeps its state."""
     nodes = filled(NEWEST, 3)
     node = next(each for each in nodes if not each.leads())
     damage_record(node)
@@ -165,18 +164,39 @@ def test_damage_in_an_unverified_state_is_repaired(finder: str) -> None:
         asked = nodes.get(node, KEYS[5])
         nodes.until(lambda: bool(asked.replies), "the read")
         assert KEYS[5] == asked.result.entry.value
-    nodes.until(lambda: "snapshot_installed" in node.observer.names(), "the repair")
-    assert 1 == len(node.observer.of("state_verifying"))
+    nodes.until(lambda: "record_repaired" in node.observer.names(), "the repair")
+    assert not {"state_verifying", "state_lost"} & set(node.observer.names())
     assert KEYS[5] == nodes.get(node, KEYS[5]).result.entry.value
 
 
 @pytest.mark.slow
 @pytest.mark.interpreted
-@pytest.mark.parametrize("bug", ["damaged_state_opened_again", "start_without_verification"])
-def test_broken_builds_never_repair_the_damage(bug: str) -> None:
-    """The test above fails without the verification after a start, or without the one after damage."""
-    with broken(bug), pytest.raises(AssertionError, match="the repair"):
+def test_broken_build_never_finds_the_damage() -> None:
+    """The test above fails without the verification after a start."""
+    with broken("start_without_verification"), pytest.raises(AssertionError, match="the repair"):
         test_damage_in_an_unverified_state_is_repaired("verification")
+
+
+def test_damaged_page_in_an_unverified_state_costs_one_snapshot() -> None:
+    """The replica verifies everything once it has found damage that it cannot repair, instead of restarting for ever."""
+    nodes = filled(NEWEST, 3)
+    node = next(each for each in nodes if not each.leads())
+    state = node.replica().state
+    with closing(node.disk.open(state.data_path)) as file:
+        leaves = extents_of(file, state._retained.root)[1:]
+        extent = next(each for each in leaves if all(key.startswith(TABLE_DATA) for key in read_leaf(file, each)))
+    node.disk.flip_bit(state.data_path, extent[0] * PAGE_BYTES + 1, 3)
+    assert not restart(nodes, node)
+    nodes.until(lambda: "snapshot_installed" in node.observer.names(), "the repair")
+    assert 1 == len(node.observer.of("state_verifying"))
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+def test_broken_build_opens_the_damaged_state_again_and_again() -> None:
+    """The test above fails without the verification after damage."""
+    with broken("damaged_state_opened_again"), pytest.raises(AssertionError, match="the repair"):
+        test_damaged_page_in_an_unverified_state_costs_one_snapshot()
 
 
 @pytest.mark.parametrize("is_disk_full", [False, True])

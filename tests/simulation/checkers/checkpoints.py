@@ -25,8 +25,10 @@ from raftcache.ids import ReplicaId
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.state.headroom import RETAINED_DIVISOR
 from raftcache.statemachine.machine import StateMachine
+from raftcache.statemachine.model.layout import is_sealed
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.tables.meta import STATE_KEY, AppliedState, EntryProgress
+from raftcache.statemachine.verification import require_intact
 from raftcache.storage.fs.background import BackgroundTask
 from raftcache.storage.fs.disk import parent_of
 from raftcache.storage.fs.mirrored import unseal
@@ -161,7 +163,11 @@ class CheckpointChecker:
         assert isinstance(live, PagedEngine), "the simulator has no other engine"
         try:
             for root in (manifest.checkpoint.root, live.root()):
-                read_commit(disk, manifest.data_path(directory), root, self._database)
+                records = read_commit(disk, manifest.data_path(directory), root, self._database)[1]
+                if root is manifest.checkpoint.root:
+                    require_intact(records)
+                elif not all(is_sealed(*each) for each in records.scan(b"", None)):
+                    return False
         except Corruption:
             return False
         return True
@@ -299,5 +305,5 @@ class CheckedEngine(PagedEngine):
             self._checker.fail("retained pages", f"{pages} of {path} is written, and a manifest still names it")
         for replica in self._node.engine.replicas.values() if self._node.engine is not None else ():
             for stream in replica.state.state_copies.streams if replica.state._live is self else ():
-                if not self._checker._pages_of(path, stream._retained.root).isdisjoint(pages):
+                if not self._checker._pages_of(path, stream.retained.root).isdisjoint(pages):
                     self._checker.fail("streamed pages", f"{pages} of {path} is written, and a stream still reads it")

@@ -291,7 +291,7 @@ class InvariantChecker:
             self._mirrors.pop(replica.replica_id, None)
             machine.subscribe(partial(self._on_changes, replica.shard))
         if replica.replica_id not in self._mirrors and not machine.table.is_filling:
-            if not self._world.budget.has_outdated_keys(machine):
+            if not self._world.budget.has_damaged_keys(machine):
                 with suppress(Corruption):  # A state is opened before it is verified. Its replica finds the damage.
                     self._mirrors[replica.replica_id] = ChangeFeedCopy(machine)
 
@@ -565,7 +565,7 @@ class InvariantChecker:
     def _compare_mirror(self, replica: Replica) -> None:
         mirror = self._mirrors.get(replica.replica_id)
         if mirror is not None and mirror.machine is replica.machine and not replica.stopped:
-            problem = "" if self._world.budget.has_outdated_keys(mirror.machine) else mirror.problem()
+            problem = "" if self._world.budget.has_damaged_keys(mirror.machine) else mirror.problem()
             if problem:
                 self._fail("changes", replica, problem)
 

@@ -7,6 +7,9 @@ plan's budget allows it.
                   No state is damaged, because a compacted entry has no other copy on its node
     "beyond"      any damage, on any nodes
 
+A plan without any of these may still flip bits in the records of all nodes, if each record has an intact copy in the
+checkpoint of another node.
+
 Within the first two, a node keeps one current copy of its hard state. Then nothing may be lost, and everything must
 heal without an operator. Beyond them, shards may stop and nodes may refuse to start, but no reply may be wrong.
 
@@ -20,6 +23,7 @@ Rule of this file: it judges by the bytes before and after, never by what the pr
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import dataclass
 from random import Random
 from typing import TYPE_CHECKING
@@ -29,8 +33,8 @@ from raftcache.ids import Index, NodeId, ShardId
 from raftcache.shard.replica.replica import Replica
 from raftcache.statemachine.idempotency.records import segment_hash
 from raftcache.statemachine.machine import StateMachine
-from raftcache.statemachine.model.layout import KEYS_END, TABLE_DATA, TABLE_IDEMPOTENCY, hash_of
-from raftcache.storage.state.manifest import GENERATION_PREFIX, MANIFEST_FILE
+from raftcache.statemachine.model.layout import KEYS_END, TABLE_DATA, TABLE_IDEMPOTENCY, TABLE_TREE, hash_of, is_sealed
+from raftcache.storage.state.manifest import GENERATION_PREFIX, MANIFEST_FILE, read_manifest
 from raftcache.storage.wal.format import (
     BATCH_MAGIC_BYTES,
     EntriesRecord,
@@ -43,6 +47,7 @@ from raftcache.storage.wal.format import (
 from raftcache.storage.wal.hard_state import _load, hard_state_paths
 from raftcache.storage.wal.segment import segment_numbers, segment_path
 from tests.framework.fakes.disk import SECTOR_BYTES, SimulatedDisk
+from tests.framework.fakes.state import PagedDatabase, read_commit
 from tests.simulation.checkers.durability import LOG, entry_survives
 from tests.simulation.faults.damage import DAMAGE, DamageSite, Files
 
@@ -80,6 +85,9 @@ class DamageBudget:
         """The copies of entries that were damaged. They never count as intact again."""
         self._lost_writes: set[StateMachine] = set()
         """The state machines under which a write was lost."""
+        self._flipped: set[StateMachine] = set()
+        """The state machines under which a bit of a record was flipped."""
+        self._flipped_keys: set[bytes] = set()
 
     def damage(self, node: SimulatedNode, *, target: str, kind: str, draw: Random) -> None:
         """Does the damage `kind` (a key of `DAMAGE`) to a file of `target` (a key of `TARGETS`), if the budget allows
@@ -112,20 +120,59 @@ class DamageBudget:
             self._lost_writes.add(replica.machine)
             self._do(node, DamageSite(node.disk, path, path, draw).patched([(path, *earlier)]), [])
 
+    def flip_record(self, node: SimulatedNode, draw: Random) -> None:
+        """Flips a bit in a stored record of one of the node's running replicas, or in its key."""
+        replicas = _running(node)
+        if not replicas or not self._may_suffer(node, "checkpoint"):
+            return
+        replica = draw.choice([each for each in replicas for _ in range(4 if each.shard else 1)])
+        path, stored = replica.state.data_path, dict(replica.state._live.committed_records())
+        if self._name or self._world.plan.flips_node:
+            keys = [key for key in stored if key.startswith((TABLE_DATA, TABLE_TREE))]
+        else:
+            copies = self._records_elsewhere(node, replica.shard)
+            keys = [key for key, record in stored.items() if (key, record) in copies and key not in self._flipped_keys]
+        if not keys or not node.disk.exists(path):
+            return
+        key = draw.choice(keys)
+        in_key = key.startswith(TABLE_DATA) and draw.random() < 0.2
+        if (
+            write := replica.state._live.flip_bit(key, -1 if in_key else draw.getrandbits(16), in_key=in_key)
+        ) is not None:
+            self._world.checker.count(f"flipped records at {'leaders' if replica.is_leader else 'followers'}")
+            self._flipped.add(replica.machine)
+            self._flipped_keys.add(key)
+            self._do(node, DamageSite(node.disk, path, path, draw).patched([(path, *write)]), [])
+
+    def _records_elsewhere(self, node: SimulatedNode, shard: ShardId) -> set[tuple[bytes, bytes]]:
+        """Returns the keys and records of the shard that the checkpoints of the other nodes have."""
+        found: set[tuple[bytes, bytes]] = set()
+        for other in self._world.nodes.values():
+            for replica in _running(other) if other is not node else ():
+                disk, directory = other.disk.copy(), replica.state.directory
+                if replica.shard == shard and (manifest := read_manifest(disk, directory)[0]) is not None:
+                    with suppress(Corruption):
+                        commit = read_commit(
+                            disk, manifest.data_path(directory), manifest.checkpoint.root, PagedDatabase
+                        )
+                        found.update(commit[1].scan(TABLE_DATA, KEYS_END))
+        return found
+
     @property
     def has_lost_writes(self) -> bool:
         """Whether any database has lost a write in this run."""
         return bool(self._lost_writes)
 
-    def has_outdated_keys(self, machine: StateMachine) -> bool:
-        """Returns whether a lost write has left the state machine with other keys or values than it has written, or with
-        an outdated node of its Merkle tree.
+    def has_damaged_keys(self, machine: StateMachine) -> bool:
+        """Returns whether a lost write or a flipped bit has left the state machine with other keys or values than it has
+        written, or with a wrong node of its Merkle tree.
         """
-        if machine not in self._lost_writes:
+        if machine not in self._lost_writes and machine not in self._flipped:
             return False
         memtable = machine.table.records
         try:
-            list(memtable.scan(TABLE_DATA, KEYS_END))
+            if not all(is_sealed(*each) for each in memtable.scan(TABLE_DATA, KEYS_END)):
+                return True
         except Corruption:
             return True
         records = dict(memtable.stored.scan(TABLE_DATA, None)) | memtable.frozen | memtable.active
@@ -135,14 +182,14 @@ class DamageBudget:
         return sum(hashes) != machine.state_hash or segments != indexed
 
     def unrepaired(self) -> list[str]:
-        """Returns a message for each replica with outdated keys, and each damaged log segment that still exists. A
+        """Returns a message for each replica with damaged keys, and each damaged log segment that still exists. A
         checkpoint that nobody needs may stay damaged.
         """
         return [
-            f"replica {replica.replica_id} still has outdated keys"
+            f"replica {replica.replica_id} still has damaged keys"
             for node in self._world.nodes.values()
             for replica in _running(node)
-            if self.has_outdated_keys(replica.machine)
+            if self.has_damaged_keys(replica.machine)
         ] + [
             f"node {node.node} still has the damaged {path}"
             for node in self._world.nodes.values()

@@ -149,6 +149,8 @@ def _do(world: World, fault: Fault) -> None:
             _clone(node, fault)
         case "lost state write" if node is not None:
             world.budget.lose_state_write(node, random.Random(fault.number))
+        case "flipped record" if node is not None:
+            world.budget.flip_record(node, random.Random(fault.number))
         case _ if node is not None and fault.kind.startswith("damage "):
             target = fault.kind.removeprefix("damage ")
             world.budget.damage(node, target=target, kind=fault.how, draw=random.Random(fault.number))

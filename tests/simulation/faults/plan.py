@@ -41,6 +41,7 @@ loses a random part of it.
 PROMISES = ("VoteReply", "AppendEntriesReply", "RequestVote", "AppendEntries", "InstallSnapshot", "TimeoutNow")
 """The kinds of messages right after which a fault may crash the sender."""
 BUDGETS = ("minority", "scattered", "beyond")
+STATE_DAMAGE = ("lost state write", "flipped record")
 FIRST_FRESH_SEED = 1_000_000_000
 """The lowest seed that may draw every kind of plan. Fresh seeds come from the clock, and so are higher. Tests name lower
 seeds, which stay short.
@@ -425,7 +426,7 @@ def draw_plan(
     drawn = seed >= FIRST_FRESH_SEED and random.Random(f"splits {seed}").random() < SPLIT_SHARE
     plan = with_splits(plan) if splits or drawn else plan
     may_lose_writes = seed >= FIRST_FRESH_SEED and (plan.flips_node or plan.budget == "minority")
-    plan = with_lost_writes(plan) if may_lose_writes and random.Random(f"loses {seed}").random() < 0.6 else plan
+    plan = with_state_damage(plan) if may_lose_writes and random.Random(f"loses {seed}").random() < 0.6 else plan
     draw = random.Random(f"lasting {seed}")
     if seed >= FIRST_FRESH_SEED and draw.random() < LASTING_SHARE:
         plan = _with_lasting_fault(plan, draw.choice(LASTING_FAULTS))
@@ -807,19 +808,18 @@ def with_splits(plan: Plan) -> Plan:
     )
 
 
-def with_lost_writes(plan: Plan) -> Plan:
-    """Returns the plan with lost writes in the databases of running replicas. It must have a `flips_node`, which then
-    loses them, or the budget "minority".
+def with_state_damage(plan: Plan, kind: str = "") -> Plan:
+    """Returns the plan with damage to the databases of running replicas. `kind` is one of `STATE_DAMAGE`, and is drawn
+    if it is empty. Lost writes need a `flips_node`, which then has all damage, or the budget "minority".
     """
     draw = random.Random(f"lost writes {plan.seed}")
+    kind = kind or random.Random(f"state damage {plan.seed}").choice(STATE_DAMAGE)
     script = _Script(draw, plan.safety_ms, list(plan.faults))
     script.every(
         draw.choice([200, 700]),
-        lambda t: Fault(
-            t, "lost state write", plan.flips_node or draw.randint(1, plan.nodes), number=draw.getrandbits(30)
-        ),
+        lambda t: Fault(t, kind, plan.flips_node or draw.randint(1, plan.nodes), number=draw.getrandbits(30)),
     )
-    # Records must leave the memtable to be lost, and only the scrub finds those that nobody reads.
+    # Records must leave the memtable to be damaged, and only the scrub finds those that nobody reads.
     settings = with_settings(
         plan.settings, memtable_bytes=draw.choice([1, 1, 1, 3_000]), scrub_bytes_per_second=16 << 20
     )
@@ -973,9 +973,25 @@ def _damaged_node(plan: Plan, script: _Script, *, target: str, kinds: tuple[str,
 def _lost_writes(plan: Plan, script: _Script, *, features: tuple[str, ...]) -> Plan:
     """One node after the other loses writes of its databases while one of the `features` runs."""
     settings = with_settings(plan.settings, log_bytes_per_checkpoint=script.draw.choice([2_000, 1 << 20]))
-    plan = with_lost_writes(replace(plan, settings=settings, budget="minority"))
+    plan = with_state_damage(replace(plan, settings=settings, budget="minority"), "lost state write")
     script.faults += plan.faults
     return replace(plan, features=(script.draw.choice(features),), clients=0)
+
+
+def _flipped_records(plan: Plan, script: _Script) -> Plan:
+    """Bits flip in different records of all nodes at once, while clients overwrite those records and nodes fall behind or
+    crash. So the replicas that repair each other are at different log positions.
+    """
+    draw = script.draw
+    script.every(2_000, lambda t: Fault(t, "isolate", draw.randint(1, 3), for_ms=draw.choice([300, 1_200])))
+    script.every(2_500, lambda t: Fault(t, "crash", draw.randint(1, 3), for_ms=200, how=draw.choice(ENDS)))
+    script.every(300, lambda t: Fault(t, "checkpoint", draw.randint(1, 3), number=draw.getrandbits(30)))
+    plan = with_state_damage(replace(plan, feature_level=NEWEST), "flipped record")
+    script.faults += plan.faults
+    features = draw.choice(
+        [(), ("hash",), ("queue",), ("ttl",), ("evict",), ("lease", "lock"), ("backup",), ("range",)]
+    )
+    return replace(plan, features=features, counters=1)
 
 
 def _damaged_cluster(plan: Plan, script: _Script) -> Plan:
@@ -1270,6 +1286,7 @@ TARGETED_PLANS: dict[str, Callable[[Plan, _Script], Plan]] = {
     "gaps in all logs": _damaged_cluster,
     "outdated pages": partial(_lost_writes, features=("hash", "queue")),
     "outdated keys": partial(_lost_writes, features=("evict", "ttl", "lease", "lock", "backup", "flush", "range")),
+    "flipped records": _flipped_records,
     "failovers": _failovers,
     "returning leaders": _returning_leaders,
     "reads during transfers": _reads_during_transfers,

@@ -89,6 +89,23 @@ def test_a_lost_write_under_a_collection_is_survived_only_if_outdated_records_ar
     assert "state_lost" in verdict.tally
 
 
+@pytest.mark.slow
+def test_records_that_are_damaged_on_all_replicas_are_repaired() -> None:
+    """The replicas are at different log positions, so some find their version at a peer, and others need a snapshot."""
+    events = {"record_repaired": 10, "snapshot_installed": 1, "flipped records at leaders": 1}
+    assert_passes_with(events, lambda seed: targeted(seed, "flipped records"), seeds_min=3)
+
+
+@pytest.mark.interpreted
+@pytest.mark.slow
+def test_a_repair_that_takes_another_version_of_its_record_is_caught() -> None:
+    """The first world whose replicas diverge with such a repair passes with the real one."""
+    plan = assert_caught(
+        "any_version_repairs", lambda seed: targeted(seed, "flipped records"), by="state hashes", first_seed=7
+    )
+    assert [] == [str(each) for each in run(plan.seed, plan).problems]
+
+
 def flips_after_kills(seed: int) -> Verdict:
     """Runs a short world in which one node is killed three times under load, and each time a bit of its log flips."""
     faults: list[Fault] = []

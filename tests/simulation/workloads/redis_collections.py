@@ -150,6 +150,8 @@ class ScenarioWorkload(Feature):
             elif verdict.kind == "unknown":
                 self.world.checker.count("Redis histories that could not be judged")
         for machine in self._machines():
+            if self.world.budget.has_damaged_keys(machine):
+                continue  # `convergence` reports that where it must heal.
             # Without a leader, a replica that has loaded a part of a commit cannot finish it.
             if not (machine.table.is_filling or machine.mid_command) and (problem := page_problem(machine)):
                 self.world.fail("pages", problem)

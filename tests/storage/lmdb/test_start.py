@@ -14,7 +14,8 @@ from unittest.mock import Mock
 import pytest
 from msgspec import structs
 
-from raftcache.errors import Corruption, RaftCacheError
+from raftcache.errors import Corruption, RaftCacheError, RecordDamaged
+from raftcache.statemachine.model.layout import DEFAULT_PREFIX
 from raftcache.statemachine.verification import PART_BYTES
 from raftcache.storage.backup.stream import pack
 from raftcache.storage.lmdb.pages import LARGE_VALUE, CommitReader, MetaPage
@@ -64,7 +65,7 @@ def checkpoint_root(replica: Replica) -> bytes:
 
 
 def test_damaged_key_is_found_by_its_read_and_by_the_verification_that_follows(home: Home) -> None:
-    """The start does not read it, and the other keys are served. Once the damage is known, the state is not opened again."""
+    """The start does not read it, and the other keys are served. The verification waits for the repair."""
     replica = converted(home)
     damage_value(replica, KEYS[7])
     replica.reopen()
@@ -72,9 +73,8 @@ def test_damaged_key_is_found_by_its_read_and_by_the_verification_that_follows(h
     with pytest.raises(Corruption, match="checksum"):
         replica.get(KEYS[7])
     assert isinstance(home.loop.result_of(replica.store.continue_verification), Corruption)
-    replica.store.close()
-    with pytest.raises(Corruption, match="checksum"):
-        open_verified(replica.store, home.loop)
+    assert [DEFAULT_PREFIX + KEYS[7]] == list(replica.store.known_damage.records)
+    assert not replica.store.verification.may_continue(replica.store.known_damage)
 
 
 @pytest.mark.slow
@@ -103,15 +103,16 @@ def test_state_is_verified_first_after_a_crash(home: Home) -> None:
     replica = converted(home)
     damage_value(replica, KEYS[7])
     replica.store.close()
-    with pytest.raises(Corruption, match="checksum"):
-        open_verified(home.store(1, config=replace(UNPACED, verifies_first=True)), home.loop)
+    store = home.store(1, config=replace(UNPACED, verifies_first=True))
+    assert open_verified(store, home.loop) is None
+    assert [DEFAULT_PREFIX + KEYS[7]] == list(store.known_damage.records)
 
 
 @pytest.mark.slow
 @pytest.mark.interpreted
 def test_broken_build_opens_the_damaged_state_after_a_crash(home: Home) -> None:
     """The test above fails if a start ignores the crash."""
-    with broken("crash_forgotten"), pytest.raises(pytest.fail.Exception, match="DID NOT RAISE"):
+    with broken("crash_forgotten"), pytest.raises(AssertionError, match="is None"):
         test_state_is_verified_first_after_a_crash(home)
 
 
@@ -205,7 +206,7 @@ def test_verification_ends_although_each_checkpoint_is_overwritten(home: Home, i
     store.request_verification()
     progress = store.verification
     assert progress is not None
-    while store.verification is not None:
+    while store.verification is not None and not progress.damaged_key:
         attempts, reached = len(outcomes), progress.record_count
         store.continue_verification(outcomes.append)
         home.loop.run_until(lambda: progress.record_count > reached or len(outcomes) > attempts)  # noqa: B023
@@ -255,7 +256,7 @@ def test_verification_retains_its_checkpoint_for_one_part(home: Home, is_damaged
         store.checkpoint_now()
     assert 2 == len(records._retained_commits)
     home.loop.run_until(lambda: 1 == len(records._retained_commits))
-    assert (([(Corruption, 0)], 0) if is_damaged else ([], 1)) == (outcomes, min(1, progress.part_count))
+    assert (([(RecordDamaged, 0)], 0) if is_damaged else ([], 1)) == (outcomes, min(1, progress.part_count))
     home.loop.run_until(lambda: bool(outcomes))
     assert 1 == len(records._retained_commits)
 

@@ -393,6 +393,6 @@ def test_copy_for_a_backup_has_the_records_that_were_not_committed_yet(home: Hom
     replica.machine.flush()
     with (
         closing(replica.store.state_copies.open_backup()) as copy,
-        closing(CommitReader(replica.store.data_path, copy._retained.root)) as reader,
+        closing(CommitReader(replica.store.data_path, copy.retained.root)) as reader,
     ):
         assert any(b"the latest write" in record for _, record in reader.scan(b"", None))

@@ -1,0 +1,68 @@
+"""The records of one replica that were found damaged, and are not repaired yet.
+
+Work treats such a record like a page that is not cached: it raises `NotCached`, waits, and tries again. Meanwhile
+`shard/repair/record_repair.py` fetches the record from another replica.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final
+
+from raftcache.errors import NotCached, RecordDamaged, RecordLost
+
+RECORDS_MAX: Final = 1024
+"""The most damaged records that a replica remembers. Others are found again when there is room for them."""
+
+
+@dataclass(slots=True)
+class DamagedRecord:
+    """One finding, and how far its repair has got."""
+
+    error: RecordDamaged
+    leaf_end: bytes = b""
+    """Once an attempt has found no intact copy, the end of the record's leaf in the Merkle tree. A check of all records
+    continues there.
+    """
+    lost_message: str = ""
+    """What clients are told once several attempts have failed. Until then it is "", and they wait."""
+    has_stopped_replica: bool = False
+    """Whether it was met by work that could not wait, so that the replica had to restart."""
+
+
+class KnownDamage:
+    """The findings of one replica. They outlive its state machines."""
+
+    def __init__(self) -> None:
+        self.records: dict[bytes, DamagedRecord] = {}
+        """The findings by `RecordDamaged.record_key`, oldest first."""
+        self.on_wait: Callable[[], None] = lambda: None
+        """Is called when work is about to wait for a repair."""
+
+    def add(self, error: RecordDamaged) -> None:
+        if error.record_key not in self.records and len(self.records) < RECORDS_MAX:
+            self.records[error.record_key] = DamagedRecord(error)
+
+    def add_stop(self, error: RecordDamaged) -> DamagedRecord:
+        """Adds a finding that has stopped the replica, and returns it."""
+        found = self.records.setdefault(error.record_key, DamagedRecord(error))
+        found.has_stopped_replica = True
+        return found
+
+    @property
+    def delays_start(self) -> bool:
+        """Whether the replica should wait for a repair before it opens its state, or it would only stop again."""
+        return any(found.has_stopped_replica and not found.lost_message for found in self.records.values())
+
+    def wait_for(self, error: RecordDamaged) -> NotCached:
+        """Adds a finding, and returns the error with which a read waits for its repair."""
+        self.add(error)
+        self.on_wait()
+        message = self.lost_message([error.record_key])
+        return RecordLost(message) if message else NotCached("the read needs a record that is being repaired")
+
+    def lost_message(self, record_keys: list[bytes]) -> str:
+        """Returns the message for clients if no intact copy of one of these records is known, and otherwise ""."""
+        for key in record_keys:
+            if (found := self.records.get(key)) is not None and found.lost_message:
+                return found.lost_message
+        return ""

@@ -1,0 +1,122 @@
+"""Runs the functions of `record_repair` in the background, and writes the repairs that they plan."""
+
+from collections.abc import Callable
+from contextlib import closing, suppress
+from functools import partial
+
+from raftcache.errors import Corruption, RaftCacheError, RecordDamaged, Unavailable
+from raftcache.statemachine.merkle.tree import LeafRange
+from raftcache.storage.fs.background import BackgroundTask
+from raftcache.storage.state.commit_stream import CommitStream
+from raftcache.storage.state.engine import RetainedCommit, StateEngine, StateVerifier
+from raftcache.storage.state.manifest import ManifestWriter
+from raftcache.storage.state.record_repair import (
+    Copies,
+    MissingRecords,
+    RepairPlan,
+    find_copies,
+    has_replaced_any,
+    plan_repair,
+)
+from raftcache.storage.state.snapshot_file import storage_error
+from raftcache.storage.state.tasks import StateTasks
+
+OnPlan = Callable[[RepairPlan | RaftCacheError], None]
+"""Receives a plan whose writes are durable. `Corruption` means that the commit cannot be repaired in place. After a
+`SyncFailed` the process must exit, and any other error says nothing about the commit.
+"""
+OnCopies = Callable[[tuple[Copies, bool] | RaftCacheError], None]
+"""Receives the records that were found, and whether the checkpoint has replaced any of the missing ones."""
+
+
+class CommitRepairs:
+    """Takes the steps of repairs on one replica's database, whose file is at `path` in each call."""
+
+    def __init__(self, live: StateEngine, verifier: StateVerifier, tasks: StateTasks, writer: ManifestWriter) -> None:
+        self._live = live
+        self._verifier = verifier
+        self._tasks = tasks
+        self._writer = writer
+
+    def repair_closed(self, path: str, root: bytes, key: bytes, copies: Copies, on_done: OnPlan) -> None:
+        """Does `plan_repair` and its writes on the commit `root` of a closed database. Opening that cancels it."""
+        plan = partial(self._plan, path, root, key, dict(copies), None)
+        self._tasks.run("repair", plan, partial(self._write, path, on_done))
+
+    def repair_retained(self, path: str, commit: RetainedCommit, key: bytes, copies: Copies, on_done: OnPlan) -> None:
+        """Like `repair_closed`, for a commit of the open database. Raises: `StateLost`."""
+        commit.retain()
+        self._begin(path, commit, None, key, copies, on_done)
+
+    def repair_stream(self, path: str, stream: CommitStream, key: bytes, copies: Copies, on_done: OnPlan) -> None:
+        """Like `repair_retained`, for the commit that `stream` reads."""
+        if stream.is_open:
+            self.repair_retained(path, stream.retained, key, copies, on_done)
+        else:
+            self._tasks.post(partial(on_done, Unavailable("the stream was closed")))
+
+    def repair_live(
+        self, path: str, leaf: LeafRange | RecordDamaged, key: bytes, copies: Copies, on_done: OnPlan
+    ) -> None:
+        """Like `repair_retained`, for the records as they are stored now. `leaf` is as for `plan_repair`."""
+        self._live.flush()
+        try:
+            commit = self._live.retain_commit()
+        except OSError as error:
+            self._tasks.post(partial(on_done, storage_error(error, action=f"the repair of {path}")))
+            return
+        self._begin(path, commit, leaf, key, copies, on_done)
+
+    def _begin(
+        self,
+        path: str,
+        commit: RetainedCommit,
+        leaf: LeafRange | RecordDamaged | None,
+        key: bytes,
+        copies: Copies,
+        on_done: OnPlan,
+    ) -> None:
+        # The commit is released in the same callback that writes, so none of its pages can be reused in between.
+        plan = partial(self._plan, path, commit.root, key, dict(copies), leaf)
+        self._tasks.run_reader("repair", commit, plan, partial(self._write, path, on_done))
+
+    def _plan(
+        self,
+        path: str,
+        root: bytes,
+        key: bytes,
+        copies: Copies,
+        leaf: LeafRange | RecordDamaged | None,
+        task: BackgroundTask,
+    ) -> RepairPlan:
+        with closing(self._verifier.open_editor(path, root)) as commit:
+            return plan_repair(commit, key, copies, leaf)
+
+    def _write(self, path: str, on_done: OnPlan, plan: RepairPlan | RaftCacheError) -> None:
+        if isinstance(plan, RaftCacheError) or not plan.writes:
+            on_done(plan)
+            return
+        try:
+            self._live.overwrite(path, plan.writes)
+        except OSError as error:
+            on_done(storage_error(error, action=f"the repair of {path}"))
+            return
+        self._tasks.run("state sync", lambda _: self._writer.sync_database(path), lambda error: on_done(error or plan))
+
+    def find_copies(
+        self, path: str, checkpoint_root: bytes, missing: MissingRecords, copies: Copies, on_done: OnCopies
+    ) -> None:
+        """Adds the `missing` records that the checkpoint or the newest commit has to `copies`, in the background.
+
+        It retains neither commit. Their pages may be damaged or overwritten, because each copy is proven anyway.
+        """
+
+        def find(task: BackgroundTask) -> tuple[Copies, bool]:
+            for root in (checkpoint_root, None):
+                with suppress(Corruption), closing(self._verifier.open_editor(path, root)) as commit:
+                    find_copies(commit, missing, copies)
+            with suppress(Corruption), closing(self._verifier.open_editor(path, checkpoint_root)) as commit:
+                return copies, not copies and has_replaced_any(commit, missing)
+            return copies, False
+
+        self._tasks.run("lookup of records", find, on_done)

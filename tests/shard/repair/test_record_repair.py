@@ -1,0 +1,393 @@
+"""A damaged record is fetched from a replica that has the same version, and costs a snapshot only if none has."""
+
+from collections.abc import Callable
+from contextlib import suppress
+
+import pytest
+
+from raftcache.errors import Corruption, RaftCacheError, Unavailable
+from raftcache.feature_level import BASE, NEWEST
+from raftcache.shard.repair.record_repair import LOST_TICKS, RETRY_TICKS
+from raftcache.shard.rpc.messages import (
+    FETCH_RECORDS,
+    MakeBackupCopyRequest,
+    ReadBackupCopyRequest,
+)
+from raftcache.statemachine.model.layout import DEFAULT_PREFIX, seal
+from raftcache.statemachine.operations import GetResult, Put, WriteResult
+from raftcache.statemachine.verification import require_intact
+from raftcache.storage.backup.stream import END, blocks_of
+from raftcache.storage.state.manifest import read_manifest
+from tests.framework.fakes.state import PagedDatabase, read_commit
+from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, PendingRequest, administer
+from tests.framework.nodes.replica_state import checkpoint, damage_record, machine_of
+
+KEYS = [b"key %03d" % number for number in range(0, 400, 2)]
+DAMAGED = KEYS[50]
+
+
+class PowerCut(BaseException):
+    """Ends a node in the middle of a disk operation."""
+
+
+def value_of(key: bytes) -> bytes:
+    return b"the value of " + key
+
+
+def filled(count: int = 3, feature_level: int = NEWEST, **settings: int) -> InProcessCluster:
+    """Returns a cluster that node 1 leads, in which every replica has all `KEYS` in its checkpoint."""
+    nodes = InProcessCluster(count, init=False, **settings)
+    nodes.init(1, feature_level=feature_level)
+    nodes.make_leader(nodes[1])
+    for key in KEYS:
+        nodes.put(nodes[1], key, value_of(key), run=False)
+    nodes.tick(3)
+    for node in nodes:
+        checkpoint(nodes, node)
+    return nodes
+
+
+def outcome(nodes: InProcessCluster, asked: PendingRequest) -> object:
+    nodes.until(lambda: bool(asked.replies), "the reply")
+    result = asked.result
+    return result.entry and result.entry.value if isinstance(result, GetResult) else result
+
+
+def read(nodes: InProcessCluster, node: InProcessNode, key: bytes = DAMAGED) -> object:
+    return outcome(nodes, nodes.get(node, key))
+
+
+def is_checkpoint_intact(node: InProcessNode) -> bool:
+    """Returns whether a power cut would leave the node an intact checkpoint."""
+    disk, directory = node.disk.survivor(), node.replica().state.directory
+    manifest = read_manifest(disk, directory)[0]
+    with suppress(Corruption):
+        require_intact(read_commit(disk, manifest.data_path(directory), manifest.checkpoint.root, PagedDatabase)[1])
+        return True
+    return False
+
+
+def wait_for_repair(nodes: InProcessCluster) -> None:
+    nodes.until(lambda: nodes.caught_up() and all(map(is_checkpoint_intact, nodes)), "the repair")
+    nodes.until(lambda: not any(node.replica().state.known_damage.records for node in nodes), "the findings to go")
+
+
+def count(nodes: InProcessCluster, event: str) -> list[int]:
+    return [len(node.observer.of(event)) for node in nodes]
+
+
+def hold_fetches(nodes: InProcessCluster) -> Callable[[], None]:
+    """Holds back the requests for records, and returns a function that lets them and all later ones go."""
+    nodes.hold_calls = lambda call: call.kind == FETCH_RECORDS.number
+
+    def release() -> None:
+        nodes.hold_calls = lambda call: False
+        while nodes.held:
+            nodes.let_go(nodes.held.pop())
+
+    return release
+
+
+@pytest.mark.parametrize("number", [1, 2], ids=["leader", "follower"])
+@pytest.mark.parametrize("place", ["value", "checksum", "key"])
+def test_read_waits_for_the_repair_of_its_record(number: int, place: str) -> None:
+    """Other keys are read and written meanwhile, and the replica neither restarts nor gets a snapshot."""
+    nodes = filled()
+    node, replica, release = nodes[number], nodes[number].replica(), hold_fetches(nodes)
+    damage_record(node, DAMAGED, at=30 if place == "value" else -1, in_key=place == "key")
+    waiting = nodes.get(node, DAMAGED)
+    nodes.tick(3)
+    assert value_of(KEYS[49]) == nodes.get(node, KEYS[49]).result.entry.value
+    assert isinstance(nodes.put(node, KEYS[150], b"new").result, WriteResult)
+    assert ([], 1) == (waiting.replies, len(nodes.held))
+    release()
+    assert value_of(DAMAGED) == outcome(nodes, waiting)
+    assert is_checkpoint_intact(node)
+    assert (replica, [0, 0, 0]) == (node.replica(), count(nodes, "snapshot_installed"))
+    assert any("check its disk" in each for each in administer(nodes, node.administration.cluster()).notices)
+
+
+@pytest.mark.parametrize("finder", ["reads", "start"])
+def test_different_damage_on_each_replica_needs_no_snapshot(finder: str) -> None:
+    """Each replica has ten damaged values, some of them in the same leaf of its Merkle tree."""
+    nodes = filled()
+    for position, key in enumerate(KEYS[::5][:30]):
+        damage_record(nodes[1 + position % 3], key)
+    if finder == "start":
+        for node in nodes:
+            node.crash()
+            node.start()
+        nodes.lead()
+    for key in KEYS[::5]:
+        assert [value_of(key)] * 3 == [read(nodes, node, key) for node in nodes]
+    wait_for_repair(nodes)
+    assert [0, 0, 0] == count(nodes, "state_lost") == count(nodes, "snapshot_installed")
+
+
+def test_record_that_is_damaged_on_two_replicas_comes_from_the_third() -> None:
+    """The damaged follower is asked first, and has nothing to offer."""
+    nodes = filled()
+    damage_record(nodes[1], DAMAGED)
+    damage_record(nodes[2], DAMAGED)
+    assert [value_of(DAMAGED)] * 2 == [read(nodes, nodes[1]), read(nodes, nodes[2])]
+    assert [1, 1, 0] == count(nodes, "record_repaired")
+
+
+@pytest.mark.slow
+def test_only_intact_copy_is_awaited_while_its_node_is_down() -> None:
+    """Requests for the key fail meanwhile, and succeed again afterwards."""
+    nodes = filled()
+    damage_record(nodes[1], DAMAGED)
+    damage_record(nodes[2], DAMAGED)
+    nodes[3].crash()
+    assert isinstance(read(nodes, nodes[1]), Corruption)
+    nodes[3].start()
+    nodes.until(lambda: bool(nodes[1].observer.of("record_repaired")), "the repair")
+    assert value_of(DAMAGED) == read(nodes, nodes[1])
+
+
+@pytest.mark.parametrize("replicas", [3, pytest.param(1, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("restarts", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_record_without_any_intact_copy_is_named_and_all_other_keys_are_served(replicas: int, restarts: bool) -> None:
+    """A write to it is rejected, because no replica could apply that."""
+    nodes = filled(replicas)
+    for node in nodes:
+        damage_record(node, DAMAGED)
+    for node in nodes if restarts else ():
+        node.crash()
+        node.start()
+    leader = nodes.lead()
+    for failure in (read(nodes, leader), outcome(nodes, nodes.put(leader, DAMAGED))):
+        assert isinstance(failure, Corruption)
+        assert f"the key {DAMAGED!r} of namespace default" in failure.message
+    assert isinstance(outcome(nodes, nodes.put(leader, KEYS[51], b"new")), WriteResult)
+    assert (value_of(KEYS[49]), b"new") == (read(nodes, leader, KEYS[49]), read(nodes, leader, KEYS[51]))
+    nodes.tick(100)
+    assert any(
+        "damaged at the key <hidden> of namespace default" in each
+        for each in administer(nodes, leader.administration.cluster()).problems
+    )
+    assert [0] * replicas == count(nodes, "state_lost")
+
+
+@pytest.mark.slow
+def test_entry_that_needs_a_record_without_a_copy_stops_only_its_shard() -> None:
+    """The write is committed before anybody knows of the damage. The node's other replicas still take checkpoints."""
+    nodes = filled()
+    for node in nodes:
+        damage_record(node, DAMAGED)
+    nodes.put(nodes[1], DAMAGED)
+    nodes.until(lambda: all(node.replica().has_lost_state for node in nodes), "all replicas to give up", ticks=400)
+    assert repr(DEFAULT_PREFIX + DAMAGED) in nodes[1].observer.of("state_lost")[-1]["reason"]
+    assert not any(node.engine.checkpointer.running for node in nodes)
+
+
+@pytest.mark.parametrize("wrong", ["other value", "damaged", "other key"])
+def test_wrong_record_from_a_peer_is_not_used(wrong: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The next peer is asked instead. Even a valid checksum does not help a version that the tree does not list."""
+    nodes = filled()
+    key = DEFAULT_PREFIX + DAMAGED
+    right = machine_of(nodes[1]).table.records.get(key)
+    copies = {
+        "other value": {key: seal(key, right[:-9] + b"!")},
+        "damaged": {key: right[:30] + b"!" + right[31:]},
+        "other key": {key + b"x": right},
+    }[wrong]
+    monkeypatch.setattr(nodes[1].replica().state, "find_copies", lambda *args: args[-1]((copies, False)))
+    damage_record(nodes[2], DAMAGED)
+    assert value_of(DAMAGED) == read(nodes, nodes[2])
+    assert ([len(right)], True) == (
+        [each["fetched_bytes"] for each in nodes[2].observer.of("record_repaired")],
+        is_checkpoint_intact(nodes[2]),
+    )
+
+
+@pytest.mark.parametrize("is_known", [False, True], ids=["found by the entry", "found before"])
+def test_record_that_is_overwritten_comes_from_a_peers_checkpoint(is_known: bool) -> None:
+    """The follower needs the old version to apply the write. It restarts only if the entry is the first to notice."""
+    nodes = filled()
+    damage_record(nodes[2], DAMAGED)
+    release = hold_fetches(nodes)
+    waiting = nodes.get(nodes[2], DAMAGED) if is_known else None
+    nodes.put(nodes[1], DAMAGED, b"new")
+    nodes[1].engine.flusher.flush(nodes[1].replica(), lambda: None)
+    nodes.tick(3)
+    release()
+    wait_for_repair(nodes)
+    assert waiting is None or outcome(nodes, waiting) in (value_of(DAMAGED), b"new")
+    assert (b"new", [0, 0, 0]) == (read(nodes, nodes[2]), count(nodes, "snapshot_installed"))
+    assert [0, int(not is_known), 0] == count(nodes, "state_lost")
+
+
+@pytest.mark.interpreted
+@pytest.mark.slow
+@pytest.mark.parametrize("has_copy", [True, False])
+def test_entry_that_reads_a_damaged_record_unannounced_restarts_its_replica_once(
+    has_copy: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Some operations read records that their `lookups` leave out, such as fences. A replay cannot wait before those."""
+    nodes = filled()
+    monkeypatch.setattr(Put, "lookups", lambda self, table: [])
+    damage_record(nodes[2], DAMAGED)
+    release = hold_fetches(nodes)
+    nodes.put(nodes[1], DAMAGED, b"new")
+    for node in () if has_copy else (nodes[1], nodes[3]):
+        checkpoint(nodes, node)
+    nodes.tick(RETRY_TICKS + 5)
+    assert [0, 1, 0] == count(nodes, "state_lost")
+    release()
+    wait_for_repair(nodes)
+    assert (b"new", [0, int(not has_copy), 0]) == (read(nodes, nodes[2]), count(nodes, "snapshot_installed"))
+
+
+@pytest.mark.parametrize("change", ["overwritten", pytest.param("expired", marks=pytest.mark.slow)])
+def test_version_that_no_peer_has_any_more_costs_a_snapshot(change: str) -> None:
+    """The newer version is never mixed into the older state."""
+    nodes = filled()
+    if change == "expired":
+        nodes.ask(nodes[1], Put(DAMAGED, value_of(DAMAGED), ttl_ms=2_000))
+        nodes.tick(2)
+        checkpoint(nodes, nodes[2])
+    damage_record(nodes[2], DAMAGED)
+    release = hold_fetches(nodes)
+    if change == "overwritten":
+        nodes.put(nodes[1], DAMAGED, b"new")
+    nodes.tick(25 if change == "expired" else 2)
+    for node in (nodes[1], nodes[3]):
+        checkpoint(nodes, node)
+    release()
+    wait_for_repair(nodes)
+    assert [0, 1, 0] == count(nodes, "snapshot_installed")
+    assert (b"new" if change == "overwritten" else None) == read(nodes, nodes[2])
+
+
+@pytest.mark.slow
+def test_leader_repairs_an_expired_record_before_it_has_it_removed() -> None:
+    """So it keeps its leadership."""
+    nodes = filled()
+    nodes.ask(nodes[1], Put(DAMAGED, value_of(DAMAGED), ttl_ms=2_000))
+    checkpoint(nodes, nodes[1])
+    nodes.tick(2)
+    damage_record(nodes[1], DAMAGED)
+    nodes.until(lambda: machine_of(nodes[1]).key_count == len(KEYS) - 1, "the removal")
+    assert ([1, 0, 0], [0, 0, 0]) == (count(nodes, "record_repaired"), count(nodes, "state_lost"))
+
+
+def test_damaged_version_that_only_the_checkpoint_has_is_replaced_by_a_new_checkpoint() -> None:
+    """No replica has that version any more, and none is needed."""
+    nodes = filled()
+    nodes.put(nodes[1], DAMAGED, b"new")
+    nodes.tick(2)
+    checkpoint(nodes, nodes[1])
+    checkpoint(nodes, nodes[3])
+    damage_record(nodes[2], DAMAGED)
+    nodes[2].replica().state.request_verification()
+    wait_for_repair(nodes)
+    assert ([0, 0, 0], b"new") == (count(nodes, "state_lost"), read(nodes, nodes[2]))
+
+
+def test_only_replica_rebuilds_a_record_that_its_log_still_has() -> None:
+    """The record was stored after the checkpoint, so the replica returns to that."""
+    nodes = filled(1)
+    nodes.put(nodes[1], DAMAGED, b"a new value of some length")
+    nodes[1].engine.flusher.flush(nodes[1].replica(), lambda: None)
+    nodes.run()
+    damage_record(nodes[1], DAMAGED)
+    read(nodes, nodes[1])
+    assert b"a new value of some length" == read(nodes, nodes.lead())
+
+
+@pytest.mark.slow
+def test_power_cut_at_each_step_of_a_repair_is_survived() -> None:
+    """The restarted replica finds the damage again, or none."""
+    for steps in range(100):
+        nodes = filled()
+        damage_record(nodes[2], DAMAGED)
+        nodes.get(nodes[2], DAMAGED)
+        nodes[2].disk.crash_at, nodes[2].disk.crash_error = nodes[2].disk.operations + steps, PowerCut
+        with suppress(PowerCut):
+            nodes.tick(2)
+        is_repaired = bool(nodes[2].observer.of("record_repaired"))
+        nodes[2].crash()
+        nodes[2].start()
+        wait_for_repair(nodes)
+        assert (value_of(DAMAGED), []) == (read(nodes, nodes[2]), nodes[2].observer.of("snapshot_installed"))
+        if is_repaired:
+            assert steps > 0
+            return
+    raise AssertionError("the repair never ends")
+
+
+def test_backup_continues_after_the_repair() -> None:
+    """The copy is damaged where the live state is not any more, and the client notices only a pause."""
+    nodes = filled()
+    damage_record(nodes[2], DAMAGED)
+    backups, request = nodes[2].engine.backups, MakeBackupCopyRequest(7, SHARD, 0)
+    nodes.until(lambda: backups.on_make(request).copy > 0, "the copy")
+    copy, stream = backups.on_make(request).copy, b""
+    nodes.put(nodes[1], KEYS[51], b"new")
+    nodes.tick()
+    checkpoint(nodes, nodes[2])
+    for _ in range(RETRY_TICKS):
+        stream += backups.on_read(ReadBackupCopyRequest(7, SHARD, copy, len(stream)))[0]
+        nodes.tick()
+    saved = {
+        key: record
+        for block in blocks_of([stream])
+        if block.records
+        for key, record in zip(*block.columns(), strict=True)
+    }
+    assert (True, len(KEYS)) == (stream.endswith(END), len(saved))
+    assert value_of(DAMAGED) in saved[DEFAULT_PREFIX + DAMAGED]
+    assert [0, 0, 0] == count(nodes, "state_lost")
+
+
+@pytest.mark.slow
+def test_backup_fails_with_the_name_of_a_record_without_a_copy() -> None:
+    """It does not wait for longer than a client does."""
+    nodes = filled(1)
+    damage_record(nodes[1], DAMAGED)
+    backups, request = nodes[1].engine.backups, MakeBackupCopyRequest(7, SHARD, 0)
+    nodes.until(lambda: backups.on_make(request).copy > 0, "the copy")
+    reading = ReadBackupCopyRequest(7, SHARD, backups.on_make(request).copy, 0)
+    assert b"" == backups.on_read(reading)[0]
+    nodes.tick(LOST_TICKS + 10 * RETRY_TICKS)
+    with pytest.raises(RaftCacheError, match=DAMAGED.decode()):
+        backups.on_read(reading)
+
+
+def test_sender_of_a_snapshot_repairs_its_record_and_keeps_leading() -> None:
+    """The follower gets an intact state."""
+    nodes = filled()
+    nodes.away(nodes[3])
+    nodes.put(nodes[1], KEYS[0], b"new")
+    checkpoint(nodes, nodes[1])
+    damage_record(nodes[1], DAMAGED)
+    replica = nodes[1].replica()
+    nodes[3].start()
+    nodes.until(lambda: bool(nodes[3].observer.of("snapshot_installed")), "the snapshot")
+    assert (replica, True, value_of(DAMAGED)) == (nodes[1].replica(), replica.is_leader, read(nodes, nodes[3]))
+    assert [1, 0, 0] == count(nodes, "record_repaired")
+
+
+@pytest.mark.slow
+def test_damage_in_memory_is_not_taken_for_a_repaired_record() -> None:
+    """Its pages are intact each time, so the replica restarts in the end."""
+    nodes = filled()
+    nodes.put(nodes[1], DAMAGED, b"new")
+    nodes.tick(2)
+    active = machine_of(nodes[2]).table.records.active
+    active[DEFAULT_PREFIX + DAMAGED] = active[DEFAULT_PREFIX + DAMAGED].replace(b"new", b"now")
+    assert isinstance(read(nodes, nodes[2]), Unavailable)
+    assert (b"new", [0, 1, 0]) == (read(nodes, nodes[2]), count(nodes, "state_lost"))
+
+
+@pytest.mark.slow
+def test_replica_gets_a_snapshot_until_the_upgrade_is_finished() -> None:
+    """Its peers may not understand the request for a record."""
+    nodes = filled(feature_level=BASE)
+    damage_record(nodes[2], DAMAGED)
+    assert value_of(DAMAGED) == read(nodes, nodes[2])
+    wait_for_repair(nodes)
+    assert [0, 1, 0] == count(nodes, "snapshot_installed")
+    assert FETCH_RECORDS.number not in [call.kind for call in nodes.calls]

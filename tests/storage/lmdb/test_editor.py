@@ -1,0 +1,240 @@
+"""Damaged records, pages and nodes of a real LMDB file are repaired in place, or the repair is refused."""
+
+import os
+import random
+from collections.abc import Iterator
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from raftcache.errors import Corruption, RecordDamaged
+from raftcache.statemachine.model.layout import DEFAULT_PREFIX, KEYS_END, TABLE_DATA, TABLE_TREE, table_end
+from raftcache.statemachine.verification import require_intact
+from raftcache.storage.lmdb.chunks import CHUNK_PREFIX
+from raftcache.storage.lmdb.editor import LmdbEditor
+from raftcache.storage.lmdb.pages import CommitReader, read_node
+from raftcache.storage.lmdb.records import LmdbConfig
+from raftcache.storage.state import commit_stream
+from raftcache.storage.state.record_repair import Copies, find_copies, plan_repair
+from tests.framework.storage.state_driver import LMDB, Home, Replica
+
+PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
+
+
+class DamagedCopy:
+    """The checkpoint of an open replica, and a copy of its file from which a peer serves records."""
+
+    def __init__(self, home: Home, values: dict[bytes, bytes], lmdb: LmdbConfig = LMDB) -> None:
+        self.replica = replica = Replica(home, lmdb=lmdb).bootstrap()
+        replica.put_many(values)
+        replica.convert()
+        replica.checkpoint()
+        self.path, self.root = Path(replica.store.data_path), replica.store._retained.root
+        self.original = self.path.read_bytes()
+        self.peer = Path(home.root) / "peer.mdb"
+        self.peer.write_bytes(self.original)
+        self.fetched: Copies = {}
+
+    def overwrite(self, offset: int, data: bytes) -> None:
+        with self.path.open("r+b") as file:
+            os.pwrite(file.fileno(), data, offset)
+
+    def flip(self, offset: int, bit: int = 0) -> None:
+        self.overwrite(offset, bytes([self.original[offset] ^ 1 << bit]))
+
+    def find(self, data: bytes) -> int:
+        """Returns the offset of `data` in a record of the checkpoint. Free space may have old copies."""
+        for offset, page, offsets, _ in self.leaves(b"", b"\xff\xff"):
+            if (at := page.find(data, min(offsets))) >= 0:
+                return offset + at
+        return self.original.index(data)
+
+    def leaves(self, lo: bytes = TABLE_DATA, hi: bytes = KEYS_END) -> list[tuple[int, bytes, list[int], list[bytes]]]:
+        """Returns the offset, the bytes, the nodes' offsets and the keys of each page that has only keys in this range."""
+        with closing(CommitReader(str(self.peer), self.root)) as reader:
+            pages = [
+                each
+                for each in reader.leaf_pages(lo, hi)
+                if max(each[1], TABLE_DATA) >= lo and (each[2] or b"\xff") <= hi
+            ]
+            return [(each[0] * PAGE_BYTES, *reader.read_leaf(*each)) for each in pages]
+
+    def damage(self) -> Corruption | None:
+        try:
+            with closing(CommitReader(str(self.path), self.root)) as reader:
+                require_intact(reader)
+        except Corruption as damage:
+            return damage
+        return None
+
+    def repair(self) -> bool:
+        """Repairs all damage that a verification finds, and returns whether the file is intact then."""
+        for _ in range(20):
+            if not isinstance(damage := self.damage(), RecordDamaged):
+                return damage is None
+            try:
+                with closing(LmdbEditor(str(self.path), self.root)) as editor:
+                    plan = plan_repair(editor, damage.record_key, self.fetched)
+            except Corruption:
+                return False
+            for offset, data in plan.writes:
+                self.overwrite(offset, data)
+            if plan.missing is not None:
+                with closing(LmdbEditor(str(self.peer), self.root)) as peer:
+                    find_copies(peer, plan.missing, copies := {})
+                self.fetched |= copies
+        raise AssertionError(f"the repair of {damage.message} does not end")
+
+
+@pytest.fixture
+def home(tmp_path: Path) -> Iterator[Home]:
+    with closing(Home.lmdb(tmp_path)) as home:
+        yield home
+
+
+def small_values() -> dict[bytes, bytes]:
+    return {b"key %04d" % number: b"value %04d " % number * (1 + number % 7) for number in range(0, 1_600, 2)}
+
+
+def mixed_values(draw: random.Random) -> dict[bytes, bytes]:
+    sizes = [0, 20, 200, 1_900, 2_100, 4_000, 30_000]
+    return {b"key %04d" % number: draw.randbytes(draw.choice(sizes)) for number in range(0, 400, 2)}
+
+
+def test_flipped_bit_in_a_value_is_undone_and_nothing_else_changes(home: Home) -> None:
+    """Only that record is fetched, and the open database reads it at once."""
+    copy = DamagedCopy(home, small_values())
+    copy.flip(copy.find(b"value 0700"))
+    with pytest.raises(RecordDamaged):
+        copy.replica.get(b"key 0700")
+    assert copy.repair()
+    assert (copy.original, [DEFAULT_PREFIX + b"key 0700"]) == (copy.path.read_bytes(), list(copy.fetched))
+    assert b"value 0700 " == copy.replica.get(b"key 0700")
+
+
+@pytest.mark.parametrize("position", [0, 3, -1])
+@pytest.mark.parametrize("content", ["zeros", "noise", "another page"])
+def test_page_of_small_records_is_rebuilt(home: Home, position: int, content: str) -> None:
+    """LMDB can then read and change it."""
+    values = small_values()
+    copy = DamagedCopy(home, values)
+    leaves = copy.leaves()
+    wrong = {"zeros": bytes(PAGE_BYTES), "noise": os.urandom(PAGE_BYTES), "another page": leaves[5][1]}[content]
+    copy.overwrite(leaves[position][0], wrong)
+    assert copy.repair()
+    assert leaves[position][3] == sorted(copy.fetched)
+    assert values == {key: copy.replica.get(key) for key in values}
+    copy.replica.delete_many(list(values)[::3])
+    copy.replica.put_many({key + b"+": b"new" for key in values})
+    copy.replica.checkpoint()
+    assert copy.replica.verify_checkpoint() is None
+
+
+def test_older_version_of_a_page_is_brought_up_to_date(home: Home) -> None:
+    """The disk has lost a write that added, removed and changed keys."""
+    copy = DamagedCopy(home, small_values())
+    old = next(page for _, page, _, keys in copy.leaves() if DEFAULT_PREFIX + b"key 0700" in keys)
+    copy.replica.delete_many([b"key 0700"])
+    copy.replica.put_many({b"key 0701": b"added", b"key 0702": b"changed"})
+    copy.replica.checkpoint()
+    copy.root = copy.replica.store._retained.root
+    copy.peer.write_bytes(copy.path.read_bytes())
+    offset, page, _, _ = next(each for each in copy.leaves() if DEFAULT_PREFIX + b"key 0701" in each[3])
+    copy.overwrite(offset, page[:8] + old[8:])
+    assert copy.repair()
+    assert [None, b"added", b"changed"] == [copy.replica.get(b"key 070%d" % number) for number in range(3)]
+
+
+def test_flipped_bit_in_any_node_of_the_merkle_tree_is_undone_without_a_peer(home: Home) -> None:
+    """That includes the root, and a node's own checksum."""
+    copy = DamagedCopy(home, small_values())
+    with closing(CommitReader(str(copy.path), copy.root)) as reader:
+        nodes = [record for _, record in reader.scan(TABLE_TREE, table_end(TABLE_TREE))]
+    for node, at in [(nodes[0], 9), (nodes[1], 0), (nodes[2], 100), (nodes[-1], len(nodes[-1]) - 1)]:
+        copy.flip(copy.find(node) + at, 5)
+        assert copy.damage() is not None
+        assert (True, {}, copy.original) == (copy.repair(), copy.fetched, copy.path.read_bytes())
+
+
+@pytest.mark.parametrize("is_chunked", [False, True])
+def test_large_value_is_repaired_in_its_own_pages(home: Home, is_chunked: bool) -> None:
+    """A zeroed page in its middle is repaired too, unless that held the header of a chunk."""
+    value = random.Random(1).randbytes(100_000)
+    lmdb = replace(LMDB, search_pages_max=0) if is_chunked else LMDB
+    copy = DamagedCopy(home, {b"a": b"small", b"large": value, b"z": b"small"}, lmdb)
+    assert is_chunked == (CHUNK_PREFIX + b"\0\x0a" + DEFAULT_PREFIX + b"large" in copy.original)
+    at = copy.find(value[50_000:50_020])
+    copy.flip(at)
+    if not is_chunked:
+        copy.overwrite(at // PAGE_BYTES * PAGE_BYTES + PAGE_BYTES, bytes(PAGE_BYTES))
+    assert (True, copy.original) == (copy.repair(), copy.path.read_bytes())
+
+
+def test_pointer_to_the_pages_of_another_value_is_not_followed(home: Home) -> None:
+    """Even if both values are equal, the repair is refused and the other one stays as it is."""
+    copy = DamagedCopy(home, small_values() | {b"key 0701": bytes(5_000), b"key 0703": bytes(5_000)})
+    pointers = [
+        offset + at + 8 + len(key)
+        for offset, page, offsets, keys in copy.leaves()
+        for at, key in zip(offsets, keys, strict=True)
+        if read_node(page, at)[1]
+    ]
+    copy.overwrite(pointers[0], copy.original[pointers[1] : pointers[1] + 8])
+    before = copy.path.read_bytes()
+    with closing(LmdbEditor(str(copy.path), copy.root)) as editor, closing(LmdbEditor(str(copy.peer), None)) as peer:
+        key = DEFAULT_PREFIX + b"key 0701"
+        with pytest.raises(Corruption, match="may belong to another record"):
+            plan_repair(editor, key, {key: peer.records.get(key)})
+    assert (False, before) == (copy.repair(), copy.path.read_bytes())
+
+
+@pytest.mark.parametrize(
+    "trials", [pytest.param(40, marks=pytest.mark.slow), pytest.param(2_000, marks=pytest.mark.long)]
+)
+@pytest.mark.parametrize("is_mixed", [False, True], ids=["small", "mixed"])
+def test_any_flipped_bit_among_the_records_is_repaired_or_refused(home: Home, is_mixed: bool, trials: int) -> None:
+    """Pages with only small records are always repaired. A repair never changes another page."""
+    seed = random.randrange(1 << 32)
+    print(f"seed {seed}")
+    draw = random.Random(seed)
+    copy = DamagedCopy(home, mixed_values(draw) if is_mixed else small_values())
+    leaves, refused = copy.leaves(), 0
+    for _ in range(trials):
+        offset, _, offsets, _ = draw.choice(leaves)
+        copy.flip(
+            offset + draw.choice([draw.randrange(40), draw.randrange(min(offsets), PAGE_BYTES)]), draw.randrange(8)
+        )
+        refused += not copy.repair()
+        content = copy.path.read_bytes()
+        end = offset + PAGE_BYTES
+        assert (copy.original[:offset], copy.original[end:]) == (content[:offset], content[end:])
+        copy.overwrite(offset, copy.original[offset:end])
+    assert refused < trials if is_mixed else refused == 0
+
+
+@pytest.mark.slow
+def test_snapshot_continues_after_a_repair_and_arrives_intact(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The damaged page may have been sent before its record was verified, so the stream goes back a little."""
+    monkeypatch.setattr(commit_stream, "UNVERIFIED_BYTES_MAX", 2 << 20)
+    draw = random.Random(1)
+    values = {b"key %04d" % number: draw.randbytes(10_000) for number in range(1_000)}
+    copy = DamagedCopy(home, values)
+    expected = copy.replica.snapshot().data
+    copy.flip(copy.find(values[b"key 0900"]))
+    with closing(copy.replica.store.open_snapshot()) as reader:
+        header, received = reader.chunk(), bytearray()
+        with pytest.raises(RecordDamaged):
+            while True:
+                received += reader.chunk()
+        assert DEFAULT_PREFIX + b"key 0900" == reader.damaged_key
+        assert copy.repair()
+        reader.on_repaired()
+        assert reader.seek(len(received))
+        while reader.is_skipping:
+            reader.skip_some()
+        assert reader.size < len(expected) // 2
+        del received[reader.offset :]
+        assert header == reader.chunk()
+        assert expected == header + received + b"".join(iter(reader.chunk, b""))
