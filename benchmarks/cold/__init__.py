@@ -3,6 +3,7 @@
 - `comparison`: the program behind `make bench-cold`, which measures raftcache beside Kvrocks on slow disks.
 - `recovery`: the program behind `make bench-recovery`, which takes a large database through failures and a backup.
 - `many_keys`: the program behind `make bench-many-keys`, which measures restarts, memory and speed with ten million small keys.
+- `restore_cost`: a program that measures the CPU time of a backup, and of both kinds of restore.
 - `program`: the options, the results file and the exit status of these programs.
 - `servers`: raftcache and Kvrocks with limited memory.
 - `phases`: records elections, probes, errors, memory and disk space for each phase of a run.
