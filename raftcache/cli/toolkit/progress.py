@@ -2,30 +2,64 @@
 
 import sys
 import threading
+from collections import deque
 from collections.abc import Callable, Iterable
 from concurrent.futures import CancelledError, ThreadPoolExecutor, as_completed
 
 import click
 
-from raftcache.clock import NS_PER_SECOND, SystemClock
+from raftcache.cli.toolkit.output import format_age
+from raftcache.clock import NS_PER_MS, NS_PER_SECOND, SystemClock
 
 BURST_NS = NS_PER_SECOND // 4
 """The burst size of the rate limit. After a pause, a transfer may send this much time's worth of bytes at once."""
-REPORT_NS = 30 * NS_PER_SECOND
+REPORT_NS = 10 * NS_PER_SECOND
 """The time between two lines of progress where there is no terminal."""
+RATE_WINDOW_SECONDS = 20
+"""The time left follows from the rate during so many seconds. So the estimate soon forgets a pause, or the quick start of
+a resumed transfer.
+"""
+
+
+class RemainingTime:
+    """Estimates when a transfer will end."""
+
+    def __init__(self, now_ns: int) -> None:
+        self._samples = deque([(now_ns, 0)], maxlen=RATE_WINDOW_SECONDS + 1)
+        """The time and the number of transferred records, at intervals of a second or more."""
+
+    def describe(self, now_ns: int, *, done: int, total: int) -> str:
+        """Notes that `done` records are transferred, and returns a text such as "about 3m left", or "" if it is unknown."""
+        if now_ns - self._samples[-1][0] >= NS_PER_SECOND:
+            self._samples.append((now_ns, done))
+        (first_ns, first), (last_ns, last) = self._samples[0], self._samples[-1]
+        if last <= first or done >= total:
+            return ""
+        left_ms = (total - done) * (last_ns - first_ns) // (last - first) // NS_PER_MS
+        return f"about {format_age(max(1000, left_ms))} left"
 
 
 class TransferProgress:
-    """Runs the tasks of a long transfer in threads, limits their rate, and shows a progress bar on a terminal."""
+    """Runs the tasks of a long transfer in threads, limits their rate, and shows the progress and the time left: as a bar on
+    a terminal, and otherwise as a line now and then.
+    """
 
     def __init__(self, label: str, records: int, *, bytes_per_second: int = 0) -> None:
         """`records` is the estimated total. `bytes_per_second` limits all threads together; 0 means no limit."""
-        self._bar = click.progressbar(length=max(1, records), label=label, file=sys.stderr)
+        self._time_left = ""
+        self._bar = click.progressbar(
+            range(max(1, records)),
+            label=label,
+            file=sys.stderr,
+            show_eta=False,
+            item_show_func=lambda _: self._time_left,
+        )
         self._bytes_per_second = bytes_per_second
         self._clock = SystemClock()
         self._due_ns = self._clock.monotonic_ns()
         """The monotonic time until which the transfer must sleep to stay within the rate limit."""
         self._report_ns = self._due_ns + REPORT_NS
+        self._remaining = RemainingTime(self._due_ns)
         self._lock = threading.Lock()
         self._stopped = threading.Event()
 
@@ -53,11 +87,12 @@ class TransferProgress:
         `CancelledError` once the transfer is stopped.
         """
         with self._lock:
+            now_ns, done = self._clock.monotonic_ns(), self._bar.pos + records
+            self._time_left = self._remaining.describe(now_ns, done=done, total=self._bar.length or 0)
             self._bar.update(records)
-            now_ns = self._clock.monotonic_ns()
             if now_ns >= self._report_ns and not sys.stderr.isatty():
                 self._report_ns = now_ns + REPORT_NS
-                click.echo(f"{self._bar.label}: {self._bar.pct:.0%}", err=True)
+                click.echo(f"{self._bar.label}: {self._bar.pct:.0%}, {self._time_left}".removesuffix(", "), err=True)
             if self._bytes_per_second:
                 self._due_ns = max(self._due_ns, now_ns - BURST_NS) + size * NS_PER_SECOND // self._bytes_per_second
             seconds = max(0, self._due_ns - now_ns) / NS_PER_SECOND

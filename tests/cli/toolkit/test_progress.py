@@ -2,6 +2,7 @@
 
 import io
 import sys
+from itertools import count
 from types import SimpleNamespace
 
 import pytest
@@ -28,6 +29,18 @@ def test_a_terminal_gets_a_bar(monkeypatch: pytest.MonkeyPatch) -> None:
     progress = TransferProgress("saving", 4)
     progress.run([lambda: progress.advance(records=1)], threads=1)
     assert "25%" in terminal.getvalue()
+
+
+def test_a_log_gets_the_progress_and_the_time_left(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Half of the records are skipped in the first second, as in a resumed restore. The estimate soon ignores that."""
+    clock = SimpleNamespace(monotonic_ns=count(step=10**9).__next__)
+    monkeypatch.setattr("raftcache.cli.toolkit.progress.SystemClock", lambda: clock)
+    progress = TransferProgress("restoring", 1000)
+    for records in [500, *[1] * 29]:
+        progress.advance(records=records)
+    assert "restoring: 53%, about 7m left" == capsys.readouterr().err.splitlines()[-1]
 
 
 def test_the_first_error_stops_the_other_threads() -> None:
