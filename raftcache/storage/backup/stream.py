@@ -140,14 +140,8 @@ class BackupBlock:
 
     def columns(self) -> Columns:
         """Decompresses a block of records, and returns its keys and its records as two lists. Raises: `Corruption`."""
-        plain = self._plain()
-        try:
-            key_ends = list(accumulate(struct.unpack_from(f">{self.records}H", plain), initial=2 * self.records))
-            at = key_ends[-1]
-            ends = accumulate(struct.unpack_from(f">{self.records}I", plain, at), initial=at + 4 * self.records)
-        except struct.error as error:
-            raise Corruption(f"a block is too short for its {self.records} records") from error
-        return [plain[lo:hi] for lo, hi in pairwise(key_ends)], [plain[lo:hi] for lo, hi in pairwise(ends)]
+        plain, key_bounds, bounds = self._layout()
+        return [plain[lo:hi] for lo, hi in pairwise(key_bounds)], [plain[lo:hi] for lo, hi in pairwise(bounds)]
 
     def has_large_bitmap(self, head: BackupShardHeader) -> bool:
         """Returns whether the block holds a bitmap that is longer than any value may be. The keys of flushed and dropped
@@ -155,12 +149,25 @@ class BackupBlock:
         """
         if not self.records:
             return False
+        plain, key_bounds, bounds = self._layout()
         listed = {each.number for each in head.namespaces}
-        return any(
-            namespace_of(key) in listed and string_bytes(decode_record(key, record)) > VALUE_BYTES_CEILING
-            for key, record in zip(*self.columns(), strict=True)
-            if record[_FLAGS_AT] & COLLECTION
-        )
+        # Only collections are copied out of the block, because this runs for every block that is saved.
+        for at in [at for at, lo in enumerate(bounds[:-1]) if plain[lo + _FLAGS_AT] & COLLECTION]:
+            key, record = plain[key_bounds[at] : key_bounds[at + 1]], plain[bounds[at] : bounds[at + 1]]
+            if namespace_of(key) in listed and string_bytes(decode_record(key, record)) > VALUE_BYTES_CEILING:
+                return True
+        return False
+
+    def _layout(self) -> tuple[bytes, list[int], list[int]]:
+        """Returns a block of records decompressed, and the offsets between its keys and between its records."""
+        plain = self._plain()
+        try:
+            key_bounds = list(accumulate(struct.unpack_from(f">{self.records}H", plain), initial=2 * self.records))
+            at = key_bounds[-1]
+            bounds = list(accumulate(struct.unpack_from(f">{self.records}I", plain, at), initial=at + 4 * self.records))
+        except struct.error as error:
+            raise Corruption(f"a block is too short for its {self.records} records") from error
+        return plain, key_bounds, bounds
 
     def _plain(self) -> bytes:
         """Returns the block's decompressed content. Raises: `Corruption` if it cannot be decompressed."""
