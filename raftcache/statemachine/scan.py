@@ -36,6 +36,8 @@ Without this limit, one page might have to skip a million expired keys that awai
 """
 ASSEMBLED_BYTES_MAX = 4 << 20
 """The longest bitmap that a read returns as a plain value. It reads some 260 pages for that in one step."""
+ASSEMBLED_PAGES_MAX = 8192
+"""More pages than a bitmap of that length has, even with the smallest pages."""
 SKIPPED_BYTES_MAX = 8 << 20
 """The most bytes that one page verifies without returning them, as for expired keys or `keys_only`."""
 
@@ -99,24 +101,29 @@ def string_bytes(entry: KeyEntry) -> int:
 
 
 def make_plain(keys: KeyTable, entry: KeyEntry, namespace: int, *, with_value: bool) -> None:
-    """Turns a bitmap's `entry` into a plain value unless it is too long or lacks a page. It raises as `scan` does."""
+    """Turns a bitmap's `entry` into a plain value unless it is too long or its pages are unusable. It raises as
+    `scan` does.
+    """
     if with_value and string_bytes(entry) > ASSEMBLED_BYTES_MAX:
         return
     if with_value:
         prefix = page_prefix(slot_in(namespace, entry.key), id_of_root(entry.root))
         if keys.records.is_cold():
-            numbers = range(1, last_page_number_of(entry.root) + 1)
+            numbers = range(1, min(last_page_number_of(entry.root), ASSEMBLED_PAGES_MAX) + 1)
             keys.records.require(record_keys_of([page_record_key(prefix, number) for number in numbers], PAGES))
+
+        work_bytes_max = keys.work_bytes + 2 * (ASSEMBLED_BYTES_MAX + ASSEMBLED_PAGES_MAX * RECORD_WORK_BYTES)
 
         def read_page(number: int) -> bytes:
             page = keys.stored(page_record_key(prefix, number), PAGES)
-            if page is None:
-                raise InvalidRequest("a page of the bitmap was lost when its shard was recovered")
+            if page is None or keys.work_bytes > work_bytes_max:
+                raise InvalidRequest("a page of the bitmap is missing, or its pages are larger than its length allows")
             return page.value
 
         try:
             entry.value = value_of_root(entry.root, read_page)
-        except InvalidRequest:
+        except (InvalidRequest, AssertionError, AttributeError, IndexError, TypeError):
+            # The pages are missing or do not fit together, as in a forged backup. That must not stop the replica.
             return
         keys.work_bytes += len(entry.value)
     entry.value_type, entry.root = ValueType.STRING, b""
