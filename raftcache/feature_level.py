@@ -54,6 +54,9 @@ KEY_ORDER_SCAN: Final = 2
 RESUMED_SNAPSHOTS: Final = 2
 """A snapshot whose transfer was interrupted continues where its receiver has got to (`RECEIVED_BYTES`)."""
 
+RECORD_LOADS: Final = 2
+"""A restore or a conversion copies stored records into a namespace (`LoadRecords`)."""
+
 NEWEST: int = 2
 """The highest level that this release supports. It is not `Final`, so that compiled tests can make up another."""
 FIRST_RELEASES: Final = {1: "0.5.0", 2: "0.6.0"}

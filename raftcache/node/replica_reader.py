@@ -236,11 +236,12 @@ class ReplicaReader:
 
     def hashes_due(self, due_ms: int, most: int) -> list[tuple[int, bytes]]:
         """Returns the namespace and key of up to `most` hashes with a field that expires by the shard time `due_ms`.
-        The namespaces get equal shares, in random order.
+        The namespaces get equal shares, in random order. One that is being loaded is left out, because its hashes may
+        still lack pages.
         """
         machine = self._machine
-        namespaces = machine.expiries.namespaces_with_fields_due(due_ms)
-        due = [each for each in namespaces if not machine.namespaces.is_dropped(each)]
+        namespaces, table = machine.expiries.namespaces_with_fields_due(due_ms), machine.namespaces
+        due = [each for each in namespaces if not (table.is_dropped(each) or table.is_loading(each))]
         self.random.shuffle(due)
         found: list[tuple[int, bytes]] = []
         for namespace in due[:most]:

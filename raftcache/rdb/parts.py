@@ -1,5 +1,5 @@
 """The parts in which collections (Redis' hashes, sets, lists, sorted sets and streams) are copied, so that one of any
-size needs little memory. Payloads, files, backups and servers are all read into parts, and written from them.
+size needs little memory. Payloads, files and servers are all read into parts, and written from them.
 """
 
 from collections.abc import Callable, Iterable, Iterator

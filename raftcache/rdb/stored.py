@@ -12,11 +12,9 @@ from raftcache.rdb.parts import (
     GroupState,
     PendingState,
     StreamMetadata,
-    bitmap_parts,
     into_parts,
 )
 from raftcache.rdb.streams import GROUP_RECORD_BYTES, pack_id
-from raftcache.statemachine.collections.bitmap import Bitmap
 from raftcache.statemachine.collections.collection import Collection
 from raftcache.statemachine.collections.consumer_groups import PendingEntry, add_group, groups_of
 from raftcache.statemachine.collections.element_list import ElementList
@@ -35,12 +33,9 @@ _FIELDS_AT_ONCE = 256
 def parts_of(
     key: bytes, collection: Collection, day_offset_ms: int | None, charge: Charge = lambda size: None
 ) -> Iterator[CollectionPart]:
-    """Yields `collection` in parts. It charges the consumer groups of a stream, which are all in its last part.
+    """Yields `collection`, which is no bitmap, in parts. It charges the consumer groups of a stream, which are all in its last part.
     `day_offset_ms` is as for `Hash.ttl`.
     """
-    if collection.value_type is ValueType.BITMAP:
-        bitmap = Bitmap(collection)
-        return bitmap_parts(key, bitmap.length, bitmap.stored_chunks())
     read_state = partial(_state_of, collection, charge) if collection.value_type is ValueType.STREAM else None
     elements = elements_of(collection, 0, collection.length(), day_offset_ms=day_offset_ms)
     return into_parts(key, collection.value_type.name.lower(), elements, read_state)

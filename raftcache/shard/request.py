@@ -21,6 +21,7 @@ from raftcache.statemachine.operations import (
     DeleteMany,
     GetResult,
     KeyOperation,
+    LoadRecords,
     Operation,
     OptimisticCommit,
     PutMany,
@@ -163,8 +164,8 @@ class Request:
 
 
 def written_namespace(operation: Operation) -> int:
-    """Returns the namespace in which a client's write changes keys, or `NO_NAMESPACE` for any other operation."""
-    if isinstance(operation, (KeyOperation, PutMany, OptimisticCommit, Transaction, DeleteMany)):
+    """Returns the namespace in which a client's write or a load changes keys, or `NO_NAMESPACE` for any other operation."""
+    if isinstance(operation, (KeyOperation, PutMany, OptimisticCommit, Transaction, DeleteMany, LoadRecords)):
         return operation.namespace
     return NO_NAMESPACE
 

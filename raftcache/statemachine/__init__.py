@@ -10,6 +10,7 @@ same state. A *record* is one stored key-value pair with a checksum. A log entry
 - `write_back`: writes the changes from memory to the store.
 - `expiry_maintenance`: fills, trims and rebuilds the expiry index, a few records at a time.
 - `codec`: the binary format of log entries and of forwarded operations.
+- `loading`: turns the records of a backup into the commands that load them.
 - `retries`: tells a true retry from another write under the same session stamp.
 - `scan`: reads one page of a range scan.
 - `scrub`: checks the records of a running replica, a few at a time.

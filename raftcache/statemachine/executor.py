@@ -37,6 +37,7 @@ from raftcache.statemachine.operations import (
     KeyOperation,
     KeyspaceRead,
     LeaseOperation,
+    LoadRecords,
     MaintenanceOperation,
     OpenSession,
     Operation,
@@ -107,7 +108,7 @@ class OperationExecutor:
         except (InvalidRequest, LeaseExpired, Fenced) as refusal:
             return Failure(refusal.reason, refusal.message)
         match operation:
-            case DeleteMany() | Restore():
+            case DeleteMany() | LoadRecords() | Restore():
                 return keys.namespaces.refusal(operation.namespace, namespaces_epoch) or operation.execute(keys)
             case CommitPart():
                 return operation.execute(keys)

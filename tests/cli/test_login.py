@@ -170,8 +170,10 @@ def test_deleting_all_keys_needs_its_right_and_leaves_a_lasting_event(node: Node
     assert {"namespace_dropped", "namespace=shop", "user=root"} <= set(dropped.split())
 
 
-def test_the_administrator_of_a_namespace_restores_and_converts_it(node: Node, run: Run, tmp_path: Path) -> None:
-    """That holds for the longest name too. The drops of what is left offer no time to restore from."""
+def test_a_restore_and_a_conversion_need_the_role_admin(node: Node, run: Run, tmp_path: Path) -> None:
+    """The administrator of the namespace is refused, but can use what they leave, even with the longest name. The drops
+    of what is left offer no time to restore from.
+    """
     root = {"RAFTCACHE_ENDPOINTS": node.address, "RAFTCACHE_USER": "root", "RAFTCACHE_PASSWORD": "root's password"}
     name = "n" * 64
     for environ, line in [
@@ -180,13 +182,16 @@ def test_the_administrator_of_a_namespace_restores_and_converts_it(node: Node, r
         (ADA, f"put k v --namespace {name}"),
         (root, f"backup save {tmp_path}/backups"),
         (ADA, f"del k --namespace {name}"),
-        (ADA, f"backup restore {tmp_path}/backups --namespace {name} --yes"),
-        (ADA, f"namespace convert {name} --pinned"),
+        (root, f"backup restore {tmp_path}/backups --namespace {name} --yes"),
+        (root, f"namespace convert {name} --pinned"),
         (ADA, f"get k --namespace {name}.old"),
         (ADA, f"namespace drop {name}.old --yes"),
     ]:
         result = run(*line.split(), env=root | environ)
         assert 0 == result.exit_code, result.output
+    for line in (f"backup restore {tmp_path}/backups --namespace {name} --yes", f"namespace convert {name} --sharded"):
+        refused = run(*line.split(), env=root | ADA)
+        assert (ExitCode.PERMISSION, True) == (refused.exit_code, "needs the role admin" in refused.stderr)
     shown = run("events", "--event", "namespace_dropped", "--search", name, env=root).stdout
     assert [False, False] == ["restore_before" in line for line in shown.splitlines()]
     assert "reserved" in run("namespace", "create", "mine.old", env=root).stderr

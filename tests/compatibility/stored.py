@@ -128,6 +128,8 @@ def record(release: Path, scratch: Path) -> None:
     with one_node(scratch / "source") as source:
         source.start()
         run(source.nodes[0], "put restored v")
+        with sample_data.redis_at(source.nodes[0], 5) as redis:
+            redis.rpush("restored", *range(1000))
         run(source.nodes[0], f"backup save {scratch}/backups")
     with one_node(scratch) as cluster:
         cluster.start()

@@ -62,6 +62,19 @@ def test_backup_of_a_release_is_restored(release: Path, name: str, tmp_path: Pat
         assert [] == breaks(load(release, "contents"), stored.contents(cluster.nodes[0]))
 
 
+@each_release
+def test_namespaces_of_a_backup_of_a_release_are_restored(release: Path, tmp_path: Path) -> None:
+    """The database is flushed in between, so its collections come from the second restore."""
+    with stored.one_node(tmp_path) as cluster:
+        cluster.start()
+        (node,) = cluster.nodes
+        sample_data.run(node, f"backup restore {release} backup --no-key")
+        with sample_data.redis_at(node) as redis:
+            redis.flushdb()
+        sample_data.run(node, f"backup restore {release} backup --no-key --namespace * --yes")
+        assert [] == breaks(load(release, "contents"), stored.contents(node))
+
+
 def test_newest_data_directory_has_every_kind_of_operation_and_record(tmp_path: Path) -> None:
     """A new one must be caused in `stored.record`, and then recorded with `make baselines`."""
     data = stored.unpack(RELEASES[-1], tmp_path)

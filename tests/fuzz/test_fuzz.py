@@ -64,8 +64,8 @@ def test_no_decoder_bypasses_the_formats() -> None:
     """A decoder of msgspec that is no `Format` would not be fuzzed."""
     decoder = re.compile(r"(msgpack|json)\.(Decoder|decode)\b|from msgspec\.(msgpack|json) ")
     found = {path.name for path in (ROOT / "raftcache").rglob("*.py") if decoder.search(path.read_text())}
-    # The pages of collections are untyped arrays, which backups hold.
-    assert {"formats.py", "nodes.py"} == found
+    # The pages of collections are untyped arrays, which backups hold. `test_no_changed_byte_stops_a_replica` damages them.
+    assert {"formats.py", "nodes.py", "validation.py"} == found
 
 
 # --- Canaries ---------------------------------------------------------------------------------------------------------

@@ -1896,7 +1896,7 @@ def split_shard_not_saved(patch: Patches) -> None:
             del cluster.shards[:]
         return cluster
 
-    original = patch.set(save, "_cluster_after_splits", cluster_after_splits)
+    original = patch.set(save, "cluster_after_splits", cluster_after_splits)
     patch.set(BackupManifest, "check_slots", lambda self, *, path: None)
 
 

@@ -73,6 +73,7 @@ def test_every_operation_is_listed() -> None:
             operations.MaintenanceOperation,
             KeyspaceRead,
             operations.LeaseOperation,
+            operations.LoadRecords,
             operations.SplitOperation,
         }
         == set(OPERATION_BY_TAG.values())

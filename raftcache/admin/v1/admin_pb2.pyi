@@ -2968,6 +2968,89 @@ class RestoreKeysResponse(_message.Message):
 Global___RestoreKeysResponse: _TypeAlias = RestoreKeysResponse  # noqa: Y015
 
 @_typing.final
+class LoadRecordsRequest(_message.Message):
+    """Writes up to 2,000 records of any shards. Records that are loaded already or have expired are left out, so the call may be
+    repeated. The keys of collections must be loaded before their pages. A request without keys only checks that loads are allowed.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+    _response_type: LoadRecordsResponse
+
+    BACKUP_FIELD_NUMBER: _builtins.int
+    WHOLE_CLUSTER_FIELD_NUMBER: _builtins.int
+    NAMESPACE_NUMBER_FIELD_NUMBER: _builtins.int
+    KEYS_FIELD_NUMBER: _builtins.int
+    RECORDS_FIELD_NUMBER: _builtins.int
+    OWNERS_FIELD_NUMBER: _builtins.int
+    DAY_OFFSET_MS_FIELD_NUMBER: _builtins.int
+    PROBE_FIELD_NUMBER: _builtins.int
+    backup: _builtins.int
+    """The backup's number."""
+    whole_cluster: _builtins.bool
+    """Whether the records belong to the restore that `BeginRestore` has begun. Otherwise the namespace must still have the name with
+    which it was created, ending in `.restoring-ID` or `.converting-ID`, and have no eviction policy.
+    """
+    namespace_number: _builtins.int
+    """The number of the namespace that gets the records, or 5 for the fencing tokens of a whole cluster."""
+    day_offset_ms: _builtins.int
+    """The wall-clock time minus the time of the saved shard, in milliseconds."""
+    probe: _builtins.bool
+    """Whether to write nothing, and only report whether the first key is loaded. `records` may then be empty."""
+    @_builtins.property
+    def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """The keys as the backup holds them, without their first five bytes."""
+
+    @_builtins.property
+    def records(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """The record of each key, as the backup holds it. No record may have a lease."""
+
+    @_builtins.property
+    def owners(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """If the records are pages of collections: for each page, the key that holds its collection, in the form of `keys`."""
+
+    def __init__(
+        self,
+        *,
+        backup: _builtins.int = ...,
+        whole_cluster: _builtins.bool = ...,
+        namespace_number: _builtins.int = ...,
+        keys: _abc.Iterable[_builtins.bytes] | None = ...,
+        records: _abc.Iterable[_builtins.bytes] | None = ...,
+        owners: _abc.Iterable[_builtins.bytes] | None = ...,
+        day_offset_ms: _builtins.int = ...,
+        probe: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "day_offset_ms", b"day_offset_ms", "keys", b"keys", "namespace_number", b"namespace_number", "owners", b"owners", "probe", b"probe", "records", b"records", "whole_cluster", b"whole_cluster"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LoadRecordsRequest: _TypeAlias = LoadRecordsRequest  # noqa: Y015
+
+@_typing.final
+class LoadRecordsResponse(_message.Message):
+    """The response to LoadRecords."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LOADED_FIELD_NUMBER: _builtins.int
+    loaded: _builtins.bool
+    """For a probe, whether the key is loaded."""
+    def __init__(
+        self,
+        *,
+        loaded: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["loaded", b"loaded"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LoadRecordsResponse: _TypeAlias = LoadRecordsResponse  # noqa: Y015
+
+@_typing.final
 class FinishRestoreRequest(_message.Message):
     """Says that all keys are written."""
 

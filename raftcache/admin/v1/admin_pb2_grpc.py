@@ -195,6 +195,11 @@ class AdminServiceStub(object):
                 request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.RestoreKeysRequest.SerializeToString,
                 response_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.RestoreKeysResponse.FromString,
                 _registered_method=True)
+        self.LoadRecords = channel.unary_unary(
+                '/raftcache.admin.v1.AdminService/LoadRecords',
+                request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.LoadRecordsRequest.SerializeToString,
+                response_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.LoadRecordsResponse.FromString,
+                _registered_method=True)
         self.FinishRestore = channel.unary_unary(
                 '/raftcache.admin.v1.AdminService/FinishRestore',
                 request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.FinishRestoreRequest.SerializeToString,
@@ -424,7 +429,14 @@ class AdminServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def RestoreKeys(self, request, context):
-        """Writes a batch of the backup's keys.
+        """Writes a batch of the backup's keys, for the `raftcache` command of release 0.5. Later releases call `LoadRecords`.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def LoadRecords(self, request, context):
+        """Copies stored records of a backup into a temporary namespace, or into a cluster that is being restored. Needs feature level 2.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -599,6 +611,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.RestoreKeys,
                     request_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.RestoreKeysRequest.FromString,
                     response_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.RestoreKeysResponse.SerializeToString,
+            ),
+            'LoadRecords': grpc.unary_unary_rpc_method_handler(
+                    servicer.LoadRecords,
+                    request_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.LoadRecordsRequest.FromString,
+                    response_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.LoadRecordsResponse.SerializeToString,
             ),
             'FinishRestore': grpc.unary_unary_rpc_method_handler(
                     servicer.FinishRestore,
@@ -1471,6 +1488,33 @@ class AdminService(object):
             '/raftcache.admin.v1.AdminService/RestoreKeys',
             raftcache_dot_admin_dot_v1_dot_admin__pb2.RestoreKeysRequest.SerializeToString,
             raftcache_dot_admin_dot_v1_dot_admin__pb2.RestoreKeysResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def LoadRecords(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftcache.admin.v1.AdminService/LoadRecords',
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.LoadRecordsRequest.SerializeToString,
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.LoadRecordsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -103,7 +103,9 @@ class AdminServiceStub:
     BeginRestore: _grpc.UnaryUnaryMultiCallable[_admin_pb2.BeginRestoreRequest, _admin_pb2.BeginRestoreResponse]
     """Begins or resumes a restore, adds the backup's users, and closes the cluster to clients. Refused if it holds keys or leases."""
     RestoreKeys: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RestoreKeysRequest, _admin_pb2.RestoreKeysResponse]
-    """Writes a batch of the backup's keys."""
+    """Writes a batch of the backup's keys, for the `raftcache` command of release 0.5. Later releases call `LoadRecords`."""
+    LoadRecords: _grpc.UnaryUnaryMultiCallable[_admin_pb2.LoadRecordsRequest, _admin_pb2.LoadRecordsResponse]
+    """Copies stored records of a backup into a temporary namespace, or into a cluster that is being restored. Needs feature level 2."""
     FinishRestore: _grpc.UnaryUnaryMultiCallable[_admin_pb2.FinishRestoreRequest, _admin_pb2.FinishRestoreResponse]
     """Ends the restore, and opens the cluster to clients."""
 
@@ -175,7 +177,9 @@ class AdminServiceAsyncStub(AdminServiceStub):
     BeginRestore: _aio.UnaryUnaryMultiCallable[_admin_pb2.BeginRestoreRequest, _admin_pb2.BeginRestoreResponse]  # type: ignore[assignment]
     """Begins or resumes a restore, adds the backup's users, and closes the cluster to clients. Refused if it holds keys or leases."""
     RestoreKeys: _aio.UnaryUnaryMultiCallable[_admin_pb2.RestoreKeysRequest, _admin_pb2.RestoreKeysResponse]  # type: ignore[assignment]
-    """Writes a batch of the backup's keys."""
+    """Writes a batch of the backup's keys, for the `raftcache` command of release 0.5. Later releases call `LoadRecords`."""
+    LoadRecords: _aio.UnaryUnaryMultiCallable[_admin_pb2.LoadRecordsRequest, _admin_pb2.LoadRecordsResponse]  # type: ignore[assignment]
+    """Copies stored records of a backup into a temporary namespace, or into a cluster that is being restored. Needs feature level 2."""
     FinishRestore: _aio.UnaryUnaryMultiCallable[_admin_pb2.FinishRestoreRequest, _admin_pb2.FinishRestoreResponse]  # type: ignore[assignment]
     """Ends the restore, and opens the cluster to clients."""
 
@@ -436,7 +440,15 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.RestoreKeysRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.RestoreKeysResponse, _abc.Awaitable[_admin_pb2.RestoreKeysResponse]]:
-        """Writes a batch of the backup's keys."""
+        """Writes a batch of the backup's keys, for the `raftcache` command of release 0.5. Later releases call `LoadRecords`."""
+
+    @_abc_1.abstractmethod
+    def LoadRecords(
+        self,
+        request: _admin_pb2.LoadRecordsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.LoadRecordsResponse, _abc.Awaitable[_admin_pb2.LoadRecordsResponse]]:
+        """Copies stored records of a backup into a temporary namespace, or into a cluster that is being restored. Needs feature level 2."""
 
     @_abc_1.abstractmethod
     def FinishRestore(

@@ -1,4 +1,4 @@
-"""The commands that save, verify and restore backups, and that rescue the data of a lost cluster.
+"""The commands that save, verify and restore backups, that convert namespaces, and that rescue the data of a lost cluster.
 
 - `commands`: `raftcache backup save`, `schedule`, `expect`, `list`, `verify` and `restore`.
 - `keys`: `raftcache backup keygen`, and the options that name a key file.
@@ -9,7 +9,10 @@
 - `selection`: chooses a backup by its name or time.
 - `restore`: verifies a backup and writes its keys into a new cluster.
 - `namespace_restore`: restores namespaces of a backup into a cluster that is in use.
-- `restore_space`: estimates whether restored namespaces fit on the disks.
-- `saved_keys`: reads the keys and collections of one namespace out of a backup.
+- `convert`: `raftcache namespace convert`, which copies a namespace into one of the other kind.
+- `live_copy`: reads the records of one namespace from a running cluster.
+- `loader`: copies saved records into a cluster, for both kinds of restore and for a conversion.
+- `restore_space`: estimates whether those records fit on the disks.
+- `temporary_namespace`: creates and drops the namespace that a conversion or a restore fills.
 - `recover`: `raftcache debug recover`, which builds a backup from the data directories of stopped nodes.
 """

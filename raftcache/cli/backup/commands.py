@@ -375,7 +375,7 @@ def verify(location: str, name: str | None, key_file: "BackupKeyFile | None", ou
 )
 @click.option("--into", metavar="NAME", help="Restore the namespace under this name instead.")
 @click.option("--quick", is_flag=True, help="Verify only the files that those namespaces need, while they are read.")
-@click.option("--force", is_flag=True, help="Restore those namespaces even if the nodes seem to lack disk space.")
+@click.option("--force", is_flag=True, help="Restore even if the nodes seem to lack disk space.")
 @click.option("--without-users", is_flag=True, help="Restore no users, roles or tokens, even with access control on.")
 @click.option(
     "--allow-empty", is_flag=True, help="Restore a whole backup that has no keys, for its users and settings."
@@ -405,12 +405,13 @@ def restore(
     """Restore namespaces in place, or everything into a new cluster.
 
     NAME defaults to the newest complete backup. Leases and their keys, locks, sessions and keys that have expired since are not restored.
+    After an interruption, the same command continues where it has stopped. With access control, it needs the role admin.
 
     With --namespace, it undoes a FLUSHALL or a wrong delete while clients stay connected. Each namespace changes to its saved keys in
     one step. The command asks before it replaces keys, and keeps those under another name.
 
     For a whole backup, create the cluster first, with a shard for each 2 GiB of data. It must hold no keys, which `init --for-restore` ensures. It
-    refuses clients until the restore is complete; after an interruption run the same command again.
+    refuses clients until the restore is complete.
 
     Users, roles and tokens then come back as they were saved, also those that were revoked since. If access control was on, it is on
     before the first key is written. Create the cluster with `init --admin NAME` and restore as that user, who stays as it is.
@@ -429,8 +430,8 @@ def restore(
         raise click.UsageError("give either NAME or --before")
     if patterns and allow_empty:
         raise click.UsageError("--allow-empty is for a whole backup; `raftcache del --all` empties a namespace")
-    if not patterns and (into is not None or quick or force):
-        raise click.UsageError("--into, --quick and --force need --namespace, which says what to restore")
+    if not patterns and (into is not None or quick):
+        raise click.UsageError("--into and --quick need --namespace, which says what to restore")
     with interrupt_on_termination(), _translate_archive_errors():
         cluster = 0
         if patterns:
@@ -441,7 +442,8 @@ def restore(
             cluster, partial(matches, patterns or ["*"]), strict=bool(patterns) and not is_exact
         )
         if not patterns:
-            _restore_cluster(archive, target, output, with_users=not without_users, allow_empty=allow_empty, rate=rate)
+            _require_keys(archive, allow_empty=allow_empty)
+            _restore_cluster(archive, target, output, with_users=not without_users, check_space=not force, rate=rate)
             return
         restorer = NamespaceRestorer(archive, target, yes=yes, bytes_per_second=rate)
         planned = restorer.plan(patterns, into, check_space=not force)
@@ -450,16 +452,21 @@ def restore(
         _print_restored(archive, (restorer.restore(saved, name) for name, saved in planned.items()), output)
 
 
-def _restore_cluster(
-    archive: "BackupArchive", target: Target, output: str, *, with_users: bool, allow_empty: bool, rate: int
-) -> None:
-    from raftcache.cli.backup.restore import restore_backup
-
+def _require_keys(archive: "BackupArchive", *, allow_empty: bool) -> None:
     manifest = archive.manifest()
     if manifest.complete and not manifest.key_count and not allow_empty:
         hint = f"`raftcache backup list {archive.location}` shows the others; --allow-empty restores its users and settings"
         raise CliError(f"{archive.url} has no keys; nothing was changed", code=ExitCode.NOT_FOUND, hint=hint)
-    cluster, begun = restore_backup(archive, target, with_users=with_users, bytes_per_second=rate)
+
+
+def _restore_cluster(
+    archive: "BackupArchive", target: Target, output: str, *, with_users: bool, check_space: bool, rate: int
+) -> None:
+    from raftcache.cli.backup.restore import restore_backup
+
+    cluster, begun = restore_backup(
+        archive, target, with_users=with_users, check_space=check_space, bytes_per_second=rate
+    )
     revision, switch = str(begun.revision), "on" if begun.access_control else "off"
     text = (
         f"restored {archive.url} into cluster {cluster}; revisions continue from {revision}; access control is {switch}"

@@ -1,4 +1,4 @@
-"""Estimates whether the namespaces of a backup fit on the disks of a cluster that is in use.
+"""Estimates whether the namespaces that a restore or a conversion writes fit on the disks of a cluster.
 
 Deleted and flushed keys leave free pages in their shard's file, and only new keys of the same shard can use them. So a
 node's room depends on the shards to which the restored keys go.
@@ -10,9 +10,12 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from raftcache.admin.v1 import admin_pb2
+from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.output import format_bytes, note
 from raftcache.statemachine.model.slots import SLOT_COUNT
+from raftcache.statemachine.tables.namespaces import Namespace
+from raftcache.storage.backup.manifest import BackupManifest
 
 POLL_SECONDS = 1.0
 STALLED_POLLS_MAX = 30
@@ -33,6 +36,22 @@ class RestoreDestination(NamedTuple):
             return self.size_bytes * sum(span.hi - span.lo for span in shard.ranges) // SLOT_COUNT
         is_here = is_chosen if self.slot is None else any(span.lo <= self.slot < span.hi for span in shard.ranges)
         return self.size_bytes if is_here else 0
+
+
+def saved_bytes(manifest: BackupManifest, namespace: Namespace) -> int:
+    """Returns the size of a saved namespace. A backup of release 0.3 or 0.4 has only the sizes of its shards, so all
+    records in the namespace's shards count.
+    """
+    if manifest.key_counts() is not None:
+        return manifest.used_bytes(namespace)
+    return sum(part.plain_bytes for shard in manifest.shards_of(namespace) for part in shard.parts)
+
+
+def require_room(
+    admin: AdminClient, cluster: admin_pb2.GetClusterResponse, destinations: list[RestoreDestination]
+) -> None:
+    """Raises `CliError` if the keys would fill a disk, because clients would get errors and caches would be evicted."""
+    wait_for_room(destinations, cluster, lambda: admin.call_with_retries(admin_pb2.GetLoadRequest()))
 
 
 def wait_for_room(
@@ -74,7 +93,7 @@ def check_room(
             needed, room = needed + size, max(0, room - left_in_file)
         if needed > room:
             raise CliError(
-                f"the restore needs about {format_bytes(needed)} on {node.name}, which has room for "
+                f"the keys need about {format_bytes(needed)} on {node.name}, which has room for "
                 f"{format_bytes(room)}; nothing was changed",
                 code=ExitCode.PRECONDITION,
                 hint="add disk space, or drop what you do not need; --force tries it, and may evict caches",

@@ -98,7 +98,7 @@ def save_backup(
         tasks = [partial(saving.save_from_node, node, plan[node.node]) for node in cluster.nodes if node.node in plan]
         progress.run(tasks, threads=len(tasks))
         if failed or split:
-            cluster = _cluster_after_splits(target, manifest.cluster, split)
+            cluster = cluster_after_splits(target, manifest.cluster, split)
     with AdminClient(target, manifest.cluster) as admin:
         auth, libraries = _read_users_and_libraries(admin)
     if verify:
@@ -151,7 +151,7 @@ def _discard_outdated_shards(archive: BackupArchive, manifest: BackupManifest, r
     archive.discard_shards(manifest, manifest.copied_before_rename())
 
 
-def _cluster_after_splits(target: Target, cluster_id: int, split: set[int]) -> admin_pb2.GetClusterResponse:
+def cluster_after_splits(target: Target, cluster_id: int, split: set[int]) -> admin_pb2.GetClusterResponse:
     """Returns the state of the cluster, once it shows that the shards in `split` have given their slots to new shards.
 
     Raises: `CliError` if that takes longer than the timeout of `target`.
@@ -265,39 +265,59 @@ class _SaveAttempt:
 
     def _save_shard(self, admin: AdminClient, of: admin_pb2.CopyOf) -> None:
         """Streams a shard's backup copy into the archive, resuming if a part of the same copy is saved already."""
-        while not (made := _request_backup_copy(admin, of)).copy:
-            self._progress.pause(BACKUP_COPY_POLL_SECONDS)
+        made = _await_backup_copy(admin, of, self._progress)
         source = BackupSource(of.node, made.copy, taken_ms=SystemClock().wall_ms() - made.age_ms)
         begun = self._manifest.shards.get(of.shard)
         parts = begun.parts if begun is not None and begun.source == source else []
         self._progress.advance(records=sum(part.records for part in parts))
         offset = sum(part.stored_bytes - part.encryption_bytes for part in parts)
         request = admin_pb2.ReadCopyRequest(of=of, copy=made.copy, offset=offset)
-        self._archive.save_shard(self._manifest, source, self._read_blocks(admin, request), begun if parts else None)
+        blocks = _read_blocks(admin, request, self._progress, may_lift_limit=self.may_lift_limit)
+        self._archive.save_shard(self._manifest, source, blocks, begun if parts else None)
         _release_backup_copy(admin, of)
 
-    def _read_blocks(self, admin: AdminClient, request: admin_pb2.ReadCopyRequest) -> Iterator[BackupBlock]:
-        """Yields the blocks of a backup copy, and counts each toward the progress and the rate limit."""
-        for block in blocks_of(self._read_chunks(admin, request)):
-            if block.plain_bytes and not block.records:
-                # The shard's header. The total of the progress bar has counted only keys so far.
-                self._progress.expect_more(records=block.head().page_records)
-            self._progress.advance(records=block.records, size=block.plain_bytes)
-            yield block
 
-    def _read_chunks(self, admin: AdminClient, request: admin_pb2.ReadCopyRequest) -> Iterator[bytes]:
-        """Yields the bytes of a backup copy until the caller stops. Raises: `Corruption` if a checksum is wrong."""
+def read_backup_copy(admin: AdminClient, of: admin_pb2.CopyOf, progress: TransferProgress) -> Iterator[BackupBlock]:
+    """Has a node copy a shard, and returns all blocks of the copy. The caller must release it."""
+    request = admin_pb2.ReadCopyRequest(of=of, copy=_await_backup_copy(admin, of, progress).copy)
+    return _read_blocks(admin, request, progress, may_lift_limit=False)
+
+
+def _read_blocks(
+    admin: AdminClient, request: admin_pb2.ReadCopyRequest, progress: TransferProgress, *, may_lift_limit: bool
+) -> Iterator[BackupBlock]:
+    """Yields the blocks of a backup copy, and counts each toward the progress and the rate limit.
+
+    Raises: `Corruption` if a checksum is wrong.
+    """
+
+    def read_chunks() -> Iterator[bytes]:
         while True:
             response = admin.call_with_retries(request)
             data = response.data
             if crc32c(data) != response.crc32c:
                 raise Corruption(f"the bytes at {request.offset} were damaged in transit")
-            if response.slows_writes and self.may_lift_limit:
-                self._progress.lift_limit()
+            if response.slows_writes and may_lift_limit:
+                progress.lift_limit()
             if not data:
-                self._progress.pause(DATA_POLL_SECONDS)
+                progress.pause(DATA_POLL_SECONDS)
             request.offset += len(data)
             yield data
+
+    for block in blocks_of(read_chunks()):
+        if block.plain_bytes and not block.records:
+            # The shard's header. The total of the progress bar has counted only keys so far.
+            progress.expect_more(records=block.head().page_records)
+        progress.advance(records=block.records, size=block.plain_bytes)
+        yield block
+
+
+def _await_backup_copy(
+    admin: AdminClient, of: admin_pb2.CopyOf, progress: TransferProgress
+) -> admin_pb2.CopyShardResponse:
+    while not (made := _request_backup_copy(admin, of)).copy:
+        progress.pause(BACKUP_COPY_POLL_SECONDS)
+    return made
 
 
 def _request_backup_copy(admin: AdminClient, of: admin_pb2.CopyOf) -> admin_pb2.CopyShardResponse:

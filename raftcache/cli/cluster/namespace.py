@@ -15,7 +15,6 @@ from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.integers import parse_uint64
 from raftcache.cli.toolkit.options import Target, confirm, parse_seconds, size, target_options, yes_option
 from raftcache.cli.toolkit.output import as_document, format_bytes, note, output_option, show
-from raftcache.cli.transfer.convert import convert_namespace
 from raftcache.client.model.arguments import INT64_MAX
 from raftcache.config.quantities import format_duration
 from raftcache.errors import NamespaceNotFound
@@ -165,9 +164,10 @@ def drop(name: str, yes: bool, target: Target, output: str) -> None:
 @click.argument("name")
 @click.option("--pinned/--sharded", default=None, help="The kind that the namespace is to get.")
 @click.option("--ignore-retries", is_flag=True, help="Do not wait for idempotency keys. A retry may then apply twice.")
+@click.option("--force", is_flag=True, help="Convert it even if the nodes seem to lack disk space for the copy.")
 @target_options
 @output_option
-def convert(name: str, pinned: bool | None, ignore_retries: bool, target: Target, output: str) -> None:
+def convert(name: str, pinned: bool | None, ignore_retries: bool, force: bool, target: Target, output: str) -> None:
     """Make a namespace pinned or sharded.
 
     A pinned namespace keeps all its keys in one shard, so that any of them can change atomically together. A sharded one spreads
@@ -176,14 +176,18 @@ def convert(name: str, pinned: bool | None, ignore_retries: bool, target: Target
     Stop the clients that write to it first. The command copies its keys with their TTLs, checks that none has changed, and gives the
     copy its name and settings in one step. Before that step, it waits until the idempotency keys of earlier writes have expired, by
     default within five minutes. The original stays as NAME.old until you drop it. Here --timeout is the time for each request.
+    With access control, it needs the role admin.
 
     \b
     raftcache namespace convert redis-0 --sharded
     """
+    from raftcache.cli.backup.convert import convert_namespace
+
     if pinned is None:
         raise click.UsageError("give --pinned or --sharded")
     with translate_errors(writes=True):
-        _print_change(name, convert_namespace(name, target, pinned=pinned, ignore_retries=ignore_retries), output)
+        done = convert_namespace(name, target, pinned=pinned, ignore_retries=ignore_retries, check_space=not force)
+    _print_change(name, done, output)
 
 
 @namespace.command("list")

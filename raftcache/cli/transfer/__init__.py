@@ -1,6 +1,5 @@
-"""The commands that copy keys between namespaces, files and Redis.
+"""The commands that copy keys between a cluster, files and Redis.
 
-- `convert`: `raftcache namespace convert`, which copies a namespace into one of the other kind.
 - `export_import`: `raftcache export` and `raftcache import`.
 - `migration`: copies the databases of a Redis or of an RDB file into the cluster, and back into a Redis.
 - `exporter`: reads the keys of a namespace as JSON lines.
@@ -9,7 +8,6 @@
 - `value_writer`: writes plain values in batches.
 - `collection_writer`: writes collections so that no client sees a part of one.
 - `collection_reader`: reads collections in parts, from the cluster or from Redis.
-- `temporary_namespace`: creates and drops the namespace that a conversion or a restore fills.
 - `databases`: finds and creates the namespaces of Redis databases.
 - `namespace_commands`: runs Redis commands in a namespace, through the admin service.
 

@@ -5,7 +5,7 @@ interrupted and repeated.
     more        add each part to a temporary key; then set the TTL, and RENAME it
 
 The temporary key is in the slot of the real one and begins like it, so the same rights cover both. It expires if the
-transfer dies. A stream uses one by default, because each of its entries is a command that can fail.
+transfer dies. A stream always uses one, because each of its entries is a command that can fail.
 
 The parts wait in a temporary file until the last one has come. Only RESTORE can create consumer groups exactly, and it
 replaces the key, so a stream begins as the payload of the groups in its last part.
@@ -91,11 +91,7 @@ class CollectionWriter:
     methods raise every other `RaftCacheError`, and `CliError`.
     """
 
-    def __init__(
-        self, run: RunCommands, on_refused: Callable[[bytes, RaftCacheError], None], *, batches_streams: bool = False
-    ) -> None:
-        """With `batches_streams`, small streams are batched too, so one that is refused may be left half written."""
-        self._batches_streams = batches_streams
+    def __init__(self, run: RunCommands, on_refused: Callable[[bytes, RaftCacheError], None]) -> None:
         self.written = 0
         """The number of keys that have been written completely."""
         self._run = run
@@ -137,13 +133,8 @@ class CollectionWriter:
 
     def _commands_if_small(self, whole: CollectionPart) -> list[Command]:
         """Returns the commands that create a collection if they may be batched, and otherwise []."""
-        if whole.type != "stream":
-            is_small = len(list(batch_elements(whole.elements))) == 1
-            return _add_commands(whole.key, whole.type, whole.elements) if is_small else []
-        if not self._batches_streams:
-            return []
-        batches = list(islice(batch_elements(_stream_commands(whole.key, iter(whole.elements), whole.stream)), 2))
-        return batches[0] if len(batches) == 1 else []
+        is_small = whole.type != "stream" and len(list(batch_elements(whole.elements))) == 1
+        return _add_commands(whole.key, whole.type, whole.elements) if is_small else []
 
     def add_to_batch(self, key: bytes, commands: list[Command]) -> None:
         """Buffers the `commands` that replace `key`, after sending the buffer if that is full."""

@@ -1,4 +1,4 @@
-"""Writes plain values into a namespace in batches, for an import and for the restore of a namespace."""
+"""Writes plain values into a namespace in batches, for an import."""
 
 from collections.abc import Callable
 from datetime import datetime
@@ -27,12 +27,12 @@ class ValueWriter:
         self._batch: list[tuple[bytes, Operation[PutResult]]] = []
         self._batch_bytes = 0
 
-    def write(self, key: bytes, value: bytes, *, ttl: float | datetime | None, sliding: bool = False) -> None:
+    def write(self, key: bytes, value: bytes, *, ttl: float | datetime | None) -> None:
         """Buffers a write, after sending the buffer if that is full. The arguments are those of `Client.put`."""
         size = len(key) + len(value)
         if len(self._batch) >= BATCH_KEYS_MAX or self._batch_bytes + size > BATCH_BYTES_MAX:
             self.flush()
-        self._batch.append((key, put(key, value, ttl=ttl, sliding=sliding)))
+        self._batch.append((key, put(key, value, ttl=ttl)))
         self._batch_bytes += size
 
     def flush(self) -> None:

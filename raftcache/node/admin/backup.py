@@ -1,7 +1,8 @@
-"""The admin calls behind `raftcache backup save` and `raftcache backup restore`.
+"""The admin calls behind `raftcache backup save`, `raftcache backup restore` and `raftcache namespace convert`.
 
-A restore writes the keys through the log of a new cluster. That is slower than copying files, but the numbers of nodes
-and shards do not matter. The restore's job records its stage:
+A restore writes the saved records through the log. That is slower than copying files, but the numbers of nodes and shards
+do not matter, and the same calls can fill one namespace of a cluster that is in use. The restore of a whole cluster is a
+job, which records its stage:
 
     [init ──► AWAITED ──►] begin ──► LOADING ──keys, ...──► finish ──► LOADED ──each shard refuses more keys──► DONE
 
@@ -17,7 +18,7 @@ exists without them, and a repeated call does not bring back a user who was dele
 """
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
@@ -33,7 +34,18 @@ from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.catalog.restore import RESTORE_AWAITED, RestoreSpec, RestoreStage
 from raftcache.catalog.shard_change import NewShard
 from raftcache.clock import NS_PER_MS
-from raftcache.errors import InvalidRequest, PreconditionFailed, RaftCacheError, ShardWasSplit, Unavailable, WrongShard
+from raftcache.errors import (
+    BatchTooLarge,
+    InvalidRequest,
+    PreconditionFailed,
+    RaftCacheError,
+    ShardWasSplit,
+    Unavailable,
+    UnsupportedVersion,
+    WrongShard,
+    error_from_reason,
+)
+from raftcache.feature_level import RECORD_LOADS
 from raftcache.ids import CATALOG_SHARD, NodeId, ShardId
 from raftcache.node.admin.peer_client import POLL_SECONDS, PeerClient, wait_for_callback
 from raftcache.node.node import Node
@@ -47,14 +59,17 @@ from raftcache.shard.rpc.messages import (
     ReadBackupCopyRequest,
     ReleaseBackupCopyRequest,
 )
+from raftcache.statemachine.loading import BATCH_RECORDS_MAX, LoadBatch, LoadPlanner
 from raftcache.statemachine.model.lease_records import FENCES, LEASES
 from raftcache.statemachine.model.restore_revisions import LOADING_REVISIONS, first_revision
 from raftcache.statemachine.model.slots import SHARD_WIDE, slot_in
 from raftcache.statemachine.operations import (
     CountKeys,
+    Failure,
     InternalResult,
     KeyCountResult,
     Operation,
+    Result,
 )
 from raftcache.statemachine.operations.internal.restore import Restore, SavedKey
 from raftcache.statemachine.operations.ranges.scan import read_barrier
@@ -249,8 +264,8 @@ class BackupAdmin:
             await asyncio.sleep(POLL_SECONDS)
 
     async def restore(self, backup: int, namespace: str | int, keys: list[SavedKey]) -> None:
-        """Writes a batch of a backup's keys. `namespace` is either a namespace's name, or the number of an internal
-        namespace, such as that of the fencing tokens.
+        """Writes a batch of a backup's keys for the command of release 0.5. `namespace` is either a namespace's name, or
+        the number of an internal namespace, such as that of the fencing tokens.
 
         Raises: `PreconditionFailed` if the restore of this backup is not in progress; `InvalidRequest`; any error of a
         write.
@@ -276,6 +291,58 @@ class BackupAdmin:
             result = (await self._submit(shard, operation)).result
             if not (isinstance(result, InternalResult) and result.succeeded):
                 raise PreconditionFailed(f"shard {shard} takes no more keys of a backup: its restore has ended")
+
+    async def load_planner(self, namespace: int, restored_backup: int | None) -> LoadPlanner:
+        """Returns the planner for loads into the namespace with this number. `restored_backup` is the backup from which
+        the whole cluster is being restored, or None if the namespace is a temporary one.
+
+        Raises: `PreconditionFailed` if the restore of that backup is not in progress; `UnsupportedVersion`.
+        """
+        engine = self._node.require_engine()
+        metadata, revision = engine.metadata, 0
+        job = metadata.restore_job
+        has_begun = job is not None and job.is_open and job.spec != RESTORE_AWAITED
+        if metadata.feature_level < RECORD_LOADS or not (restored_backup is None or has_begun):
+            metadata = await self._peers.read_metadata()  # This node's copy may be out of date.
+        if metadata.feature_level < RECORD_LOADS:
+            raise UnsupportedVersion(
+                f"loading records needs feature level {RECORD_LOADS}, and the cluster has {metadata.feature_level}: "
+                "when all nodes run the new release, `raftcache cluster upgrade` raises it"
+            )
+        if restored_backup is not None:
+            revision = _restore_spec(metadata, restored_backup).revision
+        return LoadPlanner(metadata.cluster, namespace, revision, engine.registry.slot_owners())
+
+    async def load(self, planner: LoadPlanner, batch: LoadBatch) -> None:
+        """Writes a batch of a backup's records, to all their shards at the same time. It may be repeated.
+
+        Raises: `PreconditionFailed` if the namespace takes no more records; `InvalidRequest`; any error of a write.
+        """
+        if max(len(batch.keys), len(batch.records), len(batch.owners)) > BATCH_RECORDS_MAX:
+            raise BatchTooLarge(f"a request may load at most {BATCH_RECORDS_MAX} records")
+        commands = planner.commands(batch, self._node.env.settings.limits)
+        replies: list[Reply] = []
+
+        def submit_all(done: Callable[[None], None]) -> None:
+            def collect(reply: Reply) -> None:
+                replies.append(reply)
+                if len(replies) == len(commands):
+                    done(None)
+
+            for shard, command in commands.items():
+                self._node.submit([self._request(shard, command)], CallbackSink(collect))
+
+        if commands:
+            await wait_for_callback(submit_all)
+        for reply in replies:
+            _result_of(reply)
+
+    async def is_loaded(self, planner: LoadPlanner, batch: LoadBatch) -> bool:
+        """Returns whether the first record of `batch` has been loaded. Raises: any error of a read."""
+        if not batch.keys:
+            return False
+        result = _result_of(await self._submit(*planner.probe(batch)))
+        return isinstance(result, InternalResult) and result.succeeded
 
     async def finish_restore(self, backup: int) -> None:
         """Ends a restore after all its keys are written, and opens the cluster to clients.
@@ -318,18 +385,30 @@ class BackupAdmin:
 
     async def _submit(self, shard: ShardId, operation: Operation) -> Reply:
         """Runs an internal operation on a whole shard, and returns the reply. An error in the reply is raised."""
-        deadline_ns = self._node.clock.monotonic_ns() + REQUEST_TIMEOUT_NS
-        request = Request(None, operation, SHARD_WIDE, deadline_ns, shard=shard)
+        request = self._request(shard, operation)
         reply: Reply = await wait_for_callback(lambda done: self._node.submit([request], CallbackSink(done)))
         if isinstance(reply.result, RaftCacheError):
             raise reply.result
         return reply
+
+    def _request(self, shard: ShardId, operation: Operation) -> Request:
+        return Request(None, operation, SHARD_WIDE, self._node.clock.monotonic_ns() + REQUEST_TIMEOUT_NS, shard=shard)
 
 
 _NEW_CLUSTER_ADVICE: Final = (
     "A backup is restored into a new cluster: start nodes on empty directories, and run `raftcache init --for-restore`. "
     "With `--namespace NAME`, namespaces are restored into this cluster; see `raftcache help undo`"
 )
+
+
+def _result_of(reply: Reply) -> Result:
+    """Returns the result in `reply`, and raises its error or its `Failure`."""
+    result = reply.result
+    if isinstance(result, RaftCacheError):
+        raise result
+    if isinstance(result, Failure):
+        raise error_from_reason(result.reason, result.message, definite=True)
+    return result
 
 
 def _check_backup(backup: int) -> None:

@@ -62,6 +62,8 @@ from raftcache.statemachine.operations import (
     ImportRecords,
     Increment,
     LeaseOperation,
+    LoadKeys,
+    LoadPages,
     Operation,
     OptimisticCommit,
     Purge,
@@ -322,6 +324,10 @@ def _written_keys(operation: Operation, table: KeyTable) -> list[bytes]:
         found = [table.get_by_stored_key(key, operation.namespace) for key in long_keys]
         plain = [key for key in operation.keys if len(key) <= PLAIN_KEY_BYTES_MAX]
         return [prefix + key for key in plain + [entry.key for entry in found if entry is not None]]
+    if isinstance(operation, LoadKeys):
+        return [prefix + key for key in operation.whole_keys()]
+    if isinstance(operation, LoadPages):
+        return []
     if isinstance(operation, Restore):
         return [prefix + saved.key for saved in operation.keys]
     if isinstance(operation, OptimisticCommit) and operation.part_count:

@@ -21,6 +21,8 @@ from raftcache.statemachine.operations import (
     ImportRecords,
     KeepAlive,
     KeyOperation,
+    LoadKeys,
+    LoadPages,
     Lock,
     OpenSession,
     OpenShard,
@@ -63,7 +65,7 @@ _HARMLESS: Final[frozenset[type[Operation]]] = frozenset(
     [
         # These change no key of a client.
         *(OpenSession, CloseSession, SetCachedSlots, CollectGarbage, AbortSplit, GrantLease, KeepAlive, Lock),
-        *(CommitPart, DeleteOnlyPart, SetWriteLimit),
+        *(CommitPart, DeleteOnlyPart, SetWriteLimit, LoadPages),
         # A copy ends before its key expires, and a renewal only postpones the expiry.
         *(Expire, Renew),
         # There are no copies of leased keys, in dropped namespaces, or in a shard that has not opened.
@@ -86,6 +88,8 @@ def written_by(operation: Operation) -> WrittenKeys | WrittenNamespaces | None:
         return None if is_pinned(operation.namespace) else WrittenNamespaces({}, operation.namespace)
     if isinstance(operation, OptimisticCommit):
         return WrittenKeys(operation.namespace, [each.key for each in operation.changes if each.writes()])
+    if isinstance(operation, LoadKeys):
+        return WrittenKeys(operation.namespace, operation.whole_keys())
     if isinstance(operation, Restore):
         return WrittenKeys(operation.namespace, [saved.key for saved in operation.keys])
     if isinstance(operation, SetNamespaces):

@@ -4,7 +4,7 @@ The string is cut into *chunks* of equal size. Each is an item whose key is its 
 absent chunk consists of zeros. `Collection.state` holds the length of the string and the size of its chunks.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from struct import Struct
 from typing import Final
 
@@ -17,6 +17,8 @@ CHUNK_BYTES_MAX: Final = 16_200
 BITMAP_BYTES_MAX: Final = 512 << 20
 """The longest bitmap has 2**32 bits, as in Redis."""
 
+_CHUNK_BYTES_MIN: Final = 1 << 10
+"""Less than `chunk_bytes_for` gives with the smallest pages."""
 _PRELOADED_CHUNKS: Final = 64
 _STATE: Final = Struct(">II")
 
@@ -64,12 +66,6 @@ class Bitmap:
             return self.length
         return max(offset, int.from_bytes(self._tree.item_at(rank)[0], "big") * self._chunk_bytes)
 
-    def stored_chunks(self) -> Iterator[tuple[int, bytes]]:
-        """Yields the offset and the bytes of each stored chunk. The last one may be padded with zeros."""
-        for keys, chunks in self._tree.chunks(0, self._tree.count):
-            for at, key in enumerate(keys):
-                yield int.from_bytes(key, "big") * self._chunk_bytes, chunks[at]
-
     def write(self, offset: int, data: bytes) -> None:
         """Replaces the bytes from `offset` on. A shorter string is first padded with zeros, even if `data` is empty."""
         size, end = self._chunk_bytes, offset + len(data)
@@ -84,6 +80,15 @@ class Bitmap:
             if new != old:
                 self._tree.put(key, new)
             lo += len(part)
+
+
+def is_valid_state(state: bytes, chunks: int) -> bool:
+    """Returns whether a bitmap with so many stored `chunks` can have this `Collection.state`."""
+    if len(state) != _STATE.size:
+        return False
+    length: int = _STATE.unpack(state)[0]
+    size: int = _STATE.unpack(state)[1]
+    return length <= BITMAP_BYTES_MAX and _CHUNK_BYTES_MIN <= size <= CHUNK_BYTES_MAX and chunks <= length // size + 1
 
 
 def value_of_root(root: bytes, read_page: Callable[[int], bytes]) -> bytes:

@@ -26,7 +26,7 @@ from typing import Final
 from raftcache.errors import InvalidRequest, WrongType
 from raftcache.statemachine.model.layout import COLLECTION, ROOT_HEAD_BYTES, value_offset
 from raftcache.statemachine.model.limits import describe_key
-from raftcache.statemachine.model.results import VALUE_TYPES, KeyEntry
+from raftcache.statemachine.model.results import VALUE_TYPES, KeyEntry, ValueType
 from raftcache.statemachine.model.slots import tag_of
 from raftcache.statemachine.model.ttl import FIELD_TIMES_BYTES, FieldTimes, field_times_at
 
@@ -44,6 +44,10 @@ assert ROOT_HEAD.size == ROOT_HEAD_BYTES
 _ID_AT: Final = 9
 _NUMBER_BYTES: Final = 8
 _RANGE: Final = Struct(">QQ")
+_SIZE_MAX: Final = 1 << 42
+"""No collection has this many bytes or fields, or has used this many page numbers."""
+_FIELD_TIME_MS_MAX: Final = 1 << 61
+"""Twice the longest TTL of a field (see `collections/hash.py`)."""
 
 PageRange = tuple[int, int]
 """The page numbers `[lo, hi)` of one collection."""
@@ -66,6 +70,10 @@ def parse_page_key(key: bytes) -> tuple[bytes, int]:
 
 def id_of_root(root: bytes) -> bytes:
     return root[_ID_AT : _ID_AT + ID_BYTES]
+
+
+def with_id(root: bytes, collection_id: bytes) -> bytes:
+    return root[:_ID_AT] + collection_id + root[_ID_AT + ID_BYTES :]
 
 
 def root_head_of(record: bytes | None) -> bytes:
@@ -98,6 +106,20 @@ def shift_field_times(root: bytes, by_ms: int) -> bytes:
 def check_root(root: bytes) -> None:
     """Raises `InvalidRequest` unless `root` begins with a whole `ROOT_HEAD` that names a known type of collection."""
     if len(root) < ROOT_HEAD.size or not 0 < root[0] < len(VALUE_TYPES):
+        raise InvalidRequest("the root of the collection is malformed")
+
+
+def check_root_head(root: bytes) -> None:
+    """Like `check_root`, for a root that no leader has computed. Its numbers must be so small that no counter or index
+    of a shard overflows.
+    """
+    check_root(root)
+    times = field_times_of_root(root)
+    is_plausible = int.from_bytes(root[1:_ID_AT], "big") < _SIZE_MAX and last_page_number_of(root) < _SIZE_MAX
+    if times is not None:
+        latest_ms = max(abs(times.offset_ms), abs(times.horizon_ms), abs(times.first_ms), abs(times.last_ms))
+        is_plausible &= root[0] == ValueType.HASH and latest_ms < _FIELD_TIME_MS_MAX and times.count < _SIZE_MAX
+    if not is_plausible:
         raise InvalidRequest("the root of the collection is malformed")
 
 

@@ -48,6 +48,7 @@ from raftcache.statemachine.operations.internal.cached_slots import SetCachedSlo
 from raftcache.statemachine.operations.internal.eviction import Evict, SetWriteLimit
 from raftcache.statemachine.operations.internal.expiry import Expire, Renew
 from raftcache.statemachine.operations.internal.garbage import CollectGarbage
+from raftcache.statemachine.operations.internal.load import FindLoaded, LoadKeys, LoadPages, LoadRecords
 from raftcache.statemachine.operations.internal.maintenance import MaintenanceOperation
 from raftcache.statemachine.operations.internal.namespaces import Purge, SetNamespaces
 from raftcache.statemachine.operations.internal.restore import Restore
@@ -120,6 +121,7 @@ __all__ = [
     "Evict",
     "Expire",
     "Failure",
+    "FindLoaded",
     "Get",
     "GetLease",
     "GetResult",
@@ -138,6 +140,9 @@ __all__ = [
     "LeaseScope",
     "ListKeys",
     "ListKeysResult",
+    "LoadKeys",
+    "LoadPages",
+    "LoadRecords",
     "Lock",
     "MaintenanceOperation",
     "ObserveLock",
@@ -219,6 +224,9 @@ OPERATION_BY_TAG: Final[dict[int, type[Operation]]] = {
     87: SetCachedSlots,
     88: CommitPart,
     89: DeleteOnlyPart,
+    95: LoadKeys,
+    96: LoadPages,
+    97: FindLoaded,
 }
 """The operations by the number that stands for each in logs and between nodes. A number is never reused."""
 TAG_BY_OPERATION: Final = {kind: tag for tag, kind in OPERATION_BY_TAG.items()}

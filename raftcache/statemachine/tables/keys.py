@@ -70,7 +70,9 @@ from raftcache.statemachine.model.layout import (
     is_sealed,
     lease_of,
     long_key_of,
+    mod_revision_of,
     namespace_of,
+    seal,
     seal_large,
     slot_of_record,
     value_offset,
@@ -610,6 +612,14 @@ class KeyTable:
             namespace, key = namespace_of(record_key), record_key[DATA_PREFIX_BYTES:]
             kind = ChangeKind.DELETED if record is None else ChangeKind.PUT
             self._replace(kind, namespace, key, record_key, slot_in(namespace, key), old, record)
+
+    def load_record(self, namespace: int, key: bytes, record_key: bytes, slot: int, body: bytes, since: int) -> None:
+        """Seals and stores a record of a backup under the stored key `key`, unless that key has been written at the
+        revision `since` or later.
+        """
+        old = self._verified_record(record_key)
+        if old is None or mod_revision_of(old) < since:
+            self._replace(ChangeKind.PUT, namespace, key, record_key, slot, old, seal(record_key, body))
 
     def discard(self, key: bytes, namespace: int, kind: ChangeKind) -> None:
         """Removes a key that has a record, at the current revision. Raises: `Corruption`, `UnsupportedVersion`."""

@@ -21,6 +21,7 @@ from struct import Struct
 from typing import Final
 
 from raftcache.errors import NamespaceChanged, QuotaExceeded, Unavailable
+from raftcache.ids import is_temporary
 from raftcache.statemachine.model.collection_records import PAGES
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, FIRST_NAMED_NAMESPACE
 from raftcache.statemachine.model.records import Records
@@ -241,6 +242,15 @@ class NamespaceTable:
         """Returns whether the namespace once existed and has been dropped."""
         was_listed = not _is_internal(number) and serial_of(number) < self.allocation.next_number
         return was_listed and number not in self.shares
+
+    def is_loading(self, number: int) -> bool:
+        """Returns whether a restore or a conversion may still fill the namespace: it was created under a temporary name,
+        has never been renamed, and does not evict yet.
+        """
+        share = self.shares.get(number)
+        if share is None or share.namespace.renamed_epoch or number in self.evicting:
+            return False
+        return is_temporary(share.namespace.name)
 
     def has_lost_name(self, number: int, epoch: int) -> bool:
         """Returns whether the namespace has been dropped or renamed since the list of `epoch`."""

@@ -175,6 +175,11 @@ class BackupManifest:
             return {}
         return {name: (keys, after.get(name, 0)) for name, keys in before.items() if keys > 2 * after.get(name, 0)}
 
+    def shards_of(self, namespace: Namespace) -> list[SavedShard]:
+        """Returns the saved shards that can have keys of a namespace."""
+        slot, is_sharded = pinned_slot(namespace.number), not is_pinned(namespace.number)
+        return [shard for shard in self.shards.values() if is_sharded or shard.head.owns(slot)]
+
     def used_bytes(self, namespace: Namespace) -> int:
         """Returns the size of a namespace as its quota counts it, or 0 for a backup of release 0.3 or 0.4."""
         return sum(shard.head.used_bytes.get(namespace.number, 0) for shard in self.shards.values())

@@ -8,9 +8,8 @@ from typing import Any
 import pytest
 
 from raftcache.auth.table import AuthTable
-from raftcache.cli.backup import restore
+from raftcache.cli.backup import loader
 from raftcache.config.settings import LimitsSection
-from raftcache.feature_level import BASE, NEWEST
 from raftcache.ids import ShardId
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.collection_records import GARBAGE, PAGES
@@ -56,8 +55,7 @@ def test_collections_survive_an_interrupted_restore(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str
 ) -> None:
     """One collection has expired before the restore, and one expires between two attempts. Until the end, clients see
-    nothing and no page is deleted. Afterwards the pages of all collections but the two that stay are deleted, and only
-    keys are counted.
+    nothing. Afterwards only the two collections that stay have pages, and only keys are counted.
     """
     save(tmp_path, kind, monkeypatch)
     assert "5 keys" in run("backup", "verify", str(tmp_path)).stdout
@@ -69,19 +67,16 @@ def test_collections_survive_an_interrupted_restore(
         if request.DESCRIPTOR.name == "FinishRestoreRequest":
             raise KeyboardInterrupt
 
-    monkeypatch.setattr(restore, "THREADS", 1)
+    monkeypatch.setattr(loader, "THREADS", 1)
     serve_admin_calls(new, monkeypatch, interrupt)
     assert run("backup", "restore", str(tmp_path)).exit_code
     states = machines(new, 3)
-    pages = [machine.keys_in(PAGES) for machine in states]
     assert new.connect(new.nodes[1]).times_out("HLEN kept")
-    assert any(machine.keys_in(GARBAGE) for machine in states)
-    assert pages == [machine.keys_in(PAGES) for machine in states]
     clock.advance_ns(100 * 10**9)
     serve_admin_calls(new, monkeypatch)
     result = run("backup", "restore", str(tmp_path))
     assert 0 == result.exit_code, result.output
-    new.until(lambda: not any(machine.keys_in(GARBAGE) for machine in states))
+    new.until(lambda: sum(machine.key_count + machine.keys_in(GARBAGE) for machine in states) == 3)
     assert [3, 1, 0] == wire.pipeline("DBSIZE", "HLEN small", "EXISTS brief short deleted")
     assert 8000 < wire.call("TTL kept") <= 9000
     for name in (b"kept", b"long" * 200):
@@ -121,10 +116,10 @@ def test_fields_expire_at_their_time_of_day_after_a_restore(
 
 
 @pytest.mark.interpreted
-def test_a_value_beyond_the_limit_stops_a_restore_before_any_key(
+def test_a_value_beyond_the_limit_stops_a_restore_until_the_limit_is_raised(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The error names the size of the largest value, and the setting that admits it."""
+    """The error names the size of the value, and the setting that admits it."""
     old = RedisServers(1, shards=1)
     old.connect(old.nodes[1]).pipeline("SET a 1", [b"SET", b"m", bytes(3000)], [b"SET", b"z", bytes(5000)])
     (machine,) = machines(old, 1)
@@ -133,12 +128,13 @@ def test_a_value_beyond_the_limit_stops_a_restore_before_any_key(
     archive.save_states([machine.table.records.stored], cluster=1, settings={}, auth=AuthTable(), now_ms=0)
     new = RedisServers(1, shards=1)
     node = new.nodes[1].administration.backups._node
-    monkeypatch.setattr(node, "env", replace(node.env, settings=replace(node.env.settings, limits=SMALL)))
-    requests: list[Any] = []
-    serve_admin_calls(new, monkeypatch, requests.append)
-    said = run("backup", "restore", str(tmp_path)).stderr
+    serve_admin_calls(new, monkeypatch)
+    with monkeypatch.context() as patch:
+        patch.setattr(node, "env", replace(node.env, settings=replace(node.env.settings, limits=SMALL)))
+        said = run("backup", "restore", str(tmp_path)).stderr
     assert ("a value of 5000 bytes" in said, "limits.value_bytes_max" in said) == (True, True), said
-    assert [b"z"] == [key.key for each in requests if each.DESCRIPTOR.name == "RestoreKeysRequest" for key in each.keys]
+    assert 0 == run("backup", "restore", str(tmp_path)).exit_code
+    assert [3, 5000] == new.connect(new.nodes[1]).pipeline("DBSIZE", "STRLEN z")
 
 
 @pytest.mark.slow
@@ -148,7 +144,7 @@ def test_function_libraries_are_saved_and_restored(run: Run, tmp_path: Path, mon
     old, new = RedisServers(1), RedisServers(1)
     library = b"#!lua name=lib\nredis.register_function('f', function() return '\xff' end)"
     old.connect(old.nodes[1]).call([b"FUNCTION", b"LOAD", library])
-    monkeypatch.setattr(restore, "THREADS", 1)
+    monkeypatch.setattr(loader, "THREADS", 1)
     serve_admin_calls(old, monkeypatch, lambda _: None)
     assert 0 == run("backup", "save", str(tmp_path)).exit_code
     serve_admin_calls(new, monkeypatch, lambda _: None)
@@ -157,24 +153,17 @@ def test_function_libraries_are_saved_and_restored(run: Run, tmp_path: Path, mon
 
 
 @pytest.mark.parametrize(
-    ("commands", "level", "version", "is_restored"),
+    ("commands", "version"),
     [
-        ([f"SETBIT bits {2**27} 1"], BASE, 6, False),
-        ([f"SETBIT bits {2**27} 1"], NEWEST, 6, True),
-        ([f"SETBIT bits {2**27 - 1} 1", "HSET h f v"], BASE, 5, True),
-        ([f"SETBIT bits {2**27} 1", "FLUSHDB", "SET k v"], BASE, 5, True),
+        ([f"SETBIT bits {2**27} 1"], 6),
+        ([f"SETBIT bits {2**27 - 1} 1", "HSET h f v"], 5),
+        ([f"SETBIT bits {2**27} 1", "FLUSHDB", "SET k v"], 5),
     ],
 )
-def test_a_large_bitmap_needs_its_feature_level(
-    run: Run,
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-    commands: list[str],
-    level: int,
-    version: int,
-    is_restored: bool,
+def test_a_large_bitmap_raises_the_format_of_a_backup(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, commands: list[str], version: int
 ) -> None:
-    """Release 0.5 rejects the format of such a backup, and a restore into a cluster of its level does not begin."""
+    """Release 0.5 rejects such a backup, and this release restores it."""
     old = RedisServers(1)
     monkeypatch.setattr(old.nodes[1].engine.namespace_gc, "_remove_some", lambda _: None)
     old.connect(old.nodes[1]).pipeline(*commands)
@@ -183,9 +172,8 @@ def test_a_large_bitmap_needs_its_feature_level(
     archive = BackupArchive(str(tmp_path), "one")
     archive.save_states([machine.table.records.stored], cluster=1, settings={}, auth=AuthTable(), now_ms=0)
     assert version == json.loads((tmp_path / "one/manifest.json").read_bytes())["format"]
-    new = RedisServers(1, feature_level=level)
-    monkeypatch.setattr(restore, "THREADS", 1)
+    new = RedisServers(1)
+    monkeypatch.setattr(loader, "THREADS", 1)
     serve_admin_calls(new, monkeypatch)
     result = run("backup", "restore", str(tmp_path))
-    assert (is_restored, not is_restored) == (result.exit_code == 0, "cluster upgrade" in result.output), result.output
-    assert not new.nodes[1].engine.metadata.restoring
+    assert 0 == result.exit_code, result.output

@@ -8,14 +8,14 @@ import pytest
 
 from raftcache.auth.hashing import new_token
 from raftcache.auth.table import AuthTable
-from raftcache.cli.backup.restore import REQUEST_KEYS_MAX, restore_requests
+from raftcache.cli.backup.loader import load_requests
+from raftcache.cli.backup.restore import records_of
 from raftcache.cli.toolkit.target import Target
 from raftcache.client.model.credentials import Credentials
 from raftcache.client.model.options import Tls
+from raftcache.statemachine.loading import BATCH_RECORDS_MAX
 from raftcache.statemachine.model.slots import SLOT_COUNT
-from raftcache.statemachine.model.ttl import TtlKind
 from raftcache.statemachine.operations import Put, SetNamespaces
-from raftcache.statemachine.operations.internal.restore import SavedKey
 from raftcache.statemachine.tables.namespaces import FIRST_NAMED_NAMESPACE, Namespace, QuotaAllocation, QuotaShare
 from raftcache.storage.backup.archive import BackupArchive
 from tests.framework.cli.shell import Run
@@ -29,19 +29,6 @@ def saved(location: Path, name: str, *puts: Put, cluster: int = 1, now_ms: int =
     archive = BackupArchive(str(location), name)
     archive.save_states([shard.records], cluster=cluster, settings={}, auth=USERS, now_ms=now_ms)
     return archive
-
-
-def restored(archive: BackupArchive) -> list[SavedKey]:
-    manifest = archive.manifest()
-    (shard,) = manifest.shards.values()
-    requests = [
-        each for columns in archive.read_shard(shard) for each in restore_requests(manifest, shard.head, columns)
-    ]
-    return [
-        SavedKey(of.key, of.value, of.version, of.expire_at_ms, of.sliding_ttl_ms)
-        for each in requests
-        for of in each.keys
-    ]
 
 
 def test_the_newest_backup_is_chosen(run: Run, tmp_path: Path) -> None:
@@ -100,16 +87,12 @@ def test_the_password_of_a_url_is_never_printed(run: Run, command: str) -> None:
     assert "hunter2" not in output
 
 
-def test_a_key_keeps_its_version_and_sliding_ttl(tmp_path: Path) -> None:
-    """The version and the sliding TTL of a saved record reach the restore request."""
-    archive = saved(tmp_path, "one", Put(b"k", b"v", ttl_ms=500, ttl_kind=TtlKind.SLIDING))
-    assert [SavedKey(b"k", b"v", 2, 500, 500)] == restored(archive)
-
-
-def test_a_block_of_small_keys_fills_several_requests(tmp_path: Path) -> None:
-    """A block of small keys is split into several requests, and each key is in exactly one."""
-    archive = saved(tmp_path, "one", *[Put(b"%d" % number, b"") for number in range(REQUEST_KEYS_MAX)])
-    assert REQUEST_KEYS_MAX + 1 == len(restored(archive))
+def test_a_block_fills_several_requests(tmp_path: Path) -> None:
+    """Each key is in exactly one, and a large value is alone in its request."""
+    small = [Put(b"%d" % number, b"") for number in range(BATCH_RECORDS_MAX)]
+    archive = saved(tmp_path, "one", *small, Put(b"large", bytes(1 << 20)))
+    (shard,) = archive.manifest().shards.values()
+    assert [BATCH_RECORDS_MAX, 1, 1] == [len(each.keys) for each in load_requests(records_of(archive, shard), {0: 0})]
 
 
 @pytest.mark.slow

@@ -2,26 +2,27 @@
 
 import json
 import math
+import re
 import shutil
 import signal
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
+from functools import partial
+from itertools import cycle
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner, Result
 
-from raftcache import Client, DeadlineExceeded, ops
+from raftcache import Client, ops
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli import main
-from raftcache.cli.backup import namespace_restore
+from raftcache.cli.backup import loader, namespace_restore
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.exits import CliError, ExitCode
-from raftcache.cli.transfer import value_writer
-from raftcache.cli.transfer.collection_writer import ATTEMPTS_MAX
-from raftcache.cli.transfer.namespace_commands import Command, NamespaceCommands
-from raftcache.errors import Corruption, InvalidRequest, OutcomeUnknown, PermissionDenied
+from raftcache.client.flows.failure import CallFailure, response_lost
+from raftcache.errors import Corruption, InvalidRequest, StorageFull
 from raftcache.storage.backup.archive import BackupArchive
 from raftcache.storage.backup.manifest import BackupManifest
 from tests.framework.processes.cluster import Cluster, running, wait_until
@@ -94,9 +95,9 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield cluster
 
 
-def changed_backup(cluster: Cluster, location: Path, field: str, difference: int) -> Path:
+def changed_backup(cluster: Cluster, location: Path, field: str, difference: int, source: Path | None = None) -> Path:
     """Copies the backup to `location`, and adds `difference` to a field in the header of each shard."""
-    shutil.copytree(cluster.root / "backups", location)
+    shutil.copytree(source or cluster.root / "backups", location)
     manifest = BackupArchive(str(location), "one").manifest()
     for number, shard in manifest.shards.items():
         head = replace(shard.head, **{field: getattr(shard.head, field) + difference})
@@ -105,21 +106,19 @@ def changed_backup(cluster: Cluster, location: Path, field: str, difference: int
     return location
 
 
-def test_values_come_back_with_their_ttls_and_limits(
-    cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_values_come_back_with_their_ttls_and_limits(cluster: Cluster, tmp_path: Path) -> None:
     """The backup is made to look 10,000 s old. The expired and the leased key are left out, and the original stays."""
-    monkeypatch.setattr(value_writer, "put", put := Mock(wraps=ops.put))
     said = restore(cluster, "hot", "new", location=changed_backup(cluster, tmp_path / "b", "day_offset_ms", -(10**7)))
     assert "702 keys" in said
     assert "1 had expired" in said
     assert namespaces(cluster)["hot"] == namespaces(cluster)["new"]
     with Client(cluster.endpoints, timeout=60, namespace="new") as new:
         fixed, *members, sliding = new.scan()
+        new.get("sliding")
+        wait_until(lambda: new.get("sliding").ttl > 88_000, "the read to renew the sliding TTL")
     assert [(each.encode(), math.inf) for each in MANY] == [(entry.value, entry.ttl) for entry in members]
     assert 38_000 < fixed.ttl <= 40_001
-    assert (b"sliding", True) == (sliding.key, sliding.ttl > 88_000)
-    assert [b"sliding"] == [call.args[0] for call in put.call_args_list if call.kwargs["sliding"]]
+    assert (b"sliding", True) == (sliding.key, 78_000 < sliding.ttl <= 80_001)
     assert "later" == command(cluster, "get", MANY[0], "--namespace", "hot").stdout.strip()
 
 
@@ -152,53 +151,76 @@ def test_a_refused_or_failed_restore_leaves_nothing(cluster: Cluster, tmp_path: 
     assert before == namespaces(cluster)
 
 
-def test_a_refused_value_fails_the_restore(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A batch returns its errors instead of raising them, and a namespace that lacks keys must not appear."""
+def failing_loads(monkeypatch: pytest.MonkeyPatch, fail: Callable[[Callable[[], object]], object]) -> None:
+    """Passes each call that writes records to `fail`, as a function that makes the call."""
+    call = AdminClient._call
+
+    def intercept(admin: AdminClient, endpoint: str, request: object, *rest: object) -> object:
+        is_load = isinstance(request, admin_pb2.LoadRecordsRequest) and request.records
+        attempt = partial(call, admin, endpoint, request, *rest)
+        return fail(attempt) if is_load else attempt()
+
+    monkeypatch.setattr(AdminClient, "_call", intercept)
+
+
+def test_a_refused_record_fails_the_restore(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A namespace that lacks keys must not appear, and another run would not help."""
     before = namespaces(cluster)
-    monkeypatch.setattr(Client, "batch", lambda _, puts: [InvalidRequest("too large")] * len(puts))
-    assert "was refused: too large" in restore(cluster, "hot", "partial", ExitCode.USAGE)
+    failing_loads(monkeypatch, Mock(side_effect=InvalidRequest("the record is malformed")))
+    assert "the record is malformed" in restore(cluster, "hot", "partial", ExitCode.USAGE)
+    assert before == namespaces(cluster)
+
+
+@pytest.mark.slow
+def test_a_restore_that_fills_a_disk_gives_its_space_back(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Unlike after an outage, the temporary namespace is dropped."""
+    before = namespaces(cluster)
+    failing_loads(monkeypatch, lambda _: CallFailure(StorageFull("the disk is full"), definite=True, retryable=True))
+    words = ("backup", "restore", cluster.root / "backups", "--namespace=hot", "--into=full", "--timeout=3s")
+    assert "the disk is full" in command(cluster, *words, code=ExitCode.UNAVAILABLE).output
     assert before == namespaces(cluster)
 
 
 @pytest.mark.slow
 def test_a_lost_response_doubles_no_element(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nodes keep failing after they have extended a list, so the restore starts again in another temporary namespace."""
-    before, write = namespaces(cluster), NamespaceCommands.write
-    losses = iter([True] * ATTEMPTS_MAX)
+    """Every request takes effect twice."""
+    before, is_lost = namespaces(cluster), cycle([True, False])
 
-    def lose_response(self: NamespaceCommands, commands: list[Command]) -> list[object]:
-        replies = write(self, commands)
-        if any(each[0] == b"RPUSH" for each in commands) and next(losses, False):
-            raise OutcomeUnknown("the connection was closed")
-        return replies
+    def lose_response(attempt: Callable[[], object]) -> object:
+        response = attempt()
+        return response_lost("the node", "the connection was closed") if next(is_lost) else response
 
-    monkeypatch.setattr(NamespaceCommands, "write", lose_response)
-    assert "attempt 1 of 3 has failed" in restore(cluster, "queue", "again")
+    failing_loads(monkeypatch, lose_response)
+    restore(cluster, "queue", "again")
     assert exported(cluster, "queue") == exported(cluster, "again")
     assert {*before, "again"} == set(namespaces(cluster))
 
 
 @pytest.mark.slow
-def test_an_outage_during_plain_values_is_retried(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A batch returns its errors, which must not count as the refusal of a key."""
+def test_a_long_outage_leaves_the_restore_to_the_next_run(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The command says so, and the next run leaves no temporary namespace."""
     before = namespaces(cluster)
-    monkeypatch.setattr(Client, "batch", lambda _, operations: [DeadlineExceeded("no leader")] * len(operations))
-    assert "attempt 3 of 3 has failed" in restore(cluster, "hot", "down", ExitCode.UNAVAILABLE)
-    assert before == namespaces(cluster)
+    with monkeypatch.context() as patch:
+        patch.setattr(loader.RecordLoader, "_send", Mock(side_effect=CliError("no node", code=ExitCode.UNAVAILABLE)))
+        assert "the same command continues" in restore(cluster, "hot", "down", ExitCode.UNAVAILABLE)
+    assert "continuing an interrupted restore" in restore(cluster, "hot", "down")
+    assert {*before, "down"} == set(namespaces(cluster))
 
 
 @pytest.mark.slow
-def test_sigterm_leaves_nothing(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The temporary namespace has no quota, so it must not outlive a job that is stopped."""
+def test_sigterm_interrupts_a_restore_as_ctrl_c_does(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The restore of another namespace under the same name does not take over its keys, and names what is left."""
 
     def terminate(*_: object) -> None:
         assert signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL, "the signal would end the tests"
         signal.raise_signal(signal.SIGTERM)
 
-    before = namespaces(cluster)
-    monkeypatch.setattr(namespace_restore, "change_namespace", terminate)
-    restore(cluster, "hot", "stopped", ExitCode.INTERRUPTED)
-    assert before == namespaces(cluster)
+    with monkeypatch.context() as patch:
+        patch.setattr(namespace_restore, "change_namespace", terminate)
+        (left,) = re.findall(r"namespace drop (\S+)", restore(cluster, "hot", "stopped", ExitCode.INTERRUPTED))
+    assert f"drop {left} --yes" in restore(cluster, "default", "stopped")
+    assert exported(cluster, "default") == exported(cluster, "stopped")
+    command(cluster, "namespace", "drop", left, "--yes")
 
 
 @pytest.mark.slow
@@ -228,13 +250,14 @@ def test_a_name_that_is_taken_meanwhile_stays_with_its_owner(cluster: Cluster, m
 
 
 @pytest.mark.slow
-def test_a_backup_whose_keys_have_all_expired_replaces_nothing(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_backup_whose_keys_have_all_expired_replaces_nothing(cluster: Cluster, tmp_path: Path) -> None:
     """That shows only after the user has agreed."""
+    command(cluster, "namespace", "create", "brief")
+    command(cluster, "put", "k", "v", "--namespace=brief", "--ttl=1h")
+    command(cluster, "backup", "save", tmp_path / "saved", "one")
     before = namespaces(cluster)
-    monkeypatch.setattr(namespace_restore, "read_namespace", lambda *_: [Mock(expire_at_ms=1)])
-    command(cluster, "backup", "restore", cluster.root / "backups", "--namespace=hot", "--yes", code=ExitCode.NOT_FOUND)
+    old = changed_backup(cluster, tmp_path / "old", "day_offset_ms", -(10**7), source=tmp_path / "saved")
+    command(cluster, "backup", "restore", old, "--namespace=brief", "--yes", code=ExitCode.NOT_FOUND)
     assert before == namespaces(cluster)
 
 
@@ -283,20 +306,6 @@ def test_a_restore_that_would_fill_a_disk_needs_force(cluster: Cluster, monkeypa
     words = ("backup", "restore", cluster.root / "backups", "--namespace=hot", "--into=huge", "--yes")
     assert "has room for" in command(cluster, *words, code=ExitCode.PRECONDITION).output
     command(cluster, *words, "--force")
-
-
-@pytest.mark.slow
-def test_a_restart_of_the_only_endpoint_is_an_outage(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The admin client reports it as an error of the command line."""
-    monkeypatch.setattr(NamespaceCommands, "write", Mock(side_effect=CliError("no node", code=ExitCode.UNAVAILABLE)))
-    assert "attempt 3 of 3" in restore(cluster, "queue", "down", ExitCode.UNAVAILABLE)
-
-
-def test_missing_rights_show_before_the_verification(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The scheduler's credentials are at hand, and can only save."""
-    monkeypatch.setattr(Client, "get", Mock(side_effect=PermissionDenied("no")))
-    said = restore(cluster, "hot", "denied", ExitCode.PERMISSION)
-    assert ("--user" in said, "verifying" in said) == (True, False)
 
 
 @pytest.mark.slow

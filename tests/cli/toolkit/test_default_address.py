@@ -111,7 +111,7 @@ COMMANDS: dict[str, tuple[str, ExitCode]] = {
 }
 """The arguments and the exit code of each command, in the order in which they run. Each code other than 0 is the node's refusal."""
 INPUT = {"shell": "get k\n", "txn": '{"then": [{"put": {"key": "k", "value": "t"}}]}'}
-NEED_THE_SERVER = ("backup save", "backup restore", "backup schedule")
+NEED_THE_SERVER = ("backup save", "backup restore", "backup schedule", "namespace convert")
 WITHOUT_CLUSTER = ("help disk-full", "debug version", "--completion zsh", "auth profile list", "config sample")
 
 ClientOnly = Callable[[list[str], str], tuple[int, str]]
@@ -170,7 +170,7 @@ def client_only(fresh: Cluster, state_home: Path) -> Iterator[ClientOnly]:
 def test_every_command_works_at_the_default_address(
     run: Run, client_only: ClientOnly, fresh: Cluster, tmp_path: Path
 ) -> None:
-    """All commands load without the server's packages, and all but those for backup files run without them."""
+    """All commands load without the server's packages, and all but those that handle stored records run without them."""
     assert [] == [path for path in ALL if client_only([*path, "--help"], "")[0]]
     assert [] == [line for line in WITHOUT_CLUSTER if client_only(line.split(), "")[0]]
     (tmp_path / "keys.jsonl").write_text('{"key": "imported", "value": "v"}\n')

@@ -20,10 +20,10 @@ from click.testing import CliRunner
 
 from raftcache import Client, ConditionFailed, WrongType, cached, ops, when
 from raftcache.cli import main
+from raftcache.cli.backup import convert
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.cli.toolkit.options import Target
-from raftcache.cli.transfer import convert
 from raftcache.cli.transfer.collection_writer import temporary_key
 from raftcache.cli.transfer.namespace_commands import NamespaceCommands
 from raftcache.cli.transfer.value_writer import BATCH_KEYS_MAX
@@ -367,8 +367,8 @@ def test_a_field_that_expires_does_not_stop_a_conversion(space: Space, monkeypat
     space.redis("HSETEX h PX 1500 FIELDS 1 brief v")
     copy = convert._copy_keys
 
-    def copy_and_wait(admin: AdminClient, **targets: Target) -> None:
-        copy(admin, **targets)
+    def copy_and_wait(*arguments: Any, **targets: Any) -> None:
+        copy(*arguments, **targets)
         wait_until(lambda: space.commands.read([[b"HLEN", b"h"]]) == [2], "the field to expire")
 
     monkeypatch.setattr(convert, "_copy_keys", copy_and_wait)
@@ -408,7 +408,7 @@ def test_a_write_during_a_conversion_stops_it(space: Space, monkeypatch: pytest.
     """The namespace stays as it is, and the copy is dropped."""
     space.redis("SET timed 1 EX 9000")
     copy = convert._copy_keys
-    monkeypatch.setattr(convert, "_copy_keys", lambda admin, **targets: (copy(admin, **targets), space.redis(command)))
+    monkeypatch.setattr(convert, "_copy_keys", lambda *of, **targets: (copy(*of, **targets), space.redis(command)))
     assert "were changed" in space.cli("namespace", "convert", space.name, "--pinned", code=ExitCode.PRECONDITION)
     described = space.described()
     assert ("sharded", False) == (described[space.name]["kind"], f"{space.name}.converting" in " ".join(described))
@@ -432,11 +432,19 @@ def test_a_conversion_stops_waiting_if_writes_go_on(
 ) -> None:
     """It notices a changed key at its first look, and other writes when the wait should be over."""
     copy, sleep = convert._copy_keys, Mock(side_effect=lambda seconds: (time.sleep(seconds), space.delete_once(key)))
-    monkeypatch.setattr(convert, "_copy_keys", lambda admin, **to: (copy(admin, **to), space.delete_once(b"absent")))
+    monkeypatch.setattr(convert, "_copy_keys", lambda *of, **to: (copy(*of, **to), space.delete_once(b"absent")))
     monkeypatch.setattr(convert, "time", Mock(sleep=sleep))
     monkeypatch.setattr(convert, "WAIT_SLACK_NS", 0)
     assert error in space.cli("namespace", "convert", space.name, "--pinned", code=ExitCode.PRECONDITION)
     assert key == b"absent" or sleep.call_count == 1
+
+
+def test_a_key_with_a_lease_stops_a_conversion(space: Space) -> None:
+    """The lease would end with the old namespace."""
+    with space.client.lease("leased", ttl=600) as lease:
+        space.client.put("leased", b"", lease=lease)
+        said = space.cli("namespace", "convert", space.name, "--pinned", code=ExitCode.PRECONDITION)
+    assert ("1 key" in said, "because of a lease" in said) == (True, True)
 
 
 @pytest.mark.slow
@@ -506,7 +514,7 @@ def test_a_conversion_never_uses_the_copy_of_a_killed_one(space: Space, monkeypa
     space.client.put("deleted", b"v")
     copy_keys = convert._copy_keys
     with monkeypatch.context() as patch:
-        patch.setattr(convert, "_copy_keys", lambda admin, **targets: (copy_keys(admin, **targets), sys.exit(1)))
+        patch.setattr(convert, "_copy_keys", lambda *of, **targets: (copy_keys(*of, **targets), sys.exit(1)))
         said = space.cli("namespace", "convert", space.name, "--pinned", code=ExitCode.FAILURE)
     (left,) = re.findall(r"^copying the keys into (.*)", said, re.MULTILINE)
     space.client.delete("deleted")

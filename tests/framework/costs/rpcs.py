@@ -28,6 +28,8 @@ from raftcache.gateway.grpc.server.parsing import FIELDS_MAX
 from raftcache.net.http2.grpc_wire import REPLY_BYTES_FIELD
 from raftcache.server.http.server import CONNECTIONS_MAX, HEAD_BYTES_MAX
 from raftcache.server.settings import fit_to_memory
+from raftcache.statemachine.loading import BATCH_RECORDS_MAX
+from raftcache.statemachine.model.layout import RECORD_HEAD
 from raftcache.statemachine.model.lease_records import LEASE_KEYS_MAX, LOCK_VALUE_BYTES_MAX
 from raftcache.statemachine.model.limits import COMMAND_VALUE_BYTES_CEILING
 from raftcache.statemachine.tables.changes import DATA_BYTES_MAX
@@ -231,6 +233,11 @@ EXAMPLES: dict[str, dict[str, Any]] = {
     "AdminService/ReportBackup": {"age_ms": 2**64 - 1},
     "AdminService/BeginRestore": {"backup": 1},
     "AdminService/RestoreKeys": {"backup": 1, "keys": [{"key": b"k", "version": 1}] * 1_000},
+    "AdminService/LoadRecords": {
+        "namespace_number": 16,
+        "keys": [b"%d" % key for key in range(BATCH_RECORDS_MAX)],
+        "records": [RECORD_HEAD.pack(1, 0, 1, 1, 1) + bytes(8)] * BATCH_RECORDS_MAX,
+    },
     "AdminService/FinishRestore": {"backup": 1},
     "AuthService/WhoAmI": {},
     "AuthService/GetAuthStatus": {},

@@ -6,6 +6,7 @@ from hypothesis import strategies as st
 
 from raftcache.ids import Revision, Slot, UserId
 from raftcache.statemachine.model.collection_records import ROOT_HEAD
+from raftcache.statemachine.model.layout import RECORD_HEAD
 from raftcache.statemachine.model.splices import splices_between
 from raftcache.statemachine.operations import (
     AbortSplit,
@@ -27,6 +28,7 @@ from raftcache.statemachine.operations import (
     DeleteOnlyPart,
     Expire,
     Failure,
+    FindLoaded,
     Get,
     GetLease,
     GetResult,
@@ -38,6 +40,8 @@ from raftcache.statemachine.operations import (
     KeyEntry,
     LeaseScope,
     ListKeys,
+    LoadKeys,
+    LoadPages,
     Lock,
     ObserveLock,
     OpenSession,
@@ -113,6 +117,7 @@ MANY_DELETES = st.builds(DeleteMany, st.lists(KEYS, max_size=3), REVISIONS, NAME
 PICKS = (
     st.builds(PickKey, U64, NAMESPACES, st.binary(max_size=8), st.none() | st.binary(min_size=1, max_size=8))
     | st.builds(CountKeys, NAMESPACES)
+    | st.builds(FindLoaded, NAMESPACES, U64, KEYS)
     | st.builds(ListKeys, U64, U64, U64, NAMESPACES)
 )
 SCANS = st.builds(Scan, KEYS, st.none() | KEYS, U64, U64, st.booleans(), st.booleans(), NAMESPACES)
@@ -145,6 +150,12 @@ SYSTEM |= st.builds(SetWriteLimit, U32, U32)
 SYSTEM |= st.builds(SetCachedSlots, st.sampled_from([b"", b"short", b"\1" * 2048]), U32)
 SAVED_KEYS = st.builds(SavedKey, KEYS, VALUES, U64, RESERVED, RESERVED)
 SYSTEM |= st.builds(Restore, U64, st.lists(SAVED_KEYS, max_size=3), NAMESPACES)
+SAVED_RECORDS = st.lists(
+    VALUES | VALUES.map(lambda value: RECORD_HEAD.pack(1, 0, 1, 1, 1) + value + bytes(8)), max_size=2
+)
+LOADED_KEYS = st.lists(KEYS, max_size=2)
+SYSTEM |= st.builds(LoadKeys, NAMESPACES, RESERVED, LOADED_KEYS, SAVED_RECORDS, I64)
+SYSTEM |= st.builds(LoadPages, NAMESPACES, RESERVED, LOADED_KEYS, SAVED_RECORDS, LOADED_KEYS)
 SEEN = st.lists(st.tuples(KEYS, st.binary(min_size=16, max_size=16)), max_size=3)
 PAGE_NUMBERS = st.integers(0, 3) | U64
 ROOTS = VALUES | st.builds(ROOT_HEAD.pack, st.integers(0, 6), RESERVED, st.just(bytes(16)), PAGE_NUMBERS)

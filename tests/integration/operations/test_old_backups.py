@@ -59,6 +59,18 @@ def test_backup_of_release_0_3_0_is_restored(tmp_path: Path) -> None:
         assert "1h" == cluster.info().settings["heal.after"]
 
 
+@pytest.mark.slow
+def test_namespaces_of_the_releases_0_3_0_and_0_4_0_are_restored(tmp_path: Path) -> None:
+    """Those backups say neither how many keys a namespace has, nor how large it is."""
+    port = free_port()
+    with running(tmp_path, nodes=1, shards=3, settings={"listen.redis": f"127.0.0.1:{port}"}) as cluster:
+        operate(cluster, "backup", "restore", str(BACKUP), "--namespace=redis-3", "--into=redis-4")
+        operate(cluster, "backup", "restore", str(BACKUP.with_name("backup-0.4.0")), "--namespace=redis-3")
+        with Redis("127.0.0.1", port, 4) as older, Redis("127.0.0.1", port, 3) as newer:
+            assert b"db 3" == older.get("from redis")
+            assert [b"%d" % number for number in range(1000)] == newer.lrange("list", 0, -1)
+
+
 def test_the_policy_lfu_of_release_0_3_0_is_restored_as_s3fifo() -> None:
     """A manifest that names the policy `lfu`, by its number 2, yields namespaces that a restore can give `s3fifo`."""
     (path,) = BACKUP.glob("**/manifest.json")

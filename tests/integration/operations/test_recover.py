@@ -12,7 +12,7 @@ from click.testing import CliRunner, Result
 import raftcache
 from raftcache.admin.v1 import auth_pb2, auth_pb2_grpc
 from raftcache.auth.table import AuthTable
-from raftcache.cli.backup.restore import restore_requests, verify_backup
+from raftcache.cli.backup.restore import verify_backup
 from raftcache.cli.main import main
 from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.server.node_files import METADATA_FILE
@@ -23,6 +23,7 @@ from raftcache.storage.boot_ids import BootHistory
 from raftcache.storage.fs.disk import OsDisk
 from raftcache.storage.quarantine import quarantine
 from raftcache.storage.state.manifest import read_manifest, write_manifest
+from tests.framework.cli.saved_keys import restored_keys
 from tests.framework.processes.cluster import running, wait_until
 
 pytestmark = pytest.mark.slow
@@ -262,9 +263,8 @@ def test_each_slot_comes_from_the_youngest_shard(tmp_path: Path) -> None:
         told = json.loads(run(disk, "--dry-run", "-o", "json").stdout)
         assert ExitCode.OK == run(disk, "--to", location, "--yes").exit_code
         (archive,) = BackupArchive.all_in(str(location))
-        manifest = verify_backup(archive)
-        blocks = [(shard.head, block) for shard in manifest.shards.values() for block in archive.read_shard(shard)]
-        values = [key.value for block in blocks for each in restore_requests(manifest, *block) for key in each.keys]
+        verify_backup(archive)
+        values = [entry.value for entry in restored_keys(archive)]
         return [(each["shard"], each["keys"], each["missing"]) for each in told["shards"]], values
 
     assert ([(2, 0, ""), (3, 1, "")], [b"new"]) == outcome(tmp_path / "whole")

@@ -5,6 +5,7 @@ import pytest
 from raftcache.shard.client_cache.written_keys import WrittenKeys, WrittenNamespaces, written_by
 from raftcache.statemachine import operations as op
 from raftcache.statemachine.model.collection_records import ROOT_HEAD
+from raftcache.statemachine.model.layout import RECORD_HEAD
 from raftcache.statemachine.model.slots import PINNED, slot_of
 from raftcache.statemachine.operations import OPERATION_BY_TAG
 from raftcache.statemachine.operations.internal.restore import SavedKey
@@ -39,6 +40,8 @@ EXAMPLES = [
     op.OptimisticCommit(slot_of(A), [(ABSENT, bytes(16))], [op.Put(A, b"2")], []),
     op.DeleteOnlyCommit(slot_of(A), [], [op.Delete(A)], []),
     op.Restore(1000, [SavedKey(A, b"2")]),
+    op.LoadKeys(0, 1000, [A], [RECORD_HEAD.pack(1, 0, 1, 1, 1) + b"2" + bytes(8)], 0),
+    op.LoadPages(0, 1000, [B], [b""], [A]),
     op.Evict(TERM, [A], FULL.number, 99),
     *(kind(TERM, [A]) for kind in (op.Expire, op.Renew, op.Purge)),
     op.CollectGarbage(TERM, [A], 1),

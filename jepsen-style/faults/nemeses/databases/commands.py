@@ -99,6 +99,8 @@ async def back_up(context: NemesisContext, nodes: Sequence[Node], *, across: Com
     if not error:
         await _discard(context, nodes, RESTORED)
         error = await _run(context, nodes, "backup", "restore", *backup, "--namespace", NAMESPACE, "--into", RESTORED)
+        if error and context.database.copy.startswith(RESTORED):
+            await _discard(context, nodes, context.database.copy)  # No later restore has the same backup.
     if f"has no keys in a namespace {NAMESPACE}" in error:
         _record(context, "backup", start_ns, "ok", result={}, end_ns=end_ns, said=error)
     elif error or (keys := await _restored_keys(context, nodes[0])) is None:
@@ -182,6 +184,8 @@ async def _run(context: NemesisContext, nodes: Sequence[Node], *words: str) -> s
                 context.problems.append(f"raftcache {' '.join(words)} has crashed")
             elif line.startswith("copying the keys into "):
                 context.database.copy = line.split()[-1]
+            elif line.startswith("the same command continues this restore"):
+                context.database.copy = line.split()[-2]
     except RuntimeError as error:
         return str(error)
     return ""

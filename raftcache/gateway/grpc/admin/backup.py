@@ -12,6 +12,7 @@ from raftcache.gateway.grpc.admin.messages import to_message
 from raftcache.ids import NodeId, ShardId
 from raftcache.node.admin.auth.caller import AdminCaller
 from raftcache.node.admin.cluster import ClusterAdmin
+from raftcache.statemachine.loading import LoadBatch
 from raftcache.statemachine.model.collection_records import GARBAGE, PAGES
 from raftcache.statemachine.model.lease_records import FENCES
 from raftcache.statemachine.operations.internal.restore import SavedKey
@@ -99,6 +100,18 @@ class BackupService:
         internal = FENCES if request.fences else PAGES if request.pages else GARBAGE if request.garbage else None
         await self._admin.backups.restore(request.backup, internal or request.namespace, keys)
         return admin_pb2.RestoreKeysResponse()
+
+    async def load_records(self, request: admin_pb2.LoadRecordsRequest) -> admin_pb2.LoadRecordsResponse:
+        """Copies one batch of a backup's stored records into a namespace, or reports whether that has been done."""
+        batch = LoadBatch(request.keys[:], request.records[:], request.owners[:], request.day_offset_ms)
+        backups = self._admin.backups
+        planner = await backups.load_planner(
+            request.namespace_number, request.backup if request.whole_cluster else None
+        )
+        if request.probe:
+            return admin_pb2.LoadRecordsResponse(loaded=await backups.is_loaded(planner, batch))
+        await backups.load(planner, batch)
+        return admin_pb2.LoadRecordsResponse()
 
     async def finish_restore(self, request: admin_pb2.FinishRestoreRequest) -> admin_pb2.FinishRestoreResponse:
         """Ends the restore of a backup after its last keys were sent, and opens the cluster to clients."""

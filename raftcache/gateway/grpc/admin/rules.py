@@ -103,6 +103,7 @@ RULES: Final = {
     "ReportBackup": MethodRule(Privilege.BACKUP, Audit.ALWAYS),
     "BeginRestore": _ADMINISTER,
     "RestoreKeys": MethodRule(Privilege.ADMIN, Audit.PER_BACKUP),
+    "LoadRecords": MethodRule(Privilege.ADMIN, Audit.PER_BACKUP),  # A record can claim any size in its quota.
     "FinishRestore": _ADMINISTER,
     "WhoAmI": MethodRule(_any_user),
     "GetAuthStatus": _MONITOR,

@@ -6,7 +6,8 @@
 - `garbage`: deletes the pages that no collection uses any more.
 - `namespaces`: sets the shard's namespaces and quotas, and removes the keys of dropped namespaces.
 - `cached_slots`: records the slots whose keys clients may have in their caches.
-- `restore`: loads keys from a backup.
+- `load`: copies the records of a backup into a namespace.
+- `restore`: ends the restore of a cluster, and loads keys for the command of release 0.5.
 - `split`: copies a shard into two new ones, closes it, and opens them.
 - `system`: opens and closes client sessions.
 """

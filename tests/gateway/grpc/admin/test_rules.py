@@ -64,7 +64,7 @@ ADMITTED: dict[str, set[str]] = {
         ("DropNamespace", {"shop-admin"}),
         ("ListNamespaces", MONITORS | {"readwrite", "readonly", "reader", "writer", "shop-admin"}),
         ("CopyShard ReadCopy ReleaseCopy CopyAuthTable ReportBackup", {"backup", "only-backup"}),
-        ("Init ReplaceNamespace BeginRestore RestoreKeys FinishRestore EnableAuth DisableAuth", set()),
+        ("Init ReplaceNamespace BeginRestore RestoreKeys LoadRecords FinishRestore EnableAuth DisableAuth", set()),
         ("AddUser ChangeUser DeleteUser ListUsers CreateRole ChangeRole DeleteRole ListRoles", set()),
         ("ChangePassword CreateToken DeleteLibraries", set()),
         ("ListTokens", {"nothing"}),

@@ -17,7 +17,6 @@ from functools import partial
 
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.catalog.namespaces import NamespaceChange
-from raftcache.cli.backup.restore import restore_requests
 from raftcache.clock import NS_PER_MS
 from raftcache.config.settings import RedisSection
 from raftcache.errors import RaftCacheError
@@ -30,6 +29,7 @@ from raftcache.statemachine.operations import Put, WriteResult
 from raftcache.statemachine.tables.namespaces import Namespace, NamespaceStats
 from raftcache.storage.backup.archive import BackupArchive
 from tests.framework.auth import prefix_role
+from tests.framework.cli.saved_keys import restored_keys
 from tests.simulation.workloads.all_shards.sequential import Done, SequentialWorkload, Steps
 from tests.simulation.world.redis import AUTH_GRACE_MS, table_with_users
 from tests.simulation.world.world import World
@@ -122,15 +122,7 @@ class NamespaceWorkload(SequentialWorkload):
 
     def _on_backup(self, archive: BackupArchive, start_ns: int) -> None:
         """Checks the keys that a restore of this backup would write."""
-        manifest = archive.manifest()
-        found = {
-            saved.key: saved.value
-            for shard in manifest.shards.values()
-            for columns in archive.read_shard(shard)
-            for request in restore_requests(manifest, shard.head, columns)
-            if request.namespace == NAME
-            for saved in request.keys
-        }
+        found = {entry.key: entry.value for entry in restored_keys(archive, NAME)}
         self._judge(self._writes, found, start_ns, f"backup {archive.name}", is_backup=True)
         self._saved = sorted(found)
 

@@ -5,26 +5,31 @@
 Rules of this file:
 - The keys of NAME are only read, and stay under NAME.old. So no failure and no interruption loses a key. A cache
   may still evict keys to make room for its copy.
+- The copy is read from a backup stream of NAME's shards, and written as a restore writes it. An interrupted
+  conversion starts over, because a second stream may have other pages for the same collection.
 - NAME exists at all times. So Redis clients cannot create it anew, with the default kind, in between.
 - The copy lacks NAME's idempotency keys, so the rename waits until they have expired.
 """
 
 import math
+import secrets
 import time
-from collections.abc import Iterable, Iterator
-from dataclasses import replace
-from typing import TypeVar
+from contextlib import closing
 
 from raftcache.admin.v1 import admin_pb2
+from raftcache.cli.backup.live_copy import LiveCopy
+from raftcache.cli.backup.loader import RecordLoader, check_may_load
+from raftcache.cli.backup.restore_space import RestoreDestination, require_room
+from raftcache.cli.backup.temporary_namespace import (
+    create_temporary_namespace,
+    describe_filled,
+    drop_temporary_namespace,
+    report_leftovers,
+)
 from raftcache.cli.toolkit.admin_client import AdminClient
-from raftcache.cli.toolkit.connect import open_client
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.options import Target
 from raftcache.cli.toolkit.output import note, plural
-from raftcache.cli.transfer.exporter import Exporter
-from raftcache.cli.transfer.importer import ClusterClock, Importer
-from raftcache.cli.transfer.namespace_commands import NamespaceCommands
-from raftcache.cli.transfer.temporary_namespace import create_temporary_namespace, drop_temporary_namespace
 from raftcache.clock import NS_PER_MS, SystemClock
 from raftcache.errors import RaftCacheError, RetriesPending
 from raftcache.ids import CONVERTING_MARK, OLD_SUFFIX
@@ -32,10 +37,11 @@ from raftcache.ids import CONVERTING_MARK, OLD_SUFFIX
 CHECK_SPACE_EVERY_NS = 100 * NS_PER_MS
 WAIT_SLACK_NS = 20_000 * NS_PER_MS
 """By how much a wait for idempotency keys may grow, because shard time falls behind in a failover."""
-_T = TypeVar("_T")
 
 
-def convert_namespace(name: str, target: Target, *, pinned: bool, ignore_retries: bool) -> str:
+def convert_namespace(
+    name: str, target: Target, *, pinned: bool, ignore_retries: bool, check_space: bool = True
+) -> str:
     """Replaces the namespace `name` by a pinned or sharded copy, and returns a sentence that says what was done.
 
     Raises: `CliError`, `RaftCacheError`.
@@ -53,27 +59,30 @@ def convert_namespace(name: str, target: Target, *, pinned: bool, ignore_retries
             hint = f"if you need none of its keys: raftcache namespace drop {old} --yes"
             raise CliError(f"namespace {old} is left from another conversion", code=ExitCode.PRECONDITION, hint=hint)
         _check_space(original)
-        temporary = create_temporary_namespace(admin, name, mark=CONVERTING_MARK, pinned=pinned, existing=existing)
+        cluster = check_may_load(admin, "a conversion")
+        if check_space:
+            require_room(admin, cluster, [RestoreDestination(original.used_bytes, pinned, slot=None)])
+        report_leftovers(existing, CONVERTING_MARK)
+        temporary = create_temporary_namespace(admin, name + CONVERTING_MARK + secrets.token_hex(4), pinned=pinned)
         try:
-            note(f"copying the keys into {temporary}")
-            _copy_keys(admin, source=replace(target, namespace=name), temporary=replace(target, namespace=temporary))
-            admin.restart_deadline()
-            (filled,) = admin.namespaces(temporary)
+            note(f"copying the keys into {temporary.name}")
+            _copy_keys(target, cluster, source=original, temporary=temporary)
+            note(f"copied {plural(describe_filled(admin, temporary.name).keys, 'key')}")
             request = admin_pb2.ReplaceNamespaceRequest(
                 name=name,
-                replacement=temporary,
+                replacement=temporary.name,
                 old_name=old,
                 if_version=original.version,
-                replacement_number=filled.number,
+                replacement_number=temporary.number,
                 ignore_retries=ignore_retries,
             )
             done = _replace_when_safe(admin, request)
-        except (CliError, RaftCacheError, KeyboardInterrupt):
+        except (CliError, RaftCacheError, OSError, KeyboardInterrupt):
             kept = "all its keys"
             if original.settings.eviction != admin_pb2.EVICTION_NONE:
                 kept += ", unless it has evicted some to make room for the copy"
             note(f"namespace {name} has {kept}; `raftcache namespace list` shows its kind")
-            drop_temporary_namespace(admin, temporary)
+            drop_temporary_namespace(admin, temporary.name)
             raise
     return f"{done}; once all is well: raftcache namespace drop {old} --yes"
 
@@ -108,30 +117,40 @@ def _has_changed(admin: AdminClient, name: str, version: str) -> bool:
     return current.version != version and not current.silent_shards
 
 
-def _copy_keys(admin: AdminClient, *, source: Target, temporary: Target) -> None:
+def _copy_keys(
+    target: Target,
+    cluster: admin_pb2.GetClusterResponse,
+    *,
+    source: admin_pb2.Namespace,
+    temporary: admin_pb2.Namespace,
+) -> None:
     """Copies all keys from `source` to `temporary`. Raises: `CliError` if one has a lease, or they do not fit."""
-    with open_client(source) as reader, open_client(temporary) as writer:
-        clock = ClusterClock(writer)
-        clock.now_ms()
-        exporter = Exporter(reader, NamespaceCommands(admin, source.namespace), clock.now_ms)
-        importer = Importer(writer, NamespaceCommands(admin, temporary.namespace), clock)
-        importer.run(_while_copy_fits(admin, source.namespace, exporter.lines(exporter.entries())))
-    if exporter.leased:
-        message = f"{plural(exporter.leased, 'key')} of {source.namespace} cannot be copied, because of a lease"
-        raise CliError(message, code=ExitCode.PRECONDITION, hint="stop the clients, and wait until their leases end")
-    note(f"copied {plural(importer.imported, 'key')}")
+    clock, due_ns, backup = SystemClock(), 0, secrets.randbits(62) + 1
 
-
-def _while_copy_fits(admin: AdminClient, name: str, lines: Iterable[_T]) -> Iterator[_T]:
-    """Yields `lines`, and calls `_check_space` every now and then."""
-    clock, due_ns = SystemClock(), 0
-    for line in lines:
+    def maybe_check_space(admin: AdminClient) -> None:
+        nonlocal due_ns
         if (began_ns := clock.monotonic_ns()) >= due_ns:
-            admin.restart_deadline()
-            _check_space(admin.namespaces(name)[0])
+            _check_space(admin.with_retries(lambda: admin.namespaces(source.name))[0])
             # The request waits for a paused node, and must not take most of the time.
             due_ns = began_ns + max(CHECK_SPACE_EVERY_NS, 5 * (clock.monotonic_ns() - began_ns))
-        yield line
+
+    with closing(LiveCopy(target, source, backup)) as copy:
+        try:
+            copy.read(cluster)
+        except OSError as error:
+            raise CliError(f"a temporary file cannot be written: {error}", hint="TMPDIR names its directory") from error
+        if copy.leased_keys:
+            message = f"{plural(copy.leased_keys, 'key')} of {source.name} cannot be copied, because of a lease"
+            hint = "stop the clients, and wait until their leases end"
+            raise CliError(message, code=ExitCode.PRECONDITION, hint=hint)
+        loader = RecordLoader(
+            target=target,
+            cluster=cluster.cluster,
+            backup=backup,
+            numbers={source.number: temporary.number},
+            before_request=maybe_check_space,
+        )
+        loader.load(copy.shards, f"converting {source.name}")
 
 
 def _check_space(namespace: admin_pb2.Namespace) -> None:
