@@ -89,6 +89,8 @@ class ReplicaStatus(Struct, kw_only=True):
     """
     as_leader: LeaderStatus | None
     """What the replica knows as the shard's leader, or None if it does not lead."""
+    catching_up: bool = False
+    """Whether the replica is a voter that has not caught up with a leader since it was opened, or needs a snapshot."""
 
 
 class UnopenedReplica(Struct):
@@ -199,6 +201,7 @@ def node_status(
         notices[f"its host also runs {waiting}, waiting to join the cluster: `{command}`"] = "node_not_joined"
     peers = [node for node in metadata.nodes if node != engine.registry.node]
     unreachable = [node for node in peers if not network.connected(node)]
+    catching_up = set(engine.lifecycle.catching_up())
     return NodeStatus(
         version=version,
         build=build,
@@ -222,7 +225,7 @@ def node_status(
         displaced_peers=[node for node in peers if network.is_address_taken(node)],
         stalled_jobs=engine.controller.stalled_jobs(),
         findings=ProcessFindings(problems, findings.notices | notices, findings.since_ms),
-        replicas=[_replica_status(engine, each) for each in engine.replicas.values()],
+        replicas=[_replica_status(engine, each, each.shard in catching_up) for each in engine.replicas.values()],
         unopened=[
             UnopenedReplica(replica, each.shard, each.reason) for replica, each in engine.lifecycle.absent.items()
         ],
@@ -248,7 +251,7 @@ def _hot_slot(engine: Engine) -> int | None:
     return top if top is not None and 2 * samples[top] > sum(samples.values()) else None
 
 
-def _replica_status(engine: Engine, replica: Replica) -> ReplicaStatus:
+def _replica_status(engine: Engine, replica: Replica, catching_up: bool) -> ReplicaStatus:
     raft, configuration = replica.raft, replica.raft.configuration
     log_incomplete = engine.log_refill.problem(replica)
     used = replica.machine.namespaces.total_usage() if replica.machine is not None else None
@@ -276,6 +279,7 @@ def _replica_status(engine: Engine, replica: Replica) -> ReplicaStatus:
         state_lost=replica.has_lost_state,
         unreachable_logs=engine.log_refill.unreachable_logs(replica),
         as_leader=_leader_status(engine, replica) if raft.role is RaftRole.LEADER and not replica.stopped else None,
+        catching_up=catching_up,
     )
 
 

@@ -1615,6 +1615,7 @@ def pipelined_exec_overtaken(patch: Patches) -> None:
 def stuck_follower_counted(patch: Patches) -> None:
     patch.set(Raft, "_needs_snapshot", lambda self, progress: progress.state is ProgressState.SNAPSHOT)
     patch.set(Progress, "measure_lag", lambda self, commit: None)
+    patch.set(cluster_status, "_is_catching_up", lambda report, leader, match: False)
 
 
 @_bug("voters count although they cannot reach each other", "release 0.4.0", "cut")

@@ -132,12 +132,20 @@ def _shard_info(shard: ShardMetadata, statuses: NodeStatuses, reports: ReplicaSt
                 lag_entries=max(0, leader.last_index - match) if leader and match is not None else -1,
                 replicates=placed.replica in running
                 and replicates(unreliable.get(placed.replica, FollowerHealth.IN_SYNC)),
+                catching_up=_is_catching_up(report, leader=leader, match=match),
             )
         )
     _mark_broken_links(info, statuses)
     halves = [voters, outgoing] if outgoing else [voters]
     info.failure_tolerance = min(_tolerance(half, info.replicas, statuses, reports) for half in halves)
     return info
+
+
+def _is_catching_up(report: ReplicaStatus | None, *, leader: ReplicaStatus | None, match: Index | None) -> bool:
+    """Returns `ReplicaInfo.catching_up`. A new leader's `match` index is 0 until the follower accepts an append."""
+    if report is None or leader is None:
+        return False
+    return report.last_index < leader.commit_index and (report.catching_up or not match)
 
 
 def _mark_broken_links(shard: ShardInfo, statuses: NodeStatuses) -> None:
@@ -162,9 +170,12 @@ def _tolerance(
     # it is no spare, but with it the shard is not lost.
     able = sum(reports[replica].can_lead for replica in up) or any(reports[replica].verifying for replica in up)
     most = min(failure_tolerance(voters, set(up)), able - 1)
-    # A failover cannot rely on a replica that waits for its state, or whose log would refuse the next entry.
+    # A failover cannot rely on a replica that waits for its state or is catching up, or whose log would refuse the next
+    # entry.
     sound = {
-        replica for replica, each in up.items() if not (reports[replica].state_lost or statuses[each.node].log_blocked)
+        replica
+        for replica, each in up.items()
+        if not (reports[replica].state_lost or each.catching_up or statuses[each.node].log_blocked)
     }
     reached_by = {
         candidate: {

@@ -271,10 +271,11 @@ def _leader_findings(
         yield Finding("replicas_differ", text, shard=number, since_ms=since_ms)
     for replica in shard.replicas:
         report, health = reports.get(replica.replica), leader.unreliable.get(replica.replica, FollowerHealth.IN_SYNC)
+        behind = _BEHIND.get(health, "is catching up" if replica.catching_up else "")
         # A replica that is down, stopped or without its state has a finding of its own.
-        if health in _BEHIND and replica.votes and report and not (report.stopped or report.state_lost):
+        if behind and replica.votes and report and not (report.stopped or report.state_lost):
             subject = f"replica {replica.replica} of shard {number} on node {metadata.short_name(replica.node)}"
-            text = f"{subject} {_BEHIND[health]}{_snapshot_failures(shard, statuses)}"
+            text = f"{subject} {behind}{_snapshot_failures(shard, statuses)}"
             yield Finding("replica_behind", text, replica.node, number)
 
 

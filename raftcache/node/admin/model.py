@@ -32,6 +32,10 @@ class ReplicaInfo:
     """Whether the replica is a voter in the current Raft configuration, even if it is being removed."""
     replicates: bool = False
     """Whether the replica runs and, unless the shard has no leader, acknowledges new entries."""
+    catching_up: bool = False
+    """Whether the replica lacks committed entries, and has just returned or has not responded to a new leader yet. The
+    leader needs several election timeouts to judge such a follower, and assumes until then that it is in sync.
+    """
     unreachable: list[ReplicaId] = field(default_factory=list)
     """The shard's other voters to which this voter cannot connect, although their nodes run."""
 

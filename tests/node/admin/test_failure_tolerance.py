@@ -10,6 +10,7 @@ from raftcache.errors import PreconditionFailed
 from raftcache.ids import NodeId
 from raftcache.node.admin.model import ClusterInfo
 from raftcache.raft.messages import AppendEntries
+from raftcache.raft.progress import FollowerHealth
 from raftcache.server.http.readiness import readiness_checks
 from raftcache.shard.rpc.messages import TransferLeaderRequest
 from tests.framework.nodes.cluster import (
@@ -136,6 +137,39 @@ def test_follower_that_answers_only_heartbeats_stops_counting() -> None:
     network.send = send
     nodes.until(nodes.caught_up, "the follower to catch up")
     assert status(nodes).healthy
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_returning_follower_does_not_count_just_after_an_election(restarts: bool) -> None:
+    """A new leader takes every follower for in sync, but the status compares their logs."""
+    nodes = InProcessCluster(3, trailing_log_bytes=1 << 20)
+    nodes.make_leader(nodes[1], CATALOG)
+    nodes.make_leader(nodes[1])
+    nodes.isolate(nodes[3])
+    nodes.put(nodes[1], b"k")
+    nodes.make_leader(nodes[2])
+    network, send = nodes[2].network, nodes[2].network.send
+    network.send = lambda to, shard, message: (
+        None if (to, type(message)) == (3, AppendEntries) else send(to, shard, message)
+    )
+    if restarts:
+        nodes[3].kill()
+        nodes[3].start()
+    nodes.heal()
+    nodes.tick(3)
+    follower, progress = nodes[3].replica(), nodes[2].replica().raft.progress
+    if restarts:
+        # The leader has found where the logs agree, but not yet that the follower is slow to get the rest.
+        progress[follower.replica_id].match = follower.raft.last_index
+    assert FollowerHealth.IN_SYNC is nodes[2].replica().raft.health_of(follower.replica_id)
+    info = status(nodes)
+    assert ([f"replica {follower.replica_id} of shard 1 on node n3 is catching up"], 0) == (
+        info.problems,
+        info.failure_tolerance,
+    )
+    network.send = send
+    nodes.until(nodes.caught_up, "the follower to catch up")
+    assert (True, 1) == (status(nodes).healthy, status(nodes).failure_tolerance)
 
 
 @pytest.mark.slow

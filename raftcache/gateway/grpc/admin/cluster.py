@@ -164,4 +164,5 @@ def _shard_message(shard: ShardInfo) -> admin_pb2.Shard:
 def _replica_message(replica: ReplicaInfo) -> admin_pb2.Replica:
     """Converts the status of a replica. An unknown lag stays unset."""
     lag = replica.lag_entries if replica.lag_entries >= 0 else None
-    return to_message(admin_pb2.Replica, replica, omit=("votes", "replicates", "unreachable"), lag_entries=lag)
+    internal = ("votes", "replicates", "catching_up", "unreachable")
+    return to_message(admin_pb2.Replica, replica, omit=internal, lag_entries=lag)

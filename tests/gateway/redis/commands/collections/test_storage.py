@@ -205,11 +205,11 @@ def test_collections_swap_their_keys_in_one_batch(servers: RedisServers) -> None
 def test_operators_see_no_page_as_a_key(servers: RedisServers) -> None:
     """The status of a replica counts a collection as one key, and a deleted one as none."""
     wire, node = servers.connect(), servers.nodes.lead()
-    before = _replica_status(node.engine, node.replica()).keys
+    before = _replica_status(node.engine, node.replica(), catching_up=False).keys
     fill(wire, b"h", 100)
-    assert before + 1 == _replica_status(node.engine, node.replica()).keys
+    assert before + 1 == _replica_status(node.engine, node.replica(), catching_up=False).keys
     wire.call("DEL h")
-    assert before == _replica_status(node.engine, node.replica()).keys
+    assert before == _replica_status(node.engine, node.replica(), catching_up=False).keys
 
 
 @pytest.mark.slow
