@@ -57,6 +57,9 @@ RESUMED_SNAPSHOTS: Final = 2
 RECORD_LOADS: Final = 2
 """A restore or a conversion copies stored records into a namespace (`LoadRecords`)."""
 
+ANNOUNCED_SHUTDOWNS: Final = 2
+"""A release that supports this level announces its shutdowns (`ANNOUNCE_SHUTDOWN`), whatever the cluster's level is."""
+
 NEWEST: int = 2
 """The highest level that this release supports. It is not `Final`, so that compiled tests can make up another."""
 FIRST_RELEASES: Final = {1: "0.5.0", 2: "0.6.0"}

@@ -44,6 +44,10 @@ def yellow(text: str) -> str:
     return click.style(text, fg="yellow")
 
 
+def blue(text: str) -> str:
+    return click.style(text, fg="bright_blue")
+
+
 def red(text: str) -> str:
     return click.style(text, fg="red", bold=True)
 

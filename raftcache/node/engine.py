@@ -33,6 +33,7 @@ from raftcache.errors import Corruption
 from raftcache.ids import CATALOG_SHARD, NO_REPLICA, Index, NodeId, ReplicaId, ShardId
 from raftcache.node.namespace_sync import NamespaceSync
 from raftcache.node.recovery_progress import RecoveryProgress
+from raftcache.node.restarts import ANNOUNCE_SHUTDOWN, RestartTracker
 from raftcache.raft.messages import (
     AppendEntries,
     AppendEntriesReply,
@@ -286,6 +287,7 @@ class Engine:
         self.controller = Controller(
             env, self.registry, self.leader_transfers, self.replicated_metadata, self.router.submit
         )
+        self.restarts = RestartTracker(env, self.registry, self.lifecycle)
         self.watches = WatchHub(env, self.registry, self.ready_queue, self.router.submit)
         self.quiescer = Quiescer(env, self.registry, lambda shard: shard in self.reconciler.disagreements)
 
@@ -327,6 +329,7 @@ class Engine:
         serve_deferred(SPLIT_POINTS, self.split_points.on_points_request)
         serve(SLOT_SAMPLES, self.split_points.on_samples_request)
         serve(LOAD_REPORT, lambda _: self.load_reporter.report())
+        serve_deferred(ANNOUNCE_SHUTDOWN, self.restarts.on_announcement)
         serve(COUNT_LED_SHARDS, partial(count_led_shards, self.registry))
 
     # --- Starting and stopping ----------------------------------------------------------------------------------------
@@ -734,6 +737,7 @@ class Engine:
         every(1, self.consistency_check.tick)
         every(1, self.scrub.tick)
         self.leader_transfers.start_timers()
+        every(1, self.restarts.tick)
         every(1, self.watches.tick)
         every(1, self.splitter.tick)
         every(PERIOD_TICKS, self.split_points.end_period)

@@ -8,11 +8,14 @@ DOWN_SECONDS = 5
 
 
 class OutageReporter:
-    """Emits `node_down` and `node_up` once for each outage, however often the attempts to connect fail."""
+    """Emits `node_down` and `node_up` once for each outage, however often the attempts to connect fail. A planned
+    restart is an outage only if it takes too long.
+    """
 
     def __init__(self, node: Node) -> None:
         self._node = node
         self._absent_seconds: dict[NodeId, int] = {}
+        self._reported: set[NodeId] = set()
 
     def tick(self) -> None:
         """Checks the connections. Call it once a second."""
@@ -23,7 +26,9 @@ class OutageReporter:
             seconds = before.get(peer, 0)
             if peer != node.node and not node.network.connected(peer):
                 self._absent_seconds[peer] = seconds + 1
-                if seconds == DOWN_SECONDS:
+                if seconds >= DOWN_SECONDS and peer not in self._reported and not node.engine.restarts.is_planned(peer):
+                    self._reported.add(peer)
                     node.env.observer.event("node_down", peer=entry.name, address=entry.peer_address)
-            elif seconds > DOWN_SECONDS:
+            elif peer in self._reported:
                 node.env.observer.event("node_up", peer=entry.name, seconds=seconds)
+        self._reported.intersection_update(self._absent_seconds)

@@ -9,6 +9,7 @@ from raftcache.clock import NS_PER_MS
 from raftcache.feature_level import NEWEST
 from raftcache.ids import Index, NodeId, ReplicaId, ShardId, Term
 from raftcache.node.engine import Engine
+from raftcache.node.restarts import AnnouncedShutdown
 from raftcache.raft.progress import FollowerHealth
 from raftcache.raft.ready import RaftRole
 from raftcache.shard.env import Env
@@ -159,6 +160,12 @@ class NodeStatus(Struct, kw_only=True):
     findings: ProcessFindings
     replicas: list[ReplicaStatus]
     unopened: list[UnopenedReplica]
+    stopping: bool = False
+    """Whether the node is shutting down."""
+    starting: bool = False
+    """Whether the node has not caught up since its start, or has only just done so."""
+    shutdowns: dict[NodeId, AnnouncedShutdown] = {}
+    """The shutdowns that members have announced to this node, including its own."""
 
 
 NODE_STATUS: Final = Rpc(4, None, NodeStatus, timeout_ms=1500)
@@ -229,6 +236,9 @@ def node_status(
         unopened=[
             UnopenedReplica(replica, each.shard, each.reason) for replica, each in engine.lifecycle.absent.items()
         ],
+        stopping=engine.restarts.is_stopping,
+        starting=engine.restarts.is_starting,
+        shutdowns=engine.restarts.shutdowns(),
     )
 
 

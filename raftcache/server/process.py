@@ -6,8 +6,8 @@
 
 Rules of this file:
 - Everything is built here and passed down; nothing below uses a global.
-- A node stops in the order that clients notice least: it reports not ready, leaves the host's shared ports, transfers
-  its leaderships, drains its listeners, closes its state cleanly, and disconnects from its peers.
+- A node stops in the order that clients notice least: it reports not ready, announces its shutdown, leaves the host's
+  shared ports, transfers its leaderships, drains its listeners, closes its state cleanly, and disconnects from its peers.
 - An error that an operator can fix is a `RaftCacheError` whose message says how. It ends `serve` with exit status 1.
 """
 
@@ -35,6 +35,7 @@ from raftcache.ids import NodeId, ReplicaId, ShardId
 from raftcache.net.addresses import format_address
 from raftcache.node.admin.event_replication import EventReplicator
 from raftcache.node.admin.model import EXAMINE_NODE
+from raftcache.node.admin.peer_client import wait_for_callback
 from raftcache.node.node import Node
 from raftcache.node.outages import OutageReporter
 from raftcache.node.status import ProcessFindings
@@ -529,8 +530,10 @@ class NodeProcess:
         """Drains the node of its clients and leaderships. The caller closes the other components."""
         self._draining = True
         observer.event("node_draining")
-        await shared.stop(LISTENER_GRACE_SECONDS)
         engine = node.engine
+        if engine is not None:
+            await wait_for_callback(engine.restarts.announce_shutdown)
+        await shared.stop(LISTENER_GRACE_SECONDS)
         if engine is not None:
             give_up_ns = self._clock.monotonic_ns() + int(DRAIN_SECONDS * NS_PER_SECOND)
             led = left = engine.leader_transfers.drain()

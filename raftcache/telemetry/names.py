@@ -256,7 +256,10 @@ EVENTS: Mapping[str, tuple[EventLevel, str]] = {
     "snapshot_unreadable": (EventLevel.WARNING, "A checkpoint could not be read to its end to be sent."),
     # The network.
     "peer_connected": (EventLevel.INFO, "A connection to another node is up, and its identity is verified."),
-    "node_down": (EventLevel.ERROR, "The member `peer` has been unreachable from this node for five seconds."),
+    "node_down": (
+        EventLevel.ERROR,
+        "The member `peer` has been unreachable from this node for five seconds, or its planned restart takes too long.",
+    ),
     "node_up": (EventLevel.INFO, "The member `peer` is reachable again, after about this many `seconds`."),
     "peer_unreachable": (EventLevel.WARNING, "Another node cannot be reached; the node keeps trying."),
     "peer_displaced": (

@@ -134,6 +134,8 @@ class OutboundLink:
         """How far this node's log and votes are durable, as last reported to the peer. None before the first report."""
         self._duplicate_since_ns = 0
         """The time since which the peer refuses this node with `DUPLICATE_NODE`; 0 if it does not."""
+        self._peer_feature_level = 0
+        """The newest feature level that the peer's release supports, as of the last handshake."""
         self._closed = False
 
     # --- Called by the node -------------------------------------------------------------------------------------------
@@ -404,6 +406,8 @@ class OutboundLink:
                 self.state = LinkState.LEAVING
                 self.traffic.messages_dropped += self.outbox.clear()
                 self._in_flight.on_goodbye(decode_goodbye(payload))
+                if self.node != ANY_NODE and not self.bootstrap_only:
+                    self._local.handler.on_goodbye(self.node, self._peer_feature_level)
             case _:
                 raise ProtocolError(f"{self._peer} sent a {frame_type.name} frame on a connection that it accepted")
         if self.state is LinkState.LEAVING and not self._in_flight:
@@ -457,6 +461,7 @@ class OutboundLink:
         local = self._local
         theirs = reply.identity
         self.bootstrap_only = not same_cluster(local.identity, theirs)
+        self._peer_feature_level = theirs.feature_level
         self.state = LinkState.UP
         self.address_taken = self.refused = False
         self.error = ""

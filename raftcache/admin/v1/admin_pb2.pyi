@@ -253,6 +253,7 @@ class GetClusterResponse(_message.Message):
     JOBS_FIELD_NUMBER: _builtins.int
     FAILURE_TOLERANCE_FIELD_NUMBER: _builtins.int
     HEALTHY_FIELD_NUMBER: _builtins.int
+    MAINTENANCE_FIELD_NUMBER: _builtins.int
     PROBLEMS_FIELD_NUMBER: _builtins.int
     NOTICES_FIELD_NUMBER: _builtins.int
     FINDINGS_FIELD_NUMBER: _builtins.int
@@ -268,6 +269,8 @@ class GetClusterResponse(_message.Message):
     """How many more nodes may fail, whichever they are, before a shard stops."""
     healthy: _builtins.bool
     """Whether there are no problems."""
+    maintenance: _builtins.bool
+    """Whether there are problems, and all of them are planned. It does not mean that another node may be stopped."""
     feature_level: _builtins.int
     """The number of the newest feature set that all nodes support and may use. An upgrade raises it."""
     auth_enabled: _builtins.bool
@@ -314,6 +317,7 @@ class GetClusterResponse(_message.Message):
         jobs: _abc.Iterable[Global___Job] | None = ...,
         failure_tolerance: _builtins.int = ...,
         healthy: _builtins.bool = ...,
+        maintenance: _builtins.bool = ...,
         problems: _abc.Iterable[_builtins.str] | None = ...,
         notices: _abc.Iterable[_builtins.str] | None = ...,
         findings: _abc.Iterable[Global___Finding] | None = ...,
@@ -324,7 +328,7 @@ class GetClusterResponse(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["auth_enabled", b"auth_enabled", "cluster", b"cluster", "default_settings", b"default_settings", "epoch", b"epoch", "failure_tolerance", b"failure_tolerance", "feature_level", b"feature_level", "findings", b"findings", "healthy", b"healthy", "jobs", b"jobs", "nodes", b"nodes", "notices", b"notices", "problems", b"problems", "settings", b"settings", "shards", b"shards"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["auth_enabled", b"auth_enabled", "cluster", b"cluster", "default_settings", b"default_settings", "epoch", b"epoch", "failure_tolerance", b"failure_tolerance", "feature_level", b"feature_level", "findings", b"findings", "healthy", b"healthy", "jobs", b"jobs", "maintenance", b"maintenance", "nodes", b"nodes", "notices", b"notices", "problems", b"problems", "settings", b"settings", "shards", b"shards"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -343,6 +347,7 @@ class Finding(_message.Message):
     SINCE_MS_FIELD_NUMBER: _builtins.int
     NODE_FIELD_NUMBER: _builtins.int
     SHARD_FIELD_NUMBER: _builtins.int
+    PLANNED_FIELD_NUMBER: _builtins.int
     code: _builtins.str
     """A stable code for its kind, such as `node_down`."""
     severity: _builtins.str
@@ -357,6 +362,8 @@ class Finding(_message.Message):
     """The node that it concerns; 0 = none."""
     shard: _builtins.int
     """The shard that it concerns."""
+    planned: _builtins.bool
+    """Whether it is a normal part of maintenance: of a planned restart, or a drain."""
     def __init__(
         self,
         *,
@@ -367,10 +374,11 @@ class Finding(_message.Message):
         since_ms: _builtins.int = ...,
         node: _builtins.int = ...,
         shard: _builtins.int | None = ...,
+        planned: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_shard", b"_shard", "shard", b"shard"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_shard", b"_shard", "advice", b"advice", "code", b"code", "node", b"node", "severity", b"severity", "shard", b"shard", "since_ms", b"since_ms", "text", b"text"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_shard", b"_shard", "advice", b"advice", "code", b"code", "node", b"node", "planned", b"planned", "severity", b"severity", "shard", b"shard", "since_ms", b"since_ms", "text", b"text"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__shard: _TypeAlias = _typing.Literal["shard"]  # noqa: Y015
     _WhichOneofArgType__shard: _TypeAlias = _typing.Literal["_shard", b"_shard"]  # noqa: Y015
@@ -872,6 +880,7 @@ class Node(_message.Message):
     FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     BUILD_FIELD_NUMBER: _builtins.int
     STARTED_MS_FIELD_NUMBER: _builtins.int
+    MAINTENANCE_FIELD_NUMBER: _builtins.int
     node: _builtins.int
     """The node's id."""
     name: _builtins.str
@@ -906,6 +915,8 @@ class Node(_message.Message):
     """The build that it runs, `compiled` or `interpreted`; empty = it did not respond."""
     started_ms: _builtins.int
     """When its process started, by its own clock, in ms since 1970; 0 = unknown."""
+    maintenance: _builtins.str
+    """`stopping`, `stopped` or `starting` during a planned restart; otherwise empty."""
     def __init__(
         self,
         *,
@@ -926,10 +937,11 @@ class Node(_message.Message):
         feature_level: _builtins.int = ...,
         build: _builtins.str = ...,
         started_ms: _builtins.int = ...,
+        maintenance: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["admin_address", b"admin_address", "alive", b"alive", "build", b"build", "catalog_voter", b"catalog_voter", "client_address", b"client_address", "feature_level", b"feature_level", "host", b"host", "leaders", b"leaders", "name", b"name", "node", b"node", "peer_address", b"peer_address", "rack", b"rack", "replicas", b"replicas", "started_ms", b"started_ms", "state", b"state", "version", b"version", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["admin_address", b"admin_address", "alive", b"alive", "build", b"build", "catalog_voter", b"catalog_voter", "client_address", b"client_address", "feature_level", b"feature_level", "host", b"host", "leaders", b"leaders", "maintenance", b"maintenance", "name", b"name", "node", b"node", "peer_address", b"peer_address", "rack", b"rack", "replicas", b"replicas", "started_ms", b"started_ms", "state", b"state", "version", b"version", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -5,7 +5,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 
 from raftcache.admin.v1 import admin_pb2
-from raftcache.cli.terminal import red, wrap, yellow
+from raftcache.cli.terminal import blue, red, wrap, yellow
 from raftcache.cli.toolkit.output import Document, as_document, format_age, format_timestamp, join_names, plural
 from raftcache.clock import SystemClock
 
@@ -13,12 +13,14 @@ ENTRIES_PER_CODE_MAX = 5
 
 
 def findings_text(cluster: admin_pb2.GetClusterResponse) -> list[str]:
-    """Returns up to two paragraphs: the cluster's problems, and its notices of what needs attention soon."""
+    """Returns up to three paragraphs: the cluster's problems, its planned maintenance, and its notices of what needs
+    attention soon.
+    """
     paragraphs, names = [], {each.node: each.name for each in cluster.nodes}
-    for heading, severity in ((red("problems:"), "problem"), (yellow("soon:"), "notice")):
+    for heading, kind in ((red("problems:"), "problem"), (blue("planned:"), "planned"), (yellow("soon:"), "notice")):
         alike: dict[tuple[int, str], list[admin_pb2.Finding]] = {}
         for finding in cluster.findings:
-            if finding.severity == severity:
+            if kind == ("planned" if finding.planned else finding.severity):
                 alike.setdefault(_group_key(finding, names), []).append(finding)
         if alike:
             paragraphs.append("\n".join([heading, *_format_groups(alike.values(), names)]))

@@ -28,7 +28,7 @@ def status(target: Target, output: str, watch: bool, interval: float) -> None:
 
     It begins with how many more node failures the cluster survives, its problems, and what to do. Nodes, jobs and shards
     follow; `raftcache node list` and `raftcache shard list` have more columns. Exit code 0: nothing
-    needs attention; 5: something does; 4: no node responds.
+    needs attention; 5: something does, or a node is restarting; 4: no node responds.
 
     \b
     raftcache status

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.cluster.findings_view import finding_document, findings_text
 from raftcache.cli.cluster.job_view import job_document, jobs_summary
-from raftcache.cli.terminal import NO_BREAK_SPACE, green, red, table, wrap, yellow
+from raftcache.cli.terminal import NO_BREAK_SPACE, blue, green, red, table, wrap, yellow
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.output import Document, as_document, format_bytes, format_timestamp, plural
 from raftcache.ids import CATALOG_SHARD
@@ -113,7 +113,7 @@ def status_text(cluster: Cluster) -> str:
 
 def verdict_text(cluster: Cluster) -> str:
     """Returns a styled line that says whether the cluster is healthy, and how many node failures it survives."""
-    health = green("healthy") if cluster.healthy else red("UNHEALTHY")
+    health = green("healthy") if cluster.healthy else blue("MAINTENANCE") if cluster.maintenance else red("UNHEALTHY")
     return wrap(_tolerance_text(cluster.failure_tolerance), prefix=f"cluster {cluster.cluster}: {health}; ")
 
 
@@ -241,10 +241,11 @@ def nodes_text(cluster: Cluster, *, wide: bool) -> str:
 
 
 def _state_text(node: admin_pb2.Node) -> str:
-    """Returns in colour whether a node is up, and whether it is drained or leaving, as in `up,drained`."""
-    return (green("up") if node.alive else red("DOWN")) + (
-        "" if node.state in ("", "active") else yellow(f",{node.state}")
-    )
+    """Returns in colour whether a node is up, down or restarting, and whether it is drained or leaving, as in
+    `up,drained`.
+    """
+    running = blue(node.maintenance) if node.maintenance else green("up") if node.alive else red("DOWN")
+    return running + ("" if node.state in ("", "active") else yellow(f",{node.state}"))
 
 
 def _labels_text(node: admin_pb2.Node) -> str:
@@ -302,7 +303,11 @@ def node_document(node: admin_pb2.Node) -> Document:
     """Returns a node's status as a JSON document."""
     started = format_timestamp(node.started_ms) if node.started_ms else None
     return as_document(
-        node, nullable=(*LABELS, "build"), omit=("started_ms",), state=node.state or "active", started=started
+        node,
+        nullable=(*LABELS, "build", "maintenance"),
+        omit=("started_ms",),
+        state=node.state or "active",
+        started=started,
     )
 
 

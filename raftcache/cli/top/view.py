@@ -2,7 +2,7 @@
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.cluster.status_view import Cluster, node_name, serving_shards, short_names, verdict_text
-from raftcache.cli.terminal import red, table, wrap, yellow
+from raftcache.cli.terminal import blue, red, table, wrap, yellow
 from raftcache.cli.toolkit.output import Document, as_document, format_bytes, format_timestamp
 
 ROWS_MAX = 10
@@ -55,7 +55,8 @@ def top_document(cluster: Cluster, load: admin_pb2.GetLoadResponse, now_ms: int)
 def _node_document(node: admin_pb2.Node, rates: admin_pb2.NodeRates | None) -> Document:
     """Returns a node's load as a JSON document. `rates` is None if the node is down or has just started."""
     figures = as_document(rates) if rates else dict.fromkeys(admin_pb2.NodeRates.DESCRIPTOR.fields_by_name)
-    return figures | {"node": str(node.node), "name": node.name, "alive": node.alive, "leaders": node.leaders}
+    state = {"alive": node.alive, "maintenance": node.maintenance or None}
+    return figures | {"node": str(node.node), "name": node.name, **state, "leaders": node.leaders}
 
 
 def _hit_ratio(*namespaces: admin_pb2.NamespaceRates) -> float | None:
@@ -90,7 +91,7 @@ def _nodes_table(nodes: list[Document], count: int, names: dict[int, str]) -> st
     rows = [
         (
             names[int(each["node"])],
-            red("DOWN") if not each["alive"] else yellow("no data") if each["cpu_cores"] is None else "up",
+            _state_text(each),
             _number(each["operations_per_second"]),
             (red if each["errors_per_second"] else str)(_number(each["errors_per_second"])),
             *("-" if each[name] is None else f"{_number(each[name])}ms" for name in _LATENCIES),
@@ -103,6 +104,12 @@ def _nodes_table(nodes: list[Document], count: int, names: dict[int, str]) -> st
     numbers = ("OPS/S", "ERRORS/S", "P50", "P99", "FSYNC P99", "CPU", "CLIENTS", "LEADS")
     headings = (_heading("NODE", count, nodes), "STATE", *numbers)
     return table(headings, rows, right=numbers, optional=("LEADS", "P50", "FSYNC P99", "CLIENTS"), fit=True)
+
+
+def _state_text(node: Document) -> str:
+    if node["maintenance"]:
+        return blue(node["maintenance"])
+    return red("DOWN") if not node["alive"] else yellow("no data") if node["cpu_cores"] is None else "up"
 
 
 def _namespaces_table(namespaces: list[Document], count: int) -> str:

@@ -107,7 +107,10 @@ class RollingPlan:
             return
         # A restart that brings new timeouts makes them uneven until it ends.
         passing = {finding.text for finding in cluster.findings if finding.code == "uneven_timeouts"}
-        yield from (f"{problem} (--force ignores this)" for problem in cluster.problems if problem not in passing)
+        planned = {finding.text for finding in cluster.findings if finding.planned}
+        for problem in cluster.problems:
+            if problem not in passing:
+                yield problem if problem in planned else f"{problem} (--force ignores this)"
         for shard in cluster.shards:
             lost = sum(each.node in stopping and each.membership in VOTING for each in shard.replicas)
             if lost > shard.failure_tolerance:
@@ -120,7 +123,7 @@ def _unstable_nodes(cluster: Cluster, *, before: Cluster) -> Iterator[str]:
         if not node.alive:
             is_needed = node.replicas or node.catalog_voter
             advice = "" if is_needed else "; it holds nothing: `raftcache node remove` it if it is gone for good"
-            yield f"{node.name} does not respond{advice}"
+            yield f"{node.name} is stopped" if node.maintenance else f"{node.name} does not respond{advice}"
     steady = {(node.node, node.version, node.started_ms) for node in before.nodes if node.alive}
     for node in cluster.nodes:
         if (node.node, node.version, node.started_ms) not in steady:

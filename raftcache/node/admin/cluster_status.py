@@ -16,7 +16,7 @@ from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, ReplicaMet
 from raftcache.catalog.settings import settings_as_text
 from raftcache.catalog.shard_change import ClosedShard, ReplicaChange, ReplicaCountChange
 from raftcache.ids import CATALOG_SHARD, NO_REPLICA, Index, NodeId, ReplicaId, Term
-from raftcache.node.admin.health import NodeStatuses, ReplicaStatuses, find_problems
+from raftcache.node.admin.health import NodeStatuses, ReplicaStatuses, find_problems, find_restarts
 from raftcache.node.admin.model import ClusterInfo, NodeInfo, ReplicaInfo, ShardInfo
 from raftcache.node.status import NodeStatus, ReplicaStatus
 from raftcache.raft.progress import FollowerHealth, replicates
@@ -54,10 +54,17 @@ def fill_in_steps(info: ClusterInfo, metadata: ClusterMetadata, statuses: NodeSt
     # Nothing depends on a shard without slots: a split is still filling it, or has closed it.
     needed = [shard for shard in info.shards if shard.ranges or shard.shard == CATALOG_SHARD]
     info.failure_tolerance = min((shard.failure_tolerance for shard in needed), default=0)
-    info.findings = find_problems(metadata, info, statuses, reports, now_ms)
-    info.problems = [finding.text for finding in info.findings if finding.severity == "problem"]
+    restarts = find_restarts(metadata, info, statuses)
+    info.findings = find_problems(metadata, info, statuses, reports, restarts, now_ms)
+    problems = [finding for finding in info.findings if finding.severity == "problem"]
+    info.problems = [finding.text for finding in problems]
     info.notices = [finding.text for finding in info.findings if finding.severity == "notice"]
-    info.healthy = not info.problems
+    info.healthy = not problems
+    info.maintenance = bool(problems) and all(finding.planned for finding in problems)
+    affected = {finding.node for finding in problems if finding.planned}
+    for node_info in info.nodes:
+        if node_info.node in affected and node_info.node in restarts:
+            node_info.maintenance = restarts[node_info.node].phase
 
 
 def feature_level_blockers(info: ClusterInfo, level: int) -> list[str]:
@@ -170,12 +177,13 @@ def _tolerance(
     # it is no spare, but with it the shard is not lost.
     able = sum(reports[replica].can_lead for replica in up) or any(reports[replica].verifying for replica in up)
     most = min(failure_tolerance(voters, set(up)), able - 1)
-    # A failover cannot rely on a replica that waits for its state or is catching up, or whose log would refuse the next
-    # entry.
+    # A failover cannot rely on a replica that waits for its state or is catching up, whose log would refuse the next
+    # entry, or whose node is shutting down.
     sound = {
         replica
         for replica, each in up.items()
-        if not (reports[replica].state_lost or each.catching_up or statuses[each.node].log_blocked)
+        if not (reports[replica].state_lost or each.catching_up)
+        and not (statuses[each.node].log_blocked or statuses[each.node].stopping)
     }
     reached_by = {
         candidate: {

@@ -9,6 +9,7 @@ from raftcache.ids import NodeId
 
 PROBLEMS: Final = {
     "node_down": "start it, or check the network; if it is gone for good, see `raftcache help membership`",
+    "node_stopping": "start it again when it has stopped, and stop no other node meanwhile",
     "lost_node_leaving": "wait for the job; `raftcache jobs show` says what it waits for; see `raftcache help membership`",
     "node_refused": "stop it, and see `raftcache help data-directories`",
     "quorum_lost": "start the nodes that are down; if their disks are gone, see `raftcache help quorum-lost`",
@@ -62,6 +63,9 @@ NOTICES: Final = {
 }
 """The advice for each code of a notice. A notice needs attention, but the cluster still counts as healthy."""
 
+PLANNED_ADVICE: Final = "stop no other node until this one is back and has caught up; see `raftcache help upgrade`"
+"""The advice for every problem that is a normal part of a planned restart."""
+
 UPGRADE_FREES_DISKS: Final = "if a large command filled the disks under 0.5.0, `raftcache cluster upgrade --force` repairs that without deleting keys"
 """What to try first for full disks, if only the last step of the upgrade from 0.5 remains."""
 
@@ -78,6 +82,10 @@ class Finding:
     """The wall-clock time at which a node first saw the condition, or 0 if unknown. Only nodes that still run count."""
     first_advice: str = ""
     """What to consider in this cluster before the usual advice for `code`, or ""."""
+    planned: bool = False
+    """Whether the finding is a normal part of maintenance. A planned problem is still a problem, so that no script
+    takes the cluster for healthy and stops a second node.
+    """
 
     @property
     def severity(self) -> str:
@@ -87,5 +95,7 @@ class Finding:
     @property
     def advice(self) -> str:
         """What an operator should do about the finding, or "" if its text says so already."""
+        if self.planned and self.code in PROBLEMS:
+            return PLANNED_ADVICE
         usual = PROBLEMS.get(self.code) or NOTICES[self.code]
         return f"{self.first_advice}; otherwise {usual}" if self.first_advice else usual

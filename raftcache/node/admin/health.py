@@ -5,7 +5,8 @@ The times come from `telemetry.problem_times` on each node.
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
+from dataclasses import dataclass
 from typing import Final
 
 from raftcache.catalog.backup_status import BackupStatus
@@ -16,10 +17,11 @@ from raftcache.clock import NS_PER_MS
 from raftcache.config.quantities import format_duration
 from raftcache.controller.balancer.planner import dead_node_reason
 from raftcache.feature_level import MID_ENTRY_CHECKPOINTS
-from raftcache.ids import CATALOG_SHARD, NO_REPLICA, NodeId, ReplicaId
+from raftcache.ids import CATALOG_SHARD, NO_REPLICA, NodeId, ReplicaId, ShardId
 from raftcache.node.admin.failure_domains import label_findings, replica_count_findings, spread_findings
 from raftcache.node.admin.findings import NOTICES, PROBLEMS, UPGRADE_FREES_DISKS, Finding
 from raftcache.node.admin.model import ClusterInfo, ShardInfo
+from raftcache.node.restarts import restart_limit_ms
 from raftcache.node.status import LeaderStatus, NodeStatus, ReplicaStatus
 from raftcache.raft.progress import FollowerHealth
 from raftcache.shard.raft_groups.log_latency import STUCK_NS, is_much_slower
@@ -43,20 +45,59 @@ _BEHIND: Final = {
 }
 
 
+@dataclass(slots=True)
+class Restart:
+    """The restart of a node that has announced its shutdown, and has neither caught up nor failed since."""
+
+    phase: str
+    """`stopping`, `stopped` or `starting`."""
+    limit_ms: int
+    """How long the restart may take."""
+    is_overdue: bool
+    is_planned: bool
+    """Whether it counts as maintenance: it is not overdue, and no shard is unavailable."""
+
+
+def find_restarts(metadata: ClusterMetadata, info: ClusterInfo, statuses: NodeStatuses) -> dict[NodeId, Restart]:
+    """Returns the restarts in progress. It takes only one node to have seen a restarted node fail again."""
+    announced = [(node, shutdown) for status in statuses.values() for node, shutdown in status.shutdowns.items()]
+    failed = {node for node, shutdown in announced if shutdown.failed}
+    ages_ms: dict[NodeId, int] = {}
+    for node, shutdown in announced:
+        ages_ms[node] = min(shutdown.age_ms, ages_ms.get(node, shutdown.age_ms))
+    # A node that has come back without its data directory connects as another node, or is refused.
+    failed.update(node for status in statuses.values() for node in (*status.displaced_peers, *status.refused_peers))
+    restarts = {}
+    for node in (ages_ms.keys() & metadata.nodes.keys()) - failed:
+        status = statuses.get(node)
+        if status is None or status.stopping or status.starting:
+            phase = "stopped" if status is None else "stopping" if status.stopping else "starting"
+            limit_ms = restart_limit_ms(metadata, node)
+            is_overdue = ages_ms[node] >= limit_ms
+            restarts[node] = Restart(phase, limit_ms, is_overdue, not is_overdue and info.failure_tolerance >= 0)
+    return restarts
+
+
 def find_problems(
-    metadata: ClusterMetadata, info: ClusterInfo, statuses: NodeStatuses, reports: ReplicaStatuses, now_ms: int
+    metadata: ClusterMetadata,
+    info: ClusterInfo,
+    statuses: NodeStatuses,
+    reports: ReplicaStatuses,
+    restarts: dict[NodeId, Restart],
+    now_ms: int,
 ) -> list[Finding]:
     """Returns all problems and notices of the cluster. `now_ms` is the wall-clock time. The texts quote no keys,
     because the admin port and support bundles show them.
     """
-    found = list(_absent_node_findings(metadata, statuses))
+    found = list(_absent_node_findings(metadata, statuses, restarts))
+    restarting = {node: restart.phase for node, restart in restarts.items() if restart.is_planned}
     for shard in info.shards:
         # Nothing depends on a shard without slots.
         if shard.ranges or shard.shard == CATALOG_SHARD:
             found.extend(_shard_findings(metadata, shard, statuses, reports))
     for node, status in statuses.items():
         found.extend(_node_findings(node, metadata.display_name(node), status))
-    found.extend(_link_findings(metadata, info))
+    found.extend(_link_findings(metadata, info, restarting))
     found.extend(_slow_disk_findings(metadata, statuses))
     found.extend(_pinned_findings(metadata, info, statuses))
     found.extend(_job_findings(metadata, statuses))
@@ -69,9 +110,27 @@ def find_problems(
     upgrade_may_help = can_upgrade and any(status.disk_full for status in statuses.values())
     for finding in found:
         finding.text = redact_keys(finding.text)
+        finding.planned = finding.planned or _is_part_of_restart(finding, metadata, statuses, restarting)
         if upgrade_may_help and finding.code in ("disk_full", "shard_full"):
             finding.first_advice = UPGRADE_FREES_DISKS
     return found
+
+
+def _is_part_of_restart(
+    finding: Finding, metadata: ClusterMetadata, statuses: NodeStatuses, restarting: dict[NodeId, str]
+) -> bool:
+    """Returns whether a finding is a normal effect of a planned restart. `restarting` has the phase of each such node.
+    Anything else that is wrong with the node, such as damage or a full disk, remains a fault.
+    """
+    if finding.code == "no_leader":
+        # A leadership that is being transferred has no holder for a moment.
+        placed = metadata.shards[ShardId(finding.shard)].replicas
+        return any(restarting.get(each.node) == "stopping" for each in placed)
+    if finding.node not in restarting:
+        return False
+    if finding.code == "replica_behind":
+        return not any(finding.shard in status.snapshot_failures for status in statuses.values())
+    return finding.code in ("node_stopping", "node_down", "replica_verifying", "auth_table_unconfirmed")
 
 
 def uneven_timeouts(info: ClusterInfo) -> list[str]:
@@ -92,7 +151,9 @@ def _earliest_onset(witnesses: list[NodeStatus], *keys: str) -> int:
     return min(times, default=0)
 
 
-def _absent_node_findings(metadata: ClusterMetadata, statuses: NodeStatuses) -> Iterator[Finding]:
+def _absent_node_findings(
+    metadata: ClusterMetadata, statuses: NodeStatuses, restarts: dict[NodeId, Restart]
+) -> Iterator[Finding]:
     """Yields a problem for each node that did not respond, and for each node whose connections the others refuse."""
     everybody = list(statuses.values())
     refused = {other: why for status in everybody for other, why in status.refused_peers.items()}
@@ -100,14 +161,18 @@ def _absent_node_findings(metadata: ClusterMetadata, statuses: NodeStatuses) -> 
     held = Counter([placed.node for shard in metadata.shards.values() for placed in shard.replicas])
     for node in metadata.nodes:
         if node not in statuses:
-            code, text = _describe_silent_node(metadata, node, held=held[node], displaced=node in displaced)
+            code, text = _describe_silent_node(
+                metadata, node, restarts.get(node), held=held[node], displaced=node in displaced
+            )
             yield Finding(code, text, node, since_ms=_earliest_onset(everybody, f"node_down/{node}"))
         if node in refused:
             text = f"node {metadata.display_name(node)} is refused by the other nodes: {refused[node]}"
             yield Finding("node_refused", text, node, since_ms=_earliest_onset(everybody, f"node_refused/{node}"))
 
 
-def _describe_silent_node(metadata: ClusterMetadata, node: NodeId, *, held: int, displaced: bool) -> tuple[str, str]:
+def _describe_silent_node(
+    metadata: ClusterMetadata, node: NodeId, restart: Restart | None, *, held: int, displaced: bool
+) -> tuple[str, str]:
     """Returns the problem code and message for a node that does not respond. `held` is the number of its replicas.
     `displaced` says that a different node answers at its address.
     """
@@ -120,6 +185,12 @@ def _describe_silent_node(metadata: ClusterMetadata, node: NodeId, *, held: int,
             and job.state is not JobState.CANCELLING
         ):
             return "lost_node_leaving", f"{text}; job {job.id} ({job.what}) has {held} of its replicas left to rebuild"
+    if restart is not None:
+        limit = format_duration(restart.limit_ms, unit="ms")
+        if restart.is_planned:
+            text = f"node {metadata.display_name(node)} was shut down for maintenance"
+            return "node_down", f"{text}, and is expected back within {limit}"
+        text += f"; it was shut down more than {limit} ago" if restart.is_overdue else "; it was shut down"
     if displaced:
         text += f"; a node that is not this member answers at {listed.peer_address}"
     healing = [
@@ -142,6 +213,8 @@ def _describe_silent_node(metadata: ClusterMetadata, node: NodeId, *, held: int,
 
 def _node_findings(node: NodeId, name: str, status: NodeStatus) -> Iterator[Finding]:
     """Yields the problems and notices that one node reports about itself."""
+    if status.stopping:
+        yield Finding("node_stopping", f"node {name} is shutting down", node)
     found: list[tuple[str, str]] = []
     if status.write_refusal:
         found.append(("disk_full" if status.disk_full else "memory_full", status.write_refusal))
@@ -163,8 +236,10 @@ def _node_findings(node: NodeId, name: str, status: NodeStatus) -> Iterator[Find
         yield Finding("replica_stopped", text, node, shard, _earliest_onset([status], f"replica_stopped/{shard}"))
 
 
-def _link_findings(metadata: ClusterMetadata, info: ClusterInfo) -> Iterator[Finding]:
-    """Yields a problem for each node that cannot connect to running nodes with which it shares a shard."""
+def _link_findings(metadata: ClusterMetadata, info: ClusterInfo, restarting: Container[NodeId]) -> Iterator[Finding]:
+    """Yields a problem for each node that cannot connect to running nodes with which it shares a shard. It is planned
+    if each missing link has an end among the `restarting` nodes.
+    """
     broken: defaultdict[NodeId, set[NodeId]] = defaultdict(set)
     for shard in info.shards:
         for voter in shard.replicas:
@@ -174,7 +249,8 @@ def _link_findings(metadata: ClusterMetadata, info: ClusterInfo) -> Iterator[Fin
         text = (
             f"node {metadata.display_name(node)} cannot connect to {format_nodes(tuple(others), metadata.short_name)}"
         )
-        yield Finding("link_down", text, node)
+        planned = node in restarting or all(other in restarting for other in others)
+        yield Finding("link_down", text, node, planned=planned)
 
 
 def _slow_disk_findings(metadata: ClusterMetadata, statuses: NodeStatuses) -> Iterator[Finding]:
@@ -339,7 +415,8 @@ def _job_findings(metadata: ClusterMetadata, statuses: NodeStatuses) -> Iterator
             yield Finding("job_stalled", text, since_ms=job.progressed_ms or job.submitted_ms)
     for listed in metadata.nodes.values():
         if listed.state is NodeState.DRAINED:
-            yield Finding("node_drained", f"node {metadata.display_name(listed.node)} is drained", listed.node)
+            text = f"node {metadata.display_name(listed.node)} is drained"
+            yield Finding("node_drained", text, listed.node, planned=True)
 
 
 def _backup_findings(backups: BackupStatus, now_ms: int) -> Iterator[Finding]:

@@ -93,6 +93,8 @@ class NodeInfo:
     """When the node's process started, by its own wall clock, or 0 if it did not respond."""
     free_bytes: int = -1
     """The bytes that the node can store before it refuses writes, or -1 if that is unknown."""
+    maintenance: str = ""
+    """`stopping`, `stopped` or `starting` during a planned restart of the node, and otherwise ""."""
 
 
 @dataclass(slots=True)
@@ -117,6 +119,8 @@ class ClusterInfo:
     jobs: list[Job] = field(default_factory=list)
     """The jobs that have not ended yet, oldest first."""
     auth_enabled: bool = False
+    maintenance: bool = False
+    """Whether the cluster has problems, and all of them are planned."""
 
 
 @dataclass(slots=True)

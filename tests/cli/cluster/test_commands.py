@@ -86,6 +86,19 @@ def test_status_of_an_unhealthy_cluster_ends_with_five_and_says_why(run: Run, ad
     assert ExitCode.UNHEALTHY == run("status", "-o", "json", "--endpoint", admin.address).exit_code
 
 
+def test_status_shows_maintenance_as_planned_and_still_ends_with_five(run: Run, admin: FakeAdmin) -> None:
+    """A script that waits for exit code 0 before it stops the next node keeps waiting."""
+    (cluster,) = admin.clusters
+    cluster.healthy, cluster.maintenance, cluster.failure_tolerance = False, True, 0
+    cluster.findings.add(severity="problem", planned=True, text="node n3 was shut down")
+    cluster.nodes[2].alive, cluster.nodes[2].maintenance = False, "stopped"
+    result = run("status", "--endpoint", admin.address)
+    assert ExitCode.UNHEALTHY == result.exit_code
+    assert "MAINTENANCE; tolerates no node failure\n\nplanned:\n  node n3 was shut down" in result.stdout
+    assert "n3    stopped" in result.stdout
+    assert not any(word in result.stdout for word in ("UNHEALTHY", "DOWN", "problems:"))
+
+
 def test_status_in_json_has_a_schema_and_no_number_that_jq_would_round(run: Run, admin: FakeAdmin) -> None:
     """The JSON status names its schema, and gives ids, terms, indexes and counts as strings."""
     document = json.loads(run("status", "-o", "json", "--endpoint", admin.address).stdout)

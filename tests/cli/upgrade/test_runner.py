@@ -71,6 +71,15 @@ def test_no_host_stops_while_the_others_cannot_do_without_it(spoil: Callable[[Cl
     ).next_step(cluster)
 
 
+def test_no_host_stops_during_the_maintenance_of_another() -> None:
+    """A planned problem blocks the next host like any other, and the message does not suggest `--force`."""
+    cluster = upgraded(1)
+    cluster.maintenance = True
+    cluster.findings.add(code="node_stopping", text="node n3 is shutting down", planned=True)
+    cluster.problems.append("node n3 is shutting down")
+    assert WaitForCluster("node n3 is shutting down") == RollingPlan(upgraded(1), VERSION).next_step(cluster)
+
+
 def test_restart_that_changes_the_election_timeout_goes_on() -> None:
     """After the first host the nodes differ, and only the next restarts fix that."""
     cluster = upgraded(1)

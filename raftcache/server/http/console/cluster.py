@@ -14,6 +14,7 @@ from raftcache.node.admin.cluster import ClusterAdmin
 from raftcache.node.admin.findings import Finding
 from raftcache.node.admin.model import ClusterInfo, NamespaceInfo, NodeInfo, ShardInfo
 from raftcache.node.node import Node
+from raftcache.node.status import CONNECT_TICKS
 from raftcache.statemachine.tables.namespaces import UNLIMITED
 from raftcache.telemetry.events import (
     LIMIT_DEFAULT,
@@ -30,9 +31,16 @@ ENDED_JOBS_MAX = 10
 """The most ended jobs that the console shows: one screenful. `raftcache jobs list --ended` shows more."""
 
 
+def is_connecting(node: Node) -> bool:
+    """Returns whether `node` has only just started. It then waits for its connections, because an open page calls it
+    immediately after a restart, and would otherwise show all other nodes as down.
+    """
+    return node.env.timers.now < CONNECT_TICKS
+
+
 async def fetch_cluster(node: Node) -> Document:
     """Collects the cluster's status, as `raftcache status` does, and returns the document of /api/v1/cluster."""
-    document = cluster_document(await ClusterAdmin(node).cluster(), node.env.realm)
+    document = cluster_document(await ClusterAdmin(node).cluster(retry=is_connecting(node)), node.env.realm)
     return document | {"last_backup_ms": node.require_engine().metadata.backup_status.last_success_ms}
 
 
@@ -43,6 +51,7 @@ def cluster_document(info: ClusterInfo, realm: str = "") -> Document:
     return {
         "cluster": str(cluster_id_in_realm(info.cluster, realm)),
         "healthy": info.healthy,
+        "maintenance": info.maintenance,
         "failure_tolerance": info.failure_tolerance,
         "feature_level": info.feature_level,
         "findings": [_finding_document(finding) for finding in info.findings],
@@ -129,6 +138,7 @@ def _finding_document(finding: Finding) -> Document:
     return {
         "code": finding.code,
         "severity": finding.severity,
+        "planned": finding.planned,
         "text": finding.text,
         "advice": finding.advice,
         "since_ms": finding.since_ms,
@@ -141,6 +151,7 @@ def _node_document(node: NodeInfo) -> Document:
         "name": node.name,
         "alive": node.alive,
         "state": node.state,
+        "maintenance": node.maintenance or None,
         "labels": node.labels,
         "client_address": node.client_address,
         "version": node.version,

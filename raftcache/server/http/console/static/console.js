@@ -6,6 +6,8 @@ import { VIEWS, selected, verdict } from "./views.js";
 
 const REFRESH_MS = 5_000;
 const TYPING_MS = 250;
+const RESTART_MS = 60_000; // how long the node that serves the page may be silent before that is shown as an error
+const SILENT = "This node does not respond. If it is restarting, the page will resume by itself. Grey parts are out of date. Any other node serves the same console.";
 const LARGE_CELLS_MAX = 80;
 const LARGE_NODES_MAX = 15;
 
@@ -15,6 +17,7 @@ const TABS = { overview: ["jobs"], cluster: ["jobs"], history: ["events"], reque
 const SUMMARY = ["session", "cluster", "load", "namespaces"];
 const documents = {};
 const errors = new Map(); // by document; it keeps its last content, greyed out
+let silentSince = null;
 
 // --- The page ---
 
@@ -46,7 +49,9 @@ function draw() {
     }
   }
   byId("sources").value = cluster?.nodes.some((each) => each.name === source) ? source : "";
-  show("errors", [...new Set(errors.values())].map((text) => html("p", {}, prose(text))));
+  silentSince = [...errors.values()].includes(SILENT) ? (silentSince ?? Date.now()) : null;
+  const tone = (text) => (text === SILENT && Date.now() - silentSince < RESTART_MS ? "waiting" : "");
+  show("errors", [...new Set(errors.values())].map((text) => html("p", { class: tone(text) }, prose(text))));
   document.title = `${errors.has("cluster") ? "Unknown" : verdict(cluster)[0]} · raftcache`;
   if (focused) byId(focused)?.focus({ preventScroll: true });
 }
@@ -65,7 +70,7 @@ async function fetchDocument(name) {
       errors.set(name, body.error ?? response.statusText);
     }
   } catch {
-    errors.set(name, "This node does not respond. Grey parts are out of date. Any other node serves the same console.");
+    errors.set(name, SILENT);
   }
   return null;
 }

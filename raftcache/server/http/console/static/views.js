@@ -25,7 +25,15 @@ const choice = (kind, value, attributes, ...children) =>
 
 export function verdict(cluster) {
   if (cluster.failure_tolerance < 0) return ["Quorum lost", "error"];
+  if (cluster.maintenance) return ["Maintenance", "planned"];
   return cluster.healthy ? ["Healthy", "good"] : ["Unhealthy", "warning"];
+}
+
+const restarting = (cluster) => new Set(cluster.nodes.filter((each) => each.maintenance).map((each) => each.node));
+
+function tolerance({ failure_tolerance: count }) {
+  if (count < 0) return "A shard is unavailable";
+  return count ? `Tolerates ${plural(count, "node failure")}` : "Tolerates no node failure";
 }
 
 const figures = (...all) =>
@@ -38,7 +46,7 @@ function summary(cluster, load, documents) {
   const up = cluster.nodes.filter((each) => each.alive);
   const [state, tone] = verdict(cluster);
   return figures(
-    ["Cluster", state, `${up.length} of ${plural(cluster.nodes.length, "node")} up`, tone],
+    ["Cluster", state, [`${up.length} of ${plural(cluster.nodes.length, "node")} up`, !cluster.healthy ? html("div", { class: tone }, tolerance(cluster)) : ""], tone],
     ["Hit ratio", ratio(hitPercent(sum(load.namespaces, "hits_per_second"), sum(load.namespaces, "misses_per_second"))), "last minute"],
     ["Operations per second", number(latest("operations_per_second")),
       html("span", { class: latest("errors_per_second") ? "error" : "" }, `${number(latest("errors_per_second"))} errors per second`)],
@@ -100,12 +108,13 @@ function slow({ slow_requests: all }, _, { cluster }) {
   ]));
 }
 
-// One entry for each kind: two lost nodes can mean a thousand findings.
+// One entry for each kind: two lost nodes can mean a thousand findings. What is planned comes last.
 function findings(cluster) {
-  return groups(cluster.findings, (each) => each.code).map(([, alike]) =>
+  const sorted = [...cluster.findings].sort((a, b) => a.planned - b.planned);
+  return groups(sorted, (each) => (each.planned ? `planned ${each.severity}` : each.code)).map(([, alike]) =>
     html("div", { class: "item" },
-      alike.slice(0, LIKE_FINDINGS_MAX).map(({ severity, text, since_ms: since }) =>
-        row(html("b", { class: severity }, prose(text)), small(since ? `since ${moment(since)}` : ""))),
+      alike.slice(0, LIKE_FINDINGS_MAX).map(({ severity, planned, text, since_ms: since }) =>
+        row(html("b", { class: planned ? "planned" : severity }, prose(text)), small(since ? `since ${moment(since)}` : ""))),
       alike.length > LIKE_FINDINGS_MAX ? row(small(`and ${alike.length - LIKE_FINDINGS_MAX} more`)) : "",
       prose(alike[0].advice)));
 }
@@ -175,8 +184,14 @@ const gauge = (label, text, share) =>
   html("span", { class: "gauge" }, small(label), bar(share, share > NEARLY_FULL ? "warning" : ""), small(text));
 const space = (label, used, free) => gauge(label, `${bytes(used)} of ${bytes(used + free)}`, used / (used + free));
 
+function nodeState(node) {
+  if (node.maintenance) return [node.maintenance, "planned"];
+  if (!node.alive) return ["down", "error"];
+  return node.state === "active" ? ["up", "good"] : [node.state, "planned"];
+}
+
 function nodeCard(node, load) {
-  const [state, tone] = !node.alive ? ["down", "error"] : node.state === "active" ? ["up", "good"] : [node.state, "warning"];
+  const [state, tone] = nodeState(node);
   const details = [
     joined(load ? `${number(load.operations_per_second)} ops/s` : "load unknown", `leads ${node.leaders} of ${plural(node.replicas, "shard")}`, load?.fsync_p99_ms && `fsync p99 ${duration(load.fsync_p99_ms)}`),
     joined(node.client_address, node.version),
@@ -193,11 +208,13 @@ function nodeCard(node, load) {
 function ratedShards(cluster, load) {
   const rates = new Map(load.shards.map((each) => [each.shard, each.requests_per_second]));
   const highest = Math.max(1, ...cluster.shards.map((each) => rates.get(each.shard) ?? 0));
+  const planned = restarting(cluster);
+  const absence = ({ silent }) => (silent.every((node) => planned.has(node)) ? "restarting" : "degraded");
   return cluster.shards.map((shard) => ({
     ...shard,
     rate: load.nodes.length ? (rates.get(shard.shard) ?? 0) : null,
     share: (rates.get(shard.shard) ?? 0) / highest,
-    trouble: !shard.leader ? "leaderless" : shard.silent.length ? "degraded" : shard.change ? "changing" : "",
+    trouble: !shard.leader ? "leaderless" : shard.silent.length ? absence(shard) : shard.change ? "changing" : "",
     elsewhere: selected.node !== null && !shard.nodes.includes(selected.node),
   }));
 }
@@ -213,10 +230,11 @@ function map(cluster, load) {
 
 function shards(cluster, load) {
   const names = new Map(cluster.nodes.map((each) => [each.node, each.name]));
+  const planned = restarting(cluster);
   const urgency = (each) => (String(each.shard) === selected.shard ? 2 : each.leader ? 0 : 1);
   const replica = (shard, node) =>
     shard.silent.includes(node)
-      ? html("s", { class: "error" }, names.get(node))
+      ? html("s", { class: planned.has(node) ? "planned" : "error" }, names.get(node))
       : html(node === shard.leader ? "b" : "span", {}, names.get(node));
   const replicas = (shard) =>
     [shard.nodes.map((node, at) => [at ? ", " : "", replica(shard, node)]), " ", small(joined(!shard.leader && "no leader", shard.change))];
