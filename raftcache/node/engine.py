@@ -31,6 +31,7 @@ from raftcache.controller.controller import Controller
 from raftcache.controller.job_runner import COUNT_LED_SHARDS, count_led_shards
 from raftcache.errors import Corruption
 from raftcache.ids import CATALOG_SHARD, NO_REPLICA, Index, NodeId, ReplicaId, ShardId
+from raftcache.node.job_progress import SNAPSHOT_PROGRESS, ProgressTracker
 from raftcache.node.namespace_sync import NamespaceSync
 from raftcache.node.recovery_progress import RecoveryProgress
 from raftcache.node.restarts import ANNOUNCE_SHUTDOWN, RestartTracker
@@ -287,6 +288,7 @@ class Engine:
         self.controller = Controller(
             env, self.registry, self.leader_transfers, self.replicated_metadata, self.router.submit
         )
+        self.progress = ProgressTracker(env, self.registry, self.snapshots)
         self.restarts = RestartTracker(env, self.registry, self.lifecycle)
         self.watches = WatchHub(env, self.registry, self.ready_queue, self.router.submit)
         self.quiescer = Quiescer(env, self.registry, lambda shard: shard in self.reconciler.disagreements)
@@ -330,6 +332,7 @@ class Engine:
         serve(SLOT_SAMPLES, self.split_points.on_samples_request)
         serve(LOAD_REPORT, lambda _: self.load_reporter.report())
         serve_deferred(ANNOUNCE_SHUTDOWN, self.restarts.on_announcement)
+        serve(SNAPSHOT_PROGRESS, lambda _: self.progress.snapshots())
         serve(COUNT_LED_SHARDS, partial(count_led_shards, self.registry))
 
     # --- Starting and stopping ----------------------------------------------------------------------------------------
@@ -734,6 +737,7 @@ class Engine:
         every(1, self.checkpoint_verifier.tick)
         every(HOUSEKEEPING_TICKS, self.snapshots.expire)
         every(HOUSEKEEPING_TICKS, self.recovery_progress.sample)
+        every(HOUSEKEEPING_TICKS, self.progress.sample)
         every(1, self.consistency_check.tick)
         every(1, self.scrub.tick)
         self.leader_transfers.start_timers()

@@ -4,20 +4,15 @@ Each kind of work is measured for the whole node, because its replicas take turn
 says little while others wait. The estimate assumes that the rate of the last half minute continues.
 """
 
-from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass
 from enum import Enum
-from typing import Final
 
-from raftcache.clock import NS_PER_SECOND
 from raftcache.feature_level import STORED_MERKLE_TREES
+from raftcache.node.time_left import WorkHistory
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.replica.replica import Replica
-
-RATE_SAMPLES: Final = 30
-"""The number of samples, one per second, from which the rate of a kind of work is computed."""
 
 
 class RecoveryWork(Enum):
@@ -59,8 +54,7 @@ class _History:
 
     total: int
     """The most work that the unfinished replicas had at one time."""
-    samples: deque[tuple[int, int]]
-    """The monotonic time and the remaining work at each of the last seconds."""
+    samples: WorkHistory
 
 
 class RecoveryProgress:
@@ -74,11 +68,9 @@ class RecoveryProgress:
     def sample(self) -> None:
         before, self._histories = self._histories, {}
         for work, (_, remaining, total) in self._measure().items():
-            history = self._histories[work] = before.get(work) or _History(total, deque(maxlen=RATE_SAMPLES))
+            history = self._histories[work] = before.get(work) or _History(total, WorkHistory())
             history.total = max(history.total, total)
-            if history.samples and remaining > history.samples[-1][1]:
-                history.samples.clear()  # Work that was added says nothing about the rate.
-            history.samples.append((self._clock.monotonic_ns(), remaining))
+            history.samples.add(self._clock.monotonic_ns(), remaining)
 
     def current(self) -> list[WorkProgress]:
         """Returns the progress of each kind of work that is unfinished, with that which prevents serving first."""
@@ -86,10 +78,8 @@ class RecoveryProgress:
         for work, (replicas, remaining, total) in self._measure().items():
             seconds_left = None
             if (history := self._histories.get(work)) is not None:
-                total, (since_ns, earlier) = max(total, history.total), history.samples[0]
-                if earlier > remaining:
-                    passed_ns = self._clock.monotonic_ns() - since_ns
-                    seconds_left = -(-remaining * passed_ns // ((earlier - remaining) * NS_PER_SECOND))
+                total = max(total, history.total)
+                seconds_left = history.samples.seconds_left(self._clock.monotonic_ns(), remaining)
             found.append(WorkProgress(work, replicas, min(99, 100 - 100 * remaining // total), seconds_left))
         return found
 

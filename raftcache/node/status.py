@@ -9,6 +9,7 @@ from raftcache.clock import NS_PER_MS
 from raftcache.feature_level import NEWEST
 from raftcache.ids import Index, NodeId, ReplicaId, ShardId, Term
 from raftcache.node.engine import Engine
+from raftcache.node.job_progress import SnapshotProgress
 from raftcache.node.restarts import AnnouncedShutdown
 from raftcache.raft.progress import FollowerHealth
 from raftcache.raft.ready import RaftRole
@@ -166,6 +167,7 @@ class NodeStatus(Struct, kw_only=True):
     """Whether the node has not caught up since its start, or has only just done so."""
     shutdowns: dict[NodeId, AnnouncedShutdown] = {}
     """The shutdowns that members have announced to this node, including its own."""
+    snapshots: list[SnapshotProgress] = []
 
 
 NODE_STATUS: Final = Rpc(4, None, NodeStatus, timeout_ms=1500)
@@ -239,6 +241,7 @@ def node_status(
         stopping=engine.restarts.is_stopping,
         starting=engine.restarts.is_starting,
         shutdowns=engine.restarts.shutdowns(),
+        snapshots=engine.progress.snapshots(),
     )
 
 

@@ -251,6 +251,7 @@ class GetClusterResponse(_message.Message):
     NODES_FIELD_NUMBER: _builtins.int
     SHARDS_FIELD_NUMBER: _builtins.int
     JOBS_FIELD_NUMBER: _builtins.int
+    SNAPSHOTS_FIELD_NUMBER: _builtins.int
     FAILURE_TOLERANCE_FIELD_NUMBER: _builtins.int
     HEALTHY_FIELD_NUMBER: _builtins.int
     MAINTENANCE_FIELD_NUMBER: _builtins.int
@@ -288,6 +289,10 @@ class GetClusterResponse(_message.Message):
         """The jobs that have not ended yet."""
 
     @_builtins.property
+    def snapshots(self) -> _containers.RepeatedCompositeFieldContainer[Global___Snapshot]:
+        """The snapshots that nodes are receiving."""
+
+    @_builtins.property
     def problems(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """A message for each problem that needs attention."""
 
@@ -315,6 +320,7 @@ class GetClusterResponse(_message.Message):
         nodes: _abc.Iterable[Global___Node] | None = ...,
         shards: _abc.Iterable[Global___Shard] | None = ...,
         jobs: _abc.Iterable[Global___Job] | None = ...,
+        snapshots: _abc.Iterable[Global___Snapshot] | None = ...,
         failure_tolerance: _builtins.int = ...,
         healthy: _builtins.bool = ...,
         maintenance: _builtins.bool = ...,
@@ -328,7 +334,7 @@ class GetClusterResponse(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["auth_enabled", b"auth_enabled", "cluster", b"cluster", "default_settings", b"default_settings", "epoch", b"epoch", "failure_tolerance", b"failure_tolerance", "feature_level", b"feature_level", "findings", b"findings", "healthy", b"healthy", "jobs", b"jobs", "maintenance", b"maintenance", "nodes", b"nodes", "notices", b"notices", "problems", b"problems", "settings", b"settings", "shards", b"shards"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["auth_enabled", b"auth_enabled", "cluster", b"cluster", "default_settings", b"default_settings", "epoch", b"epoch", "failure_tolerance", b"failure_tolerance", "feature_level", b"feature_level", "findings", b"findings", "healthy", b"healthy", "jobs", b"jobs", "maintenance", b"maintenance", "nodes", b"nodes", "notices", b"notices", "problems", b"problems", "settings", b"settings", "shards", b"shards", "snapshots", b"snapshots"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1632,6 +1638,8 @@ class Job(_message.Message):
     TOTAL_FIELD_NUMBER: _builtins.int
     NOTE_FIELD_NUMBER: _builtins.int
     USER_FIELD_NUMBER: _builtins.int
+    PERCENT_FIELD_NUMBER: _builtins.int
+    SECONDS_LEFT_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     """The job's number, which is never reused."""
     kind: _builtins.str
@@ -1658,6 +1666,10 @@ class Job(_message.Message):
     """What it waits for while it is queued or running; else why it is cancelled or has failed."""
     user: _builtins.str
     """The user who submitted it; empty if the cluster itself did, or access control was off."""
+    percent: _builtins.int
+    """How much of a running job is done, including the parts that are being copied; unset = unknown."""
+    seconds_left: _builtins.int
+    """An estimate of the time that a running job still needs; unset = unknown."""
     def __init__(
         self,
         *,
@@ -1674,14 +1686,63 @@ class Job(_message.Message):
         total: _builtins.int = ...,
         note: _builtins.str = ...,
         user: _builtins.str = ...,
+        percent: _builtins.int | None = ...,
+        seconds_left: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_percent", b"_percent", "_seconds_left", b"_seconds_left", "percent", b"percent", "seconds_left", b"seconds_left"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["by", b"by", "done", b"done", "ended_ms", b"ended_ms", "id", b"id", "key", b"key", "kind", b"kind", "note", b"note", "reason", b"reason", "state", b"state", "submitted_ms", b"submitted_ms", "total", b"total", "user", b"user", "what", b"what"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_percent", b"_percent", "_seconds_left", b"_seconds_left", "by", b"by", "done", b"done", "ended_ms", b"ended_ms", "id", b"id", "key", b"key", "kind", b"kind", "note", b"note", "percent", b"percent", "reason", b"reason", "seconds_left", b"seconds_left", "state", b"state", "submitted_ms", b"submitted_ms", "total", b"total", "user", b"user", "what", b"what"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__percent: _TypeAlias = _typing.Literal["percent"]  # noqa: Y015
+    _WhichOneofArgType__percent: _TypeAlias = _typing.Literal["_percent", b"_percent"]  # noqa: Y015
+    _WhichOneofReturnType__seconds_left: _TypeAlias = _typing.Literal["seconds_left"]  # noqa: Y015
+    _WhichOneofArgType__seconds_left: _TypeAlias = _typing.Literal["_seconds_left", b"_seconds_left"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__percent) -> _WhichOneofReturnType__percent | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__seconds_left) -> _WhichOneofReturnType__seconds_left | None: ...
 
 Global___Job: _TypeAlias = Job  # noqa: Y015
+
+@_typing.final
+class Snapshot(_message.Message):
+    """The progress of a snapshot: a copy of a shard for a new replica, or for one that has fallen behind."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SHARD_FIELD_NUMBER: _builtins.int
+    NODE_FIELD_NUMBER: _builtins.int
+    RECEIVED_BYTES_FIELD_NUMBER: _builtins.int
+    TOTAL_BYTES_FIELD_NUMBER: _builtins.int
+    SECONDS_LEFT_FIELD_NUMBER: _builtins.int
+    shard: _builtins.int
+    """The shard."""
+    node: _builtins.int
+    """The node that receives it."""
+    received_bytes: _builtins.int
+    """How many of its bytes have arrived."""
+    total_bytes: _builtins.int
+    """Its size."""
+    seconds_left: _builtins.int
+    """An estimate of the time until the last byte has arrived; unset = unknown."""
+    def __init__(
+        self,
+        *,
+        shard: _builtins.int = ...,
+        node: _builtins.int = ...,
+        received_bytes: _builtins.int = ...,
+        total_bytes: _builtins.int = ...,
+        seconds_left: _builtins.int | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_seconds_left", b"_seconds_left", "seconds_left", b"seconds_left"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_seconds_left", b"_seconds_left", "node", b"node", "received_bytes", b"received_bytes", "seconds_left", b"seconds_left", "shard", b"shard", "total_bytes", b"total_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__seconds_left: _TypeAlias = _typing.Literal["seconds_left"]  # noqa: Y015
+    _WhichOneofArgType__seconds_left: _TypeAlias = _typing.Literal["_seconds_left", b"_seconds_left"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__seconds_left) -> _WhichOneofReturnType__seconds_left | None: ...
+
+Global___Snapshot: _TypeAlias = Snapshot  # noqa: Y015
 
 @_typing.final
 class ListJobsRequest(_message.Message):

@@ -11,11 +11,15 @@ from raftcache.cli.terminal import table, terminal_size
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.options import Target
-from raftcache.cli.toolkit.output import Document, as_document, format_timestamp, note, printable
+from raftcache.cli.toolkit.output import Document, as_document, format_age, format_timestamp, note, printable
+from raftcache.clock import NS_PER_SECOND, SystemClock
 
 OPEN_STATES = ("queued", "running", "cancelling")
 POLL_SECONDS = 0.25
 BAR_WIDTH = 20
+REPORT_NS = 30 * NS_PER_SECOND
+"""How often a job's progress is printed without a terminal, if only its percentage or its time left has changed."""
+_PROGRESS = ("DONE", "PROGRESS", "LEFT")
 
 
 def find_job(admin: AdminClient, name: str, *, steps: bool = False) -> admin_pb2.GetJobResponse:
@@ -35,7 +39,7 @@ def jobs_text(jobs: Iterable[admin_pb2.Job]) -> str:
         (
             job.id,
             job.state,
-            f"{job.done}/{job.total}",
+            *_progress_cells(job),
             _format_time(job.submitted_ms),
             job.user or job.by,
             job.what,
@@ -43,19 +47,20 @@ def jobs_text(jobs: Iterable[admin_pb2.Job]) -> str:
         )
         for job in jobs
     ]
-    return table(("JOB", "STATE", "DONE", "SUBMITTED", "BY", "WHAT", "NOTE"), rows, right=("JOB", "DONE"))
+    return table(("JOB", "STATE", *_PROGRESS, "SUBMITTED", "BY", "WHAT", "NOTE"), rows, right=("JOB", *_PROGRESS))
 
 
 def jobs_summary(jobs: Iterable[admin_pb2.Job]) -> str:
     """Returns the table of jobs in `raftcache status`, or "" if there are none."""
-    rows = [(job.id, job.state, f"{job.done}/{job.total}", job.what, _note_cell(job)) for job in jobs]
-    return table(("JOB", "STATE", "DONE", "WHAT", "NOTE"), rows, right=("JOB", "DONE"), fit=True)
+    rows = [(job.id, job.state, *_progress_cells(job), job.what, _note_cell(job)) for job in jobs]
+    return table(("JOB", "STATE", *_PROGRESS, "WHAT", "NOTE"), rows, right=("JOB", *_PROGRESS), fit=True)
 
 
 def job_text(job: admin_pb2.Job, steps: Sequence[str]) -> str:
     """Returns the details of a job, followed by `steps`, the lines on its shards' progress."""
     facts = {
         "state": f"{job.state}, {job.done} of {job.total} done",
+        "progress": _estimate_text(job),
         "waits for" if _is_blocked(job) else "note": job.note,
         "submitted": f"{_format_time(job.submitted_ms)} by {f'user {job.user}' if job.user else f'the {job.by}'}",
         "reason": printable(job.reason.encode()),
@@ -74,6 +79,22 @@ def job_document(job: admin_pb2.Job) -> Document:
         submitted=_format_time(job.submitted_ms),
         ended=_format_time(job.ended_ms),
     )
+
+
+def time_left_cell(work: admin_pb2.Job | admin_pb2.Snapshot) -> str:
+    """Returns the estimated time that a job or a snapshot still needs, as in `12m`, or `-` if that is unknown."""
+    return format_age(1000 * work.seconds_left) if work.HasField("seconds_left") else "-"
+
+
+def _progress_cells(job: admin_pb2.Job) -> tuple[str, str, str]:
+    return f"{job.done}/{job.total}", f"{job.percent}%" if job.HasField("percent") else "-", time_left_cell(job)
+
+
+def _estimate_text(job: admin_pb2.Job) -> str:
+    """Returns a phrase such as `42%, about 5m left`, or "" if the job has nothing to show yet."""
+    if job.HasField("seconds_left"):
+        return f"{job.percent}%, about {time_left_cell(job)} left"
+    return f"{job.percent}%" if job.percent else ""
 
 
 def _is_blocked(job: admin_pb2.Job) -> bool:
@@ -113,7 +134,7 @@ def wait_for_job(target: Target, job_id: int, *, wanted: str = "done") -> admin_
 
 def _poll_job(target: Target, job_id: int) -> admin_pb2.Job:
     """Polls a job and shows its progress until it has ended, and returns it. Raises: `CliError` on a timeout."""
-    told, filled = "", 0
+    told, filled, clock, report_ns = "", 0, SystemClock(), 0
     with AdminClient(target) as admin:
         while admin.seconds_left:
             try:
@@ -122,16 +143,20 @@ def _poll_job(target: Target, job_id: int) -> admin_pb2.Job:
                 if failure.code != ExitCode.UNAVAILABLE:
                     raise
                 # The last call is cut short by the deadline, which says nothing about the job.
-                progress = failure.message if admin.seconds_left or not told else told
+                shown = progress = failure.message if admin.seconds_left or not told else told
             else:
                 if job.state not in OPEN_STATES:
                     return job
-                progress = f"{job.done}/{job.total} {_note_cell(job) if job.note else job.state}"
-                filled = BAR_WIDTH * job.done // max(1, job.total)
+                parts, doing = f"{job.done}/{job.total}", _note_cell(job) if job.note else job.state
+                shown = progress = f"{parts} {doing}"
+                if estimate := _estimate_text(job):
+                    shown = f"{parts} ({estimate}) {doing}"
+                filled = BAR_WIDTH * (job.percent or 100 * job.done // max(1, job.total)) // 100
             if sys.stderr.isatty():
-                _redraw(f"job {job_id} [{'#' * filled:-<{BAR_WIDTH}}] {progress}")
-            elif progress != told:
-                note(f"job {job_id}: {progress}")
+                _redraw(f"job {job_id} [{'#' * filled:-<{BAR_WIDTH}}] {shown}")
+            elif progress != told or (shown != progress and clock.monotonic_ns() >= report_ns):
+                note(f"job {job_id}: {shown}")
+                report_ns = clock.monotonic_ns() + REPORT_NS
             told = progress
             time.sleep(POLL_SECONDS)
     raise CliError(

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.cluster.findings_view import finding_document, findings_text
-from raftcache.cli.cluster.job_view import job_document, jobs_summary
+from raftcache.cli.cluster.job_view import job_document, jobs_summary, time_left_cell
 from raftcache.cli.terminal import NO_BREAK_SPACE, blue, green, red, table, wrap, yellow
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.output import Document, as_document, format_bytes, format_timestamp, plural
@@ -106,9 +106,8 @@ def _slots_text(shard: admin_pb2.Shard) -> str:
 def status_text(cluster: Cluster) -> str:
     """Returns the styled output of `raftcache status`."""
     parts = [verdict_text(cluster), *findings_text(cluster), _totals_text(cluster), _nodes_summary(cluster)]
-    return "\n\n".join(
-        filter(None, [*parts, jobs_summary(cluster.jobs), _shards_summary(cluster), _catalog_text(cluster)])
-    )
+    parts += [jobs_summary(cluster.jobs), _snapshots_summary(cluster), _shards_summary(cluster), _catalog_text(cluster)]
+    return "\n\n".join(filter(None, parts))
 
 
 def verdict_text(cluster: Cluster) -> str:
@@ -145,6 +144,23 @@ def _nodes_summary(cluster: Cluster) -> str:
     ]
     headings = ("NODE", "STATE", "VERSION", "REPLICAS", "LEADS", "ADDRESS", "LABELS")
     return table(headings, rows, right=("REPLICAS", "LEADS"), optional=("ADDRESS", "LABELS", "VERSION"), fit=True)
+
+
+def _snapshots_summary(cluster: Cluster) -> str:
+    """Returns the table of snapshots in `raftcache status`, or "" if no node is receiving one."""
+    rows = [
+        (
+            f"shard {each.shard}",
+            node_name(cluster, each.node),
+            format_bytes(each.received_bytes),
+            format_bytes(each.total_bytes),
+            f"{100 * each.received_bytes // each.total_bytes}%",
+            time_left_cell(each),
+        )
+        for each in cluster.snapshots
+    ]
+    numbers = ("RECEIVED", "SIZE", "PROGRESS", "LEFT")
+    return table(("SNAPSHOT", "TO", *numbers), rows, right=numbers, fit=True)
 
 
 def _shards_summary(cluster: Cluster) -> str:

@@ -109,11 +109,18 @@ class ClusterAdmin:
 
         With `retry`, a node that refuses connections is retried for that long too, because it may be starting.
         """
-        metadata = self._node.require_engine().metadata
+        engine = self._node.require_engine()
+        metadata = engine.metadata
         statuses = await self._peers.call_all(metadata.nodes, NODE_STATUS, None, retry=retry)
         info = ClusterInfo(metadata.cluster, metadata.epoch)
         for _ in fill_in_steps(info, metadata, statuses, self._node.clock.wall_ms()):
             await asyncio.sleep(0)
+        snapshots = [each for status in statuses.values() for each in status.snapshots]
+        info.snapshots = sorted(
+            (each for each in snapshots if each.received_bytes < each.total_bytes),
+            key=lambda each: (each.shard, each.node),
+        )
+        info.job_progress = engine.progress.of_jobs(info.jobs, snapshots)
         return info
 
     def locate(self, key: bytes, namespace: str = "") -> tuple[Slot, ShardId]:

@@ -28,6 +28,7 @@ from raftcache.errors import OutcomeUnknown, PreconditionFailed, Unavailable
 from raftcache.ids import ShardId, Slot
 from raftcache.node.admin.model import ClusterInfo, SubmitResult
 from raftcache.node.admin.peer_client import PeerClient
+from raftcache.node.job_progress import SNAPSHOT_PROGRESS, JobProgress
 from raftcache.node.node import Node
 from raftcache.shard.rpc.bootstrap import IDENTIFY_NODE
 from raftcache.shard.settings import MIB
@@ -55,6 +56,17 @@ class JobAdmin:
         if job is None or (job.is_open and engine.registry.removed):
             job = _find_by_name(await self._peers.read_metadata(), name)
         return job
+
+    async def progress(self, jobs: list[Job]) -> dict[int, JobProgress]:
+        """Returns the progress of each of `jobs` by its id. It asks only the nodes that receive their snapshots."""
+        # Like `find`, this also works on a node that was removed.
+        engine = self._node.engine or self._node.require_engine()
+        ids = {job.id for job in jobs if job.is_open}
+        changing = [shard for shard in engine.metadata.shards.values() if shard.change and shard.change.id in ids]
+        receivers = {node for shard in changing for node in shard.receiving_nodes()}
+        reachable = [node for node in receivers if node == self._node.node or self._node.network.connected(node)]
+        reports = await self._peers.call_all(reachable, SNAPSHOT_PROGRESS, None)
+        return engine.progress.of_jobs(jobs, [snapshot for report in reports.values() for snapshot in report])
 
     async def steps(self, job: Job) -> list[str]:
         """Describes the job's current step in each shard that it is changing: what the shard's leader waits for."""

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from raftcache.catalog.jobs import Job
 from raftcache.ids import ClusterId, Index, NodeId, ReplicaId, ShardId, Term
 from raftcache.node.admin.findings import Finding
+from raftcache.node.job_progress import JobProgress, SnapshotProgress
 from raftcache.shard.rpc.declaration import Rpc
 from raftcache.statemachine.tables.namespaces import Namespace
 from raftcache.telemetry.events import JournalEvent
@@ -118,6 +119,10 @@ class ClusterInfo:
     """All problems and notices, each with its code, its advice and the time at which it began."""
     jobs: list[Job] = field(default_factory=list)
     """The jobs that have not ended yet, oldest first."""
+    job_progress: dict[int, JobProgress] = field(default_factory=dict)
+    """The progress of these jobs, by their ids."""
+    snapshots: list[SnapshotProgress] = field(default_factory=list)
+    """The snapshots that nodes are receiving."""
     auth_enabled: bool = False
     maintenance: bool = False
     """Whether the cluster has problems, and all of them are planned."""

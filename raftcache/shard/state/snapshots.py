@@ -94,6 +94,10 @@ class SnapshotTransfers:
         """Whether a snapshot has lately not fitted on this node's disk."""
         return any(kind is StorageFull for _, kind, _ in self._failures.values())
 
+    def incoming(self) -> "dict[ReplicaId, IncomingSnapshot]":
+        """Returns the snapshot that each replica on this node is receiving."""
+        return dict(self._incoming)
+
     def failures(self) -> dict[ShardId, str]:
         """Returns a message for each shard whose snapshot this node has lately been unable to make or to receive."""
         return {shard: message for shard, (message, _, _) in self._failures.items()}
@@ -342,6 +346,7 @@ class IncomingSnapshot:
         incoming: IncomingSnapshotFile,
         size: int,
     ) -> None:
+        self.size = size
         self.missing_bytes = size
         self.whole_size = incoming.whole_size
         self._owner = owner

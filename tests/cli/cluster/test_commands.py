@@ -99,6 +99,20 @@ def test_status_shows_maintenance_as_planned_and_still_ends_with_five(run: Run, 
     assert not any(word in result.stdout for word in ("UNHEALTHY", "DOWN", "problems:"))
 
 
+def test_status_shows_the_progress_of_jobs_and_snapshots(run: Run, admin: FakeAdmin) -> None:
+    """A figure that is unknown is a dash in the tables, and null in JSON."""
+    (cluster,) = admin.clusters
+    cluster.jobs.add(id=7, state="running", what="decommission n3", done=1, total=4, percent=35, seconds_left=720)
+    cluster.jobs.add(id=8, state="queued", what="drain n1", total=1)
+    node = cluster.nodes[1].node
+    cluster.snapshots.add(shard=1, node=node, received_bytes=1 << 30, total_bytes=4 << 30, seconds_left=45)
+    lines = [" ".join(line.split()) for line in run("status", "--endpoint", admin.address).stdout.splitlines()]
+    assert {"7 running 1/4 35% 12m decommission n3", "8 queued 0/1 - - drain n1"} <= set(lines)
+    assert "shard 1 n2 1GiB 4GiB 25% 45s" in lines
+    jobs = json.loads(run("status", "-o", "json", "--endpoint", admin.address).stdout)["jobs"]
+    assert [(35, 720), (None, None)] == [(job["percent"], job["seconds_left"]) for job in jobs]
+
+
 def test_status_in_json_has_a_schema_and_no_number_that_jq_would_round(run: Run, admin: FakeAdmin) -> None:
     """The JSON status names its schema, and gives ids, terms, indexes and counts as strings."""
     document = json.loads(run("status", "-o", "json", "--endpoint", admin.address).stdout)

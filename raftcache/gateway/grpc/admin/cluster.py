@@ -133,9 +133,11 @@ def cluster_message(info: ClusterInfo) -> admin_pb2.GetClusterResponse:
     return to_message(
         admin_pb2.GetClusterResponse,
         info,
+        omit=("job_progress",),
         nodes=map(_node_message, info.nodes),
         shards=map(_shard_message, info.shards),
-        jobs=map(job_message, info.jobs),
+        jobs=[job_message(job, info.job_progress.get(job.id)) for job in info.jobs],
+        snapshots=[to_message(admin_pb2.Snapshot, each) for each in info.snapshots],
         findings=map(finding_message, info.findings),
         default_settings=defaults_as_text(info.settings),
     )

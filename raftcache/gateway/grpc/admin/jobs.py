@@ -19,6 +19,7 @@ from raftcache.ids import NodeId, ShardId, Slot
 from raftcache.node.admin.auth.caller import AdminCaller
 from raftcache.node.admin.cluster import ClusterAdmin
 from raftcache.node.admin.model import SubmitResult
+from raftcache.node.job_progress import JobProgress
 from raftcache.telemetry.events import redact_keys
 
 RELEASE_CHARACTERS_MAX = 64
@@ -33,7 +34,8 @@ class JobService:
     async def list_jobs(self, request: admin_pb2.ListJobsRequest) -> admin_pb2.ListJobsResponse:
         """Returns the jobs that are in progress or, with `ended`, those that are over."""
         jobs = await self._admin.jobs.list_jobs(ended=request.ended)
-        return admin_pb2.ListJobsResponse(jobs=[job_message(job) for job in jobs])
+        progress = await self._admin.jobs.progress(jobs)
+        return admin_pb2.ListJobsResponse(jobs=[job_message(job, progress[job.id]) for job in jobs])
 
     async def get_job(self, request: admin_pb2.GetJobRequest) -> admin_pb2.GetJobResponse:
         """Returns a job by its id or idempotency key, or an empty response. `steps` adds what its shards wait for."""
@@ -41,7 +43,8 @@ class JobService:
         if job is None:
             return admin_pb2.GetJobResponse()
         steps = await self._admin.jobs.steps(job) if request.steps else []
-        return admin_pb2.GetJobResponse(job=job_message(job), steps=map(redact_keys, steps))
+        progress = await self._admin.jobs.progress([job])
+        return admin_pb2.GetJobResponse(job=job_message(job, progress[job.id]), steps=map(redact_keys, steps))
 
     async def split_shard(
         self, request: admin_pb2.SplitShardRequest, caller: AdminCaller
@@ -118,7 +121,9 @@ def job_id_of(submitted: SubmitResult) -> int:
     return submitted.job.id if submitted.job is not None else 0
 
 
-def job_message(job: Job) -> admin_pb2.Job:
-    """Converts a job, including the fields of `job.origin`, into one protobuf message."""
+def job_message(job: Job, progress: JobProgress | None = None) -> admin_pb2.Job:
+    """Converts a job, including the fields of `job.origin` and its `progress`, into one protobuf message."""
     internal = ("spec", "origin", "progressed_ms", "retries", "cancelled_by_operator")
-    return to_message(admin_pb2.Job, job, job.origin, omit=internal, note=redact_keys(job.note))
+    return to_message(
+        admin_pb2.Job, job, job.origin, progress or JobProgress(), omit=internal, note=redact_keys(job.note)
+    )

@@ -13,6 +13,7 @@ from raftcache.ids import CATALOG_SHARD, cluster_id_in_realm
 from raftcache.node.admin.cluster import ClusterAdmin
 from raftcache.node.admin.findings import Finding
 from raftcache.node.admin.model import ClusterInfo, NamespaceInfo, NodeInfo, ShardInfo
+from raftcache.node.job_progress import JobProgress, SnapshotProgress
 from raftcache.node.node import Node
 from raftcache.node.status import CONNECT_TICKS
 from raftcache.statemachine.tables.namespaces import UNLIMITED
@@ -57,6 +58,7 @@ def cluster_document(info: ClusterInfo, realm: str = "") -> Document:
         "findings": [_finding_document(finding) for finding in info.findings],
         "nodes": [_node_document(node) for node in info.nodes],
         "shards": [_shard_document(shard) for shard in info.shards if shard.ranges],
+        "snapshots": [_snapshot_document(snapshot) for snapshot in info.snapshots],
         "catalog": next((_shard_document(shard) for shard in info.shards if shard.shard == CATALOG_SHARD), None),
     }
 
@@ -70,7 +72,9 @@ async def fetch_jobs(node: Node) -> Document:
     """Returns the document of /api/v1/jobs: the open jobs that this node knows, then those that ended last."""
     metadata = node.require_engine().metadata
     ended = sorted((job for job in metadata.jobs.values() if not job.is_open), key=lambda job: -job.ended_ms)
-    return {"jobs": [_job_document(job) for job in metadata.open_jobs() + ended[:ENDED_JOBS_MAX]]}
+    jobs = metadata.open_jobs() + ended[:ENDED_JOBS_MAX]
+    progress = await ClusterAdmin(node).jobs.progress(jobs)
+    return {"jobs": [_job_document(job, progress[job.id]) for job in jobs]}
 
 
 async def fetch_events(node: Node, query: Mapping[str, str]) -> Document:
@@ -104,7 +108,17 @@ def _namespace_document(info: NamespaceInfo) -> Document:
     }
 
 
-def _job_document(job: Job) -> Document:
+def _snapshot_document(snapshot: SnapshotProgress) -> Document:
+    return {
+        "shard": snapshot.shard,
+        "node": str(snapshot.node),
+        "received_bytes": snapshot.received_bytes,
+        "total_bytes": snapshot.total_bytes,
+        "seconds_left": snapshot.seconds_left,
+    }
+
+
+def _job_document(job: Job, progress: JobProgress) -> Document:
     return {
         "id": job.id,
         "kind": job.kind,
@@ -112,6 +126,8 @@ def _job_document(job: Job) -> Document:
         "state": job.state,
         "done": job.done,
         "total": job.total,
+        "percent": progress.percent,
+        "seconds_left": progress.seconds_left,
         "submitted_ms": job.submitted_ms,
         "ended_ms": job.ended_ms,
         "by": job.origin.by,

@@ -260,15 +260,27 @@ function keys({ hot_keys: hot }) {
   return [table(["Key", "Namespace", "Shard", "Ops/s", "Load"], rows), hint];
 }
 
+const estimate = (done, seconds) => joined(`${done}%`, seconds && `about ${period(1000 * seconds)} left`);
+
 function jobs({ jobs: all }) {
   if (!all.length) return empty("No jobs yet.");
   return all.map((job) =>
     html("div", { class: "item" },
-      row(html("span", {}, small(`#${job.id} `), job.what), html("small", { class: job.state }, job.state)),
-      job.ended_ms ? "" : bar(job.done / (job.total || 1)),
+      row(html("span", {}, small(`#${job.id} `), job.what),
+        html("small", { class: job.state }, job.percent || job.seconds_left ? estimate(job.percent, job.seconds_left) : job.state)),
+      job.ended_ms ? "" : bar(job.percent ? job.percent / 100 : job.done / (job.total || 1)),
       small(prose(joined(
-        moment(job.ended_ms || job.submitted_ms), `by ${job.by}`, job.total > 1 && `${job.done} of ${job.total}`, job.reason,
+        moment(job.ended_ms || job.submitted_ms), `by ${job.by}`, job.total > 1 && job.total !== 100 && `${job.done} of ${job.total}`, job.reason,
         job.note && ["queued", "running"].includes(job.state) ? `waits for ${job.note}` : job.note)))));
+}
+
+function snapshots(cluster) {
+  const names = new Map(cluster.nodes.map((each) => [each.node, each.name]));
+  return cluster.snapshots.map(({ shard, node, received_bytes: received, total_bytes: total, seconds_left: seconds }) =>
+    html("div", { class: "item" },
+      row(html("span", {}, `Snapshot of shard ${shard} for ${names.get(node)} `, small(`${bytes(received)} of ${bytes(total)}`)),
+        html("small", { class: "running" }, estimate(Math.floor((100 * received) / total), seconds))),
+      bar(received / total)));
 }
 
 const sources = (cluster) =>
@@ -308,7 +320,7 @@ const account = ({ user, session }) =>
 // By the document that they show, then by the id of their place in the page.
 export const VIEWS = {
   session: { account },
-  cluster: { identity, summary, safety, findings, nodes, map, shards, sources },
+  cluster: { identity, summary, safety, findings, snapshots, nodes, map, shards, sources },
   load: { charts, latencies, keys, failures },
   namespaces: { namespaces },
   clients: { clients, slow },

@@ -1,0 +1,122 @@
+"""The progress and the time left of snapshots and jobs."""
+
+from raftcache.catalog.jobs import DecommissionSpec, JobSpec, ReplicaChangeSpec, RollingRestartSpec
+from raftcache.clock import NS_PER_SECOND
+from raftcache.gateway.grpc.admin.cluster import cluster_message
+from raftcache.ids import NodeId
+from raftcache.node.engine import HOUSEKEEPING_TICKS
+from raftcache.node.job_progress import JobProgress
+from raftcache.node.time_left import RATE_SAMPLES
+from raftcache.server.http.console.cluster import fetch_cluster, fetch_jobs
+from raftcache.shard.state.snapshots import IncomingSnapshot
+from tests.framework.nodes.cluster import SHARD, InProcessCluster, administer
+from tests.framework.nodes.job_cluster import ASKED, SPARE, cluster, submit
+
+MOVE = ReplicaChangeSpec(SHARD, "move", NodeId(3), SPARE)
+
+
+def copying(spec: JobSpec, *, missing_bytes: int) -> tuple[InProcessCluster, IncomingSnapshot]:
+    """Returns a cluster whose job copies one shard at a time, and the first snapshot. It has 1,000 bytes, and arrives
+    only as the test lowers its `missing_bytes`.
+    """
+    nodes = cluster()
+    administer(nodes, nodes[ASKED].administration.change_setting("jobs.moves-max", "1"))
+    begun: list[IncomingSnapshot] = []
+
+    def begin(node, shard, message, *_) -> None:
+        begun.append(nodes[node].engine.snapshots.receive(NodeId(1), shard, message, size=1000))
+        begun[0].missing_bytes = missing_bytes
+
+    nodes[1].network.send_snapshot = begin
+    submit(nodes, spec)
+    nodes.until(lambda: bool(begun and nodes[SPARE].engine.progress.snapshots()), "the first sample of the snapshot")
+    return nodes, begun[0]
+
+
+def receive(nodes: InProcessCluster, snapshot: IncomingSnapshot, *, bytes_per_second: int, seconds: int) -> None:
+    for _ in range(seconds):
+        snapshot.missing_bytes -= bytes_per_second
+        nodes.tick(HOUSEKEEPING_TICKS)
+
+
+def progress(nodes: InProcessCluster, at: int = ASKED) -> JobProgress:
+    """Returns the progress of the only open job, and checks that the status and the list of jobs agree on it."""
+    admin = nodes[at].administration
+    (job,) = administer(nodes, admin.jobs.list_jobs())
+    found = administer(nodes, admin.jobs.progress([job]))
+    assert found == administer(nodes, admin.cluster()).job_progress
+    return found[job.id]
+
+
+def test_move_advances_with_its_snapshot() -> None:
+    """The status and the console get the same figures, although the job itself stays at 0 of 1."""
+    nodes, snapshot = copying(MOVE, missing_bytes=1000)
+    assert JobProgress(0, None) == progress(nodes)
+    receive(nodes, snapshot, bytes_per_second=50, seconds=5)
+    assert JobProgress(25, 15) == progress(nodes)
+    message = cluster_message(administer(nodes, nodes[ASKED].administration.cluster()))
+    assert [(0, 25, 15)] == [(job.done, job.percent, job.seconds_left) for job in message.jobs]
+    assert [(SHARD, SPARE, 250, 15)] == [(s.shard, s.node, s.received_bytes, s.seconds_left) for s in message.snapshots]
+    shown = {"shard": 1, "node": "4", "received_bytes": 250, "total_bytes": 1000, "seconds_left": 15}
+    assert [shown] == administer(nodes, fetch_cluster(nodes[ASKED].server))["snapshots"]
+    job = administer(nodes, fetch_jobs(nodes[ASKED].server))["jobs"][0]
+    assert (25, 15) == (job["percent"], job["seconds_left"])
+
+
+def test_snapshot_that_begins_near_its_end_has_the_observed_rate() -> None:
+    """The bytes that were there at the start do not count as received in no time."""
+    nodes, snapshot = copying(MOVE, missing_bytes=100)
+    assert JobProgress(90, None) == progress(nodes)
+    receive(nodes, snapshot, bytes_per_second=5, seconds=4)
+    assert JobProgress(92, 16) == progress(nodes)
+
+
+def test_stalled_snapshot_has_no_estimate() -> None:
+    """An old rate would promise an end that does not come."""
+    nodes, snapshot = copying(MOVE, missing_bytes=1000)
+    receive(nodes, snapshot, bytes_per_second=100, seconds=5)
+    receive(nodes, snapshot, bytes_per_second=0, seconds=RATE_SAMPLES)
+    assert JobProgress(50, None) == progress(nodes)
+
+
+def test_progress_does_not_fall_back_when_the_snapshot_is_complete() -> None:
+    """The job stays at 99 % while the new replica is verified, and the snapshot is no longer listed."""
+    nodes, snapshot = copying(MOVE, missing_bytes=1000)
+    receive(nodes, snapshot, bytes_per_second=500, seconds=2)
+    snapshot.abort()
+    nodes.tick(2 * HOUSEKEEPING_TICKS)
+    assert JobProgress(99, None) == progress(nodes)
+    assert [] == administer(nodes, nodes[ASKED].administration.cluster()).snapshots
+
+
+def test_replicas_that_wait_for_their_turn_count_towards_the_time_left() -> None:
+    """The first of two replicas is half copied after 10 s, so the job needs 30 s more."""
+    nodes, snapshot = copying(DecommissionSpec((NodeId(3),)), missing_bytes=1000)
+    receive(nodes, snapshot, bytes_per_second=50, seconds=10)
+    assert JobProgress(25, 30) == progress(nodes)
+
+
+def test_rolling_restart_is_estimated_by_a_node_that_it_has_restarted() -> None:
+    """The estimate counts down between two hosts, and is withdrawn if a host takes far too long or the command stops."""
+    nodes = InProcessCluster(3)
+    nodes.lead()
+
+    def record(*done: int, paused: bool = False) -> None:
+        spec = RollingRestartSpec("", 7, tuple(map(NodeId, done)), paused)
+        administer(nodes, nodes[2].administration.jobs.record_rolling_restart(spec, note="a host", finished=False))
+
+    def wait(seconds: int) -> None:
+        nodes.tick(seconds * NS_PER_SECOND // nodes.settings.raft.tick_ns)
+
+    record()
+    assert JobProgress(0, None) == progress(nodes, at=2)
+    wait(10)
+    record(1)
+    nodes[1].stop()
+    nodes[1].start()
+    wait(4)
+    assert JobProgress(33, 16) == progress(nodes, at=1) == progress(nodes, at=2)
+    wait(40)
+    assert JobProgress(33, None) == progress(nodes, at=1)
+    record(1, paused=True)
+    assert JobProgress() == progress(nodes, at=2)
