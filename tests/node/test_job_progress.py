@@ -1,5 +1,6 @@
 """The progress and the time left of snapshots and jobs."""
 
+from raftcache.auth.table import AuthTable
 from raftcache.catalog.jobs import DecommissionSpec, JobSpec, ReplicaChangeSpec, RollingRestartSpec
 from raftcache.clock import NS_PER_SECOND
 from raftcache.gateway.grpc.admin.cluster import cluster_message
@@ -120,3 +121,20 @@ def test_rolling_restart_is_estimated_by_a_node_that_it_has_restarted() -> None:
     assert JobProgress(33, None) == progress(nodes, at=1)
     record(1, paused=True)
     assert JobProgress() == progress(nodes, at=2)
+
+
+def test_restore_is_estimated_from_the_reports_of_its_command() -> None:
+    """The time before the first report does not count, and neither does a report of another backup or a late one."""
+    nodes = cluster(empty=True)
+    admin = nodes[ASKED].administration
+    administer(nodes, admin.backups.begin_restore(7, revision=1, saved_ms=1, auth=AuthTable()))
+    nodes.tick(5 * HOUSEKEEPING_TICKS)
+    assert JobProgress() == progress(nodes)
+    for backup, percent in ((7, 0), (7, 10), (8, 90)):
+        administer(nodes, admin.jobs.record_restore_progress(backup, percent=percent))
+        nodes.tick(2 * HOUSEKEEPING_TICKS)
+    assert JobProgress(10, 16) == progress(nodes)
+    administer(nodes, admin.backups.finish_restore(7))
+    administer(nodes, admin.jobs.record_restore_progress(7, percent=50))
+    job = nodes[ASKED].engine.metadata.restore_job
+    assert ("done", 100, 100) == (job.state, job.done, job.total)

@@ -3124,6 +3124,50 @@ class LoadRecordsResponse(_message.Message):
 Global___LoadRecordsResponse: _TypeAlias = LoadRecordsResponse  # noqa: Y015
 
 @_typing.final
+class ReportRestoreProgressRequest(_message.Message):
+    """Says how far a restore has got. It is ignored unless the keys of this backup are being restored."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+    _response_type: ReportRestoreProgressResponse
+
+    BACKUP_FIELD_NUMBER: _builtins.int
+    PERCENT_FIELD_NUMBER: _builtins.int
+    backup: _builtins.int
+    """The backup's number."""
+    percent: _builtins.int
+    """The share of its records that has been sent, from 0 to 100."""
+    def __init__(
+        self,
+        *,
+        backup: _builtins.int = ...,
+        percent: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "percent", b"percent"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReportRestoreProgressRequest: _TypeAlias = ReportRestoreProgressRequest  # noqa: Y015
+
+@_typing.final
+class ReportRestoreProgressResponse(_message.Message):
+    """The response to ReportRestoreProgress."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReportRestoreProgressResponse: _TypeAlias = ReportRestoreProgressResponse  # noqa: Y015
+
+@_typing.final
 class FinishRestoreRequest(_message.Message):
     """Says that all keys are written."""
 

@@ -205,6 +205,11 @@ class AdminServiceStub(object):
                 request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.FinishRestoreRequest.SerializeToString,
                 response_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.FinishRestoreResponse.FromString,
                 _registered_method=True)
+        self.ReportRestoreProgress = channel.unary_unary(
+                '/raftcache.admin.v1.AdminService/ReportRestoreProgress',
+                request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ReportRestoreProgressRequest.SerializeToString,
+                response_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ReportRestoreProgressResponse.FromString,
+                _registered_method=True)
 
 
 class AdminServiceServicer(object):
@@ -449,6 +454,13 @@ class AdminServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ReportRestoreProgress(self, request, context):
+        """Records how much of the backup has been sent, so that the restore's job can show its progress and the time left.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_AdminServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -621,6 +633,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.FinishRestore,
                     request_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.FinishRestoreRequest.FromString,
                     response_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.FinishRestoreResponse.SerializeToString,
+            ),
+            'ReportRestoreProgress': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReportRestoreProgress,
+                    request_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ReportRestoreProgressRequest.FromString,
+                    response_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ReportRestoreProgressResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -1542,6 +1559,33 @@ class AdminService(object):
             '/raftcache.admin.v1.AdminService/FinishRestore',
             raftcache_dot_admin_dot_v1_dot_admin__pb2.FinishRestoreRequest.SerializeToString,
             raftcache_dot_admin_dot_v1_dot_admin__pb2.FinishRestoreResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReportRestoreProgress(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftcache.admin.v1.AdminService/ReportRestoreProgress',
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.ReportRestoreProgressRequest.SerializeToString,
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.ReportRestoreProgressResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -108,6 +108,8 @@ class AdminServiceStub:
     """Copies stored records of a backup into a temporary namespace, or into a cluster that is being restored. Needs feature level 2."""
     FinishRestore: _grpc.UnaryUnaryMultiCallable[_admin_pb2.FinishRestoreRequest, _admin_pb2.FinishRestoreResponse]
     """Ends the restore, and opens the cluster to clients."""
+    ReportRestoreProgress: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ReportRestoreProgressRequest, _admin_pb2.ReportRestoreProgressResponse]
+    """Records how much of the backup has been sent, so that the restore's job can show its progress and the time left."""
 
 @_typing.type_check_only
 class AdminServiceAsyncStub(AdminServiceStub):
@@ -182,6 +184,8 @@ class AdminServiceAsyncStub(AdminServiceStub):
     """Copies stored records of a backup into a temporary namespace, or into a cluster that is being restored. Needs feature level 2."""
     FinishRestore: _aio.UnaryUnaryMultiCallable[_admin_pb2.FinishRestoreRequest, _admin_pb2.FinishRestoreResponse]  # type: ignore[assignment]
     """Ends the restore, and opens the cluster to clients."""
+    ReportRestoreProgress: _aio.UnaryUnaryMultiCallable[_admin_pb2.ReportRestoreProgressRequest, _admin_pb2.ReportRestoreProgressResponse]  # type: ignore[assignment]
+    """Records how much of the backup has been sent, so that the restore's job can show its progress and the time left."""
 
 class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
     """Shows the state of a cluster, changes its nodes, shards and namespaces, and saves and restores backups."""
@@ -457,5 +461,13 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.FinishRestoreResponse, _abc.Awaitable[_admin_pb2.FinishRestoreResponse]]:
         """Ends the restore, and opens the cluster to clients."""
+
+    @_abc_1.abstractmethod
+    def ReportRestoreProgress(
+        self,
+        request: _admin_pb2.ReportRestoreProgressRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.ReportRestoreProgressResponse, _abc.Awaitable[_admin_pb2.ReportRestoreProgressResponse]]:
+        """Records how much of the backup has been sent, so that the restore's job can show its progress and the time left."""
 
 def add_AdminServiceServicer_to_server(servicer: AdminServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -77,6 +77,8 @@ class RecordLoader:
     """Whether an earlier run may have loaded some of the same records."""
     before_request: Callable[[AdminClient], None] = lambda _: None
     """It may end the load by raising an error. Several threads call it."""
+    on_percent: Callable[[int], None] = lambda _: None
+    """It is called with each new percentage of the records that are loaded."""
 
     def load(self, shards: Sequence[ShardRecords], label: str, *, bytes_per_second: int = 0) -> int:
         """Loads the records of `shards`, and returns the number of keys among them, including expired ones.
@@ -85,6 +87,7 @@ class RecordLoader:
         """
         records = sum(shard.estimate_records(self.numbers) for shard in shards)
         progress, counts = TransferProgress(label, records, bytes_per_second=bytes_per_second), list[int]()
+        progress.on_percent = self.on_percent
         progress.run([partial(self._load_shard, shard, progress, counts) for shard in shards], threads=THREADS)
         return sum(counts)
 

@@ -19,6 +19,7 @@ from raftcache.auth.table import AuthTable
 from raftcache.catalog.settings import DEFAULTS
 from raftcache.cli.backup.loader import THREADS, RecordLoader, ShardRecords, require_feature_level
 from raftcache.cli.backup.restore_space import RestoreDestination, require_room
+from raftcache.cli.cluster.job_view import report_restore_progress
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.options import Target
@@ -134,6 +135,7 @@ def restore_backup(
                 numbers=_create_namespaces(admin, manifest) | {FENCES: FENCES},
                 whole_cluster=True,
                 resumes=any(loaded_bytes.values()),
+                on_percent=partial(report_restore_progress, target, manifest.id),
             )
             shards = [records_of(archive, shard) for shard in manifest.shards.values()]
             try:

@@ -62,6 +62,9 @@ class TransferProgress:
         self._remaining = RemainingTime(self._due_ns)
         self._lock = threading.Lock()
         self._stopped = threading.Event()
+        self.on_percent: Callable[[int], None] = lambda _: None
+        """Is called with each new whole percentage, by one thread at a time."""
+        self._records, self._percent = 0, -1
 
     def run(self, tasks: Iterable[Callable[[], None]], *, threads: int) -> None:
         """Runs all tasks. The first error, or Ctrl-C, stops the others at their next step and is raised."""
@@ -87,9 +90,13 @@ class TransferProgress:
         `CancelledError` once the transfer is stopped.
         """
         with self._lock:
-            now_ns, done = self._clock.monotonic_ns(), self._bar.pos + records
-            self._time_left = self._remaining.describe(now_ns, done=done, total=self._bar.length or 0)
+            self._records += records
+            now_ns, total = self._clock.monotonic_ns(), self._bar.length or 1
+            self._time_left = self._remaining.describe(now_ns, done=self._records, total=total)
             self._bar.update(records)
+            if (percent := 100 * self._records // total) != self._percent:
+                self._percent = percent
+                self.on_percent(percent)
             if now_ns >= self._report_ns and not sys.stderr.isatty():
                 self._report_ns = now_ns + REPORT_NS
                 click.echo(f"{self._bar.label}: {self._bar.pct:.0%}, {self._time_left}".removesuffix(", "), err=True)

@@ -2,12 +2,13 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from functools import partial
 
 from raftcache.catalog.changes.disk_space import DiskBudget, SpaceUsage, check_in_steps
 from raftcache.catalog.changes.job_submit import cancel_job, find_job, submit_job
 from raftcache.catalog.changes.rolling_restart import find_rolling_restart, record_rolling_restart
-from raftcache.catalog.changes.split import check_split, slots_to_split
+from raftcache.catalog.changes.split import PERCENT, check_split, slots_to_split
 from raftcache.catalog.changes.split_placement import place_children
 from raftcache.catalog.jobs import (
     OPERATOR,
@@ -24,6 +25,7 @@ from raftcache.catalog.jobs import (
     SplitSpec,
 )
 from raftcache.catalog.metadata import ClusterMetadata, ShardMetadata
+from raftcache.catalog.restore import RestoreSpec, RestoreStage
 from raftcache.errors import OutcomeUnknown, PreconditionFailed, Unavailable
 from raftcache.ids import ShardId, Slot
 from raftcache.node.admin.model import ClusterInfo, SubmitResult
@@ -182,6 +184,21 @@ class JobAdmin:
         job = find_rolling_restart(await self._peers.update_metadata(record), restart.runner)
         assert job is not None, f"runner {restart.runner} has no job"
         return job
+
+    async def record_restore_progress(self, backup: int, *, percent: int) -> None:
+        """Records how much of `backup` its command has sent. It does nothing unless those keys are being restored."""
+        now_ms, done = self._node.clock.wall_ms(), min(percent, PERCENT - 1)
+
+        def record(metadata: ClusterMetadata) -> ClusterMetadata:
+            job = metadata.restore_job
+            if job is None or job.state is not JobState.RUNNING or not isinstance(job.spec, RestoreSpec):
+                return metadata
+            if (job.spec.backup, job.spec.stage) != (backup, RestoreStage.LOADING):
+                return metadata
+            # The percentage falls when an interrupted restore begins again.
+            return metadata.with_job(replace(job, done=done, total=PERCENT, progressed_ms=now_ms))
+
+        await self._peers.update_metadata(record)
 
     async def cancel(self, job_id: int, *, dry_run: bool = False) -> Job:
         """Cancels a job, and returns it in its new state. With `dry_run` nothing is written.

@@ -2,6 +2,7 @@
 
 import json
 import sys
+from functools import partial
 from typing import Any
 
 import pytest
@@ -9,10 +10,13 @@ import pytest
 from raftcache.admin.v1 import admin_pb2
 from raftcache.auth.authorizer import standalone_authorizer
 from raftcache.auth.login import Login
+from raftcache.auth.table import AuthTable
+from raftcache.catalog.restore import RestoreSpec, RestoreStage
 from raftcache.cli.cluster import job_view
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.cli.toolkit.options import Target
+from raftcache.cli.toolkit.progress import TransferProgress
 from raftcache.client.flows.failure import CallFailure
 from raftcache.errors import DeadlineExpired
 from raftcache.gateway.grpc.admin.service import SERVICE, admin_methods
@@ -153,3 +157,16 @@ def test_a_replacement_in_another_zone_needs_yes(run: Run, nodes: InProcessClust
     assert (ExitCode.PRECONDITION, True) == (refused.exit_code, "failure of zone a" in refused.stderr)
     assert "replicas to move" in run(*command, "--yes").stdout
     assert "already" in run(*command).stdout
+
+
+def test_the_job_of_a_restore_follows_its_transfer(run: Run, nodes: InProcessCluster) -> None:
+    """Each new percentage of the transfer is reported once, and `jobs show` prints the last."""
+    admin = nodes[ASKED].administration
+    administer(nodes, admin.jobs.submit(RestoreSpec(7, 1, RestoreStage.LOADING)))
+    administer(nodes, admin.backups.begin_restore(7, revision=1, saved_ms=1, auth=AuthTable()))
+    progress, epoch = TransferProgress("restoring", 1000), nodes[ASKED].engine.metadata.epoch
+    progress.on_percent = partial(job_view.report_restore_progress, Target(("127.0.0.1:1",), "a test", timeout=60), 7)
+    for records in (200, 1, 219):
+        progress.advance(records=records)
+    assert epoch + 2 == nodes[ASKED].engine.metadata.epoch
+    assert "progress   42%" in run("jobs", "show", "2").stdout

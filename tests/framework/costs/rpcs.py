@@ -239,6 +239,7 @@ EXAMPLES: dict[str, dict[str, Any]] = {
         "records": [RECORD_HEAD.pack(1, 0, 1, 1, 1) + bytes(8)] * BATCH_RECORDS_MAX,
     },
     "AdminService/FinishRestore": {"backup": 1},
+    "AdminService/ReportRestoreProgress": {"backup": 1, "percent": 2**32 - 1},
     "AuthService/WhoAmI": {},
     "AuthService/GetAuthStatus": {},
     "AuthService/EnableAuth": {},

@@ -93,6 +93,12 @@ class JobService:
         assert isinstance(job.spec, RollingRestartSpec), job
         return admin_pb2.RecordRollingRestartResponse(job=job.id, done_nodes=job.spec.done)
 
+    async def report_restore_progress(
+        self, request: admin_pb2.ReportRestoreProgressRequest
+    ) -> admin_pb2.ReportRestoreProgressResponse:
+        await self._admin.jobs.record_restore_progress(request.backup, percent=request.percent)
+        return admin_pb2.ReportRestoreProgressResponse()
+
     async def change_nodes(
         self, request: admin_pb2.ChangeNodesRequest, caller: AdminCaller
     ) -> admin_pb2.ChangeNodesResponse:

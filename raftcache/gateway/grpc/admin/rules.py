@@ -105,6 +105,7 @@ RULES: Final = {
     "RestoreKeys": MethodRule(Privilege.ADMIN, Audit.PER_BACKUP),
     "LoadRecords": MethodRule(Privilege.ADMIN, Audit.PER_BACKUP),  # A record can claim any size in its quota.
     "FinishRestore": _ADMINISTER,
+    "ReportRestoreProgress": MethodRule(Privilege.ADMIN, Audit.PER_BACKUP),
     "WhoAmI": MethodRule(_any_user),
     "GetAuthStatus": _MONITOR,
     "EnableAuth": _ADMINISTER,

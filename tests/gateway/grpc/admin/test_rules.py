@@ -63,6 +63,7 @@ ADMITTED: dict[str, set[str]] = {
         ("CreateNamespace ChangeNamespace", OPERATORS | {"shop-admin"}),
         ("DropNamespace", {"shop-admin"}),
         ("ListNamespaces", MONITORS | {"readwrite", "readonly", "reader", "writer", "shop-admin"}),
+        ("ReportRestoreProgress", set()),
         ("CopyShard ReadCopy ReleaseCopy CopyAuthTable ReportBackup", {"backup", "only-backup"}),
         ("Init ReplaceNamespace BeginRestore RestoreKeys LoadRecords FinishRestore EnableAuth DisableAuth", set()),
         ("AddUser ChangeUser DeleteUser ListUsers CreateRole ChangeRole DeleteRole ListRoles", set()),
