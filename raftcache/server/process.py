@@ -41,7 +41,8 @@ from raftcache.node.outages import OutageReporter
 from raftcache.node.status import ProcessFindings
 from raftcache.server.access_control import AccessControl
 from raftcache.server.http.console.key_reader import KeyReader
-from raftcache.server.http.console.load import WINDOW_SECONDS, LoadRecorder
+from raftcache.server.http.console.load import LoadRecorder
+from raftcache.server.http.console.load_history import WINDOW_NS
 from raftcache.server.http.readiness import is_serving, readiness_checks
 from raftcache.server.http.server import AdminHttpServer, HttpApplication
 from raftcache.server.http.supervisor_socket import inherited_socket
@@ -406,7 +407,8 @@ class NodeProcess:
         )
         sampler = KeySampler(node, random.Random(secrets.randbits(64)))
         recorder = LoadRecorder(node, metrics, sampler, self._memory.own_bytes)
-        windows = Ticker(clock, WINDOW_SECONDS * NS_PER_SECOND, recorder.end_window)
+        windows = Ticker(clock, WINDOW_NS, recorder.end_window)
+        history = Ticker(clock, NS_PER_SECOND, recorder.history.tick)
         admin, admin_address = await self._open_admin_port(node, telemetry)
         ticker = Ticker(clock, config.raft.tick_ns, node.tick)
         sweeper = Ticker(clock, SWEEP_NS, self._open_states.sweep)
@@ -437,6 +439,7 @@ class NodeProcess:
             sweeper.start()
             lag.start()
             windows.start()
+            history.start()
             self._certificates.watch(lambda: self._install_certificates(network, listeners, shared), observer.event)
             addresses |= {"peer": peer, "admin": admin_address}
             observer.event("node_started", **{name: format_address(address) for name, address in addresses.items()})
@@ -445,6 +448,7 @@ class NodeProcess:
             await self._serve_until_stopped(node, health, shared)
             systemd.notify(systemd.STOPPING)
             await self._shut_down(node, health, listeners, observer, shared=shared)
+            await wait_for_callback(recorder.history.flush)
         finally:
             self._certificates.stop()
             self._access.close()
@@ -452,6 +456,7 @@ class NodeProcess:
             sweeper.stop()
             lag.stop()
             windows.stop()
+            history.stop()
             if node.engine is not None:
                 node.engine.close()
             await admin.stop()

@@ -6,6 +6,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import closing
+from functools import partial
 from itertools import cycle
 from pathlib import Path
 
@@ -99,6 +100,7 @@ def upgrade_and_go_back(cluster: Cluster, *, older: Install, newer: Install) -> 
                     node.kill()
                 else:
                     assert 0 == node.stop(), node.tail()
+                _check_absence(cluster, node, planned=at != 1)
                 unresponsive_at = time.monotonic() + UNRESPONSIVE_SECONDS
                 while time.monotonic() < unresponsive_at:
                     puts.progress(50)
@@ -124,6 +126,18 @@ def upgrade_and_go_back(cluster: Cluster, *, older: Install, newer: Install) -> 
     assert level == cluster.info().feature_level
     assert all(node.events("snapshot_installed") for node in cluster.nodes)
     print(f"checked {len(puts.acknowledged)} puts, {counters.counted.total()} increments and {checked} transactions")
+
+
+def _check_absence(cluster: Cluster, absent: Node, *, planned: bool) -> None:
+    """Waits until the nodes of this release tell the shutdown of a node of either release from its crash."""
+
+    def is_told(node: Node) -> bool:
+        info = cluster.admin(node).GetCluster(admin_pb2.GetClusterRequest(), timeout=60, wait_for_ready=True)
+        return [planned] == [each.planned for each in info.findings if each.code == "node_down"]
+
+    for node in cluster.nodes:
+        if node is not absent and node.release is None:
+            wait_until(partial(is_told, node), f"{node.name} to report the absence of {absent.name}")
 
 
 def _version_of(cluster: Cluster, node: Node) -> str:

@@ -20,7 +20,9 @@ import redis
 import raftcache
 from raftcache.node.admin.findings import Finding
 from raftcache.node.admin.model import ClusterInfo, NodeInfo, ReplicaInfo, ShardInfo
+from raftcache.node.job_progress import SnapshotProgress
 from raftcache.server.http.console.cluster import cluster_document
+from raftcache.v1 import kv_pb2
 from tests.framework.processes.browser import Browser, chromium
 from tests.framework.processes.cluster import running, wait_until
 from tests.framework.processes.ports import free_port
@@ -154,10 +156,69 @@ def test_the_console_follows_a_cluster_from_health_to_its_end(browser: Browser, 
         first.kill()
         browser.wait_for("#errors", "does not respond")
         browser.wait_for("#summary.stale", "Quorum lost")
+    documents.append(cluster_document(ClusterInfo(1, 1, snapshots=[SnapshotProgress(1, 1, 0, 1, None)])))
     documented = re.findall(
         r"\w+", " ".join(re.findall(r"\*\*(.+?)\*\*", (TOP / "docs/operating/console.md").read_text()))
     )
     assert set(documented) == field_names(documents)
+
+
+def test_a_rolling_restart_looks_like_maintenance_and_the_charts_keep_their_history(
+    browser: Browser, tmp_path: Path
+) -> None:
+    """Each node is stopped with SIGTERM, the last being the one that serves the page. A crash then looks like a fault."""
+    with running(tmp_path, shards=3) as cluster:
+        first = cluster.nodes[0]
+
+        def operations() -> float:
+            return 5 * sum(json.loads(first.http("/api/v1/load")[1])["history"].get("operations_per_second", ()))
+
+        def wait_until_healthy() -> None:
+            wait_until(lambda: cluster.info().healthy, "the cluster to be healthy")
+
+        for node in cluster.nodes:
+            for number in range(100):
+                cluster.kv(node).Put(kv_pb2.PutRequest(key=b"%d" % number), timeout=60)
+        wait_until(lambda: operations() > 290, "the puts to be counted")
+        browser.open(f"http://{first.admin_address}/")
+        for node in cluster.nodes[1:]:
+            assert 0 == node.stop()
+            browser.wait_for("#nodes", f"{node.name}● stopped")
+            assert "Maintenance2 of 3 nodes upTolerates no node failure" in browser.texts("#summary")[0]
+            assert [] == browser.texts("#summary .error, #findings .problem, #nodes .error, #shards .error")
+            assert "start it" not in browser.texts("#findings")[0]
+            assert operations() > 290
+            browser.photograph("maintenance")
+            cluster.restart(node)
+            wait_until_healthy()
+        assert 0 == first.stop()
+        browser.wait_for("#errors .waiting", "If it is restarting")
+        browser.photograph("server-restarting")
+        cluster.restart(first)
+        wait_until_healthy()
+        browser.wait_for("#summary:not(.stale)", "Healthy")
+        assert 290 < operations() < 330
+        browser.photograph("restarted")
+        cluster.nodes[2].kill()
+        browser.wait_for("#summary", "Unhealthy")
+        browser.wait_for("#findings", "start it")
+
+
+@pytest.mark.parametrize(("width", "scheme"), [(1360, "light"), (400, "dark")])
+def test_jobs_and_snapshots_show_the_time_left(browser: Browser, tmp_path: Path, width: int, scheme: str) -> None:
+    """The page shows an upgrade in which the returning node receives a snapshot."""
+    info = ClusterInfo(1, 1, maintenance=True, snapshots=[SnapshotProgress(1, 2, 3 << 29, 4 << 30, 200)])
+    info.nodes = [NodeInfo(at, f"n{at}", "", "", "", True, maintenance="starting" * (at == 2)) for at in (1, 2, 3)]
+    info.findings = [Finding("replica_behind", "replica 5 of shard 1 on node n2 waits for a snapshot", planned=True)]
+    job = {"id": 4, "what": "upgrade to 0.6.0", "state": "running", "by": "operator", "submitted_ms": 1}
+    job |= {"done": 1, "total": 3, "percent": 33, "seconds_left": 540, "note": "the cluster: n2 is catching up"}
+    documents = {"cluster": cluster_document(info), "jobs": {"jobs": [job]}, "namespaces": {"namespaces": []}}
+    with served(tmp_path, large_cluster() | documents) as url:
+        browser.open(url, width=width, scheme=scheme)
+        browser.wait_for("#running", "upgrade to 0.6.033% · about 9 min left")
+        browser.wait_for("#snapshots", "Snapshot of shard 1 for n2 1.5 GiB of 4 GiB37% · about 3 min left")
+        assert ([], True) == (browser.errors(), browser.run(FITS))
+        browser.photograph(f"progress-{scheme}")
 
 
 def test_people_sign_in_to_the_console_and_out_of_it(browser: Browser, tmp_path: Path) -> None:

@@ -227,6 +227,8 @@ class NodeLoad:
     namespaces_last_minute: list[tuple[int, str, float]] = field(default_factory=list)
     errors: list[tuple[str, str, int]] = field(default_factory=list)
     """`(method, gRPC status, count)` for the requests that have failed in the last ten minutes."""
+    absent_histories: dict[NodeId, LoadHistory] = field(default_factory=dict)
+    """This node's copies of the histories of nodes that are down, or have only just returned."""
 
 
 @dataclass(slots=True)

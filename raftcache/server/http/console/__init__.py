@@ -3,6 +3,7 @@
 Imported when a node starts, because every node reports to the consoles of the others:
 - `cluster`: the documents for the cluster, its namespaces, jobs and events.
 - `load`: measures rates, errors, latency and hot keys on each node, and sums them over the cluster.
+- `load_history`: keeps each node's history on other nodes too, so that the charts survive its restart.
 - `clients`: the connected clients and the slow requests.
 - `key_reader`: reads keys and parts of values at a shard's leader.
 - `text`: turns keys and values into safe text.

@@ -2,8 +2,7 @@
 them.
 
 Rules of this file:
-- A node keeps ten minutes in memory, so a page that is opened after an incident still shows it.
-- Windows of different nodes are matched by their age, because wall clocks may differ.
+- The nodes keep ten minutes (`load_history`), so a page that is opened after an incident still shows it.
 - Each node subtracts its own counters, so a restart or a new leader causes no false peak.
 - Rates are summed over the nodes. Percentiles cannot be summed, so the cluster's is that of its slowest node.
 - Every replica records its shard's keys, so the loss of a node does not look like a loss of keys.
@@ -17,12 +16,13 @@ from itertools import accumulate, zip_longest
 from typing import Generic, TypeVar
 
 from raftcache.clock import NS_PER_SECOND
-from raftcache.ids import CATALOG_SHARD, ReplicaId
+from raftcache.ids import CATALOG_SHARD, NodeId, ReplicaId
 from raftcache.node.admin.model import NODE_LOAD, LoadHistory, NodeLoad
 from raftcache.node.admin.peer_client import PeerClient
 from raftcache.node.node import Node
 from raftcache.node.status import disk_used_bytes
-from raftcache.server.http.console.cluster import Document
+from raftcache.server.http.console.cluster import Document, is_connecting
+from raftcache.server.http.console.load_history import WINDOW_SECONDS, WINDOWS_MAX, LoadReplicator, fill_gaps
 from raftcache.server.http.console.text import abbreviated
 from raftcache.shard.routing.hot_keys import KeySampler, NamespacedKey
 from raftcache.shard.state.headroom import key_room_bytes, room_in_files
@@ -30,8 +30,6 @@ from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX
 from raftcache.statemachine.model.slots import SLOT_COUNT, slot_in
 from raftcache.telemetry.metrics import Metrics
 
-WINDOW_SECONDS = 5
-WINDOWS_MAX = 120
 HOT_KEYS_MAX = 10
 NAMESPACE_WINDOWS = 12
 """The number of time windows over which a namespace's rates are averaged. They span a minute, so that even a rarely
@@ -40,6 +38,8 @@ used namespace has a hit ratio.
 
 _Counted = TypeVar("_Counted")
 _RATE = "operations_per_second"
+_KEYS = "keys/"
+"""The series `keys/SHARD/SLOTS` of a node's history counts the keys of a shard that has this many slots."""
 _ACTIVITIES = ("hits", "misses", "evictions", "expirations")
 
 
@@ -94,9 +94,7 @@ class LoadRecorder:
         self._activity = WindowedCounts[tuple[int, str]](NAMESPACE_WINDOWS)
         self._requests_received: dict[ReplicaId, int] = {}
         self._buckets: dict[str, list[int]] = {}
-        self._history: dict[str, deque[float | None]] = {}
-        self._key_history: dict[tuple[int, int], list[int | None]] = {}
-        """The keys in each window, by a shard's id and number of slots."""
+        self.history = LoadReplicator(node)
         self._latest = NodeLoad()
         node.env.rpc.serve(NODE_LOAD, self._report)
 
@@ -116,9 +114,7 @@ class LoadRecorder:
             **self._latencies(),
             "disk_used_bytes": disk_used_bytes(engine) if engine else 0,
         }
-        self._record_keys(windows)
-        for name, value in point.items():
-            self._history.setdefault(name, deque(maxlen=WINDOWS_MAX)).extendleft([value] * windows)
+        self.history.add({name: [value] * windows for name, value in (point | self._count_keys()).items()})
         self._latest = NodeLoad(
             figures=point
             | self._resources()
@@ -130,10 +126,10 @@ class LoadRecorder:
         )
         self._began_ns, self._cpu_ns = now_ns, cpu_ns
 
-    def _record_keys(self, windows: int) -> None:
-        """Adds the keys of each open replica to the history, and forgets the shards that have left it."""
+    def _count_keys(self) -> dict[str, int]:
+        """Returns the keys of each open replica, by the name of its series in the history."""
         replicas = self._node.engine.replicas.values() if self._node.engine is not None else ()
-        now = {}
+        counts = {}
         for each in replicas:
             if (
                 each.machine
@@ -142,11 +138,8 @@ class LoadRecorder:
                 and not (each.stopped or each.is_replaying)
             ):
                 slots = sum(hi - lo for lo, hi in each.machine.ranges)
-                now[int(each.shard), slots] = each.machine.namespaces.total_usage().keys
-        for shard in now.keys() | self._key_history.keys():
-            counts = ([now.get(shard)] * windows + self._key_history.pop(shard, []))[:WINDOWS_MAX]
-            if any(count is not None for count in counts):
-                self._key_history[shard] = counts
+                counts[f"{_KEYS}{each.shard}/{slots}"] = each.machine.namespaces.total_usage().keys
+        return counts
 
     def _rates(self, seconds: float) -> dict[str, float]:
         """Returns this node's rates per second, by name, over the `seconds` since the previous call."""
@@ -208,12 +201,22 @@ class LoadRecorder:
         if not with_details:
             return replace(self._latest, hot_keys=[])
         return replace(
-            self._latest,
-            history={name: list(values) for name, values in self._history.items()},
-            key_history=[(*shard, counts) for shard, counts in self._key_history.items()],
+            _with_history(self._latest, self.history.own()),
+            absent_histories=self.history.absent(),
             namespaces_last_minute=[(*counted, rate) for counted, rate in self._activity.rates().items()],
             errors=[(*kind, count) for kind, count in self._errors.increase().items()],
         )
+
+
+def _with_history(load: NodeLoad, series: LoadHistory) -> NodeLoad:
+    """Returns `load` with the series of a node's history, divided into its `history` and its `key_history`."""
+    key_history = []
+    for name, values in series.items():
+        if name.startswith(_KEYS):
+            shard, slots = map(int, name.removeprefix(_KEYS).split("/"))
+            key_history.append((shard, slots, [None if value is None else int(value) for value in values]))
+    history = {name: values for name, values in series.items() if not name.startswith(_KEYS)}
+    return replace(load, history=history, key_history=key_history)
 
 
 def percentile_ms(bounds: Sequence[float], counts: Sequence[int], percent: int) -> float | None:
@@ -235,7 +238,8 @@ async def fetch_cluster_load(node: Node) -> Document:
 
     Raises: `Unavailable` if the node belongs to no cluster; `UnsupportedVersion`.
     """
-    reports = await PeerClient(node).call_all(node.require_engine().metadata.nodes, NODE_LOAD, True)
+    members = node.require_engine().metadata.nodes
+    reports = await PeerClient(node).call_all(members, NODE_LOAD, True, retry=is_connecting(node))
     shards: defaultdict[int, float] = defaultdict(float)
     keys: defaultdict[NamespacedKey, float] = defaultdict(float)
     activity: defaultdict[tuple[int, str], float] = defaultdict(float)
@@ -271,9 +275,22 @@ async def fetch_cluster_load(node: Node) -> Document:
         "nodes": [
             {"node": str(node_id), **report.figures} for node_id, report in sorted(reports.items()) if report.figures
         ],
-        "history": merge_histories([report.history for report in reports.values()])
-        | {"keys": total_keys(reports.values())},
+        "history": _cluster_history(reports),
     }
+
+
+def _cluster_history(reports: Mapping[NodeId, NodeLoad]) -> LoadHistory:
+    """Returns the cluster's history. Each node counts once, by its own report and the copies that others have of it."""
+    histories = {node: report.history for node, report in reports.items()}
+    copies = [
+        (node, _with_history(NodeLoad(), series))
+        for report in reports.values()
+        for node, series in report.absent_histories.items()
+    ]
+    for node, copy in copies:
+        histories[node] = fill_gaps(histories.get(node, {}), copy.history)
+    keys = total_keys([*reports.values(), *(copy for _, copy in copies)])
+    return merge_histories(list(histories.values())) | {"keys": keys}
 
 
 def with_key_names(document: Document, is_visible: Callable[[str, bytes], bool]) -> Document:

@@ -123,7 +123,7 @@ function charts({ history, window_seconds: step }) {
   const hits = history.hits_per_second?.map((rate, age) => hitPercent(rate, history.misses_per_second[age]));
   return [
     chart("Hit ratio", "All namespaces", ratio, step, { hits }, { least: 100 }),
-    chart("Throughput", "Of nodes that are up", number, step, { "operations/s": history.operations_per_second, "errors/s": history.errors_per_second }, { tones: ["series0", "failures"] }),
+    chart("Throughput", "All nodes", number, step, { "operations/s": history.operations_per_second, "errors/s": history.errors_per_second }, { tones: ["series0", "failures"] }),
     chart("Latency", "Slowest node", duration, step, { p99: history.request_p99_ms, p50: history.request_p50_ms }),
     chart("Keys", "All namespaces", number, step, { keys: history.keys }, { least: 2 }),
     chart("Disk use", "Largest node, with its log", bytes, step, { used: history.disk_used_bytes }, { base: 1024 }),
