@@ -6,7 +6,6 @@ talk to.
 - `status`: what a node reports about itself and its replicas.
 - `recovery_progress`: what a node is still doing after its start, and how long that will take.
 - `job_progress`: how far the jobs and snapshots have got, and how long they will take.
-- `time_left`: estimates the time that work still needs from its recent rate.
 - `restarts`: announces a shutdown to the other members, so that they can tell a planned restart from a failure.
 - `outages`: reports when another member goes down, and when it is back.
 - `replica_reader`: lets a protocol server read the keys of a replica on this node, without waiting.

@@ -21,11 +21,11 @@ from raftcache.catalog.jobs import Job, JobState, RollingRestartSpec
 from raftcache.catalog.restore import RestoreSpec
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND
 from raftcache.ids import NodeId, ReplicaId, ShardId
-from raftcache.node.time_left import WorkHistory
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.rpc.declaration import Rpc
 from raftcache.shard.state.snapshots import IncomingSnapshot, SnapshotTransfers
+from raftcache.telemetry.time_left import WorkHistory
 
 LATE_FACTOR: Final = 3
 LATE_NS: Final = 10 * NS_PER_SECOND
@@ -111,7 +111,7 @@ class ProgressTracker:
         found, incoming = [], self._transfers.incoming()
         for replica_id, (snapshot, history) in self._snapshots.items():
             if (replica := self._registry.replicas.get(replica_id)) is not None:
-                missing, size = snapshot.missing_bytes, snapshot.size
+                missing, size = snapshot.missing_bytes, snapshot.whole_size
                 is_arriving = incoming.get(replica_id) is snapshot
                 left = history.seconds_left(self._clock.monotonic_ns(), missing) if is_arriving else None
                 found.append(

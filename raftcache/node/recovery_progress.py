@@ -9,10 +9,10 @@ from dataclasses import dataclass
 from enum import Enum
 
 from raftcache.feature_level import STORED_MERKLE_TREES
-from raftcache.node.time_left import WorkHistory
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.replica.replica import Replica
+from raftcache.telemetry.time_left import WorkHistory
 
 
 class RecoveryWork(Enum):

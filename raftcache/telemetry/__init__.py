@@ -10,6 +10,7 @@
 - `tracing`: OpenTelemetry spans, which cost nothing when tracing is off.
 - `events`: the stored form of an event, and the filter of `raftcache events`.
 - `journal`: the bounded store of recent events.
+- `time_left`: estimates the time that work still needs from its recent rate.
 - `problem_times`: remembers since when each problem has lasted.
 - `facts`: what a node reports to `raftcache doctor`.
 

@@ -7,9 +7,9 @@ from raftcache.gateway.grpc.admin.cluster import cluster_message
 from raftcache.ids import NodeId
 from raftcache.node.engine import HOUSEKEEPING_TICKS
 from raftcache.node.job_progress import JobProgress
-from raftcache.node.time_left import RATE_SAMPLES
 from raftcache.server.http.console.cluster import fetch_cluster, fetch_jobs
 from raftcache.shard.state.snapshots import IncomingSnapshot
+from raftcache.telemetry.time_left import RATE_SAMPLES
 from tests.framework.nodes.cluster import SHARD, InProcessCluster, administer
 from tests.framework.nodes.job_cluster import ASKED, SPARE, cluster, submit
 

@@ -11,7 +11,8 @@ Rules of this file:
 """
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from dataclasses import replace
 from functools import partial
 
 from raftcache.admin.v1 import admin_pb2
@@ -19,7 +20,6 @@ from raftcache.auth.table import AuthTable
 from raftcache.catalog.settings import DEFAULTS
 from raftcache.cli.backup.loader import THREADS, RecordLoader, ShardRecords, require_feature_level
 from raftcache.cli.backup.restore_space import RestoreDestination, require_room
-from raftcache.cli.cluster.job_view import report_restore_progress
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.options import Target
@@ -33,6 +33,7 @@ from raftcache.statemachine.tables.namespaces import UNLIMITED, Eviction, Namesp
 from raftcache.storage.backup.archive import BackupArchive
 from raftcache.storage.backup.manifest import BackupManifest, SavedShard
 
+REPORT_TIMEOUT_SECONDS = 2.0
 RENAMED_SETTINGS = {"ops.moves-max": "jobs.moves-max", "ops.bytes-per-second": "jobs.bytes-per-second"}
 """Maps the old names of cluster settings, as backups of release 0.3.0 hold them, to their current names."""
 
@@ -146,6 +147,15 @@ def restore_backup(
             _restore_settings(admin, manifest)
         admin.call_with_retries(admin_pb2.FinishRestoreRequest(backup=manifest.id))
     return status.cluster, begun
+
+
+def report_restore_progress(target: Target, backup: int, percent: int) -> None:
+    """Tells the cluster how much of `backup` has been sent, for the restore's job. A failure is ignored, because the
+    restore does not depend on it and older nodes lack the method.
+    """
+    briefly = replace(target, timeout=min(target.timeout, REPORT_TIMEOUT_SECONDS))
+    with suppress(CliError, RaftCacheError), AdminClient(briefly) as admin:
+        admin.send(admin_pb2.ReportRestoreProgressRequest(backup=backup, percent=percent))
 
 
 def records_of(archive: BackupArchive, shard: SavedShard) -> ShardRecords:

@@ -3,8 +3,6 @@
 import sys
 import time
 from collections.abc import Iterable, Sequence
-from contextlib import suppress
-from dataclasses import replace
 
 import click
 
@@ -15,12 +13,10 @@ from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.options import Target
 from raftcache.cli.toolkit.output import Document, as_document, format_age, format_timestamp, note, printable
 from raftcache.clock import NS_PER_SECOND, SystemClock
-from raftcache.errors import RaftCacheError
 
 OPEN_STATES = ("queued", "running", "cancelling")
 POLL_SECONDS = 0.25
 BAR_WIDTH = 20
-REPORT_TIMEOUT_SECONDS = 2.0
 REPORT_NS = 30 * NS_PER_SECOND
 """How often a job's progress is printed without a terminal, if only its percentage or its time left has changed."""
 _PROGRESS = ("DONE", "PROGRESS", "LEFT")
@@ -116,15 +112,6 @@ def _note_cell(job: admin_pb2.Job) -> str:
 def _format_time(wall_ms: int) -> str | None:
     """Formats milliseconds since 1970 in RFC 3339 and UTC, in whole seconds. Returns None for 0, which means unset."""
     return format_timestamp(wall_ms, "seconds") if wall_ms else None
-
-
-def report_restore_progress(target: Target, backup: int, percent: int) -> None:
-    """Tells the cluster how much of `backup` has been sent, for the restore's job. A failure is ignored, because the
-    restore does not depend on it and older nodes lack the method.
-    """
-    briefly = replace(target, timeout=min(target.timeout, REPORT_TIMEOUT_SECONDS))
-    with suppress(CliError, RaftCacheError), AdminClient(briefly) as admin:
-        admin.send(admin_pb2.ReportRestoreProgressRequest(backup=backup, percent=percent))
 
 
 # --- Waiting ------------------------------------------------------------------------------------------------------

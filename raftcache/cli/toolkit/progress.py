@@ -2,41 +2,19 @@
 
 import sys
 import threading
-from collections import deque
 from collections.abc import Callable, Iterable
 from concurrent.futures import CancelledError, ThreadPoolExecutor, as_completed
 
 import click
 
 from raftcache.cli.toolkit.output import format_age
-from raftcache.clock import NS_PER_MS, NS_PER_SECOND, SystemClock
+from raftcache.clock import NS_PER_SECOND, SystemClock
+from raftcache.telemetry.time_left import WorkHistory
 
 BURST_NS = NS_PER_SECOND // 4
 """The burst size of the rate limit. After a pause, a transfer may send this much time's worth of bytes at once."""
 REPORT_NS = 10 * NS_PER_SECOND
 """The time between two lines of progress where there is no terminal."""
-RATE_WINDOW_SECONDS = 20
-"""The time left follows from the rate during so many seconds. So the estimate soon forgets a pause, or the quick start of
-a resumed transfer.
-"""
-
-
-class RemainingTime:
-    """Estimates when a transfer will end."""
-
-    def __init__(self, now_ns: int) -> None:
-        self._samples = deque([(now_ns, 0)], maxlen=RATE_WINDOW_SECONDS + 1)
-        """The time and the number of transferred records, at intervals of a second or more."""
-
-    def describe(self, now_ns: int, *, done: int, total: int) -> str:
-        """Notes that `done` records are transferred, and returns a text such as "about 3m left", or "" if it is unknown."""
-        if now_ns - self._samples[-1][0] >= NS_PER_SECOND:
-            self._samples.append((now_ns, done))
-        (first_ns, first), (last_ns, last) = self._samples[0], self._samples[-1]
-        if last <= first or done >= total:
-            return ""
-        left_ms = (total - done) * (last_ns - first_ns) // (last - first) // NS_PER_MS
-        return f"about {format_age(max(1000, left_ms))} left"
 
 
 class TransferProgress:
@@ -59,7 +37,8 @@ class TransferProgress:
         self._due_ns = self._clock.monotonic_ns()
         """The monotonic time until which the transfer must sleep to stay within the rate limit."""
         self._report_ns = self._due_ns + REPORT_NS
-        self._remaining = RemainingTime(self._due_ns)
+        self._history = WorkHistory()
+        self._history.add(self._due_ns, records)
         self._lock = threading.Lock()
         self._stopped = threading.Event()
         self.on_percent: Callable[[int], None] = lambda _: None
@@ -92,7 +71,7 @@ class TransferProgress:
         with self._lock:
             self._records += records
             now_ns, total = self._clock.monotonic_ns(), self._bar.length or 1
-            self._time_left = self._remaining.describe(now_ns, done=self._records, total=total)
+            self._time_left = self._describe_time_left(now_ns, max(0, total - self._records))
             self._bar.update(records)
             if (percent := 100 * self._records // total) != self._percent:
                 self._percent = percent
@@ -109,3 +88,10 @@ class TransferProgress:
         """Sleeps for `seconds` in a task. Raises: `CancelledError` as soon as the transfer is stopped."""
         if self._stopped.wait(seconds):
             raise CancelledError
+
+    def _describe_time_left(self, now_ns: int, remaining: int) -> str:
+        """Returns a text such as "about 3m left", or "" if the time for the `remaining` records is unknown."""
+        if self._history.latest is None or now_ns - self._history.latest[0] >= NS_PER_SECOND:
+            self._history.add(now_ns, remaining)
+        seconds = self._history.seconds_left(now_ns, remaining)
+        return f"about {format_age(1000 * seconds)} left" if seconds else ""

@@ -346,7 +346,6 @@ class IncomingSnapshot:
         incoming: IncomingSnapshotFile,
         size: int,
     ) -> None:
-        self.size = size
         self.missing_bytes = size
         self.whole_size = incoming.whole_size
         self._owner = owner

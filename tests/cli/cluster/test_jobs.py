@@ -12,6 +12,7 @@ from raftcache.auth.authorizer import standalone_authorizer
 from raftcache.auth.login import Login
 from raftcache.auth.table import AuthTable
 from raftcache.catalog.restore import RestoreSpec, RestoreStage
+from raftcache.cli.backup.restore import report_restore_progress
 from raftcache.cli.cluster import job_view
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.exits import ExitCode
@@ -165,7 +166,7 @@ def test_the_job_of_a_restore_follows_its_transfer(run: Run, nodes: InProcessClu
     administer(nodes, admin.jobs.submit(RestoreSpec(7, 1, RestoreStage.LOADING)))
     administer(nodes, admin.backups.begin_restore(7, revision=1, saved_ms=1, auth=AuthTable()))
     progress, epoch = TransferProgress("restoring", 1000), nodes[ASKED].engine.metadata.epoch
-    progress.on_percent = partial(job_view.report_restore_progress, Target(("127.0.0.1:1",), "a test", timeout=60), 7)
+    progress.on_percent = partial(report_restore_progress, Target(("127.0.0.1:1",), "a test", timeout=60), 7)
     for records in (200, 1, 219):
         progress.advance(records=records)
     assert epoch + 2 == nodes[ASKED].engine.metadata.epoch

@@ -38,9 +38,9 @@ def test_a_log_gets_the_progress_and_the_time_left(
     clock = SimpleNamespace(monotonic_ns=count(step=10**9).__next__)
     monkeypatch.setattr("raftcache.cli.toolkit.progress.SystemClock", lambda: clock)
     progress = TransferProgress("restoring", 1000)
-    for records in [500, *[1] * 29]:
+    for records in [500, *[1] * 39]:
         progress.advance(records=records)
-    assert "restoring: 53%, about 7m left" == capsys.readouterr().err.splitlines()[-1]
+    assert "restoring: 54%, about 7m left" == capsys.readouterr().err.splitlines()[-1]
 
 
 def test_the_first_error_stops_the_other_threads() -> None:

@@ -3,8 +3,6 @@
 from collections import deque
 from typing import Final
 
-from raftcache.clock import NS_PER_SECOND
-
 RATE_SAMPLES: Final = 30
 """The number of samples from which a rate is computed. At one per second, they cover half a minute."""
 
@@ -44,4 +42,4 @@ class WorkHistory:
         since_ns, earlier = self._samples[0]
         if earlier <= remaining:
             return None
-        return -(-remaining * (now_ns - since_ns) // ((earlier - remaining) * NS_PER_SECOND))
+        return -(-remaining * (now_ns - since_ns) // ((earlier - remaining) * 10**9))
