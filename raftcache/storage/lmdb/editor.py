@@ -5,6 +5,7 @@ written over its own damaged version. The pointer to that version may be damaged
 the pages of another record. So those pages count only if they still end in nearly the right checksum.
 """
 
+import sys
 from array import array
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -94,19 +95,30 @@ class LmdbEditor:
         orphans = [nodes.pop(key) for key in sorted(removed & nodes.keys())]
         orphans = [node for node in orphans if node.is_large]
         writes: list[FileWrite] = []
-        for key, value in added.items():
+        for position, (key, value) in enumerate(sorted(added.items())):
             old = nodes.get(key)
             if NODE_BYTES + len(key) + len(value) <= self._node_bytes_max and not (old and old.is_large):
                 nodes[key] = _LeafItem(key, len(value), False, value)
                 continue
-            old = old or (orphans.pop(0) if orphans else None)  # Its key may be what is damaged.
-            if old is None or not old.is_large:
+            if page.keys is None:
+                pointer = self._pointer_at(page.number, position, key)
+            else:
+                old = old or (orphans.pop(0) if orphans else None)  # Its key may be what is damaged.
+                pointer = old.content if old is not None and old.is_large else b""
+            if len(pointer) != 8:
                 raise Corruption(f"the pages of the large record under {key[:80]!r} are not known")
-            nodes[key] = _LeafItem(key, len(value), True, old.content)
-            writes += self._rewrite_value(read_u64(old.content, 0), value)
+            nodes[key] = _LeafItem(key, len(value), True, pointer)
+            writes += self._rewrite_value(read_u64(pointer, 0), value)
         if orphans:
             raise Corruption(f"page {page.number} points to a large record that does not belong to it")
         return writes + self._changes(page.number, 0, self._encode_page(page.number, list(nodes.values())))
+
+    def _pointer_at(self, number: int, position: int, key: bytes) -> bytes:
+        """Returns the bytes at which a damaged page would have the pointer of its large record with this `position`."""
+        data = self._reader.read_bytes(number, 0, self._page_bytes)
+        start = HEADER_BYTES + 2 * position
+        at = int.from_bytes(data[start : start + 2], sys.byteorder) + NODE_BYTES + len(key)
+        return data[at : at + 8]
 
     def _read_nodes(self, page: RecordPage) -> dict[bytes, _LeafItem]:
         """Returns the nodes of a page in the order of their offsets, from its end on. Raises: `Corruption`."""

@@ -172,6 +172,15 @@ def test_large_value_is_repaired_in_its_own_pages(home: Home, is_chunked: bool) 
     assert (True, copy.original) == (copy.repair(), copy.path.read_bytes())
 
 
+def test_page_whose_keys_are_out_of_order_keeps_its_large_values(home: Home) -> None:
+    """A flipped bit in a key makes the whole page unreadable, but leaves the pointers to the large values."""
+    copy = DamagedCopy(home, small_values() | {b"key 0701": bytes(5_000), b"key 0703": bytes(6_000)})
+    for key in (b"key 0701", b"key 0702"):
+        copy.flip(copy.find(key), 4)
+        assert copy.repair()
+        assert (bytes(5_000), bytes(6_000)) == (copy.replica.get(b"key 0701"), copy.replica.get(b"key 0703"))
+
+
 def test_pointer_to_the_pages_of_another_value_is_not_followed(home: Home) -> None:
     """Even if both values are equal, the repair is refused and the other one stays as it is."""
     copy = DamagedCopy(home, small_values() | {b"key 0701": bytes(5_000), b"key 0703": bytes(5_000)})
@@ -211,7 +220,8 @@ def test_any_flipped_bit_among_the_records_is_repaired_or_refused(home: Home, is
         end = offset + PAGE_BYTES
         assert (copy.original[:offset], copy.original[end:]) == (content[:offset], content[end:])
         copy.overwrite(offset, copy.original[offset:end])
-    assert refused < trials if is_mixed else refused == 0
+    print(f"{refused} refused")
+    assert refused < trials / 2 if is_mixed else refused == 0
 
 
 @pytest.mark.slow
