@@ -7,6 +7,7 @@ manifests, and from every state in which it was found.
 
 import asyncio
 import contextlib
+import itertools
 import re
 import shutil
 import signal
@@ -28,6 +29,7 @@ from faults.system.damage import (
     Records,
     contents,
     damage,
+    flip_record,
     put_back,
     records,
 )
@@ -101,9 +103,6 @@ class Incident:
         if self._context.random.random() < 0.3:
             # A replica with a damaged state gets a snapshot, which would stand in for every other repair.
             parts = [part for part in parts if part not in STATE] or parts
-        if old and self.victim.running:
-            # Not survived: valid old pages under a running LMDB (docs/operating/faults.md).
-            old = {file: content for file, content in old.items() if file.suffix != ".mdb"}
         with self._victim_paused():
             spared = [*spared, *(place.file for place in self.places)]
             places = damage(
@@ -131,6 +130,18 @@ class Incident:
         self.places += places
         self._damaged_incarnation = self.victim.starts
         return bool(places)
+
+    def flip_records(self, keys: Iterator[bytes], count: int) -> None:
+        """Flips a bit in `count` records of the victim, under the next of the record keys `keys` that it has stored."""
+        with self._victim_paused():
+            stored = {key: (file, value) for (file, key), value in records(self.victim.data).items()}
+            flips = (
+                flip_record(stored[key][0], key, stored[key][1], self._context.random, running=self.victim.running)
+                for key in keys
+                if key in stored
+            )
+            self.places += itertools.islice(filter(None, flips), count)
+        self._damaged_incarnation = self.victim.starts if self.victim.running else 0
 
     async def damage_last_witness(self, ways: Sequence[str], parts: Sequence[str] = PARTS) -> None:
         """Kills the leader, and damages the victim while it is the only other node with the newest writes.

@@ -147,6 +147,14 @@ async def test_damaged_states_are_repaired_while_the_leader_stays_dead(tmp_path:
 
 
 @pytest.mark.long
+async def test_records_that_are_damaged_on_all_replicas_need_no_operator(tmp_path: Path) -> None:
+    """Each replica of a shard has three damaged records, first while the nodes run and then while they are down."""
+    results = await played(tmp_path, *[partial(rounds.all_replicas, stops=stops) for stops in (False, True)])
+    assert [] == results.problems
+    assert all(sum(trial.detected and trial.gone for trial in each.trials) >= 3 for each in results.rounds)
+
+
+@pytest.mark.long
 async def test_flips_find_a_node_that_serves_damaged_records(tmp_path: Path) -> None:
     """With checksums disabled, a flipped bit reaches a client and the campaign counts it.
 

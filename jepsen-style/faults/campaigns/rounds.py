@@ -14,7 +14,7 @@ from faults.incident import Incident
 from faults.nemeses import NEMESES
 from faults.nemeses.damage import PLACES_MAX
 from faults.nemeses.disks import FREQUENT_CHECKPOINTS
-from faults.system.cluster import LAG_UNDER_LOAD
+from faults.system.cluster import LAG_UNDER_LOAD, REPLICAS
 from faults.system.damage import FLIP, MIDDLE, OLD, TAIL, WAYS
 
 FLIPS_PER_OTHER = 20
@@ -23,6 +23,10 @@ FLIPS_PER_SPECIAL = 250
 """Flipped bits for each round of a special kind: one damaged segment, lost votes, an old or an empty directory, a lost
 manifest, or damaged states beside a dead node.
 """
+CLIENT_KEYS = b"D\0\0\0\0"
+"""The prefix of the record keys of the default namespace."""
+RECORDS_PER_REPLICA = 3
+"""The records that each replica loses in a round that damages all of them."""
 AMNESIAS = {
     "both copies of the hard state": Incident.lose_votes,
     "whole directory: old copy": Incident.restore_directory,
@@ -37,7 +41,9 @@ POWER_CUTS = {
 
 
 def flips(count: int, random: Random, results: Results) -> Iterator[RoundScript]:
-    """Flips COUNT bits in the files of nodes, and causes a fifth as much other damage."""
+    """Flips COUNT bits in the files of one node at a time, and causes a fifth as much other damage. Then flips COUNT bits
+    in the records of all nodes at once.
+    """
     wanted = Counter({way: count if way == FLIP else -(-count // FLIPS_PER_OTHER) for way in WAYS})
     situations = itertools.cycle((running, stopped, leader_killed, running, stopped, running, last_witness, stopped))
     while due := wanted - Counter(trial.fault for each in results.rounds for trial in each.trials):
@@ -45,6 +51,8 @@ def flips(count: int, random: Random, results: Results) -> Iterator[RoundScript]
     for _ in range(-(-count // FLIPS_PER_SPECIAL)):
         yield from (one_segment, lost_manifest, dead_node)
         yield from (partial(amnesia, *each) for each in AMNESIAS.items())
+    for stops in itertools.islice(itertools.cycle((False, True)), -(-count // (REPLICAS * RECORDS_PER_REPLICA))):
+        yield partial(all_replicas, stops=stops)
 
 
 def power_cuts(count: int, random: Random, results: Results) -> Iterator[RoundScript]:
@@ -108,6 +116,25 @@ async def dead_node(loaded: LoadedCluster, round_: Round) -> None:
     await loaded.audit()
     await loaded.after_writes(len(loaded.writers))
     await _account(incident, loaded, round_)
+
+
+async def all_replicas(loaded: LoadedCluster, round_: Round, *, stops: bool) -> None:
+    """Damages different records of one shard on all its replicas at once. With `stops`, no node is running then."""
+    context = loaded.context
+    round_.situation = f"records of all replicas, {'stopped or killed' if stops else 'running'}"
+    incidents = [Incident(context, node) for node in context.nodes]
+    for incident in incidents if stops else ():
+        await incident.end_process()
+    stored = [(file, key) for file, key in incidents[0].records_with(b"") if key.startswith(CLIENT_KEYS)]
+    shard = context.random.choice(stored)[0]
+    keys = [key for file, key in stored if file == shard]
+    unused = iter(context.random.sample(keys, len(keys)))
+    for incident in incidents:
+        incident.flip_records(unused, RECORDS_PER_REPLICA)
+    for incident in incidents:
+        await _account(incident, loaded, round_, reading=not stops)
+    if (tried := len(round_.trials)) != REPLICAS * RECORDS_PER_REPLICA:
+        context.problems.append(f"only {tried} records could be damaged")
 
 
 async def lost_manifest(loaded: LoadedCluster, round_: Round) -> None:

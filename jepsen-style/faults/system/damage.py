@@ -163,6 +163,22 @@ def put_back(data: Path, earlier: Records) -> list[DamageSite]:
     return places
 
 
+def flip_record(file: Path, key: bytes, value: bytes, random: Random, *, running: bool) -> DamageSite | None:
+    """Flips a bit in the key or the value of one record of an LMDB file. Returns None if the bytes in use lack it."""
+    before, spans = file.read_bytes(), [span for _, span in state_spans(file, running=running)]
+    # A large value has pages of its own, without its key.
+    stored = key + value if key + value in before else value
+    starts = [each.start() for each in re.finditer(re.escape(stored), before)]
+    starts = [start for start in starts if any(start in span for span in spans)]
+    if not starts:
+        return None
+    at, after = random.choice(starts) + random.randrange(len(stored)), bytearray(before)
+    after[at] ^= 1 << random.randrange(8)
+    _overwrite(file, before, bytes(after))
+    near = range(max(at // PAGE * PAGE, at - 8), at + 8)
+    return DamageSite(RECORDS, FLIP, file, near.start, _at(bytes(after), near))
+
+
 def _collides(place: DamageSite, part: str, way: str, file: Path) -> bool:
     if file == place.file:
         return part == place.part or part in STATE or bool({way, place.way} & {CUT, OLD})
