@@ -361,7 +361,6 @@ class IncomingSnapshot:
             self.missing_bytes -= len(chunk)
         except RaftCacheError as error:
             self._owner._note_failure(self._replica.shard, "receive", error)
-            self._incoming.abandon()
             raise
 
     def is_behind(self, resume: Callable[[], None]) -> bool:

@@ -87,10 +87,6 @@ class BackupShardHeader:
     used_bytes: dict[int, int] = field(default_factory=dict)
     """Their sizes, as quotas count them."""
 
-    def wall_clock_expiry(self, expiry_ms: int) -> int:
-        """Converts the expiry of a saved key from shard time to milliseconds since 1970. In both, 0 means never."""
-        return max(1, expiry_ms + self.day_offset_ms) if expiry_ms else 0
-
     def owns(self, slot: int) -> bool:
         """Returns whether the shard owned this hash slot when it was saved."""
         return any(lo <= slot < hi for lo, hi in self.ranges)
