@@ -8,12 +8,12 @@
 - `__main__`: makes `python -m raftcache.cli` work.
 - `help`: `raftcache help` with the documentation, and `debug version`.
 - `data`: commands on keys, such as `get`, `put`, `scan`, `watch` and `lock`.
-- `transfer`: `export`, `import`, and the conversion of a namespace.
+- `transfer`: `export` and `import`, with files and with Redis.
 - `cluster`: commands that show and change a running cluster, such as `status`, `init`, `node` and `shard`.
 - `top`: `raftcache cluster top`, the live rates of a cluster.
 - `auth`: commands that manage access control: `auth` with its `user`, `role` and `token`.
 - `upgrade`: rolling restarts and upgrades.
-- `backup`: backups, and recovery from the loss of a majority.
+- `backup`: backups, the conversion of a namespace, and recovery from the loss of a majority.
 - `doctor`: health checks and support bundles.
 - `server`: commands that run or inspect one node, such as `serve` and `debug verify`.
 - `dev`: a development cluster on this machine.

@@ -36,7 +36,7 @@ def describe_filled(admin: AdminClient, name: str) -> admin_pb2.Namespace:
 
 
 def drop_temporary_namespace(admin: AdminClient, name: str) -> None:
-    """Drops the namespace of a failed transfer. If the drop fails, it prints the command to drop it by hand."""
+    """Drops the namespace of a failed restore or conversion. If the drop fails, it prints the command to drop it by hand."""
     try:
         admin.call_with_retries(admin_pb2.DropNamespaceRequest(name=name))
     except (CliError, RaftCacheError):

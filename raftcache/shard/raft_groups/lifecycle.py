@@ -1,7 +1,8 @@
 """Opens, creates, rebuilds and destroys the replicas of one node.
 
     the log has it ──open──► running without a state ──its checkpoint is checked──► running
-    running ──damage──► stopped ──open──► as above; if the checkpoint is damaged too, the leader sends a snapshot
+    running ──a damaged record──► `RecordRepair`; only work that cannot wait for that stops the replica
+    running ──other damage──► stopped ──open──► as above; if the checkpoint is damaged too, the leader sends a snapshot
     the metadata adds it ──create──► running and empty, until its leader sends a snapshot
     the metadata drops it, and its group has removed it ──destroy──► a tombstone in the log, and no files
 
@@ -500,6 +501,8 @@ class ReplicaLifecycle:
     def on_error(self, replica: Replica, error: Exception) -> None:
         """Handles an exception that a replica's code has raised. Damage to its state starts a rebuild, and a failed
         sync ends the process. Anything else is a bug, and stops the replica.
+
+        After a damaged record, the rebuild waits for its repair. If no copy of it was found, the state is given up.
         """
         if isinstance(error, SyncFailed):
             self._env.fatal(f"the state of shard {replica.shard}: {error}")

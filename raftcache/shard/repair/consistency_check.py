@@ -5,7 +5,7 @@ release applied differently: each replica is then consistent in itself, and yet 
 leader names the last index of its log, and each replica responds with a summary of its state at exactly that index.
 
     more than half of the voters agree       a replica that differs discards its state, and gets a snapshot
-    they differ, and there is no majority    each verifies its own state, and rebuilds it if it is damaged
+    they differ, and there is no majority    each verifies its own state, and repairs it if it is damaged
     a member does not respond                its state is unknown; "all agree" needs a response from every member
 
 Rules of this file:

@@ -62,7 +62,7 @@ class StateRepair:
     def replace_checkpoint(self, replica: Replica, on_done: OnDone) -> None:
         """Repairs a running replica whose checkpoint is damaged, and passes `on_done` the outcome of `verify`.
 
-        If the live state is intact, it soon becomes the checkpoint. Otherwise the replica is rebuilt.
+        If the live state is intact, it soon becomes the checkpoint. Otherwise `verify` has it repaired.
         """
 
         def verified(error: RaftCacheError | None) -> None:

@@ -85,7 +85,9 @@ class SnapshotTransfers:
         return [reader.meta.index for reader in _readers_of(replica, self._interrupted.outgoing)]
 
     def is_sending(self, replica: Replica) -> bool:
-        """Returns whether the replica has sent so much of a snapshot that starting over would be costly."""
+        """Returns whether the replica has sent so much of a snapshot, which may be interrupted, that starting over would
+        be costly.
+        """
         readers = _readers_of(replica, self._outgoing | self._interrupted.outgoing)
         return any(max(each.read_bytes, each.offset) > COSTLY_BYTES for each in readers)
 

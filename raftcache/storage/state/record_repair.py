@@ -10,12 +10,14 @@ it. Overwriting the page repairs all commits that share it, needs no disk space,
 
     what is damaged                         how it is repaired
     records in a readable page              they are replaced by copies
-    a page with only small records          it is rebuilt from copies of all records in its range of keys
+    the structure of a leaf page            it is rebuilt from copies of all records in its range of keys, if the
+                                            pages of its large values can still be found
     one bit in a node of the Merkle tree    the bit is found by trying each against the digest in the node's parent
     anything else                           `Corruption` is raised, and the replica needs a snapshot
 
 Rules of this file:
-- The functions only read, and may run in a thread. `StateStore` writes their result, while the commit is still retained.
+- The functions only read, and may run in a thread. `CommitRepairs` writes their result before any page of the commit
+  can be reused.
 - A power cut during that write leaves at worst a damaged page, which is found again.
 """
 

@@ -220,7 +220,8 @@ class StateStore:
         """Opens the replica's database at its checkpoint, and returns its records.
 
         It returns None if the replica never had a state, or `was_outdated`. It also does, and sets `needs_verification`,
-        if the checkpoint is too large to be verified at once: call `begin_verification`, and then `open` again.
+        if the checkpoint is too large to be verified at once or has a damaged record: call `begin_verification`, and
+        then `open` again.
 
         Raises:
             Corruption: the state is damaged or was refused. The store can still receive and install a snapshot.
@@ -613,10 +614,10 @@ class StateStore:
     def continue_verification(self, on_done: OnDone, *, retains: bool = False) -> None:
         """Continues the `verification` of the open database in the background, and passes the outcome to `on_done`.
 
-        `Corruption` means that the checkpoint is damaged. After any other error the verification is unfinished, and a
-        later call continues it. That includes `CheckpointReplaced`, which is routine under load, and damage that
-        `note_damage` accepts. If the call
-        `retains`, the checkpoint is not overwritten before the next part has been verified.
+        `Corruption` means that the checkpoint is damaged, and ends the verification unless `note_damage` accepts it.
+        After any other error the verification is unfinished, and a later call continues it. That includes
+        `CheckpointReplaced`, which is routine under load. If the call `retains`, the checkpoint is not overwritten
+        before the next part has been verified.
         """
         progress, retained = self.verification, self._retained
         assert progress is not None, f"{self.directory} has no verification to continue"
