@@ -99,7 +99,8 @@ class ProgressTracker:
     def _begin_history(self, job: Job) -> WorkHistory:
         history = WorkHistory()
         if isinstance(job.spec, RollingRestartSpec):
-            # This job erases each node's memory of it. But it is never queued, so it began when it was submitted.
+            # Each node loses its samples when this job restarts it. The job is never queued, so the time at which it
+            # was submitted can serve as the first sample.
             history.add(self._monotonic_ns(job.submitted_ms), job.total)
         return history
 

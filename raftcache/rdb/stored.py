@@ -33,8 +33,8 @@ _FIELDS_AT_ONCE = 256
 def parts_of(
     key: bytes, collection: Collection, day_offset_ms: int | None, charge: Charge = lambda size: None
 ) -> Iterator[CollectionPart]:
-    """Yields `collection`, which is no bitmap, in parts. It charges the consumer groups of a stream, which are all in its last part.
-    `day_offset_ms` is as for `Hash.ttl`.
+    """Yields `collection` in parts. It must not be a bitmap. It charges the consumer groups of a stream, which are all
+    in its last part. `day_offset_ms` is as for `Hash.ttl`.
     """
     read_state = partial(_state_of, collection, charge) if collection.value_type is ValueType.STREAM else None
     elements = elements_of(collection, 0, collection.length(), day_offset_ms=day_offset_ms)

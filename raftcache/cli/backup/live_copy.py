@@ -64,7 +64,9 @@ class LiveCopy:
     def _read_shard(
         self, cluster: admin_pb2.GetClusterResponse, shard: admin_pb2.Shard, progress: TransferProgress
     ) -> None:
-        """Tries one replica after the other, the leader last. It reads nothing if the shard has been split."""
+        """Reads a shard from the first replica that can deliver it, and tries the leader last. If the shard has been
+        split, it only notes that.
+        """
         alive = {node.node: node.name for node in cluster.nodes if node.alive}
         nodes = [replica.node for replica in shard.replicas if replica.node in alive]
         with AdminClient(self._target, cluster.cluster) as admin:
@@ -86,7 +88,7 @@ class LiveCopy:
         """Verifies the stream of a shard, and stores the blocks that have keys of the namespace or any pages."""
         head, number = next(blocks).head(), self._namespace.number
         prefix = data_prefix(number)
-        kept: list[tuple[int, int, int, int]] = []
+        kept: list[tuple[int, int, int, int]] = []  # Offset and size in the file, plain bytes, number of records.
         leased = 0
 
         def storing() -> Iterator[Columns]:

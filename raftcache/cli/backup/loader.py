@@ -76,9 +76,9 @@ class RecordLoader:
     resumes: bool = False
     """Whether an earlier run may have loaded some of the same records."""
     before_request: Callable[[AdminClient], None] = lambda _: None
-    """It may end the load by raising an error. Several threads call it."""
+    """Several threads call this before each request that loads records. It may end the load by raising an error."""
     on_percent: Callable[[int], None] = lambda _: None
-    """It is called with each new percentage of the records that are loaded."""
+    """The callback that receives each new percentage of the records that are loaded."""
 
     def load(self, shards: Sequence[ShardRecords], label: str, *, bytes_per_second: int = 0) -> int:
         """Loads the records of `shards`, and returns the number of keys among them, including expired ones.
@@ -138,7 +138,7 @@ def check_may_load(admin: AdminClient, action: str) -> admin_pb2.GetClusterRespo
     try:
         cluster = admin.with_retries(admin.cluster)
         require_feature_level(cluster, action)
-        admin.call_with_retries(LoadRequest())
+        admin.call_with_retries(LoadRequest())  # An empty request loads nothing, but needs the same rights.
     except PermissionDenied as error:
         message = f"{action} needs the role admin, because it writes stored records"
         raise CliError(message, code=ExitCode.PERMISSION, hint="name an administrator with --user") from error

@@ -56,6 +56,7 @@ FALSE_ALARMS_MAX: Final = 3
 BUFFERED_KEYS_MAX: Final = 4096
 """The most keys of the memtable that a lookup for another replica looks at."""
 NOTICE_NS: Final = 24 * 3600 * NS_PER_SECOND
+"""For how long after a repair `raftcache status` advises checking the disk."""
 
 T = TypeVar("T")
 _Steps = Generator[Callable[[Callable[[Any], None]], None], Any, T]
@@ -77,7 +78,7 @@ class _RepairAttempt:
 
 @dataclass(slots=True)
 class _Backoff:
-    """When a finding is tried next."""
+    """When the repair of one damaged record has begun, and when it is tried next."""
 
     first_tick: int
     due_tick: int = 0
@@ -86,7 +87,7 @@ class _Backoff:
 
 
 class RecordRepair:
-    """Works off the `KnownDamage` of this node's replicas, one record per replica at a time, and serves their peers."""
+    """Repairs the `KnownDamage` of this node's replicas, one record per replica at a time, and serves their peers."""
 
     def __init__(
         self, env: Env, registry: ReplicaRegistry, lifecycle: ReplicaLifecycle, checkpointer: Checkpointer
@@ -158,8 +159,8 @@ class RecordRepair:
                 return
 
     def _continue(self, replica: Replica, machine: object, steps: _Steps[None], outcome: object) -> None:
-        """Passes `outcome` to a repair, and starts its next piece of background work. A repair is dropped if its
-        replica has another state than `machine` by now.
+        """Passes `outcome` to a repair, and starts its next piece of background work. A repair is dropped if
+        `machine`, the state machine with which it began, has been replaced in the meantime.
         """
         try:
             if isinstance(outcome, SyncFailed):

@@ -13,7 +13,8 @@ Rules of this file:
   may just not have received yet;
 - a read needs a log entry if its key is due to expire, or has a sliding TTL to renew. A leader defers it until that
   entry is applied (`expiry`), and a follower redirects it;
-- a read whose pages are not cached, or whose record is being repaired, is parked (`parked_reads`). A follower redirects it if its disk hangs;
+- a read whose pages are not cached, or whose record is being repaired, is parked (`parked_reads`). A follower
+  redirects it if its disk hangs;
 - the reads of one event-loop iteration are bounded in time and bytes, by the caller's budget and by the
   `ResponseBudget` of forwarded requests.
 """

@@ -524,7 +524,9 @@ class FetchedRecords(Struct):
 
     copies: dict[bytes, bytes]
     is_superseded: bool
-    """Whether it has none, and its checkpoint at or after the requested index has replaced or removed one of them."""
+    """Whether the replica has no copies, and its checkpoint shows that one of the records has been overwritten or
+    deleted. Only a checkpoint at or after the requested index counts.
+    """
 
 
 FETCH_RECORDS: Final = Rpc(41, FetchRecordsRequest, FetchedRecords, timeout_ms=1500)

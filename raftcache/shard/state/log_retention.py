@@ -32,11 +32,11 @@ from raftcache.storage.wal.wal import Wal
 
 POLL_EVERY_TICKS: Final = 10
 POLLS_PER_TRAILING_LOG: Final = 4
-"""A replica asks the other voters this often while its log grows by `trailing_log_bytes`, and at most once a second. That
-bounds the error in the known position of a voter that fails.
+"""A replica asks the other voters for their positions each time its log has grown by `trailing_log_bytes` divided by
+this number, but at most once a second. That limits how outdated the last position of a failed voter is.
 """
 MEMORY_DIVISOR: Final = 8
-"""The index of the log may take this fraction of the free memory."""
+"""The index of the log may take the free memory divided by this number."""
 
 
 @dataclass(slots=True)
@@ -72,8 +72,8 @@ class LogRetention:
         """The replicas whose last compaction has kept entries for another voter."""
 
     def limit_compaction(self, replica: Replica, index: Index) -> Index:
-        """Returns how far the log may be compacted, if nothing else needs the entries up to `index`. If a voter
-        may still need later ones, `compact` is called again when it has reported its position.
+        """Returns how far the log may be compacted: up to `index`, or less if another voter may need those entries. In
+        that case `compact` is called again whenever a voter has reported its position.
         """
         needed = self.needed_after(replica)
         if needed > index or needed == replica.log.last_index():

@@ -235,8 +235,8 @@ class Memtable:
     # --- Damaged records ----------------------------------------------------------------------------------------------
 
     def read_or_repair(self, read: Callable[[], _T]) -> _T:
-        """Returns the result of `read`, which must be safe to repeat. Raises: `NotCached` if that needs a record which
-        has to be repaired first.
+        """Returns the result of `read`, which must be safe to repeat. If that meets a damaged record, it requests the
+        repair and raises `NotCached`, so that the caller waits and tries again.
         """
         try:
             return read()
@@ -244,8 +244,9 @@ class Memtable:
             raise self.wait_for_repair(damage) from damage
 
     def wait_for_repair(self, damage: RecordDamaged) -> RaftCacheError:
-        """Reports `damage`, and returns the `NotCached` with which the caller waits. Raises: `damage` if no repair is
-        possible, because the Merkle tree is not stored.
+        """Requests the repair of `damage`, and returns a `NotCached` for the caller to raise. It does not wait itself.
+
+        Raises: `damage` if no repair is possible, because the Merkle tree is not stored or there is no `known_damage`.
         """
         if self.known_damage is None or not self.tree.is_stored:
             raise damage

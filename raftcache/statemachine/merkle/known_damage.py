@@ -1,7 +1,7 @@
 """The records of one replica that were found damaged, and are not repaired yet.
 
 Work treats such a record like a page that is not cached: it raises `NotCached`, waits, and tries again. Meanwhile
-`shard/repair/record_repair.py` fetches the record from another replica.
+`shard/repair/record_repair.py` fetches the record from another replica. Each such record is called a *finding*.
 """
 
 from collections.abc import Callable
@@ -36,7 +36,7 @@ class KnownDamage:
         self.records: dict[bytes, DamagedRecord] = {}
         """The findings by `RecordDamaged.record_key`, oldest first."""
         self.on_wait: Callable[[], None] = lambda: None
-        """Is called when work is about to wait for a repair."""
+        """The callback that tells the prefetcher that the next work to be parked waits for a repair."""
 
     def add(self, error: RecordDamaged) -> None:
         if error.record_key not in self.records and len(self.records) < RECORDS_MAX:

@@ -49,7 +49,7 @@ class _LeafItem:
 
 
 class LmdbEditor:
-    """The `CommitEditor` of production."""
+    """The `CommitEditor` for LMDB files. A *node* is LMDB's term for one record in a page."""
 
     def __init__(self, path: str, root: bytes | None) -> None:
         self._reader = reader = CommitReader(path, root)

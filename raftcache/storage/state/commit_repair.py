@@ -30,7 +30,9 @@ OnCopies = Callable[[tuple[Copies, bool] | RaftCacheError], None]
 
 
 class CommitRepairs:
-    """Takes the steps of repairs on one replica's database, whose file is at `path` in each call."""
+    """Repairs the commits of one replica's database. Each call is passed the `path` of its file, plans one repair with
+    the given copies, and writes it. The caller repeats that until the plan has no writes.
+    """
 
     def __init__(self, live: StateEngine, verifier: StateVerifier, tasks: StateTasks, writer: ManifestWriter) -> None:
         self._live = live
@@ -39,7 +41,7 @@ class CommitRepairs:
         self._writer = writer
 
     def repair_closed(self, path: str, root: bytes, key: bytes, copies: Copies, on_done: OnPlan) -> None:
-        """Does `plan_repair` and its writes on the commit `root` of a closed database. Opening that cancels it."""
+        """Repairs the commit `root` of a closed database around `key`. Opening the database cancels the repair."""
         plan = partial(self._plan, path, root, key, dict(copies), None)
         self._tasks.run("repair", plan, partial(self._write, path, on_done))
 

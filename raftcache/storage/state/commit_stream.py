@@ -112,8 +112,10 @@ class SnapshotReader(CommitStream):
         self._header = self._unsent_header = HEADER_LENGTH.pack(len(header)) + header
         self.checkpoint = checkpoint
         self.meta = checkpoint.meta
-        self.size = self.whole_size = len(self._header) + self.state_bytes
-        """The total bytes of all chunks: since the last `seek`, and of the whole snapshot."""
+        self.whole_size = len(self._header) + self.state_bytes
+        """The bytes of the whole snapshot, including its header."""
+        self.size = self.whole_size
+        """The bytes of the present transfer, which are fewer after a `seek`."""
         self.offset = 0
         """The offset in the file at which the next chunk begins."""
         self.is_suspended = False
@@ -121,6 +123,7 @@ class SnapshotReader(CommitStream):
         self._sent_bytes = 0
         """The most bytes of the file that a receiver can have intact."""
         self._exported_bytes = 0
+        """How many bytes of the file the present pass over the commit has delivered."""
         self._recent: deque[bytes] = deque()
         """The last pieces before `_exported_bytes`."""
         self._recent_bytes = 0
@@ -144,7 +147,8 @@ class SnapshotReader(CommitStream):
         """Begins a new series of chunks, with the header and the file from `offset` on, or from an earlier offset after
         a repair. Call `skip_some` while the reader `is_skipping`, and only then `chunk`.
 
-        Returns False if that is the file's beginning, or needs the commit and that is no longer retained.
+        Returns False if the transfer cannot be resumed: either the receiver has no usable bytes, or the next ones are
+        not in memory and the commit is no longer retained.
         """
         offset = min(offset, self._sent_bytes)
         is_forgotten = offset < self._exported_bytes - self._recent_bytes
@@ -171,7 +175,9 @@ class SnapshotReader(CommitStream):
         return self._exported_bytes < self.offset and not self.is_complete
 
     def skip_some(self) -> None:
-        """Reads some of those bytes. It blocks for a fraction of a second, and sets `error` instead of raising it."""
+        """Reads past some bytes that the receiver already has. It blocks for a fraction of a second, and sets `error`
+        instead of raising it.
+        """
         with suppress(RaftCacheError):
             for _ in range(PIECES_PER_STEP):
                 if self.is_skipping:

@@ -58,7 +58,7 @@ class IncomingSnapshotFile:
         stop: Callable[[PartialSnapshot | None], None],
     ) -> None:
         """`format` is the file format that the snapshot must have. The transfer ends with a call of either `complete`
-        or `stop`. That receives the description of a draft which is worth keeping, or None.
+        or `stop`. `stop` is passed what has arrived if a later transfer can resume it, and otherwise None.
         """
         self.whole_size = offer.size if offer.resumed is None else offer.resumed.whole_size
         """The bytes of the whole stream, including those that an earlier transfer has delivered."""

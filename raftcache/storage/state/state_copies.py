@@ -236,7 +236,7 @@ class StateCopies:
         return snapshot
 
     def suspend_incoming(self) -> None:
-        """Ends the transfer of a snapshot that is still arriving, which makes that the `partial` one."""
+        """Ends the transfer of a snapshot that is still arriving, and keeps its beginning as `partial`."""
         if self._incoming is not None:
             self._incoming.suspend()
             self._incoming = None

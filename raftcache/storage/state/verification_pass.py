@@ -54,7 +54,9 @@ class VerificationPass:
             self.indexes.add(part)
 
     def may_continue(self, damage: KnownDamage) -> bool:
-        """Returns False while the pass waits for a repair. If that has found no copy, the pass skips the record's leaf."""
+        """Returns False while the pass waits for a repair. If the repair has found no copy, this call also moves
+        `next_key` beyond the record's leaf.
+        """
         found = damage.records.get(self.damaged_key)
         if found is not None and found.leaf_end:
             self.next_key = max(self.next_key, found.leaf_end)

@@ -102,7 +102,7 @@ class LoadReplicator:
         self._offered: set[NodeId] = set()
         """The event peers that have been sent the complete history on the present connection."""
         self._failed: set[NodeId] = set()
-        """Those of them to which a request has failed. They get the complete history again with the next window."""
+        """The event peers to which a request has failed. They get the complete history again with the next window."""
         node.env.rpc.serve_deferred(STORE_LOAD, self._on_store)
 
     def own(self) -> LoadHistory:

@@ -87,8 +87,8 @@ class LoadRecords(Operation):
 
     namespace: U32
     revision: int
-    """The revision at which the restore of the cluster has begun, or 0 if only a temporary namespace is filled. Such a
-    restore ends by raising the shard's revision by `LOADING_REVISIONS`.
+    """The revision at which the restore of the cluster has begun, or 0 if only a temporary namespace is filled. The
+    restore of a cluster ends by raising the shard's revision by `LOADING_REVISIONS`.
     """
     keys: list[bytes]
     """The stored keys of the records."""
