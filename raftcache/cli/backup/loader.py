@@ -11,7 +11,7 @@ in the cluster, all earlier requests have succeeded. That is how an interrupted 
 import sqlite3
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import closing
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from itertools import accumulate, chain, groupby, pairwise
@@ -168,7 +168,7 @@ def load_requests(
     owned = bytearray(SLOT_COUNT)
     for lo, hi in shard.head.ranges:
         owned[lo:hi] = b"\1" * (hi - lo)
-    with closing(_PageOwners()) as owners:
+    with _temporary_file_errors(), closing(_PageOwners()) as owners:
         for number, keys, records in _by_namespace(shard, on_block):
             if number in numbers:
                 keys, records = loadable(number, keys, records, bytes(owned))
@@ -182,6 +182,17 @@ def load_requests(
             if number == PAGES:
                 for target, columns in owners.select_pages(keys, records).items():
                     yield from _requests(target, columns)
+
+
+@contextmanager
+def _temporary_file_errors() -> Iterator[None]:
+    """Turns SQLite's errors into `OSError`, after which a restore can be resumed."""
+    try:
+        yield
+    except sqlite3.OperationalError as error:
+        raise OSError(
+            f"a temporary file cannot be written: {error}; set TMPDIR to a directory with more room"
+        ) from error
 
 
 def _by_namespace(shard: ShardRecords, on_block: Callable[[], None]) -> Iterator[tuple[int, list[bytes], list[bytes]]]:

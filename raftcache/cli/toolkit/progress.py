@@ -40,6 +40,7 @@ class TransferProgress:
         self._history = WorkHistory()
         self._history.add(self._due_ns, records)
         self._lock = threading.Lock()
+        self._reporting = threading.Lock()
         self._stopped = threading.Event()
         self.on_percent: Callable[[int], None] = lambda _: None
         """Is called with each new whole percentage, by one thread at a time."""
@@ -73,16 +74,24 @@ class TransferProgress:
             now_ns, total = self._clock.monotonic_ns(), self._bar.length or 1
             self._time_left = self._describe_time_left(now_ns, max(0, total - self._records))
             self._bar.update(records)
-            if (percent := 100 * self._records // total) != self._percent:
-                self._percent = percent
-                self.on_percent(percent)
             if now_ns >= self._report_ns and not sys.stderr.isatty():
                 self._report_ns = now_ns + REPORT_NS
                 click.echo(f"{self._bar.label}: {self._bar.pct:.0%}, {self._time_left}".removesuffix(", "), err=True)
             if self._bytes_per_second:
                 self._due_ns = max(self._due_ns, now_ns - BURST_NS) + size * NS_PER_SECOND // self._bytes_per_second
             seconds = max(0, self._due_ns - now_ns) / NS_PER_SECOND
+        self._report_percent(total)
         self.pause(seconds)
+
+    def _report_percent(self, total: int) -> None:
+        """Calls `on_percent`, which may be slow, unless another thread is doing so."""
+        if self._reporting.acquire(blocking=False):
+            try:
+                if (percent := 100 * self._records // total) != self._percent:
+                    self._percent = percent
+                    self.on_percent(percent)
+            finally:
+                self._reporting.release()
 
     def pause(self, seconds: float) -> None:
         """Sleeps for `seconds` in a task. Raises: `CancelledError` as soon as the transfer is stopped."""

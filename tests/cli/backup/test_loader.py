@@ -1,5 +1,6 @@
 """A restore of a namespace or of a cluster under faults, on nodes that run in the test's process."""
 
+import sqlite3
 from collections.abc import Callable
 from contextlib import nullcontext
 from pathlib import Path
@@ -11,6 +12,7 @@ import pytest
 from raftcache.admin.v1 import admin_pb2
 from raftcache.auth.table import AuthTable
 from raftcache.cli.backup import loader, namespace_restore, restore_space
+from raftcache.cli.backup.restore import records_of
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.cli.toolkit.target import Target
@@ -254,3 +256,16 @@ def test_the_room_is_checked_before_anything_changes(
     assert (before, False) == (new.nodes[1].engine.metadata.namespaces, new.nodes[1].engine.metadata.restoring)
     forced = run(*command.format(backup).split(), "--force")
     assert 0 == forced.exit_code, forced.output
+
+
+def test_full_temporary_directory_is_an_error_of_the_system(backup: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The commands handle `OSError` by saying how to continue."""
+    monkeypatch.setattr(
+        loader._PageOwners, "add_collections", Mock(side_effect=sqlite3.OperationalError("disk is full"))
+    )
+    archive = BackupArchive(backup, "one")
+    manifest = archive.manifest()
+    shards = [records_of(archive, shard) for shard in manifest.shards.values()]
+    numbers = {each.number: each.number for each in manifest.namespaces}
+    with pytest.raises(OSError, match="TMPDIR"):
+        [list(loader.load_requests(shard, numbers)) for shard in shards]

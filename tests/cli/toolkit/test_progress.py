@@ -2,6 +2,7 @@
 
 import io
 import sys
+import threading
 from itertools import count
 from types import SimpleNamespace
 
@@ -41,6 +42,23 @@ def test_a_log_gets_the_progress_and_the_time_left(
     for records in [500, *[1] * 39]:
         progress.advance(records=records)
     assert "restoring: 54%, about 7m left" == capsys.readouterr().err.splitlines()[-1]
+
+
+def test_a_slow_report_of_the_percentage_holds_up_no_other_thread() -> None:
+    """The first report returns only when the other thread has finished."""
+    progress, is_reporting, has_finished = TransferProgress("", 100), threading.Event(), threading.Event()
+
+    def report(_: int) -> None:
+        is_reporting.set()
+        assert has_finished.wait(10)
+
+    def advance_meanwhile() -> None:
+        assert is_reporting.wait(10)
+        progress.advance(records=50)
+        has_finished.set()
+
+    progress.on_percent = report
+    progress.run([lambda: progress.advance(records=1), advance_meanwhile], threads=2)
 
 
 def test_the_first_error_stops_the_other_threads() -> None:
