@@ -258,6 +258,8 @@ class SnapshotTransfers:
             raise Unavailable(f"there is no replica {replica_id} here")
         if replica_id in self._verifying:
             raise Overloaded("a complete snapshot is being verified")
+        if (incoming := self._incoming.get(replica_id)) is not None and incoming.meta != checkpoint.meta:
+            return 0  # The caller may be a deposed leader, which must not end its successor's transfer.
         self._abort_incoming(replica_id)
         found = replica.state.state_copies.partial
         return found.received_bytes if found is not None and found.checkpoint == checkpoint else 0
@@ -350,6 +352,7 @@ class IncomingSnapshot:
     ) -> None:
         self.missing_bytes = size
         self.whole_size = incoming.whole_size
+        self.meta = message.meta
         self._owner = owner
         self._replica = replica
         self._message = message

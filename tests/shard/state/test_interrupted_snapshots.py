@@ -4,6 +4,7 @@ from collections.abc import Callable
 from functools import partial
 
 import pytest
+from msgspec.structs import replace
 
 from raftcache.errors import Unavailable
 from raftcache.feature_level import BASE, NEWEST
@@ -135,6 +136,20 @@ def test_receiver_that_has_lost_its_part_gets_a_new_snapshot(monkeypatch: pytest
 
 
 @pytest.mark.slow
+def test_question_about_another_snapshot_ends_no_transfer(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A deposed leader may still ask how much of its own snapshot has arrived."""
+
+    def ask(nodes: InProcessCluster) -> None:
+        transfers, replica = nodes[3].engine.snapshots, nodes[3].replica()
+        older = replace(nodes[1].replica().state._manifest.checkpoint, index=1)
+        assert (0, [replica.replica_id]) == (
+            transfers.received_bytes((replica.replica_id, older)),
+            [*transfers.incoming()],
+        )
+
+    assert BrokenLink(monkeypatch, ask).finish() < 0.2
+
+
 def test_new_leader_sends_its_own_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
     """The old leader releases its commit, and the receiver deletes its part."""
     link = BrokenLink(monkeypatch, cut)
