@@ -74,7 +74,7 @@ def _peek(table: KeyTable, key: bytes, namespace: int, is_stored_key: bool) -> K
     try:
         return table.get_by_stored_key(key, namespace) if is_stored_key else table.stored(key, namespace)
     except RecordDamaged as damage:
-        raise table.records.wait_for_repair(damage) from damage
+        raise table.records.request_repair(damage) from damage
     finally:
         table.records.nonblocking = False
 

@@ -281,7 +281,7 @@ class ExpiryMaintenance:
         factor = min(STEP_FACTOR_MAX, 1 + READS_PER_WRITE * (writes - self._writes_at_read) // STEP_RECORDS)
         require_cached(table.records.request_range(lo, hi, factor * STEP_RECORDS + 1, (factor + 1) * STEP_BYTES))
         self._writes_at_read = writes
-        return table.records.read_or_repair(lambda: self._scan(lo, hi, factor))
+        return table.records.read_intact(lambda: self._scan(lo, hi, factor))
 
     def _scan(self, lo: bytes, hi: bytes, factor: int) -> tuple[list[tuple[bytes, bytes]], bytes | None]:
         """Returns the result of `_read` for `[lo, hi)`, with up to `factor` times the records of a normal step."""

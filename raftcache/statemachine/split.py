@@ -50,7 +50,7 @@ class SplitCopyBatch:
         before = self._tracker.changed_bytes
         changed = self._tracker.oldest_changed(min(bytes_max, self._bytes_max))
         self._table.records.require(changed)
-        for record_key, record in self._table.records.read_or_repair(lambda: self._read_each(changed)):
+        for record_key, record in self._table.records.read_intact(lambda: self._read_each(changed)):
             self._tracker.on_copied(record_key)
             if record_key.startswith(TABLE_IDEMPOTENCY):
                 self._table.idempotency.check_range(record_key, record_key + b"\0", [(record_key, record)])
@@ -63,7 +63,7 @@ class SplitCopyBatch:
 
         Raises: `NotCached`, before it has any effect; `Corruption`; `UnsupportedVersion`.
         """
-        found, size, end = self._table.records.read_or_repair(lambda: self._read_next(min(bytes_max, self._bytes_max)))
+        found, size, end = self._table.records.read_intact(lambda: self._read_next(min(bytes_max, self._bytes_max)))
         for record_key, record in found:
             self._add(record_key, record)
         self._table.idempotency.check_range(self._tracker.cursor, end, found)

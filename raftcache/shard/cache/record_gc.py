@@ -43,7 +43,7 @@ class RecordGc:
         if machine is None or not (machine.is_open and replica.is_leader) or replica in self._in_flight:
             return
         try:
-            removal = machine.table.records.read_or_repair(partial(self._next_removal, replica, machine))
+            removal = machine.table.records.read_intact(partial(self._next_removal, replica, machine))
         except NotCached:
             self._begin_step(replica)
             self._env.prefetcher.wait_in_background(partial(self._continue, replica, None))

@@ -327,7 +327,7 @@ class CacheLeader:
         try:
             result = machine.read(get, fetch.slot, now_ms)
         except RecordDamaged as damage:
-            machine.table.records.wait_for_repair(damage)
+            machine.table.records.request_repair(damage)
             return "unavailable"  # The client sends an ordinary read instead, which waits for the repair.
         if not isinstance(result, GetResult):
             return "uncacheable"

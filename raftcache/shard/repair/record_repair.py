@@ -51,6 +51,8 @@ LARGE_TIMEOUT_NS: Final = 30 * NS_PER_SECOND
 """The timeout for fetching large records, which may have 16 MiB."""
 STEPS_MAX: Final = 64
 """The most reads and writes of one commit in one attempt. A busy state may copy a page while it is being repaired."""
+FAILURES_MAX: Final = 10
+"""After this many attempts in a row have failed, the replica fetches a snapshot instead."""
 FALSE_ALARMS_MAX: Final = 3
 """If the same record is reported this often although its pages are intact, the damage is of another kind."""
 BUFFERED_KEYS_MAX: Final = 4096
@@ -82,6 +84,8 @@ class _Backoff:
 
     first_tick: int
     due_tick: int = 0
+    failures: int = 0
+    """How many attempts in a row could not be completed, for example because the disk rejects the write."""
     waiting_index: Index | None = None
     """The applied index at the last attempt, if the replica was waiting to apply an entry then."""
 
@@ -195,7 +199,11 @@ class RecordRepair:
             if state.is_open:
                 state.request_verification()  # Damage seldom comes alone.
         if in_live is None or in_checkpoint is None:
+            backoff.failures += 1
+            if backoff.failures >= FAILURES_MAX:
+                self._lifecycle.give_up_state(replica, f"{found.error.message}; its repair keeps failing")
             return
+        backoff.failures = 0
         if _is_intact(in_live):
             state.known_damage.records.pop(key, None)
             self._on_intact(attempt, found, is_checkpoint_intact=_is_intact(in_checkpoint))

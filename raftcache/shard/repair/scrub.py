@@ -235,7 +235,7 @@ class Scrubber:
         while not audit.done and self._still_uses(replica, machine):
             is_cached = True
             try:
-                is_cached = machine.table.records.read_or_repair(partial(self._check_some_records, audit))
+                is_cached = machine.table.records.read_intact(partial(self._check_some_records, audit))
             except NotCached as wait:
                 is_cached = False
                 if isinstance(wait, RecordLost):

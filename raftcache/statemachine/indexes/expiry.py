@@ -238,7 +238,7 @@ class ExpiryIndex:
             if record is not None:
                 verify_record(record_key, record)
         except RecordDamaged as damage:
-            raise self._records.wait_for_repair(damage) from damage
+            raise self._records.request_repair(damage) from damage
         return record
 
     def _read(

@@ -209,7 +209,7 @@ class Memtable:
             elif self._verified.request(key, access):
                 return True
         except RecordDamaged as damage:
-            self.wait_for_repair(damage)
+            self.request_repair(damage)
         self._is_cold = True
         return False
 
@@ -217,7 +217,7 @@ class Memtable:
         try:
             return self._verified.request_range(lo, hi, most, bytes_max)
         except RecordDamaged as damage:
-            self.wait_for_repair(damage)
+            self.request_repair(damage)
             return False
 
     def require(self, keys: list[bytes]) -> None:
@@ -228,22 +228,22 @@ class Memtable:
         """Calls `read` while reads are `nonblocking`, and returns its result. Raises: `NotCached`."""
         before, self.nonblocking = self.nonblocking, True
         try:
-            return self.read_or_repair(read)
+            return self.read_intact(read)
         finally:
             self.nonblocking = before
 
     # --- Damaged records ----------------------------------------------------------------------------------------------
 
-    def read_or_repair(self, read: Callable[[], _T]) -> _T:
+    def read_intact(self, read: Callable[[], _T]) -> _T:
         """Returns the result of `read`, which must be safe to repeat. If that meets a damaged record, it requests the
         repair and raises `NotCached`, so that the caller waits and tries again.
         """
         try:
             return read()
         except RecordDamaged as damage:
-            raise self.wait_for_repair(damage) from damage
+            raise self.request_repair(damage) from damage
 
-    def wait_for_repair(self, damage: RecordDamaged) -> RaftCacheError:
+    def request_repair(self, damage: RecordDamaged) -> RaftCacheError:
         """Requests the repair of `damage`, and returns a `NotCached` for the caller to raise. It does not wait itself.
 
         Raises: `damage` if no repair is possible, because the Merkle tree is not stored or there is no `known_damage`.

@@ -11,7 +11,9 @@ from typing import Final
 from raftcache.errors import NotCached, RecordDamaged, RecordLost
 
 RECORDS_MAX: Final = 1024
-"""The most damaged records that a replica remembers. Others are found again when there is room for them."""
+"""The most damaged records that a replica remembers. A read of another one waits for room. Other work that meets one
+treats it as damage that needs a snapshot.
+"""
 
 
 @dataclass(slots=True)
@@ -38,9 +40,11 @@ class KnownDamage:
         self.on_wait: Callable[[], None] = lambda: None
         """The callback that tells the prefetcher that the next work to be parked waits for a repair."""
 
-    def add(self, error: RecordDamaged) -> None:
+    def add(self, error: RecordDamaged) -> bool:
+        """Adds a finding, and returns False if there is no room for it."""
         if error.record_key not in self.records and len(self.records) < RECORDS_MAX:
             self.records[error.record_key] = DamagedRecord(error)
+        return error.record_key in self.records
 
     def add_stop(self, error: RecordDamaged) -> DamagedRecord:
         """Adds a finding that has stopped the replica, and returns it."""

@@ -289,7 +289,7 @@ class KeyTable:
         try:
             record = self._verified_record(record_key)
         except RecordDamaged as damage:
-            records.wait_for_repair(damage)
+            records.request_repair(damage)
             return False
         if record is None:
             return True

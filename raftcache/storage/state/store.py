@@ -717,8 +717,7 @@ class StateStore:
         """Adds `error` to `known_damage` and returns True, if it is damage that a repair in place may undo."""
         if not isinstance(error, RecordDamaged) or self._manifest is None or not self._manifest.checkpoint.tree_root:
             return False
-        self.known_damage.add(error)
-        return True
+        return self.known_damage.add(error)
 
     def _pause_for_repair(self, progress: VerificationPass, error: RaftCacheError | None) -> bool:
         """Returns whether the pass has ended with an `error` whose repair it should wait for."""

@@ -1,7 +1,9 @@
 """A damaged record is fetched from a replica that has the same version, and costs a snapshot only if none has."""
 
+import errno
 from collections.abc import Callable
 from contextlib import suppress
+from unittest.mock import Mock
 
 import pytest
 
@@ -13,12 +15,13 @@ from raftcache.shard.rpc.messages import (
     MakeBackupCopyRequest,
     ReadBackupCopyRequest,
 )
+from raftcache.statemachine.merkle import known_damage
 from raftcache.statemachine.model.layout import DEFAULT_PREFIX, seal
 from raftcache.statemachine.operations import GetResult, Put, WriteResult
 from raftcache.statemachine.verification import require_intact
 from raftcache.storage.backup.stream import END, blocks_of
 from raftcache.storage.state.manifest import read_manifest
-from tests.framework.fakes.state import PagedDatabase, read_commit
+from tests.framework.fakes.state import PagedDatabase, PagedEngine, read_commit
 from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, PendingRequest, administer
 from tests.framework.nodes.replica_state import checkpoint, damage_record, machine_of
 
@@ -316,6 +319,31 @@ def test_power_cut_at_each_step_of_a_repair_is_survived() -> None:
             assert steps > 0
             return
     raise AssertionError("the repair never ends")
+
+
+@pytest.mark.interpreted
+@pytest.mark.slow
+def test_repair_that_cannot_be_written_ends_in_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The disk rejects every write to the damaged page."""
+    nodes = filled()
+    monkeypatch.setattr(PagedEngine, "overwrite", Mock(side_effect=OSError(errno.EIO, "Input/output error")))
+    damage_record(nodes[2], DAMAGED)
+    nodes.get(nodes[2], DAMAGED)
+    nodes.until(lambda: count(nodes, "snapshot_installed") == [0, 1, 0], "the snapshot", ticks=200)
+    assert value_of(DAMAGED) == read(nodes, nodes[2])
+
+
+@pytest.mark.interpreted
+@pytest.mark.slow
+def test_verification_ends_if_more_records_are_lost_than_a_replica_remembers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The replica then has no state, and `debug recover` takes over."""
+    monkeypatch.setattr(known_damage, "RECORDS_MAX", 1)
+    nodes = filled(1)
+    for key in (KEYS[0], KEYS[-1]):
+        damage_record(nodes[1], key)
+    nodes[1].crash()
+    nodes[1].start()
+    nodes.until(lambda: nodes[1].replica().has_lost_state, "the replica to give up", ticks=200)
 
 
 def test_backup_continues_after_the_repair() -> None:

@@ -301,7 +301,7 @@ class BackgroundSampling:
             return
         before = len(task.sampler.policy.sampled_victims)
         try:
-            task.sampler.table.records.read_or_repair(task.sampler.step)
+            task.sampler.table.records.read_intact(task.sampler.step)
         except NotCached:
             self._env.prefetcher.wait_to_write(partial(self._enqueue, task))
             return
