@@ -1,7 +1,7 @@
 """A damaged record is fetched from a replica that has the same version, and costs a snapshot only if none has."""
 
 import errno
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from unittest.mock import Mock
 
@@ -9,19 +9,25 @@ import pytest
 
 from raftcache.errors import Corruption, RaftCacheError, Unavailable
 from raftcache.feature_level import BASE, NEWEST
+from raftcache.ids import Index
 from raftcache.shard.repair.record_repair import LOST_TICKS, RETRY_TICKS
 from raftcache.shard.rpc.messages import (
     FETCH_RECORDS,
+    FetchedRecords,
+    FetchRecordsRequest,
     MakeBackupCopyRequest,
     ReadBackupCopyRequest,
 )
 from raftcache.statemachine.merkle import known_damage
-from raftcache.statemachine.model.layout import DEFAULT_PREFIX, seal
+from raftcache.statemachine.merkle.node import entry_of
+from raftcache.statemachine.model.layout import DEFAULT_PREFIX, is_sealed, seal
 from raftcache.statemachine.operations import GetResult, Put, WriteResult
 from raftcache.statemachine.verification import require_intact
 from raftcache.storage.backup.stream import END, blocks_of
+from raftcache.storage.state.engine import RecordPage
 from raftcache.storage.state.manifest import read_manifest
-from tests.framework.fakes.state import PagedDatabase, PagedEngine, read_commit
+from raftcache.storage.state.record_repair import MissingRecords
+from tests.framework.fakes.state import PagedDatabase, PagedEditor, PagedEngine, read_commit
 from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, PendingRequest, administer
 from tests.framework.nodes.replica_state import checkpoint, damage_record, machine_of
 
@@ -287,6 +293,98 @@ def test_damaged_version_that_only_the_checkpoint_has_is_replaced_by_a_new_check
     nodes[2].replica().state.request_verification()
     wait_for_repair(nodes)
     assert ([0, 0, 0], b"new") == (count(nodes, "state_lost"), read(nodes, nodes[2]))
+
+
+@pytest.mark.slow
+def test_damaged_checkpoint_is_replaced_if_the_live_state_is_intact() -> None:
+    """The live state has already stored a newer version, and no peer has the old one."""
+    nodes = filled()
+    nodes.put(nodes[1], DAMAGED, b"new")
+    nodes.tick(2)
+    checkpoint(nodes, nodes[1])
+    checkpoint(nodes, nodes[3])
+    damage_record(nodes[2], DAMAGED)
+    nodes[2].engine.flusher.flush(nodes[2].replica(), lambda: None)
+    nodes.run()
+    assert not is_checkpoint_intact(nodes[2])
+    nodes[2].replica().state.request_verification()
+    wait_for_repair(nodes)
+    assert [0, 0, 0] == count(nodes, "state_lost") == count(nodes, "record_repaired")
+
+
+@pytest.mark.parametrize(("lag", "is_superseded"), [(0, True), (1, False)])
+def test_peer_that_is_behind_does_not_call_a_record_overwritten(lag: int, is_superseded: bool) -> None:
+    """It may not have got that version yet, and its answer would make the asking replica give up its state."""
+    nodes, key = filled(), DEFAULT_PREFIX + DAMAGED
+    other_version = seal(key, machine_of(nodes[3]).table.records.get(key)[:-9] + b"!")
+    missing = MissingRecords(key, key + b"\0", [entry_of(key, other_version)], key)
+    request = FetchRecordsRequest(SHARD, Index(nodes[3].replica().state.checkpoint_index + lag), missing)
+    responses: list[object] = []
+    nodes[2].server.env.rpc.call(nodes[3].node, FETCH_RECORDS, request, responses.append)
+    nodes.run()
+    assert [FetchedRecords({}, is_superseded=is_superseded)] == responses
+
+
+def test_waiting_entry_outlasts_a_short_loss_of_the_peers() -> None:
+    """The first two attempts reach nobody, which is no reason for a snapshot."""
+    nodes = filled()
+    damage_record(nodes[2], DAMAGED)
+    release = hold_fetches(nodes)
+    nodes.get(nodes[2], DAMAGED)
+    nodes.put(nodes[1], DAMAGED, b"new")
+    nodes.tick(2)
+    assert machine_of(nodes[2]).waits_for_pages
+    for _ in range(RETRY_TICKS + 2):
+        while nodes.held:
+            nodes.held.pop().answer(Unavailable("the connection is lost"))
+            nodes.run()
+        nodes.tick()
+    release()
+    wait_for_repair(nodes)
+    assert ([0, 0, 0], b"new") == (count(nodes, "state_lost"), read(nodes, nodes[2]))
+
+
+@pytest.mark.slow
+def test_replica_with_an_unreadable_page_stays_closed_until_its_peers_return(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The storage engine must not meet that page, and silent peers are no reason for a snapshot."""
+    nodes, key = filled(), DEFAULT_PREFIX + DAMAGED
+    readable_pages = PagedEditor.pages
+
+    def pages(editor: PagedEditor, lo: bytes, hi: bytes) -> Iterator[RecordPage]:
+        if lo <= key < hi and not is_sealed(key, editor.records.get(key)):
+            return iter([RecordPage(0, lo, hi, None)])
+        return readable_pages(editor, lo, hi)
+
+    monkeypatch.setattr(PagedEditor, "pages", pages)
+    damage_record(nodes[2], DAMAGED)
+    nodes.isolate(nodes[2])
+    nodes[2].replica().state.request_verification()
+    nodes.until(lambda: nodes[2].replica().machine is None, "the state to be closed")
+    nodes.tick(2 * LOST_TICKS)
+    assert (None, False) == (nodes[2].replica().machine, nodes[2].replica().has_lost_state)
+    nodes.heal()
+    wait_for_repair(nodes)
+    assert ([0, 1, 0], [0, 0, 0]) == (count(nodes, "record_repaired"), count(nodes, "snapshot_installed"))
+
+
+def test_repair_that_cannot_be_written_is_tried_again() -> None:
+    """The error says nothing about the state, so the replica keeps it."""
+    nodes = filled()
+    damage_record(nodes[2], DAMAGED)
+    nodes[2].disk.inject("pwrite", errno.EIO, path_part=nodes[2].replica().state.data_path, times=2)
+    assert value_of(DAMAGED) == read(nodes, nodes[2])
+    assert ([0, 1, 0], [0, 0, 0]) == (count(nodes, "record_repaired"), count(nodes, "state_lost"))
+
+
+def test_repair_that_cannot_be_synced_ends_the_process() -> None:
+    """The page cache may hide from now on that the disk still has the damage."""
+    nodes = filled()
+    damage_record(nodes[2], DAMAGED)
+    nodes[2].disk.inject("fdatasync", errno.EIO, path_part=nodes[2].replica().state.data_path)
+    nodes.get(nodes[2], DAMAGED)
+    nodes.tick(2)
+    assert nodes[2].server is None
+    assert f"the state of shard {SHARD}" in nodes[2].fatal_reason
 
 
 def test_only_replica_rebuilds_a_record_that_its_log_still_has() -> None:

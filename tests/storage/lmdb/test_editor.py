@@ -5,6 +5,7 @@ import random
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -12,12 +13,14 @@ import pytest
 from raftcache.errors import Corruption, RecordDamaged
 from raftcache.statemachine.model.layout import DEFAULT_PREFIX, KEYS_END, TABLE_DATA, TABLE_TREE, table_end
 from raftcache.statemachine.verification import require_intact
+from raftcache.storage.backup.stream import pack
 from raftcache.storage.lmdb.chunks import CHUNK_PREFIX
 from raftcache.storage.lmdb.editor import LmdbEditor
-from raftcache.storage.lmdb.pages import CommitReader, read_node
+from raftcache.storage.lmdb.pages import HEADER_BYTES, NODE_BYTES, CommitReader, read_node
 from raftcache.storage.lmdb.records import LmdbConfig
 from raftcache.storage.state import commit_stream
-from raftcache.storage.state.record_repair import Copies, find_copies, plan_repair
+from raftcache.storage.state.record_repair import Copies, RepairPlan, find_copies, plan_repair
+from tests.framework.processes.cluster import wait_until
 from tests.framework.storage.state_driver import LMDB, Home, Replica
 
 PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
@@ -130,6 +133,48 @@ def test_page_of_small_records_is_rebuilt(home: Home, position: int, content: st
     copy.replica.put_many({key + b"+": b"new" for key in values})
     copy.replica.checkpoint()
     assert copy.replica.verify_checkpoint() is None
+
+
+def test_intact_key_beside_an_unreadable_page_does_not_end_the_repair(home: Home) -> None:
+    """Both are in one leaf of the Merkle tree. The replica must not go on while LMDB could meet that page."""
+    copy = DamagedCopy(home, small_values())
+    before, after = copy.leaves()[2:4]
+    copy.overwrite(after[0], bytes(PAGE_BYTES))
+    with closing(LmdbEditor(str(copy.path), copy.root)) as editor:
+        plan = plan_repair(editor, before[3][-1], {})
+    assert (True, False) == (plan.has_unreadable_page, plan.is_key_intact)
+
+
+def test_records_that_would_overlap_the_header_of_their_page_are_refused(home: Home) -> None:
+    """A record that takes exactly the free space is accepted."""
+    copy = DamagedCopy(home, small_values())
+    _, data, offsets, keys = copy.leaves()[3]
+    free_bytes = min(offsets) - HEADER_BYTES - 2 * len(offsets)
+    size = read_node(data, offsets[0])[0]
+    fitting = size + (NODE_BYTES + len(keys[0]) + size) % 2 + free_bytes
+    with closing(LmdbEditor(str(copy.path), copy.root)) as editor:
+        pages = list(editor.pages(keys[0], keys[1]))
+        assert editor.rewrite(pages, {keys[0]: bytes(fitting)}, set())
+        with pytest.raises(Corruption, match="do not fit"):
+            editor.rewrite(pages, {keys[0]: bytes(fitting + 1)}, set())
+
+
+def test_pointer_to_a_large_value_is_not_dropped(home: Home) -> None:
+    """A repair cannot free the pages of that value, so they would belong to nothing."""
+    copy, key = DamagedCopy(home, {b"a": b"small", b"large": bytes(5_000)}), DEFAULT_PREFIX + b"large"
+    with closing(LmdbEditor(str(copy.path), copy.root)) as editor, pytest.raises(Corruption, match="does not belong"):
+        editor.rewrite(list(editor.pages(key, key + b"\0")), {}, {key})
+
+
+def test_uncommitted_write_is_not_taken_for_damage(home: Home) -> None:
+    """A repair would otherwise write the newer version into a page that the checkpoint shares."""
+    copy, key = DamagedCopy(home, small_values()), DEFAULT_PREFIX + b"key 0700"
+    replica = copy.replica
+    replica.put(b"key 0700", b"newer")
+    replica.machine.flush()
+    leaf, copies = replica.machine.table.records.tree.locate(key), {key: replica.records.get(key)}
+    plan = home.loop.result_of(partial(replica.store.repairs.repair_live, str(copy.path), leaf, key, copies))
+    assert (RepairPlan(), None) == (plan, copy.damage())
 
 
 def test_older_version_of_a_page_is_brought_up_to_date(home: Home) -> None:
@@ -248,3 +293,24 @@ def test_snapshot_continues_after_a_repair_and_arrives_intact(home: Home, monkey
         del received[reader.offset :]
         assert header == reader.chunk()
         assert expected == header + received + b"".join(iter(reader.chunk, b""))
+
+
+@pytest.mark.slow
+def test_backup_continues_after_a_repair_where_it_has_stopped(home: Home) -> None:
+    """The client already has the blocks before the damage, and gets each byte once."""
+    draw = random.Random(1)
+    values = {b"key %04d" % number: draw.randbytes(10_000) for number in range(1_000)}
+    copy, received = DamagedCopy(home, values), bytearray()
+    expected = b"".join(pack(copy.replica.records))
+    copy.flip(copy.find(values[b"key 0900"]))
+    with closing(copy.replica.store.state_copies.open_backup()) as reader:
+
+        def read_to_the_end() -> None:
+            wait_until(lambda: received.extend(reader.read(len(received))) or reader.is_complete, "the stream")
+
+        with pytest.raises(RecordDamaged):
+            read_to_the_end()
+        assert (True, True) == (len(received) > 0, copy.repair())
+        reader.on_repaired()
+        read_to_the_end()
+    assert expected == received
