@@ -3,12 +3,14 @@
 from collections.abc import Callable
 from functools import partial
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
-from raftcache.errors import Unavailable
+from raftcache.errors import StorageFull, Unavailable
 from raftcache.feature_level import BASE, NEWEST
 from raftcache.ids import CATALOG_SHARD
+from raftcache.shard.rpc.messages import RECEIVED_BYTES
 from raftcache.shard.state import interrupted_snapshots
 from raftcache.statemachine.operations import WriteResult
 from raftcache.storage.state import commit_stream
@@ -26,19 +28,25 @@ class BrokenLink:
     """A cluster in which node 1 has sent nine tenths of a snapshot to node 3 when `fault` breaks the connection."""
 
     def __init__(
-        self, patch: pytest.MonkeyPatch, fault: Callable[[InProcessCluster], None], feature_level: int = NEWEST
+        self,
+        patch: pytest.MonkeyPatch,
+        fault: Callable[[InProcessCluster], None],
+        feature_level: int = NEWEST,
+        **settings: int,
     ) -> None:
         patch.setattr(PagedExport, "pieces", PIECES)
         store = partial(simulated_state_store, profile=EngineProfile(sync_every_bytes=2_000))
         patch.setattr(cluster, "simulated_state_store", store)
-        self.nodes = nodes = InProcessCluster(3, init=False)
+        self.nodes = nodes = InProcessCluster(3, init=False, **settings)
         nodes.init(1, feature_level=feature_level)
         nodes.make_leader(nodes[1], CATALOG_SHARD)
         nodes.make_leader(nodes[1])
         nodes.away(nodes[3])
         for number in range(50):
             nodes.put(nodes[1], b"%d" % number, bytes(2_000))
-        checkpoint(nodes, nodes[1])
+        with patch.context() as shortage:
+            shortage.setattr(nodes[1], "memory_free", 1_000)  # So no log is kept for the absent voter.
+            checkpoint(nodes, nodes[1])
         self.sent_bytes = self.whole_size = 0
         chunk = SnapshotReader.chunk
 
@@ -169,6 +177,48 @@ def test_both_ends_give_up_after_a_while(monkeypatch: pytest.MonkeyPatch) -> Non
     link.nodes.tick(40)
     assert ([], 0) == (sender.streams, receiver.draft_bytes())
     assert link.finish() > 0.9
+
+
+@pytest.mark.slow
+def test_attempts_without_progress_do_not_prolong_the_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The follower is reachable again, but never says how much it has received."""
+    monkeypatch.setattr(interrupted_snapshots, "KEEP_TICKS", 40)
+    nodes = BrokenLink(monkeypatch, cut).nodes
+    [reader] = nodes[1].replica().state.state_copies.streams
+    nodes.hold_calls = lambda call: call.kind == RECEIVED_BYTES.number
+    nodes.heal()
+    attempts = 0
+    for _ in range(60):
+        while nodes.held:
+            nodes.held.pop().answer(Unavailable("the connection is lost"))
+            attempts += 1
+        nodes.tick()
+    assert (True, False) == (attempts > 1, reader.is_open)
+
+
+@pytest.mark.slow
+def test_log_after_an_interrupted_snapshot_is_kept_while_there_is_room(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The commit is released together with that log, because the follower could not continue from it."""
+    nodes = BrokenLink(monkeypatch, cut, trailing_log_bytes=1).nodes
+    [reader] = nodes[1].replica().state.state_copies.streams
+    nodes.tick(2 * nodes.settings.raft.election_timeout_ticks + 2)
+    for _ in range(3):
+        nodes.put(nodes[1], b"0", b"newer")
+    checkpoint(nodes, nodes[1])
+    nodes.tick(11)
+    assert (True, True) == (nodes[1].replica().log.start_index <= reader.meta.index, reader.is_open)
+    nodes[1].engine.snapshots._note_failure(CATALOG_SHARD, "receive", StorageFull("the snapshot does not fit"))
+    nodes.until(lambda: not reader.is_open, "the release of the commit", ticks=30)
+    assert nodes[1].leads()
+
+
+def test_part_of_another_checkpoint_at_the_same_index_does_not_count(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Two replicas lay out the same state differently."""
+    receiver = BrokenLink(monkeypatch, cut).nodes[3]
+    replica_id, part = receiver.replica().replica_id, receiver.replica().state.state_copies.partial
+    checkpoints = [part.checkpoint, msgspec.structs.replace(part.checkpoint, root=b"another commit")]
+    received = [receiver.engine.snapshots.received_bytes((replica_id, each)) for each in checkpoints]
+    assert [part.received_bytes, 0] == received
 
 
 @pytest.mark.slow

@@ -2,7 +2,8 @@
 
 import pytest
 
-from raftcache.ids import Index
+from raftcache.errors import StorageFull
+from raftcache.ids import CATALOG_SHARD, Index
 from raftcache.statemachine.operations import WriteResult
 from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode
 
@@ -89,6 +90,16 @@ def test_log_is_released_at_the_next_tick_when_room_runs_short(shortage: str) ->
     nodes.tick(2)
     assert log_bytes(nodes[2]) < 10 * VALUE_BYTES
     assert nodes[1].replica().log.start_index <= last_index
+
+
+def test_log_is_released_when_a_snapshot_does_not_fit() -> None:
+    """The snapshot may be one of another shard, which then gets the space."""
+    nodes, last_index = with_absent_voter()
+    write(nodes, KEYS // 4)
+    assert nodes[2].replica().log.start_index <= last_index
+    nodes[2].engine.snapshots._note_failure(CATALOG_SHARD, "receive", StorageFull("the snapshot does not fit"))
+    nodes.tick(2)
+    assert nodes[2].replica().log.start_index > last_index
 
 
 @pytest.mark.slow

@@ -1,15 +1,22 @@
 """A snapshot is verified, and received at the pace of the disk."""
 
+import errno
 import threading
+from contextlib import closing
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from raftcache.errors import Corruption, RaftCacheError, Unavailable, UnsupportedVersion
 from raftcache.ids import Index, Term
 from raftcache.raft.messages import SnapshotMeta
-from raftcache.storage.state.snapshot_file import SnapshotDraft, SnapshotFile
+from raftcache.storage.fs import mirrored
+from raftcache.storage.state.incoming_snapshot import IncomingSnapshotFile
+from raftcache.storage.state.snapshot_file import HEADER_LENGTH, SnapshotDraft, SnapshotFile
+from raftcache.storage.state.state_copies import StateCopies
 from raftcache.storage.state.store import StateConfig
+from tests.framework.fakes.state import EngineProfile, simulated_state_store
 from tests.framework.storage.state_driver import (
     CONFIGURATION,
     FIRST,
@@ -21,6 +28,8 @@ from tests.framework.storage.state_driver import (
     chunks_of,
     finished,
 )
+
+PART_BYTES = 1_500
 
 
 @pytest.fixture
@@ -127,3 +136,58 @@ def test_sender_waits_for_a_slow_disk_and_the_loop_does_not(tmp_path: Path, monk
     home.loop.run_until(lambda: bool(results) and resumed.is_set())
     assert ({True}, FIRST) == (set(in_time), finished(results[0]).meta)
     sender.store.close()
+
+
+def split_header(snapshot: SentSnapshot) -> tuple[bytes, bytes]:
+    """Returns the header of a snapshot, and its file."""
+    end = HEADER_LENGTH.size + HEADER_LENGTH.unpack_from(snapshot.data)[0]
+    return snapshot.data[:end], snapshot.data[end:]
+
+
+def receive_part(home: Home, snapshot: SentSnapshot) -> tuple[StateCopies, IncomingSnapshotFile]:
+    """Gives replica 2 the first `PART_BYTES` of the file, which it syncs."""
+    profile = EngineProfile(sync_every_bytes=PART_BYTES)
+    receiver = simulated_state_store(home.directory(2), disk=home.disk, post=home.loop.post, profile=profile)
+    receiver.open()
+    header, file = split_header(snapshot)
+    incoming = receiver.state_copies.begin_incoming(snapshot.meta, size=len(snapshot.data))
+    incoming.add(header + file[:PART_BYTES])
+    home.loop.drain()
+    return receiver.state_copies, incoming
+
+
+def test_transfer_that_would_leave_a_gap_does_not_resume(home: Home, snapshot: SentSnapshot) -> None:
+    """It may begin at any byte up to the end of the received part."""
+    copies, incoming = receive_part(home, snapshot)
+    incoming.suspend()
+    offsets = [0, 1, PART_BYTES, PART_BYTES + 1]
+    assert [False, True, True, False] == [copies.resumes(FIRST, size=len(snapshot.data) - each) for each in offsets]
+
+
+def test_rest_of_another_snapshot_at_the_same_index_is_refused(home: Home, snapshot: SentSnapshot) -> None:
+    """The received part is deleted, and nobody is told of damage."""
+    copies, incoming = receive_part(home, snapshot)
+    incoming.suspend()
+    other = mirrored.seal(msgspec.structs.replace(copies.partial.checkpoint, root=b"another commit"))
+    resumed = copies.begin_incoming(FIRST, size=len(snapshot.data) - PART_BYTES)
+    with pytest.raises(Unavailable, match="another snapshot"):
+        resumed.add(HEADER_LENGTH.pack(len(other)) + other)
+    home.loop.drain()
+    assert (None, []) == (copies.partial, home.names(2))
+
+
+def test_part_whose_sync_has_failed_is_not_kept(home: Home, snapshot: SentSnapshot) -> None:
+    """A later sync would succeed, although those bytes may never reach the disk."""
+    home.disk.inject("fdatasync", errno.EIO, path_part="/snapshot-1/data")
+    copies, incoming = receive_part(home, snapshot)
+    incoming.suspend()
+    home.loop.drain()
+    assert (None, []) == (copies.partial, home.names(2))
+
+
+def test_sender_resumes_in_the_middle_of_a_chunk(home: Home) -> None:
+    """The receiver's syncs need not end where the sender's chunks do."""
+    with closing(Replica(home).bootstrap().store.open_snapshot()) as reader:
+        header, file = reader.chunk(), b"".join(iter(reader.chunk, b""))
+        assert reader.seek(7)
+        assert header + file[7:] == b"".join(iter(reader.chunk, b""))
