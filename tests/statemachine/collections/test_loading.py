@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 from raftcache.errors import InvalidRequest, PreconditionFailed, WrongShard
 from raftcache.ids import ShardId, Slot
 from raftcache.statemachine.collections.nodes import encode_fields
-from raftcache.statemachine.loading import LoadBatch, LoadPlanner
+from raftcache.statemachine.loading import LoadBatch, LoadPlanner, loadable
 from raftcache.statemachine.model.collection_records import GARBAGE, PAGES, ROOT_HEAD, page_prefix, page_record_key
-from raftcache.statemachine.model.layout import COLLECTION, HAS_LIFETIME, LONG_KEY, RECORD_HEAD, SLIDING
+from raftcache.statemachine.model.layout import COLLECTION, DEFAULT_PREFIX, HAS_LIFETIME, LONG_KEY, RECORD_HEAD, SLIDING
 from raftcache.statemachine.model.lease_records import FENCES, LEASES
 from raftcache.statemachine.model.limits import CEILINGS
 from raftcache.statemachine.model.restore_revisions import LOADING_REVISIONS, RESTORED_MIN
@@ -129,6 +129,20 @@ def test_a_restored_cluster_takes_no_more_records() -> None:
     assert shard.get(KEY) is None
 
 
+def test_a_restored_cluster_takes_no_records_before_its_first_write_either() -> None:
+    """The shard's revision is then exactly the one with which the restore has ended."""
+    shard = Shard()
+    shard.one(Restore(RESTORED_MIN + LOADING_REVISIONS, [], FENCES))
+    assert PreconditionFailed.reason == shard.refused(LoadKeys(0, RESTORED_MIN, [KEY], [record(b"")], 0)).reason
+
+
+def test_a_cluster_restore_compacts_the_revisions_that_it_skips() -> None:
+    """So a watch from a revision of the old cluster fails, instead of missing changes."""
+    shard = Shard()
+    load(shard, keys(record(b"saved")), 0, RESTORED_MIN)
+    assert shard.machine.revision - 1 == shard.machine.table.compacted_revision
+
+
 def test_a_cluster_restore_does_not_resume_from_the_keys_of_the_old_command() -> None:
     """Release 0.5 loads records in another order, so its keys do not prove that the earlier ones are there."""
     shard, batch = Shard(), keys(record(b"new"))
@@ -143,6 +157,39 @@ def test_a_shard_refuses_keys_of_other_slots() -> None:
     """The sender may not have heard of a split."""
     shard = new_shard(ranges=((Slot(0), Slot(1)),))
     assert WrongShard.reason == shard.refused(LoadKeys(OURS.number, 0, [KEY], [record(b"")], 0)).reason
+
+
+def test_a_shard_refuses_a_batch_of_which_it_owns_only_a_part() -> None:
+    """It does not write its own key either."""
+    shard = new_shard(ranges=((slot_of(KEY), Slot(slot_of(KEY) + 1)),))
+    assert WrongShard.reason == shard.refused(LoadKeys(OURS.number, 0, [KEY, b"other"], [record(b"")] * 2, 0)).reason
+    assert load(shard, keys(record(b""))).succeeded
+
+
+def test_saved_keys_of_other_slots_and_keys_with_a_lease_are_left_out() -> None:
+    """After a split, a shard still stores keys that their new owner may have changed or deleted."""
+    names, plain = [KEY, b"moved", b"leased"], record(b"v")
+    owned = bytes(slot != slot_of(b"moved") for slot in range(SLOT_COUNT))
+    records = [plain, plain, record(b"v", 1, 0, flags=HAS_LIFETIME)]
+    assert ([KEY], [plain]) == loadable(0, [DEFAULT_PREFIX + name for name in names], records, owned)
+
+
+@pytest.mark.parametrize("number", [0, 4])
+def test_a_page_with_a_number_that_its_collection_has_not_used_is_left_out(number: int) -> None:
+    """Deleting the collection would not free it."""
+    shard, (root, pages) = new_shard(), saved_bitmap()
+    pages.keys[0] = page_record_key(page_prefix(slot_of(KEY), SAVED_ID), number)
+    load(shard, root)
+    load(shard, pages)
+    assert 2 == shard.machine.keys_in(PAGES)
+
+
+def test_two_collections_with_the_same_saved_id_share_no_pages() -> None:
+    """Their keys are in the same slot, so deleting one would otherwise free the pages of the other."""
+    shard, (root, pages), twin = new_shard(), saved_bitmap(), b"{%b}" % KEY
+    for batch in (root, pages, replace(root, keys=[twin]), replace(pages, owners=[twin] * 3)):
+        load(shard, batch)
+    assert 6 == shard.machine.keys_in(PAGES)
 
 
 def test_a_page_needs_its_collection() -> None:
@@ -209,6 +256,14 @@ def test_internal_namespaces_cannot_be_loaded(namespace: int) -> None:
     """Only the restore of a cluster writes fences."""
     with pytest.raises(InvalidRequest):
         planner(namespace).commands(keys(record(b"")), CEILINGS)
+
+
+def test_a_malformed_page_is_refused_before_it_is_proposed() -> None:
+    """The error names its collection."""
+    pages = saved_bitmap()[1]
+    pages.records[1] = pages.records[1][:100]
+    with pytest.raises(InvalidRequest, match="a page of the collection b'k'"):
+        planner().commands(pages, CEILINGS)
 
 
 def test_pages_that_do_not_fit_together_fail_only_the_read() -> None:
