@@ -107,6 +107,20 @@ def test_node_that_goes_away_again_before_it_has_caught_up_has_failed(end: Calla
     assert ("unhealthy", 0, ["", "", ""]) == verdict(nodes)
 
 
+def test_node_that_crashes_after_its_return_is_logged_as_down() -> None:
+    """Its announcement is still recent, but no longer suppresses the event."""
+    nodes = settled_cluster()
+    reporter = OutageReporter(nodes[1].server)
+    shut_down(nodes, nodes[3])
+    nodes[3].start()
+    nodes.tick(RETURN_TICKS)
+    nodes[3].kill()
+    nodes.tick()
+    for _ in range(2 * DOWN_SECONDS):
+        reporter.tick()
+    assert 1 == len(nodes[1].observer.of("node_down"))
+
+
 def test_second_restart_is_planned_and_a_later_crash_is_not() -> None:
     """An announcement covers exactly one absence."""
     nodes = settled_cluster()
@@ -171,3 +185,41 @@ def test_returning_node_that_cannot_get_its_snapshot_is_a_fault() -> None:
     send_held_snapshots(nodes)
     nodes.tick()
     assert "unhealthy" == verdict(nodes)[0]
+
+
+def test_full_disk_of_the_restarting_node_is_a_fault() -> None:
+    """The announcement covers only the normal effects of a restart."""
+    nodes = settled_cluster()
+    announce(nodes, nodes[3])
+    nodes[3].disk_free = 0
+    nodes.until(lambda: "disk_full" in [each.code for each in status(nodes).findings], "the full disk")
+    assert [False] == [each.planned for each in status(nodes).findings if each.code == "disk_full"]
+
+
+def test_node_that_returns_without_its_data_is_a_fault() -> None:
+    """Its peers find another node at its address, so waiting would not bring it back."""
+    nodes = settled_cluster()
+    shut_down(nodes, nodes[3])
+    statuses = {node.node: node.server.status() for node in nodes if node.server}
+    statuses[NodeId(1)].displaced_peers.append(NodeId(3))
+    assert not cluster_info(nodes[1].engine.metadata, statuses).maintenance
+
+
+@pytest.mark.parametrize(("peers", "planned"), [([3], True), ([2, 3], False)])
+def test_missing_link_is_planned_only_if_it_leads_to_the_restarting_node(peers: list[int], planned: bool) -> None:
+    """A broken link between two other nodes is not hidden by it."""
+    nodes = settled_cluster()
+    announce(nodes, nodes[3])
+    statuses = {node.node: node.server.status() for node in nodes}
+    statuses[NodeId(1)].unreachable_peers = [NodeId(peer) for peer in peers]
+    findings = cluster_info(nodes[1].engine.metadata, statuses).findings
+    assert [planned] == [each.planned for each in findings if each.code == "link_down"]
+
+
+def test_shard_without_a_leader_is_a_fault_once_the_node_has_stopped() -> None:
+    """Only the transfer of a leadership during the shutdown is planned."""
+    nodes = settled_cluster()
+    shut_down(nodes, nodes[1])
+    statuses = {node.node: node.server.status() for node in nodes if node.server}
+    findings = cluster_info(nodes[2].engine.metadata, statuses).findings
+    assert {("node_down", True), ("no_leader", False)} == {(each.code, each.planned) for each in findings}
