@@ -333,6 +333,13 @@ class RecordDamaged(Corruption):
         return bytes.fromhex(self.metadata["record_key"])
 
 
+class KeyLost(Corruption):
+    """The request needs a damaged record of which no reachable replica has an intact copy. It had no effect."""
+
+    case = "KEY_LOST"
+    definite = True
+
+
 class StorageFull(RaftCacheError):
     """The disk, the memory or the shard is full. The request had no effect."""
 
@@ -490,7 +497,7 @@ class NotCached(Overloaded):
 
 class RecordLost(NotCached):
     """A read needs a damaged record, of which no intact copy was found. Background work waits, and a client gets
-    `Corruption` with this message.
+    `KeyLost` with this message.
     """
 
     case = "RECORD_LOST"

@@ -16,6 +16,7 @@ from raftcache.errors import (
     CollectionChanged,
     Corruption,
     InvalidRequest,
+    KeyLost,
     NotCached,
     RecordDamaged,
     RecordLost,
@@ -217,7 +218,7 @@ class ReplicaReader:
     def _waiter(self, reason: NotCached) -> Callable[[], None]:
         """Returns `wait_for_pages` for a read that has raised `reason`, or raises the error for the caller."""
         if isinstance(reason, RecordLost):
-            raise Corruption(reason.message)
+            raise KeyLost(reason.message)
         if self.wait_for_pages is None:
             raise reason
         return self.wait_for_pages

@@ -19,6 +19,7 @@ from raftcache.errors import (
     Corruption,
     DeadlineExpired,
     IdentityMismatch,
+    KeyLost,
     OutcomeUnknown,
     PermissionDenied,
     RaftCacheError,
@@ -195,7 +196,7 @@ def _failure(error: RaftCacheError, *, definite: bool, retryable: bool, retry_af
     return CallFailure(
         error,
         definite,
-        retryable or error.reason in _ALSO_RETRYABLE,
+        retryable or (error.reason in _ALSO_RETRYABLE and not isinstance(error, KeyLost)),
         unreachable=error.reason == IdentityMismatch.reason,
         retry_after=retry_after,
     )

@@ -23,7 +23,7 @@ PROBLEMS: Final = {
     "log_incomplete": "check the disk, and keep the shard's other nodes running if it has any; see `raftcache help corruption`",
     "replica_verifying": "wait, and stop no other node meanwhile; it takes some seconds per gigabyte; see `raftcache help corruption`",
     "state_lost": "keep the shard's other nodes running, and check the disk; see `raftcache help corruption`",
-    "record_lost": "start the shard's other nodes if they are down; otherwise see `raftcache help corruption`",
+    "record_lost": "the node's log names the keys; start any node that is down, and see `raftcache help corruption`",
     "replica_stopped": "the cluster replaces it after `heal.after`; sooner, remove the cause and restart its node. `raftcache events` says more",
     "replica_behind": "wait, and stop no other node meanwhile; if it lasts, see `raftcache help troubleshooting`",
     "link_down": "check the network and the firewalls; `raftcache doctor` shows who cannot reach whom",

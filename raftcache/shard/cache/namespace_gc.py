@@ -5,10 +5,14 @@ previous one is applied, so the rate is limited only by the time budget for appl
 share. A new leader continues with what is left.
 """
 
+from contextlib import suppress
+
+from raftcache.errors import RecordLost
 from raftcache.shard.cache.expiry import BYTES_PER_ENTRY, backlog_keys_per_entry
 from raftcache.shard.cache.record_gc import RecordGc
 from raftcache.shard.replica.replica import Replica
 from raftcache.statemachine.machine import StateMachine
+from raftcache.statemachine.model.layout import data_prefix
 from raftcache.statemachine.operations import Purge
 
 
@@ -27,7 +31,19 @@ class NamespaceGc(RecordGc):
         leftovers = machine.namespaces.dropped_with_keys()
         if not leftovers or self._space.delete_refusal(replica):
             return None
+        for namespace in leftovers:
+            with suppress(RecordLost):  # Damage hides the first keys of this namespace.
+                if keys := self._next_keys(replica, machine, namespace):
+                    return Purge(replica.raft.term, keys, namespace)
+        return None
+
+    def _next_keys(self, replica: Replica, machine: StateMachine, namespace: int) -> list[bytes]:
+        """Returns the keys of the next removal in a namespace, without damaged ones. Raises: `NotCached`."""
         most = backlog_keys_per_entry(shards=1 + len(self._in_flight))
-        most = min(most, machine.namespaces.keys_within(leftovers[0], BYTES_PER_ENTRY))
-        keys = machine.first_keys(leftovers[0], most)
-        return Purge(replica.raft.term, keys, leftovers[0])
+        most = min(most, machine.namespaces.keys_within(namespace, BYTES_PER_ENTRY))
+        if not replica.state.may_have_damage:
+            return machine.first_keys(namespace, most)
+        table, prefix = machine.table, data_prefix(namespace)
+        keys = machine.first_keys(namespace, most + len(replica.state.known_damage.records))
+        table.records.require([prefix + key for key in keys if not table.records.is_damaged(prefix + key)])
+        return table.without_damaged(namespace, keys)

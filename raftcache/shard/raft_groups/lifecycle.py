@@ -502,13 +502,13 @@ class ReplicaLifecycle:
         """Handles an exception that a replica's code has raised. Damage to its state starts a rebuild, and a failed
         sync ends the process. Anything else is a bug, and stops the replica.
 
-        After a damaged record, the rebuild waits for its repair. If no copy of it was found, the state is given up.
+        After a damaged record, the rebuild waits for its repair. If no replica has a copy of it, the state is given up.
         """
         if isinstance(error, SyncFailed):
             self._env.fatal(f"the state of shard {replica.shard}: {error}")
         elif isinstance(error, RecordDamaged) and replica.state.note_damage(error):
-            if replica.state.known_damage.add_stop(error).lost_message:
-                self.give_up_state(replica, f"{error}; no reachable replica has an intact copy")
+            if replica.state.known_damage.add_stop(error).is_lost_everywhere:
+                self.give_up_state(replica, f"{error}; no replica has an intact copy")
             else:
                 # The error may have interrupted a change, but it is no reason to verify everything before the restart.
                 self.rebuild(replica, str(error), is_damaged=False)

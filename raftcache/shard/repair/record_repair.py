@@ -12,8 +12,9 @@ A repair may find no copy. What happens then depends on why:
     a peer's checkpoint has a later version the replica needs a snapshot
     no reachable replica has it intact      the replica serves all other keys, and keeps asking
 
-In the last case requests for the record fail, and the leader rejects writes to it. If a committed entry needs it
-nevertheless, the replica cannot go on, and waits for a snapshot.
+In the last case requests for the record fail, and the leader neither accepts writes to it nor proposes its removal. If
+a committed entry needs it nevertheless, the replica cannot go on. It then waits for the peers that have not answered,
+and gives up its state only if none of them has a copy either.
 
 An entry that is the first to meet the damage is half applied by then, so `ReplicaLifecycle` restarts that replica from
 its checkpoint. The replica opens its state again when the record is repaired.
@@ -35,6 +36,7 @@ from raftcache.shard.replica.replica import Replica
 from raftcache.shard.rpc.endpoint import OnResponse
 from raftcache.shard.rpc.messages import FETCH_RECORDS, FetchedRecords, FetchRecordsRequest
 from raftcache.shard.state.checkpoints import Checkpointer
+from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.merkle.known_damage import DamagedRecord
 from raftcache.statemachine.merkle.tree import LeafRange
 from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, namespace_of
@@ -290,15 +292,20 @@ class RecordRepair:
         waiting_index = machine.applied_index if machine is not None and machine.waits_for_pages else None
         blocks_log = is_lost and waiting_index is not None and waiting_index == backoff.waiting_index
         backoff.waiting_index = waiting_index
+        found.is_lost_everywhere = is_lost and not attempt.has_silent_peer
         if machine is not None and plan.has_unreadable_page:
             self._lifecycle.rebuild(replica, reason)  # The storage engine must not meet that page.
         elif machine is not None and machine.table.records.is_buffered(attempt.key):
             self._checkpointer.request(replica, anew=True)
         elif attempt.is_superseded:
             self._lifecycle.give_up_state(replica, f"{reason}; the other replicas have overwritten it since")
-        elif blocks_log or (plan.has_unreadable_page and is_lost and not attempt.has_silent_peer):
+        elif found.is_lost_everywhere and (blocks_log or plan.has_unreadable_page):
             keys = f"[{plan.missing.lo[:80]!r}, {plan.missing.hi[:80]!r})"
-            self._lifecycle.give_up_state(replica, f"{reason}; no reachable replica has all records in {keys}")
+            self._lifecycle.give_up_state(replica, f"{reason}; no replica has all records in {keys}")
+        elif blocks_log:
+            # A state that waits in the middle of an entry would hold up the checkpoints of the node's other replicas.
+            found.has_stopped_replica = True
+            self._lifecycle.restart(replica, f"{reason}; it waits for a replica that does not respond")
         elif not plan.has_unreadable_page:
             found.leaf_end = plan.missing.hi
             if is_lost and not found.lost_message:
@@ -326,11 +333,21 @@ class RecordRepair:
                 return
             copies, has_replaced = found
             if machine is not None and not (copies or is_recent) and machine.applied_index >= request.index:
-                if from_node != self._registry.node:
+                if from_node != self._registry.node and _may_have_replaced(machine, missing):
                     self._checkpointer.request(replica, anew=True)  # It will show whether a snapshot can help.
             respond(FetchedRecords(copies, is_superseded=is_recent and has_replaced))
 
         replica.state.find_copies(missing, recent, on_found)
+
+
+def _may_have_replaced(machine: StateMachine, missing: MissingRecords) -> bool:
+    """Returns False if the live state certainly still has the versions of the `missing` records, intact or not."""
+    records = machine.table.records
+    try:
+        listed = records.tree.locate(missing.likely_key).entries
+    except Corruption:
+        return True
+    return records.is_buffered(missing.likely_key) or not all(entry in listed for entry in missing.entries)
 
 
 def _is_intact(outcome: RepairPlan | Corruption | None) -> bool:

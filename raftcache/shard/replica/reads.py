@@ -23,7 +23,15 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-from raftcache.errors import Corruption, NotCached, NotLeader, Overloaded, RecordLost, Unavailable, error_from_reason
+from raftcache.errors import (
+    KeyLost,
+    NotCached,
+    NotLeader,
+    Overloaded,
+    RecordLost,
+    Unavailable,
+    error_from_reason,
+)
 from raftcache.ids import NO_REPLICA, Index, ShardId
 from raftcache.raft.core import Raft
 from raftcache.raft.ready import RaftRole, ReadState
@@ -295,7 +303,7 @@ class PendingReads:
         try:
             return self._read(request, machine, now_ns)
         except RecordLost as lost:
-            self._pending.reply(request, Corruption(lost.message), self._shard)
+            self._pending.reply(request, KeyLost(lost.message), self._shard)
             return 0
         except NotCached:
             parked.add(request, is_cached=False)

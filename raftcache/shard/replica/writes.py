@@ -16,9 +16,9 @@ from typing import Final
 
 from raftcache.errors import (
     Contended,
-    Corruption,
     DeadlineExpired,
     InvalidRequest,
+    KeyLost,
     NotLeader,
     Overloaded,
     RaftCacheError,
@@ -302,7 +302,7 @@ class PendingWrites:
                 self._pending.reply(request, Contended("an earlier write conflicts with this one"))
                 continue
             if lost := machine.lost_message(request.operation):
-                self._pending.reply(request, Corruption(lost))  # No replica could apply it.
+                self._pending.reply(request, KeyLost(lost))  # No replica could apply it.
                 continue
             # If a bug stops the replica from here on, this write may be the cause, and must not reach the next leader.
             request.started = True

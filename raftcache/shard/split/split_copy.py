@@ -21,7 +21,7 @@ from typing import Final
 
 from raftcache.catalog.shard_change import Split
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND
-from raftcache.errors import InvalidRequest, NotCached, PreconditionFailed, RaftCacheError
+from raftcache.errors import InvalidRequest, NotCached, PreconditionFailed, RaftCacheError, RecordLost
 from raftcache.ids import Index, ShardId
 from raftcache.shard.client_cache.hub import ClientCacheHub
 from raftcache.shard.env import Env
@@ -226,6 +226,8 @@ class SplitCopy:
                 self._copy_or_pause(now_ns)
             if self._gate.blocks_all:
                 self._take_last_step()
+        except RecordLost:
+            self.fail(SplitFailure("a damaged record has no intact copy; see `raftcache status`", may_retry=False))
         except NotCached:
             self._awaits_pages = True
             self._context.env.prefetcher.wait_in_background(self._on_pages_loaded)

@@ -21,7 +21,7 @@ from bisect import bisect_left
 from itertools import islice
 from typing import Final
 
-from raftcache.errors import NotCached, RecordDamaged
+from raftcache.errors import NotCached, RecordDamaged, RecordLost
 from raftcache.statemachine.indexes.expiry_queues import (
     FIELDS,
     KINDS,
@@ -258,6 +258,8 @@ class ExpiryIndex:
                 break
             try:
                 record = self._verified_record(prefix + key)
+            except RecordLost:
+                record = None  # Its entry is dropped. If a copy turns up, the scrub finds the key overdue.
             except NotCached:
                 for later_ms, later in islice(entries, max(most - exact, len(stale))):
                     if later_ms <= through_ms:

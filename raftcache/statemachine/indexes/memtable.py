@@ -253,6 +253,10 @@ class Memtable:
         self._is_cold = True
         return self.known_damage.wait_for(damage)
 
+    def is_damaged(self, key: bytes) -> bool:
+        """Returns whether the record under `key` is known to be damaged."""
+        return self.known_damage is not None and key in self.known_damage.records and not self.is_buffered(key)
+
     def is_buffered(self, key: bytes) -> bool:
         """Returns whether a newer record or a tombstone hides what the store has under `key`."""
         return key in self.active or key in self.frozen

@@ -27,6 +27,8 @@ class DamagedRecord:
     """
     lost_message: str = ""
     """What clients are told once several attempts have failed. Until then it is "", and they wait."""
+    is_lost_everywhere: bool = False
+    """Whether all other replicas have answered by then, so that waiting for one of them would not help."""
     has_stopped_replica: bool = False
     """Whether it was met by work that could not wait, so that the replica had to restart."""
 
@@ -55,7 +57,7 @@ class KnownDamage:
     @property
     def delays_start(self) -> bool:
         """Whether the replica should wait for a repair before it opens its state, or it would only stop again."""
-        return any(found.has_stopped_replica and not found.lost_message for found in self.records.values())
+        return any(found.has_stopped_replica and not found.is_lost_everywhere for found in self.records.values())
 
     def wait_for(self, error: RecordDamaged) -> NotCached:
         """Adds a finding, and returns the error with which a read waits for its repair."""

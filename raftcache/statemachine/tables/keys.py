@@ -300,6 +300,14 @@ class KeyTable:
         lease = lease_of(record)
         return not lease or all(records.request(data_prefix(each) + key_of(lease)) for each in (LEASES, MEMBERS))
 
+    def without_damaged(self, namespace: int, keys: list[bytes]) -> list[bytes]:
+        """Verifies the cached records under these stored keys, and returns the keys that are not known to be damaged."""
+        records, prefix = self.records, data_prefix(namespace)
+        for key in keys:
+            if not records.is_damaged(prefix + key):
+                self.request_write(prefix + key)
+        return [key for key in keys if not records.is_damaged(prefix + key)]
+
     def if_alive(self, entry: KeyEntry) -> KeyEntry | None:
         """Returns `entry` with its remaining `ttl_ms`, or None if it, its lease or all its fields have expired."""
         if entry.lease and not self.is_lease_alive(entry.lease):

@@ -713,6 +713,15 @@ class StateStore:
 
     # --- Repair of records ----------------------------------------------------------------------------------------
 
+    @property
+    def may_have_damage(self) -> bool:
+        """Whether records are known to be damaged, or a verification that would find them is unfinished.
+
+        A leader then checks the keys whose removal it proposes. If an entry needed a record without an intact copy, the
+        whole shard would stop.
+        """
+        return bool(self.known_damage.records) or self.verification is not None
+
     def note_damage(self, error: Exception | None) -> bool:
         """Adds `error` to `known_damage` and returns True, if it is damage that a repair in place may undo."""
         if not isinstance(error, RecordDamaged) or self._manifest is None or not self._manifest.checkpoint.tree_root:

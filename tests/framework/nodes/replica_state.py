@@ -11,7 +11,7 @@ import pytest
 
 from raftcache.statemachine.indexes.memtable import PAGES_PER_CHECK
 from raftcache.statemachine.machine import StateMachine
-from raftcache.statemachine.model.layout import DEFAULT_PREFIX
+from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, data_prefix
 from raftcache.statemachine.operations import GetResult
 from raftcache.storage.fs.prefetch import PROBES_MAX
 from raftcache.storage.state.manifest import read_manifest
@@ -55,11 +55,13 @@ def damage_checkpoint(node: InProcessNode) -> str:
     return state.data_path
 
 
-def damage_record(node: InProcessNode, key: bytes, *, at: int = 30, in_key: bool = False) -> None:
+def damage_record(
+    node: InProcessNode, key: bytes, *, at: int = 30, in_key: bool = False, namespace: int = DEFAULT_NAMESPACE
+) -> None:
     """Flips a bit in byte `at` of the stored record of `key`, or of its key, for readers and on the disk."""
     state = node.replica().state
     assert isinstance(state._live, PagedEngine)
-    flipped = state._live.flip_bit(DEFAULT_PREFIX + key, at, in_key=in_key)
+    flipped = state._live.flip_bit(data_prefix(namespace) + key, at, in_key=in_key)
     assert flipped is not None, f"{key!r} is not stored"
     content = bytearray(node.disk.content(state.data_path))
     content[flipped[0] : flipped[0] + len(flipped[1])] = flipped[1]

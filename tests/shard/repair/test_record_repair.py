@@ -325,6 +325,43 @@ def test_peer_that_is_behind_does_not_call_a_record_overwritten(lag: int, is_sup
     assert [FetchedRecords({}, is_superseded=is_superseded)] == responses
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("is_known", [False, True], ids=["found by the entries", "found before"])
+def test_entries_that_wait_on_all_replicas_outlast_a_long_partition(is_known: bool) -> None:
+    """No replica gives up its state while the others, which have its record, do not respond."""
+    nodes, keys = filled(), [KEYS[20], KEYS[90], KEYS[160]]
+    release = hold_fetches(nodes)
+    for node, key in zip(nodes, keys, strict=True):
+        damage_record(node, key)
+        if is_known:
+            nodes.get(node, key)
+    for key in keys:
+        nodes.put(nodes[1], key, b"new", run=False)
+    nodes.tick(2)
+    for node in nodes:
+        nodes.isolate(node)
+    release()
+    nodes.tick(4 * LOST_TICKS)
+    nodes.heal()
+    nodes.lead()
+    wait_for_repair(nodes)
+    assert [b"new"] * 3 == [read(nodes, nodes[1], key) for key in keys]
+
+
+@pytest.mark.slow
+def test_asking_for_a_lost_record_makes_no_peer_take_checkpoints() -> None:
+    """A checkpoint helps only if the peer has overwritten the record."""
+    nodes = filled()
+    for node in nodes:
+        damage_record(node, DAMAGED)
+    read(nodes, nodes[1])
+    before = [node.engine.checkpointer.checkpoints for node in nodes]
+    for _ in range(20):
+        nodes.put(nodes[1], KEYS[0])
+        nodes.tick(RETRY_TICKS)
+    assert before == [node.engine.checkpointer.checkpoints for node in nodes]
+
+
 def test_waiting_entry_outlasts_a_short_loss_of_the_peers() -> None:
     """The first two attempts reach nobody, which is no reason for a snapshot."""
     nodes = filled()

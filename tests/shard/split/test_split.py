@@ -136,6 +136,19 @@ def test_record_that_is_damaged_during_a_split_moves_intact(damaged: str) -> Non
 
 
 @pytest.mark.slow
+def test_split_fails_if_a_record_has_no_intact_copy() -> None:
+    """The parent keeps serving its other keys."""
+    nodes = loaded()
+    nodes.tick(3)
+    for node in nodes:
+        checkpoint(nodes, node)
+        damage_record(node, HIGH_KEY)
+    job = nodes.end_of(nodes.begin_split())
+    assert (JobState.FAILED, True) == (job.state, "no intact copy" in job.note)
+    assert b"old" == nodes.value(LOW_KEY)
+
+
+@pytest.mark.slow
 def test_child_opens_under_its_preferred_leader_although_another_was_elected() -> None:
     """A replica that wins a child's first election hands over before the copy, so clients are redirected only once."""
     nodes = loaded()

@@ -12,6 +12,7 @@ from typing import Final, cast
 from raftcache.errors import (
     CacheQuotaExceeded,
     DeadlineExpired,
+    KeyLost,
     PermissionDenied,
     QuotaExceeded,
     RaftCacheError,
@@ -177,6 +178,8 @@ def error_text(error: RaftCacheError) -> str:
         return f"NOAUTH {error.message}"
     if isinstance(error, PermissionDenied):
         return f"NOPERM {error.message}"
+    if isinstance(error, KeyLost):
+        return f"CORRUPTION {error.message}"
     if error.retryable or isinstance(error, DeadlineExpired):
         return f"TRYAGAIN the command had no effect: {error.message}"
     return f"ERR {error.message}"

@@ -304,6 +304,7 @@ def _grpc_code(error: bytes) -> str:
     codes = {
         b"-UNCERTAIN": "UNKNOWN",
         b"-TRYAGAIN": "UNAVAILABLE",
+        b"-CORRUPTION": "DATA_LOSS",
         b"-OOM": "RESOURCE_EXHAUSTED",
         b"-NOAUTH": "UNAUTHENTICATED",
         b"-WRONGPASS": "UNAUTHENTICATED",

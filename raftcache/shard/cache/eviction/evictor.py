@@ -262,7 +262,12 @@ class Evictor:
         policy = table.policy_for_victims(namespace)
         if policy is None:
             return keys, False
-        keys += policy.victims(most - len(keys))
+        count = most - len(keys)
+        if replica.state.may_have_damage:
+            victims = policy.victims(count + len(replica.state.known_damage.records))
+            keys += table.without_damaged(namespace, victims)[:count]
+        else:
+            keys += policy.victims(count)
         if policy.has_complete_order:
             return keys, True
         if is_urgent or not policy.awaits_peers:
