@@ -17,6 +17,7 @@ from raftcache.statemachine.collections.validation import is_valid_page, is_vali
 from raftcache.statemachine.model.collection_records import (
     ID_BYTES,
     PAGES,
+    field_times_of_root,
     id_of_root,
     last_page_number_of,
     page_prefix,
@@ -28,6 +29,7 @@ from raftcache.statemachine.model.collection_records import (
 from raftcache.statemachine.model.layout import (
     COLLECTION,
     DATA_PREFIX_BYTES,
+    HAS_LIFETIME,
     HASH_BYTES,
     RECORD_BYTES_MIN,
     lease_of,
@@ -144,6 +146,17 @@ def loadable(
             kept_keys.append(keys[position])
             kept_records.append(records[position])
     return kept_keys, kept_records
+
+
+def count_lasting(records: list[bytes]) -> int:
+    """Returns the number of these keys that have no TTL, and no fields with one."""
+    count = 0
+    for record in records:
+        if record[1] & COLLECTION:
+            count += not record[1] & HAS_LIFETIME and field_times_of_root(record[value_offset(record) :]) is None
+        else:
+            count += not record[1] & HAS_LIFETIME
+    return count
 
 
 def paged_collections(namespace: int, keys: list[bytes], records: list[bytes]) -> list[tuple[bytes, bytes]]:

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import accumulate, chain, groupby, pairwise
 from operator import add, itemgetter
+from typing import NamedTuple
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.toolkit.admin_client import AdminClient
@@ -25,7 +26,7 @@ from raftcache.cli.toolkit.options import Target
 from raftcache.cli.toolkit.progress import TransferProgress
 from raftcache.errors import PermissionDenied
 from raftcache.feature_level import FIRST_RELEASES, RECORD_LOADS
-from raftcache.statemachine.loading import BATCH_RECORDS_MAX, loadable, paged_collections
+from raftcache.statemachine.loading import BATCH_RECORDS_MAX, count_lasting, loadable, paged_collections
 from raftcache.statemachine.model.collection_records import GARBAGE, PAGES, decode_ranges, parse_page_key
 from raftcache.statemachine.model.layout import (
     HASH_BYTES,
@@ -63,6 +64,14 @@ class ShardRecords:
         return keys + self.head.page_records if keys else 0
 
 
+class LoadedKeys(NamedTuple):
+    """The number of keys that a load has gone through."""
+
+    total: int
+    lasting: int
+    """Those that cannot have expired."""
+
+
 @dataclass(slots=True, kw_only=True)
 class RecordLoader:
     """Loads some namespaces of saved shards into the cluster `target`, whose id is `cluster`."""
@@ -80,19 +89,19 @@ class RecordLoader:
     on_percent: Callable[[int], None] = lambda _: None
     """The callback that receives each new percentage of the records that are loaded."""
 
-    def load(self, shards: Sequence[ShardRecords], label: str, *, bytes_per_second: int = 0) -> int:
-        """Loads the records of `shards`, and returns the number of keys among them, including expired ones.
+    def load(self, shards: Sequence[ShardRecords], label: str, *, bytes_per_second: int = 0) -> LoadedKeys:
+        """Loads the records of `shards`, and returns the number of keys among them.
 
         Raises: `CliError`, `RaftCacheError`, and what reading a shard raises.
         """
         records = sum(shard.estimate_records(self.numbers) for shard in shards)
-        progress, counts = TransferProgress(label, records, bytes_per_second=bytes_per_second), list[int]()
+        progress, counts = TransferProgress(label, records, bytes_per_second=bytes_per_second), list[LoadedKeys]()
         progress.on_percent = self.on_percent
         progress.run([partial(self._load_shard, shard, progress, counts) for shard in shards], threads=THREADS)
-        return sum(counts)
+        return LoadedKeys(sum(each.total for each in counts), sum(each.lasting for each in counts))
 
-    def _load_shard(self, shard: ShardRecords, progress: TransferProgress, counts: list[int]) -> None:
-        keys, left = 0, shard.estimate_records(self.numbers)
+    def _load_shard(self, shard: ShardRecords, progress: TransferProgress, counts: list[LoadedKeys]) -> None:
+        keys, lasting, left = 0, 0, shard.estimate_records(self.numbers)
         requests = load_requests(shard, self.numbers, partial(progress.pause, 0))
         with AdminClient(self.target, self.cluster) as admin:
             for request, following in pairwise(chain(requests, [None])):
@@ -100,11 +109,12 @@ class RecordLoader:
                 size = 0
                 if not (self.resumes and following is not None and self._has_begun(admin, following)):
                     size = self._send(admin, request)
-                keys += 0 if request.owners else len(request.keys)
+                if not request.owners:
+                    keys, lasting = keys + len(request.keys), lasting + count_lasting(list(request.records))
                 left -= len(request.keys)
                 progress.advance(records=len(request.keys), size=size)
         progress.advance(records=max(0, left))
-        counts.append(keys)
+        counts.append(LoadedKeys(keys, lasting))
 
     def _has_begun(self, admin: AdminClient, request: LoadRequest) -> bool:
         """Returns whether the first record of `request` is in the cluster."""

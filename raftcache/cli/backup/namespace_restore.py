@@ -12,6 +12,7 @@ Rules of this file:
 """
 
 import secrets
+import time
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
@@ -22,7 +23,8 @@ import click
 from raftcache.admin.v1 import admin_pb2
 from raftcache.catalog.namespaces import check_name
 from raftcache.cli import losses
-from raftcache.cli.backup.loader import RecordLoader, check_may_load
+from raftcache.cli.backup import restore_space
+from raftcache.cli.backup.loader import LoadedKeys, RecordLoader, check_may_load
 from raftcache.cli.backup.restore import change_namespace, complete_manifest, records_of, saved_settings
 from raftcache.cli.backup.restore_space import RestoreDestination, require_room, saved_bytes
 from raftcache.cli.backup.temporary_namespace import (
@@ -41,6 +43,8 @@ from raftcache.ids import REPLACED_MARK, RESTORING_MARK, base_name
 from raftcache.statemachine.model.slots import is_pinned, pinned_slot
 from raftcache.statemachine.tables.namespaces import Namespace
 from raftcache.storage.backup.archive import BackupArchive
+
+COUNT_POLLS_MAX = 10
 
 
 @dataclass(slots=True)
@@ -106,7 +110,9 @@ class NamespaceRestorer:
             if counts is not None:
                 note(f"it has {plural(counts[saved.name], 'key')} for {name}")
             if name in existing and (settings := saved_settings(saved)) != existing[name].settings:
-                described = ", ".join(f"{field} {value}" for field, value in as_document(settings).items() if value)
+                kind = "pinned" if is_pinned(saved.number) else "sharded"
+                fields = as_document(settings, kind=kind, eviction=saved.eviction.name.lower().replace("_", "-"))
+                described = ", ".join(f"{field} {value}" for field, value in fields.items() if value)
                 note(f"{name} keeps its present settings; the backup has {described}")
         self._confirm([existing[name] for name in planned if name in existing])
         return planned
@@ -136,9 +142,9 @@ class NamespaceRestorer:
             temporary = self._open_temporary(admin, saved, name, existing)
             try:
                 loaded = self._load(saved, temporary)
-                filled = describe_filled(admin, temporary.name)
+                filled = _check_filled(admin, temporary.name, loaded)
                 filled.number = temporary.number  # If it was created anew meanwhile, it must not get the name.
-                restored = RestoredNamespace(name, filled.keys, expired=max(0, loaded - filled.keys))
+                restored = RestoredNamespace(name, filled.keys, expired=loaded.total - filled.keys)
                 if restored.keys:
                     restored.replaced_namespace = self._put_in_place(admin, settings, name, filled)
                     return restored
@@ -170,8 +176,8 @@ class NamespaceRestorer:
             admin.call_with_retries(admin_pb2.DropNamespaceRequest(name=temporary))
         return create_temporary_namespace(admin, temporary, pinned=pinned, slot=slot)
 
-    def _load(self, saved: Namespace, temporary: admin_pb2.Namespace) -> int:
-        """Fills `temporary`, and returns the number of saved keys, including those that have expired."""
+    def _load(self, saved: Namespace, temporary: admin_pb2.Namespace) -> LoadedKeys:
+        """Fills `temporary`, and returns the number of saved keys."""
         loader = RecordLoader(
             target=self._target,
             cluster=self._cluster,
@@ -215,6 +221,21 @@ class NamespaceRestorer:
         asked = [each for each in namespaces if each.name not in self._confirmed and losses.may_hold_keys(each)]
         confirm("\n".join(map(losses.of_replacement, asked)), yes=self._yes)
         self._confirmed.update(each.name for each in asked)
+
+
+def _check_filled(admin: AdminClient, name: str, loaded: LoadedKeys) -> admin_pb2.Namespace:
+    """Returns the temporary namespace `name`. Raises `CliError` if it does not have the `loaded` keys, although it waits
+    for the statistics of a shard that has just got a new leader.
+    """
+    for _ in range(COUNT_POLLS_MAX):
+        filled = describe_filled(admin, name)
+        if loaded.lasting <= filled.keys <= loaded.total:
+            return filled
+        time.sleep(restore_space.POLL_SECONDS)
+    message = (
+        f"{name} has {filled.keys} keys instead of {loaded.total}, so a client has changed it; nothing was restored"
+    )
+    raise CliError(message, code=ExitCode.PRECONDITION, hint="run the restore again")
 
 
 def _is_interruption(error: BaseException) -> bool:

@@ -18,6 +18,8 @@ from raftcache.statemachine.tables.namespaces import Namespace
 from raftcache.storage.backup.manifest import BackupManifest
 
 POLL_SECONDS = 1.0
+OUTDATED_POLLS = 3
+"""For so many polls, the nodes' figures may still be from before a flush."""
 STALLED_POLLS_MAX = 30
 """A restore stops waiting for flushed keys if none were removed during so many polls."""
 
@@ -67,9 +69,9 @@ def wait_for_room(
         try:
             return check_room(destinations, cluster, load)
         except CliError:
-            if not flushed or polls_by_backlog[flushed] >= STALLED_POLLS_MAX:
+            if polls_by_backlog[flushed] >= (STALLED_POLLS_MAX if flushed else OUTDATED_POLLS):
                 raise
-        if not polls_by_backlog:
+        if flushed and not any(polls_by_backlog):
             note("waiting for the nodes to free the space of flushed keys")
         polls_by_backlog[flushed] += 1
         time.sleep(POLL_SECONDS)

@@ -42,6 +42,7 @@ def small_requests(monkeypatch: pytest.MonkeyPatch) -> None:
     """Makes a restore send many requests from one thread. It does without the client that looks at the replaced keys."""
     monkeypatch.setattr(loader, "BATCH_RECORDS_MAX", 4)
     monkeypatch.setattr(loader, "THREADS", 1)
+    monkeypatch.setattr(restore_space, "POLL_SECONDS", 0)
     monkeypatch.setattr(namespace_restore, "open_client", lambda _: nullcontext(Mock(scan=lambda **_: [])))
 
 
@@ -114,6 +115,21 @@ def test_a_restore_resumes_after_a_power_failure_of_all_nodes(
     assert 0 == resumed.exit_code, resumed.output
     assert [first[-1]] == [each for each in second if each in first]
     assert_restored(new)
+
+
+@pytest.mark.slow
+def test_keys_that_are_missing_after_a_resumed_restore_do_not_count_as_expired(
+    run: Run, backup: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Here the probes wrongly say that everything is loaded, as they do if a client has deleted the earlier keys."""
+    new, first = RedisServers(1, shards=2, kind="sharded", limits=SMALL), []
+    serve_admin_calls(new, monkeypatch, recording(first, interrupt=lambda: len(first) == 2))
+    assert ExitCode.INTERRUPTED == run("backup", "restore", backup, *NAMESPACE).exit_code
+    serve_admin_calls(new, monkeypatch)
+    monkeypatch.setattr(loader.RecordLoader, "_has_begun", lambda *_: True)
+    resumed = run("backup", "restore", backup, *NAMESPACE)
+    assert (ExitCode.PRECONDITION, True) == (resumed.exit_code, "instead of 31" in resumed.stderr)
+    assert 0 == new.connect(new.nodes[1]).call("DBSIZE")
 
 
 @pytest.mark.slow

@@ -42,6 +42,9 @@ def test_a_restore_waits_while_flushed_keys_are_removed(monkeypatch: pytest.Monk
         restore_space.wait_for_room([RestoreDestination(size, True, 0)], cluster, lambda: next(loads))
 
     restore(100, left=0)
+    outdated = admin_pb2.GetLoadResponse(nodes=[{"node": 1}])
+    loads = iter([outdated, outdated, admin_pb2.GetLoadResponse(nodes=[{"node": 1, "disk_room_bytes": 100}])])
+    restore_space.wait_for_room([RestoreDestination(100, True, 0)], cluster, lambda: next(loads))
     for size, left in ((101, 0), (100, 50)):
         with pytest.raises(CliError, match="has room for"):
             restore(size, left=left)
