@@ -39,6 +39,7 @@ from raftcache.shard.raft_groups.state_verification import VerificationQueue
 from raftcache.shard.replica.pending_requests import PendingRequests
 from raftcache.shard.replica.replica import Replica
 from raftcache.statemachine.machine import StateMachine
+from raftcache.storage.state.engine import PageDamaged
 from raftcache.storage.state.manifest import SyncFailed
 from raftcache.storage.state.snapshot_file import SnapshotFile
 from raftcache.storage.state.store import StateLost, StateStore
@@ -504,6 +505,8 @@ class ReplicaLifecycle:
 
         After a damaged record, the rebuild waits for its repair. If no replica has a copy of it, the state is given up.
         """
+        if isinstance(error, PageDamaged):
+            error = error.damage
         if isinstance(error, SyncFailed):
             self._env.fatal(f"the state of shard {replica.shard}: {error}")
         elif isinstance(error, RecordDamaged) and replica.state.note_damage(error):

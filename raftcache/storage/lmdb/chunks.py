@@ -38,6 +38,11 @@ def key_of_chunk(key: bytes, stub: bytes, number: int) -> bytes:
     return chunk_range(key)[0] + stub + number.to_bytes(4, "big")
 
 
+def record_key_of(key: bytes) -> bytes:
+    """Returns the key of the record to which a chunk's `key` belongs. Any other key is returned as it is."""
+    return key[3 : 3 + int.from_bytes(key[1:3], "big")] if key.startswith(CHUNK_PREFIX) else key
+
+
 def split_record(key: bytes, record: bytes, chunk_bytes: int) -> Iterator[tuple[bytes, bytes]]:
     """Yields the keys and values of the stub and the chunks of a record. No value is longer than `chunk_bytes`."""
     stub, step = record[-STUB_BYTES:], chunk_bytes - HASH_BYTES

@@ -2,7 +2,8 @@
 
 A repair never allocates or frees a page. So a leaf page can be rebuilt in any way, but a large value can only be
 written over its own damaged version. The pointer to that version may be damaged too, and must not lead the repair into
-the pages of another record. So those pages count only if they still end in nearly the right checksum.
+the pages of another record. So those pages count only if they still resemble the value. Should that test be
+wrong, the verification that follows each repair finds a page with two owners, and the replica gets a snapshot.
 """
 
 import sys
@@ -22,8 +23,11 @@ from raftcache.storage.lmdb.pages import (
     LEAF,
     NODE,
     NODE_BYTES,
+    OVERFLOW,
+    OVERFLOW_HEADER,
     PAGE_HEADER,
     CommitReader,
+    pages_for_value,
     read_node,
     read_u64,
 )
@@ -150,10 +154,12 @@ class LmdbEditor:
         return bytes(page)
 
     def _rewrite_value(self, first_page: int, value: bytes) -> list[FileWrite]:
-        old = self._reader.read_large_value(first_page, len(value))
-        if sum(map(ne, old[-HASH_BYTES:], value[-HASH_BYTES:])) > CHECKSUM_DAMAGE_MAX:
+        count = pages_for_value(len(value), self._page_bytes)
+        old = self._reader.read_bytes(first_page, 0, HEADER_BYTES + len(value))
+        new = OVERFLOW_HEADER.pack(first_page, 0, OVERFLOW, count) + value
+        if first_page + count > self._reader.meta.page_count or not _is_damaged_version(old, new, self._page_bytes):
             raise Corruption(f"the overflow page {first_page} may belong to another record")
-        return self._changes(first_page, HEADER_BYTES, value)
+        return self._changes(first_page, 0, new)
 
     def _changes(self, number: int, offset: int, new: bytes) -> list[FileWrite]:
         """Returns writes for those parts of `new` that differ from the bytes at `offset` of the page `number`."""
@@ -163,3 +169,13 @@ class LmdbEditor:
             for at in range(0, len(new), step)
             if new[at : at + step] != old[at : at + step]
         ]
+
+
+def _is_damaged_version(old: bytes, new: bytes, page_bytes: int) -> bool:
+    """Returns whether the overflow pages `old` are what damage has left of `new`: they end in nearly the same checksum,
+    or begin with the same page, or are all zeros.
+    """
+    if sum(map(ne, old[-HASH_BYTES:], new[-HASH_BYTES:])) <= CHECKSUM_DAMAGE_MAX or not old.strip(b"\0"):
+        return True
+    # A record with the same value under another key differs in nothing but its checksum.
+    return old[:page_bytes] == new[:page_bytes] and old[:-HASH_BYTES] != new[:-HASH_BYTES]

@@ -33,7 +33,7 @@ from raftcache.statemachine.model.layout import TABLE_DATA, damage_at
 from raftcache.statemachine.model.records import RecordAccess
 from raftcache.storage.fs.page_cache import REQUEST_BYTES
 from raftcache.storage.fs.small_files import RESOURCE_ERRNOS
-from raftcache.storage.lmdb.chunks import CHUNK_PREFIX, STUB_BYTES, chunk_range, join_chunks
+from raftcache.storage.lmdb.chunks import CHUNK_PREFIX, STUB_BYTES, chunk_range, join_chunks, record_key_of
 
 FORMAT: Final = f"lmdb 0.9, {sys.byteorder} endian, {struct.calcsize('P') * 8} bit"
 """The name of this host's LMDB file format. The page size is no part of it: LMDB adopts that of an existing file."""
@@ -311,12 +311,6 @@ class CommitReader:
         except Corruption as damage:
             raise _damaged_leaf_error(first, damage.message) from damage
 
-    def read_large_value(self, first: int, size: int) -> bytes:
-        """Returns the value of `size` bytes in the overflow pages from `first` on."""
-        batch = _RecordBatch()
-        batch.records, batch.large = [(b"", b"")], [(first, size, 0)]
-        return self._read_values(batch, None)[0][1]
-
     def _join(self, stubs: list[tuple[bytes, bytes]], tally: _PageTally | None) -> Iterator[bytes]:
         """Yields the record of each `(key, stub)`. The chunks of several are requested from the disk together."""
         for at in range(0, len(stubs), BATCH_JOINS):
@@ -524,7 +518,8 @@ class CommitReader:
             # The run may be longer than its value needs, because LMDB lets a value shrink in place.
             fits = HEADER_BYTES + size <= count * self._page_bytes and first + count <= self.meta.page_count
             if found != first or kind != OVERFLOW or not fits:
-                raise Corruption(f"the overflow page {first} is damaged, or a leaf wrongly points to it")
+                message = f"the overflow page {first} is damaged, or a leaf wrongly points to it"
+                raise damage_at(record_key_of(batch.records[at][0]), message)
             value = self.read_bytes(first, HEADER_BYTES, size)
             if tally is not None:
                 tally.mark(first, count)

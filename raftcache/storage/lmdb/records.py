@@ -34,9 +34,9 @@ from typing import Final, NoReturn
 
 import lmdb
 
-from raftcache.errors import Corruption
+from raftcache.errors import Corruption, RecordDamaged
 from raftcache.statemachine.model.footprint import records_per_leaf
-from raftcache.statemachine.model.layout import HASH_BYTES, digest_in_place
+from raftcache.statemachine.model.layout import HASH_BYTES, damage_at, digest_in_place
 from raftcache.statemachine.model.records import RecordAccess
 from raftcache.storage.fs.prefetch import Prefetcher
 from raftcache.storage.lmdb.chunks import (
@@ -52,7 +52,7 @@ from raftcache.storage.lmdb.export import LmdbExport
 from raftcache.storage.lmdb.open_envs import OpenEnvironments
 from raftcache.storage.lmdb.pages import HEADER_BYTES, CommitReader, MetaPage, pages_for_value, read_root
 from raftcache.storage.lmdb.probe import PageProbe
-from raftcache.storage.state.engine import StateLost
+from raftcache.storage.state.engine import PageDamaged, StateLost
 from raftcache.storage.state.manifest import DATA_FILE
 
 KEY_BYTES_MAX = 511
@@ -276,6 +276,9 @@ class LmdbRecords:
             value = _copy(key, view)
             return self._join(key, value) if len(value) == STUB_BYTES else value
         except lmdb.Error as error:
+            damage = damage_at(key, f"LMDB cannot read the page of {key[:80]!r} in {self.directory}: {error}")
+            if isinstance(error, lmdb.CorruptedError) and isinstance(damage, RecordDamaged):
+                raise PageDamaged(damage) from error
             self._fail("get", error)
 
     def put(self, key: bytes, value: bytes) -> None:

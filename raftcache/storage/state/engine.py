@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import ClassVar, Protocol
 
-from raftcache.errors import RaftCacheError
+from raftcache.errors import RaftCacheError, RecordDamaged
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.tables.state_indexes import StateIndexes
 from raftcache.statemachine.verification import require_intact
@@ -28,6 +28,14 @@ class StateLost(RaftCacheError):
     """
 
     reason: ClassVar[str] = "STATE_LOST"
+
+
+class PageDamaged(StateLost):
+    """The lookup of a record has met a page that the engine cannot read."""
+
+    def __init__(self, damage: RecordDamaged) -> None:
+        super().__init__(damage.message)
+        self.damage = damage
 
 
 @dataclass(slots=True)

@@ -19,6 +19,7 @@ from raftcache.storage.lmdb.editor import LmdbEditor
 from raftcache.storage.lmdb.pages import HEADER_BYTES, NODE_BYTES, CommitReader, read_node
 from raftcache.storage.lmdb.records import LmdbConfig
 from raftcache.storage.state import commit_stream
+from raftcache.storage.state.engine import PageDamaged
 from raftcache.storage.state.record_repair import Copies, RepairPlan, find_copies, plan_repair
 from tests.framework.processes.cluster import wait_until
 from tests.framework.storage.state_driver import LMDB, Home, Replica
@@ -177,6 +178,16 @@ def test_uncommitted_write_is_not_taken_for_damage(home: Home) -> None:
     assert (RepairPlan(), None) == (plan, copy.damage())
 
 
+def test_lookup_in_a_destroyed_page_names_its_key(home: Home) -> None:
+    """LMDB's transaction is lost, but the replica can repair that page instead of verifying all others first."""
+    copy = DamagedCopy(home, small_values())
+    offset, _, _, keys = copy.leaves()[3]
+    copy.overwrite(offset, bytes(PAGE_BYTES))
+    with pytest.raises(PageDamaged) as raised:
+        copy.replica.get(keys[0].removeprefix(DEFAULT_PREFIX))
+    assert keys[0] == raised.value.damage.record_key
+
+
 def test_older_version_of_a_page_is_brought_up_to_date(home: Home) -> None:
     """The disk has lost a write that added, removed and changed keys."""
     copy = DamagedCopy(home, small_values())
@@ -205,16 +216,35 @@ def test_flipped_bit_in_any_node_of_the_merkle_tree_is_undone_without_a_peer(hom
 
 @pytest.mark.parametrize("is_chunked", [False, True])
 def test_large_value_is_repaired_in_its_own_pages(home: Home, is_chunked: bool) -> None:
-    """A zeroed page in its middle is repaired too, unless that held the header of a chunk."""
+    """A zeroed page in its middle is repaired too."""
     value = random.Random(1).randbytes(100_000)
     lmdb = replace(LMDB, search_pages_max=0) if is_chunked else LMDB
     copy = DamagedCopy(home, {b"a": b"small", b"large": value, b"z": b"small"}, lmdb)
     assert is_chunked == (CHUNK_PREFIX + b"\0\x0a" + DEFAULT_PREFIX + b"large" in copy.original)
     at = copy.find(value[50_000:50_020])
     copy.flip(at)
-    if not is_chunked:
-        copy.overwrite(at // PAGE_BYTES * PAGE_BYTES + PAGE_BYTES, bytes(PAGE_BYTES))
+    copy.overwrite(at // PAGE_BYTES * PAGE_BYTES + PAGE_BYTES, bytes(PAGE_BYTES))
     assert (True, copy.original) == (copy.repair(), copy.path.read_bytes())
+
+
+@pytest.mark.parametrize("is_chunked", [False, True], ids=["whole", "in chunks"])
+@pytest.mark.parametrize("size", [3_000, 20_000])
+@pytest.mark.parametrize("place", ["page number", "page count", "first page", "last page"])
+def test_large_value_whose_first_or_last_page_is_damaged_is_repaired(
+    home: Home, place: str, size: int, is_chunked: bool
+) -> None:
+    """These pages have the header and the checksum, by which the repair knows that it overwrites no other record."""
+    value = random.Random(1).randbytes(size)
+    copy = DamagedCopy(
+        home, small_values() | {b"key 0701": value}, replace(LMDB, search_pages_max=0) if is_chunked else LMDB
+    )
+    first, last = (copy.find(part) // PAGE_BYTES * PAGE_BYTES for part in (value[:20], value[-20:]))
+    if place.endswith("page"):
+        copy.overwrite(first if place == "first page" else last, bytes(PAGE_BYTES))
+    else:
+        copy.flip(first + (0 if place == "page number" else 14))
+    assert copy.repair()
+    assert value == copy.replica.get(b"key 0701")
 
 
 def test_page_whose_keys_are_out_of_order_keeps_its_large_values(home: Home) -> None:
