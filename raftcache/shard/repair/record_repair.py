@@ -332,12 +332,26 @@ class RecordRepair:
                 respond(found)
                 return
             copies, has_replaced = found
-            if machine is not None and not (copies or is_recent) and machine.applied_index >= request.index:
-                if from_node != self._registry.node and _may_have_replaced(machine, missing):
-                    self._checkpointer.request(replica, anew=True)  # It will show whether a snapshot can help.
+            if machine is not None and machine is replica.machine and not copies and from_node != self._registry.node:
+                self._on_no_copy(
+                    replica, machine, missing, is_ahead=not is_recent and machine.applied_index >= request.index
+                )
             respond(FetchedRecords(copies, is_superseded=is_recent and has_replaced))
 
         replica.state.find_copies(missing, recent, on_found)
+
+    def _on_no_copy(self, replica: Replica, machine: StateMachine, missing: MissingRecords, *, is_ahead: bool) -> None:
+        """Finds out why this replica cannot help. With `is_ahead`, only its live state has reached the peer's index."""
+        try:
+            if replica.stopped:
+                return
+            if not _may_have_replaced(machine, missing):
+                # It may have the same damage, and must know that before it proposes a write of the key.
+                machine.table.request_write(missing.likely_key)
+            elif is_ahead:
+                self._checkpointer.request(replica, anew=True)  # That will show the peer whether a snapshot can help.
+        except Exception as error:  # noqa: BLE001 - the supervisor of replicas
+            self._lifecycle.on_error(replica, error)
 
 
 def _may_have_replaced(machine: StateMachine, missing: MissingRecords) -> bool:

@@ -18,7 +18,6 @@ from raftcache.errors import (
     Contended,
     DeadlineExpired,
     InvalidRequest,
-    KeyLost,
     NotLeader,
     Overloaded,
     RaftCacheError,
@@ -301,8 +300,8 @@ class PendingWrites:
             if request.precondition is not None and not request.precondition(self._unapplied_operations(batch)):
                 self._pending.reply(request, Contended("an earlier write conflicts with this one"))
                 continue
-            if lost := machine.lost_message(request.operation):
-                self._pending.reply(request, KeyLost(lost))  # No replica could apply it.
+            if (damaged := machine.damage_refusal(request.operation)) is not None:
+                self._pending.reply(request, damaged)
                 continue
             # If a bug stops the replica from here on, this write may be the cause, and must not reach the next leader.
             request.started = True

@@ -3,14 +3,22 @@
 import pytest
 
 from raftcache.shard.repair.record_repair import LOST_TICKS, RETRY_TICKS
+from raftcache.shard.rpc.messages import FETCH_RECORDS
 from raftcache.statemachine.model.layout import TABLE_DATA, namespace_of, table_end
 from tests.framework.gateway.redis_servers import RedisServers, Wire
+from tests.framework.nodes.cluster import InProcessNode
 from tests.framework.nodes.replica_state import checkpoint, damage_record, machine_of
 
 pytestmark = pytest.mark.slow
 
 LOST = b"key 000"
 OTHERS = [b"key %03d" % number for number in range(1, 50)]
+
+
+def damage_key(node: InProcessNode, key: bytes) -> None:
+    """Damages the record of a Redis key, in whichever namespace it is."""
+    stored = machine_of(node).table.records.keys(TABLE_DATA, table_end(TABLE_DATA), 100)
+    damage_record(node, key, namespace=namespace_of(next(each for each in stored if each.endswith(key))))
 
 
 class DamagedDatabase:
@@ -25,8 +33,7 @@ class DamagedDatabase:
         for key in [LOST, *OTHERS]:
             self.wire.call([b"SET", key, b"the value of a key", *options])
         checkpoint(self.servers.nodes, self.node)
-        keys = machine_of(self.node).table.records.keys(TABLE_DATA, table_end(TABLE_DATA), 100)
-        damage_record(self.node, LOST, namespace=namespace_of(next(key for key in keys if key.endswith(LOST))))
+        damage_key(self.node, LOST)
 
     def find_damage(self) -> None:
         self.node.replica().state.request_verification()
@@ -100,3 +107,23 @@ def test_other_keys_are_evicted(policy: str) -> None:
     assert b"OK" == database.wire.call("CONFIG SET maxmemory 1000b")
     database.wait(5 * RETRY_TICKS)
     assert database.stored_keys() < 25
+
+
+def test_redis_write_waits_while_its_record_is_being_repaired() -> None:
+    """The leader does not propose it meanwhile, and the client sees no error."""
+    servers = RedisServers(3)
+    leader = servers.nodes.lead()
+    wire = servers.connect(leader)
+    wire.call([b"SET", LOST, b"the value of a key"])
+    servers.nodes.tick(3)
+    for node in servers.nodes:
+        checkpoint(servers.nodes, node)
+    damage_key(leader, LOST)
+    servers.nodes.hold_calls = lambda call: call.kind == FETCH_RECORDS.number
+    servers.connect(leader).send([b"GET", LOST])
+    servers.until(lambda: bool(servers.nodes.held))
+    wire.send([b"SET", LOST, b"new"])
+    servers.tick()
+    servers.nodes.hold_calls = lambda call: False
+    servers.nodes.let_go(servers.nodes.held.pop())
+    assert ([b"OK"], b"new") == (wire.replies(1), wire.call([b"GET", LOST]))

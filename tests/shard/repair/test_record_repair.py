@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from raftcache.errors import Corruption, RaftCacheError, Unavailable
+from raftcache.errors import Corruption, KeyLost, RaftCacheError, Unavailable
 from raftcache.feature_level import BASE, NEWEST
 from raftcache.ids import Index
 from raftcache.shard.repair.record_repair import LOST_TICKS, RETRY_TICKS
@@ -333,7 +333,7 @@ def test_entries_that_wait_on_all_replicas_outlast_a_long_partition(is_known: bo
     release = hold_fetches(nodes)
     for node, key in zip(nodes, keys, strict=True):
         damage_record(node, key)
-        if is_known:
+        if is_known and node is not nodes[1]:
             nodes.get(node, key)
     for key in keys:
         nodes.put(nodes[1], key, b"new", run=False)
@@ -346,6 +346,20 @@ def test_entries_that_wait_on_all_replicas_outlast_a_long_partition(is_known: bo
     nodes.lead()
     wait_for_repair(nodes)
     assert [b"new"] * 3 == [read(nodes, nodes[1], key) for key in keys]
+
+
+@pytest.mark.slow
+def test_leader_proposes_no_write_of_a_record_that_a_follower_has_found_lost() -> None:
+    """The follower's request makes it look at its own record. Until that counts as lost, the write may be retried."""
+    nodes = filled()
+    for node in nodes:
+        damage_record(node, DAMAGED)
+    nodes.get(nodes[2], DAMAGED)
+    nodes.tick(2)
+    assert isinstance(outcome(nodes, nodes.put(nodes[1], DAMAGED)), Unavailable)
+    nodes.tick(LOST_TICKS + RETRY_TICKS)
+    assert isinstance(outcome(nodes, nodes.put(nodes[1], DAMAGED)), KeyLost)
+    assert [0, 0, 0] == count(nodes, "state_lost")
 
 
 @pytest.mark.slow
