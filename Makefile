@@ -308,7 +308,7 @@ WITH_PLOTS = $(PIP) install --require-hashes -r requirements/plots.txt &&
 RESULTS := $(CURDIR)/benchmarks/results
 DETAILS = $(WITH_PLOTS) $(RUN) -m benchmarks.run \
 	--output $(RESULTS)/$$(date +%FT%H%M)$(if $(RUN_NATIVE),,-interpreted).json $(BENCH_ARGS)
-bench bench-collections bench-details bench-cold bench-recovery bench-many-keys bench-large bench-neighbours bench-pairs soak: NATIVE ?= 1
+bench bench-collections bench-details bench-cold bench-recovery bench-repair bench-many-keys bench-large bench-neighbours bench-pairs soak: NATIVE ?= 1
 
 # make bench BENCH_ARGS="--only grpc set-50"           repeats a part and a workload; the other results stay
 # make bench BENCH_ARGS="--only set-50 --profile"      shows where the CPU time of a workload goes
@@ -337,6 +337,11 @@ bench-cold: native-tree ## Measure data larger than memory beside Kvrocks (needs
 # make bench-recovery BENCH_ARGS="--megabytes 200"         takes a smaller database
 bench-recovery: native-tree ## Take 4 GB through crashes, a lost disk and a backup (needs root).
 	$(RUN) -m benchmarks.cold.recovery --output $(RESULTS)/recovery-$$(date +%FT%H%M) $(BENCH_ARGS)
+
+# make bench-repair BENCH_ARGS="--only flip damage"        runs two parts; RESTORE_ARGS are the options of the second program
+bench-repair: native-tree ## Measure what repairs, backups and restores cost (needs root).
+	$(RUN) -m benchmarks.cold.repair_cost --output $(RESULTS)/repair-$$(date +%FT%H%M) $(BENCH_ARGS)
+	$(RUN) -m benchmarks.cold.restore_cost --output $(RESULTS)/restore-$$(date +%FT%H%M) $(RESTORE_ARGS)
 
 # make bench-many-keys OLD=../old/build/native             also compares the speed with that compiled tree
 # make bench-many-keys BENCH_ARGS="--only restart"         runs one part; loaded data is kept in build/many-keys

@@ -10,6 +10,7 @@ import pytest
 
 from benchmarks.cold.dataset import Overwrites, key_of, value_of
 from benchmarks.cold.phases import Phase
+from benchmarks.cold.repair_cost import find_values
 from benchmarks.cold.small_keys import Loaded, load_once
 from benchmarks.run import TOP
 
@@ -95,3 +96,27 @@ def test_small_recovery_run_loses_nothing(tmp_path: Path) -> None:
     figures = {each["figure"]: each["measured"] for each in results["figures"]}
     assert (0, 1) == (figures["wrong or lost values"], figures["writes undone on purpose, and found"])
     assert all(each["elections"] and each["errors"] for each in results["phases"] if each["has_outage"])
+
+
+def test_a_value_is_damaged_only_if_the_file_has_one_copy_of_it(tmp_path: Path) -> None:
+    """Of two copies, one is in a free page, where no client would meet the damage."""
+    path = tmp_path / "data.mdb"
+    path.write_bytes(b"".join(key_of(number) + value_of(number) for number in (0, 1, 0, 2)))
+    (value,) = find_values(path, {0, 1, 3})
+    assert (1, False) == (value.number, value.is_damaged())
+    value.flip_bit()
+    assert value.is_damaged()
+    assert [2] == [each.number for each in find_values(path, {1, 2})]
+
+
+@pytest.mark.long
+def test_small_repair_run_needs_no_snapshot_and_resumes_those_that_it_breaks(tmp_path: Path) -> None:
+    """Elections and probes depend on the machine's speed, so only the counts are checked."""
+    options = ["--megabytes", "80", "--absent-seconds", "2", "--seconds", "10"]
+    options += ["--directory", tmp_path, "--output", tmp_path]
+    subprocess.run([sys.executable, "-m", "benchmarks.cold.repair_cost", *options], cwd=TOP, check=False)
+    results = json.loads((tmp_path / "results.json").read_text())
+    if results["skipped"]:
+        pytest.skip(results["skipped"][0])
+    assert [0] * 6 == [each["measured"] for each in results["figures"] if each["wanted"] == "none, firm"]
+    assert [True, True] == [0 < each["measured"] < 90 for each in results["figures"] if each["wanted"] == "at most 20"]
