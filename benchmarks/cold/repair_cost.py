@@ -54,6 +54,10 @@ class StoredValue:
             return os.pread(file.fileno(), dataset.VALUE_BYTES, self.offset) == self._flipped()
         return False  # A snapshot has replaced the file.
 
+    def is_unrepaired(self) -> bool:
+        """Returns whether the file has no intact copy. If a write has moved the page, its old place stays damaged."""
+        return self.is_damaged() and not _offsets_of(self.path, {self.number})[self.number]
+
     def _flipped(self) -> bytes:
         value = dataset.value_of(self.number)
         return bytes([value[0] ^ 1]) + value[1:]
@@ -61,13 +65,19 @@ class StoredValue:
 
 def find_values(path: Path, numbers: set[int]) -> list[StoredValue]:
     """Returns the values of these keys that occur exactly once in a file. Of several copies, some are in free pages."""
+    return [
+        StoredValue(number, path, *found) for number, found in _offsets_of(path, numbers).items() if len(found) == 1
+    ]
+
+
+def _offsets_of(path: Path, numbers: set[int]) -> dict[int, set[int]]:
     offsets: dict[int, set[int]] = {number: set() for number in numbers}
     with path.open("rb") as file:
         while piece := file.read(READ_BYTES):
             for number in numbers.intersection(map(int, KEY.findall(piece))):
                 for match in re.finditer(re.escape(dataset.value_of(number)), piece):
                     offsets[number].add(file.tell() - len(piece) + match.start())
-    return [StoredValue(number, path, *found) for number, found in offsets.items() if len(found) == 1]
+    return offsets
 
 
 class Repairs:
@@ -201,7 +211,7 @@ class Repairs:
         record.figure("damage: slowest successful request, ms", max(reads_ns + writes_ns, default=0) // 10**6)
         record.figure("damage: snapshots", len(cluster.snapshots()) - snapshots)
         self._require_none("damage: failed requests", phase.errors.total())
-        self._require_none("damage: values still damaged", sum(value.is_damaged() for value in values))
+        self._require_none("damage: values still damaged", sum(value.is_unrepaired() for value in values))
 
 
 def _pipeline(writes: list[Exchange]) -> Exchange:

@@ -105,8 +105,9 @@ def test_a_value_is_damaged_only_if_the_file_has_one_copy_of_it(tmp_path: Path) 
     (value,) = find_values(path, {0, 1, 3})
     assert (1, False) == (value.number, value.is_damaged())
     value.flip_bit()
-    assert value.is_damaged()
-    assert [2] == [each.number for each in find_values(path, {1, 2})]
+    assert value.is_unrepaired()
+    path.write_bytes(path.read_bytes() + key_of(1) + value_of(1))
+    assert (True, False) == (value.is_damaged(), value.is_unrepaired())
 
 
 @pytest.mark.long
