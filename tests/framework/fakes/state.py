@@ -505,10 +505,11 @@ class PagedDatabase:
     @staticmethod
     def compact_copy(file: DiskFile, root: bytes) -> bytes:
         """Returns a file that holds only the commit `root`. Raises: `Corruption`, `OSError`."""
-        leaves = [encode(read_leaf(file, extent)) for extent in extents_of(file, root)[1:]]
         parts, extents, first = [], [], 1
-        for leaf in leaves:
-            extents.append((first, len(leaf), crc32(leaf)))
+        for extent in extents_of(file, root)[1:]:
+            # A repaired leaf keeps its old CRC, because another one might change the size of the branch.
+            leaf = encode(read_leaf(file, extent))
+            extents.append((first, len(leaf), extent[2]))
             parts.append(leaf.ljust(len(pages_of(extents[-1])) * PAGE_BYTES, b"\0"))
             first = pages_of(extents[-1]).stop
         branch = encode(extents)
