@@ -78,6 +78,7 @@ _HOMES = {
             "Fenced",
             "IdentityMismatch",
             "InvalidRequest",
+            "KeyLost",
             "KeyTooLong",
             "LeaseExpired",
         ),

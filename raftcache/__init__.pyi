@@ -49,6 +49,7 @@ from raftcache.errors import CrossSlot as CrossSlot
 from raftcache.errors import Fenced as Fenced
 from raftcache.errors import IdentityMismatch as IdentityMismatch
 from raftcache.errors import InvalidRequest as InvalidRequest
+from raftcache.errors import KeyLost as KeyLost
 from raftcache.errors import KeyTooLong as KeyTooLong
 from raftcache.errors import LeaseExpired as LeaseExpired
 from raftcache.errors import NamespaceChanged as NamespaceChanged

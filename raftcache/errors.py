@@ -336,7 +336,7 @@ class RecordDamaged(Corruption):
 class KeyLost(Corruption):
     """The request needs a damaged record of which no reachable replica has an intact copy. It had no effect."""
 
-    case = "KEY_LOST"
+    reason = "KEY_LOST"
     definite = True
 
 

@@ -79,6 +79,6 @@ def test_the_state_machine_raises_no_case(modules: list[Module]) -> None:
     cases = {name for name, cls in vars(errors).items() if getattr(cls, "case", "")}
     nodes = [node for module in modules if module.name.startswith("raftcache/statemachine/") for node in module.nodes]
     assert cases
-    # These end only an attempt to read or to propose, and never become a result.
-    interruptions = {"FieldsDue", "KeyLost", "NotCached", "RecordDamaged", "RecordLost"}
+    # These end only an attempt to read, and never become a result.
+    interruptions = {"FieldsDue", "NotCached", "RecordDamaged", "RecordLost"}
     assert interruptions == cases & {node.name for node in nodes if isinstance(node, ast.alias)}

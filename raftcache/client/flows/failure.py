@@ -19,7 +19,6 @@ from raftcache.errors import (
     Corruption,
     DeadlineExpired,
     IdentityMismatch,
-    KeyLost,
     OutcomeUnknown,
     PermissionDenied,
     RaftCacheError,
@@ -196,7 +195,7 @@ def _failure(error: RaftCacheError, *, definite: bool, retryable: bool, retry_af
     return CallFailure(
         error,
         definite,
-        retryable or (error.reason in _ALSO_RETRYABLE and not isinstance(error, KeyLost)),
+        retryable or error.reason in _ALSO_RETRYABLE,
         unreachable=error.reason == IdentityMismatch.reason,
         retry_after=retry_after,
     )

@@ -278,7 +278,7 @@ class LmdbRecords:
         except lmdb.Error as error:
             damage = damage_at(key, f"LMDB cannot read the page of {key[:80]!r} in {self.directory}: {error}")
             if isinstance(error, lmdb.CorruptedError) and isinstance(damage, RecordDamaged):
-                raise PageDamaged(damage) from error
+                raise PageDamaged(damage.message, metadata=damage.metadata) from error
             self._fail("get", error)
 
     def put(self, key: bytes, value: bytes) -> None:

@@ -31,11 +31,11 @@ class StateLost(RaftCacheError):
 
 
 class PageDamaged(StateLost):
-    """The lookup of a record has met a page that the engine cannot read."""
+    """The lookup of a record has met a page that the engine cannot read. Its `metadata` is that of `damage`."""
 
-    def __init__(self, damage: RecordDamaged) -> None:
-        super().__init__(damage.message)
-        self.damage = damage
+    @property
+    def damage(self) -> RecordDamaged:
+        return RecordDamaged(self.message, metadata=self.metadata)
 
 
 @dataclass(slots=True)
