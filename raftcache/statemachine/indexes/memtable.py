@@ -28,7 +28,7 @@ from raftcache.statemachine.merkle.known_damage import KnownDamage
 from raftcache.statemachine.merkle.tree import LEAF_RECORDS_MAX, MerkleTree
 from raftcache.statemachine.merkle.verified_records import VerifiedRecords
 from raftcache.statemachine.model.footprint import records_per_leaf
-from raftcache.statemachine.model.layout import KEYS_END, TABLE_DATA
+from raftcache.statemachine.model.layout import KEYS_END, TABLE_DATA, is_sealed
 from raftcache.statemachine.model.records import RecordAccess, Records, require_cached
 
 ENTRY_OVERHEAD_BYTES: Final = 150
@@ -246,9 +246,12 @@ class Memtable:
     def request_repair(self, damage: RecordDamaged) -> RaftCacheError:
         """Requests the repair of `damage`, and returns a `NotCached` for the caller to raise. It does not wait itself.
 
-        Raises: `damage` if no repair is possible, because the Merkle tree is not stored or there is no `known_damage`.
+        Raises: `damage` if no repair is possible, because the Merkle tree is not stored, there is no `known_damage`,
+        or the record is damaged in memory.
         """
-        if self.known_damage is None or not self.tree.is_stored:
+        key = damage.record_key
+        buffered = self.active.get(key) or self.frozen.get(key)
+        if self.known_damage is None or not self.tree.is_stored or (buffered and not is_sealed(key, buffered)):
             raise damage
         self._is_cold = True
         return self.known_damage.wait_for(damage)

@@ -549,13 +549,13 @@ def test_sender_of_a_snapshot_repairs_its_record_and_keeps_leading() -> None:
 
 @pytest.mark.slow
 def test_damage_in_memory_is_not_taken_for_a_repaired_record() -> None:
-    """Its pages are intact each time, so the replica restarts in the end."""
+    """No page can be repaired, so the replica restarts at once, and the leader serves the read."""
     nodes = filled()
     nodes.put(nodes[1], DAMAGED, b"new")
     nodes.tick(2)
     active = machine_of(nodes[2]).table.records.active
     active[DEFAULT_PREFIX + DAMAGED] = active[DEFAULT_PREFIX + DAMAGED].replace(b"new", b"now")
-    assert isinstance(read(nodes, nodes[2]), Unavailable)
+    assert b"new" == read(nodes, nodes[2])
     assert (b"new", [0, 1, 0]) == (read(nodes, nodes[2]), count(nodes, "state_lost"))
 
 
