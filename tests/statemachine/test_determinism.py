@@ -43,6 +43,8 @@ ADVISORY = {
     "key_queues.py": {"call of hash()"},
     "eviction_order.py": {"import of math.log2"},
     "nodes.py": {"import of msgspec.msgpack"},
+    # Only the node that proposes a load validates its records.
+    "validation.py": {"import of msgspec.msgpack", "import of msgspec.MsgspecError", "import of msgspec.Raw"},
     "packed_keys.py": {"import of ctypes"},
 }
 """Allowed because these uses decide no state: they detect damage, advise a leader, or save time and memory."""

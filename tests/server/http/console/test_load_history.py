@@ -48,7 +48,7 @@ class RecordingCluster:
         self.nodes.tick(WINDOW_SECONDS * NS_PER_SECOND // self.nodes.settings.raft.tick_ns)
         for number, (recorder, metrics) in self.running.items():
             requests = [Request(None, Get(b"k"), 0, 0)] * (load * WINDOW_SECONDS * 10 ** (number - 1))
-            OperationCounter(Mock(), metrics).submit(requests, Mock())
+            OperationCounter(Mock(**{"submit.return_value": None}), metrics).submit(requests, Mock())
             recorder.end_window()
         self.nodes.run()
 
