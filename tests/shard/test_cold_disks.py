@@ -74,8 +74,8 @@ def test_a_damaged_cold_page_is_found_and_repaired(tmp_path: Path) -> None:
                     os.pwrite(file.fileno(), b"!", offset)
             make_cold(cluster, node)
             assert value_of("02001") == read(cluster, node, "02001")
-        wait_until(lambda: len([each for each in node.events("replica_opened") if each["shard"] == 1]) > 1, "a rebuild")
-        wait_until(cluster.caught_up, "the repair")
+        wait_until(lambda: bool(node.events("record_repaired")), "the repair")
+        wait_until(cluster.caught_up, "the replicas to agree")
         assert node.running
 
 
