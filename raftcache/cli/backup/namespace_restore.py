@@ -82,6 +82,20 @@ class NamespaceRestorer:
 
     def plan(self, patterns: Sequence[str], into: str | None, *, check_space: bool) -> dict[str, Namespace]:
         """Returns the saved namespaces that `patterns` select, by the names that they will get, once the user agrees."""
+        planned = self._select(patterns, into)
+        with AdminClient(self._target) as admin:
+            cluster = check_may_load(admin, "a restore")
+            self._cluster, existing = cluster.cluster, _existing(admin)
+            if check_space:
+                require_room(
+                    admin, cluster, [self._destination(each, name, existing) for name, each in planned.items()]
+                )
+        self._report_plan(planned, patterns, existing)
+        self._confirm([existing[name] for name in planned if name in existing])
+        return planned
+
+    def _select(self, patterns: Sequence[str], into: str | None) -> dict[str, Namespace]:
+        """Returns the saved namespaces with keys that `patterns` match, by the names that they will get."""
         counts = self.manifest.key_counts()
         with_keys = [each for each in self.manifest.namespaces if counts is None or counts[each.name]]
         for pattern in patterns:
@@ -95,16 +109,15 @@ class NamespaceRestorer:
             check_name(into)
             if len(wanted) > 1:
                 raise CliError(f"--into takes one namespace, and {len(wanted)} are selected", code=ExitCode.USAGE)
-        planned = {into or each.name: each for each in wanted}
-        with AdminClient(self._target) as admin:
-            cluster = check_may_load(admin, "a restore")
-            self._cluster, existing = cluster.cluster, _existing(admin)
-            if check_space:
-                require_room(
-                    admin, cluster, [self._destination(each, name, existing) for name, each in planned.items()]
-                )
+        return {into or each.name: each for each in wanted}
+
+    def _report_plan(
+        self, planned: dict[str, Namespace], patterns: Sequence[str], existing: dict[str, admin_pb2.Namespace]
+    ) -> None:
+        """Tells the user what is skipped, how many keys are restored, and which saved settings are not."""
+        counts = self.manifest.key_counts()
         named = {name for name in (*existing, *(counts or ())) if any(fnmatchcase(name, each) for each in patterns)}
-        if skipped := sorted(named - {each.name for each in wanted}):
+        if skipped := sorted(named - {each.name for each in planned.values()}):
             note(f"skipping {', '.join(skipped)}: without saved keys, or left by a restore or a conversion")
         for name, saved in planned.items():
             if counts is not None:
@@ -114,8 +127,6 @@ class NamespaceRestorer:
                 fields = as_document(settings, kind=kind, eviction=saved.eviction.name.lower().replace("_", "-"))
                 described = ", ".join(f"{field} {value}" for field, value in fields.items() if value)
                 note(f"{name} keeps its present settings; the backup has {described}")
-        self._confirm([existing[name] for name in planned if name in existing])
-        return planned
 
     def _destination(self, saved: Namespace, name: str, existing: dict[str, admin_pb2.Namespace]) -> RestoreDestination:
         """Places a pinned namespace where its lost keys were, because only that shard can reuse their space."""
