@@ -282,14 +282,20 @@ def test_leader_repairs_an_expired_record_before_it_has_it_removed() -> None:
     assert ([1, 0, 0], [0, 0, 0]) == (count(nodes, "record_repaired"), count(nodes, "state_lost"))
 
 
-def test_damaged_version_that_only_the_checkpoint_has_is_replaced_by_a_new_checkpoint() -> None:
-    """No replica has that version any more, and none is needed."""
+def with_damaged_old_version() -> InProcessCluster:
+    """Returns a cluster that has overwritten `DAMAGED`. Only node 2 still stores the old version, which is damaged."""
     nodes = filled()
     nodes.put(nodes[1], DAMAGED, b"new")
     nodes.tick(2)
     checkpoint(nodes, nodes[1])
     checkpoint(nodes, nodes[3])
     damage_record(nodes[2], DAMAGED)
+    return nodes
+
+
+def test_damaged_version_that_only_the_checkpoint_has_is_replaced_by_a_new_checkpoint() -> None:
+    """No replica has that version any more, and none is needed."""
+    nodes = with_damaged_old_version()
     nodes[2].replica().state.request_verification()
     wait_for_repair(nodes)
     assert ([0, 0, 0], b"new") == (count(nodes, "state_lost"), read(nodes, nodes[2]))
@@ -298,12 +304,7 @@ def test_damaged_version_that_only_the_checkpoint_has_is_replaced_by_a_new_check
 @pytest.mark.slow
 def test_damaged_checkpoint_is_replaced_if_the_live_state_is_intact() -> None:
     """The live state has already stored a newer version, and no peer has the old one."""
-    nodes = filled()
-    nodes.put(nodes[1], DAMAGED, b"new")
-    nodes.tick(2)
-    checkpoint(nodes, nodes[1])
-    checkpoint(nodes, nodes[3])
-    damage_record(nodes[2], DAMAGED)
+    nodes = with_damaged_old_version()
     nodes[2].engine.flusher.flush(nodes[2].replica(), lambda: None)
     nodes.run()
     assert not is_checkpoint_intact(nodes[2])
