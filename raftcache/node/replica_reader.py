@@ -84,7 +84,7 @@ class ReplicaReader:
     """Reads the keys of one replica, and checks expiry against one time. The shard may apply entries between the reads.
 
     Each read raises `Unavailable` if `check_replica` does or the state is damaged. It may raise `NotCached`, unless
-    `wait_for_pages` is set. It waits in the same way for the repair of a record, and raises `Corruption` if that fails.
+    `wait_for_pages` is set. It waits in the same way for the repair of a record, and raises `KeyLost` if that fails.
     """
 
     def __init__(

@@ -284,7 +284,7 @@ class ExpiryMaintenance:
         return table.records.read_intact(lambda: self._scan(lo, hi, factor))
 
     def _scan(self, lo: bytes, hi: bytes, factor: int) -> tuple[list[tuple[bytes, bytes]], bytes | None]:
-        """Returns the result of `_read` for `[lo, hi)`, with up to `factor` times the records of a normal step."""
+        """Reads and verifies `factor` steps' worth of records in `[lo, hi)`. Returns them, and the key to continue at."""
         found: list[tuple[bytes, bytes]] = []
         size = 0
         for record_key, record in self._table.records.scan(lo, hi):

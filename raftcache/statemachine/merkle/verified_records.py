@@ -82,7 +82,7 @@ class VerifiedRecords:
         return record
 
     def _check_absent(self, key: bytes, *, probe: bool) -> None:
-        """Raises `Corruption` for damage at `key`, unless the keys of its leaf are complete without it."""
+        """Checks that `key`, which a lookup has not found, is really absent. Raises: `Corruption` if damage hides it."""
         leaf = self.tree.locate(key)
         try:
             keys = self._keys_of(leaf, probe=probe)

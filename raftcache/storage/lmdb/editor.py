@@ -125,7 +125,7 @@ class LmdbEditor:
         return data[at : at + 8]
 
     def _read_nodes(self, page: RecordPage) -> dict[bytes, _LeafItem]:
-        """Returns the nodes of a page in the order of their offsets, from its end on. Raises: `Corruption`."""
+        """Returns the nodes of a page by key, starting with the one nearest to the page's end. Raises: `Corruption`."""
         data, offsets, keys = self._reader.read_leaf(page.number, page.lo, page.hi)
         nodes: dict[bytes, _LeafItem] = {}
         for offset, key in sorted(zip(offsets, keys, strict=True), reverse=True):
