@@ -3,6 +3,7 @@
 Nothing here does I/O, reads a clock or draws random numbers, so every replica that applies the same log reaches the
 same state. A *record* is one stored key-value pair with a checksum. A log entry holds a batch of commands.
 
+- `recompute`: computes the records that log entries write on top of a damaged state, for a repair.
 - `machine`: `StateMachine`, which applies entries, serves reads and flushes its state. Start here.
 - `applier`: applies the commands of an entry in steps, each at most once.
 - `stepped_commit`: applies a large Redis commit atomically, in many steps.

@@ -224,6 +224,10 @@ EVENTS: Mapping[str, tuple[EventLevel, str]] = {
         EventLevel.INFO,
         "Damaged records were repaired in place, with `fetched_bytes` of intact copies.",
     ),
+    "records_recomputed": (
+        EventLevel.INFO,
+        "A damaged replica has computed records from its log for another one. `reason` is set if that has failed.",
+    ),
     "record_lost": (
         EventLevel.ERROR,
         "No reachable replica has an intact copy of a damaged record. Requests for it fail; other keys are served.",

@@ -7,6 +7,7 @@
   also copies the log of a replica without a state to one that can lead.
 - `consistency_check`: compares the state hashes of a shard's replicas, and rebuilds a replica that differs.
 - `record_repair`: fetches single damaged records from other replicas.
+- `record_recomputation`: computes a record from the log, if no replica has stored an intact copy of it.
 - `state_repair`: verifies the state of a running replica, and repairs it from the best copy that the node has.
 - `slot_diff`: finds out in which slots replicas differ, for diagnosis.
 

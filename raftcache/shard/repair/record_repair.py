@@ -10,6 +10,7 @@ A repair may find no copy. What happens then depends on why:
     only the live state is damaged          the replica returns to its checkpoint, and replays the log
     the record is already overwritten here  the memtable is flushed
     a peer's checkpoint has a later version the replica needs a snapshot
+    only this replica has stored it         a peer computes it from its log (`record_recomputation.py`)
     no reachable replica has it intact      the replica serves all other keys, and keeps asking
 
 In the last case requests for the record fail, and the leader neither accepts writes to it nor proposes its removal. If
@@ -32,6 +33,7 @@ from raftcache.raft.configuration import members_of
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
+from raftcache.shard.repair.record_recomputation import RecordRecomputations
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.rpc.endpoint import OnResponse
 from raftcache.shard.rpc.messages import FETCH_RECORDS, FetchedRecords, FetchRecordsRequest
@@ -77,7 +79,8 @@ class _RepairAttempt:
     has_written: bool = False
     is_superseded: bool = False
     """Whether a peer's checkpoint is at least as recent as this replica, and has replaced a missing record."""
-    has_silent_peer: bool = False
+    is_undecided: bool = False
+    """Whether a peer may still have a copy, because it did not respond or is behind."""
 
 
 @dataclass(slots=True)
@@ -102,6 +105,7 @@ class RecordRepair:
         self._registry = registry
         self._lifecycle = lifecycle
         self._checkpointer = checkpointer
+        self._recomputations = RecordRecomputations(env, registry)
         self._running: set[ReplicaId] = set()
         self._backoffs: dict[tuple[ReplicaId, bytes], _Backoff] = {}
         self._false_alarms: dict[ReplicaId, tuple[bytes, int]] = {}
@@ -110,6 +114,7 @@ class RecordRepair:
         self._is_closed = False
 
     def tick(self) -> None:
+        self._recomputations.tick()
         replicas = self._registry.replicas
         for replica in [each for each in replicas.values() if each.state.known_damage.records]:
             self._begin_next(replica)
@@ -253,8 +258,7 @@ class RecordRepair:
         without one from `nodes`.
         """
         replica = attempt.replica
-        index = replica.state.checkpoint_index if replica.machine is None else replica.machine.applied_index
-        request = FetchRecordsRequest(replica.shard, index, missing)
+        request = FetchRecordsRequest(replica.shard, _state_index(replica), replica.state.checkpoint_index, missing)
         while nodes:
             deadline_ns = self._env.clock.monotonic_ns() + LARGE_TIMEOUT_NS if missing.has_large_record else None
             response = yield partial(self._env.rpc.call, nodes[0], FETCH_RECORDS, request, deadline_ns=deadline_ns)
@@ -264,8 +268,9 @@ class RecordRepair:
                     attempt.copies |= proven
                     return True
                 attempt.is_superseded |= response.is_superseded and nodes[0] != self._registry.node
+                attempt.is_undecided |= response.is_behind
             else:
-                attempt.has_silent_peer = True
+                attempt.is_undecided = True
             del nodes[0]
         return False
 
@@ -292,7 +297,7 @@ class RecordRepair:
         waiting_index = machine.applied_index if machine is not None and machine.waits_for_pages else None
         blocks_log = is_lost and waiting_index is not None and waiting_index == backoff.waiting_index
         backoff.waiting_index = waiting_index
-        found.is_lost_everywhere = is_lost and not attempt.has_silent_peer
+        found.is_lost_everywhere = is_lost and not attempt.is_undecided
         if machine is not None and plan.has_unreadable_page:
             self._lifecycle.rebuild(replica, reason)  # The storage engine must not meet that page.
         elif machine is not None and machine.table.records.is_buffered(attempt.key):
@@ -305,7 +310,7 @@ class RecordRepair:
         elif blocks_log:
             # A state that waits in the middle of an entry would hold up the checkpoints of the node's other replicas.
             found.has_stopped_replica = True
-            self._lifecycle.restart(replica, f"{reason}; it waits for a replica that does not respond")
+            self._lifecycle.restart(replica, f"{reason}; it waits for a copy from another replica")
         elif not plan.has_unreadable_page:
             found.leaf_end = plan.missing.hi
             if is_lost and not found.lost_message:
@@ -336,9 +341,29 @@ class RecordRepair:
                 self._on_no_copy(
                     replica, machine, missing, is_ahead=not is_recent and machine.applied_index >= request.index
                 )
-            respond(FetchedRecords(copies, is_superseded=is_recent and has_replaced))
+            response = FetchedRecords(copies, is_superseded=is_recent and has_replaced)
+            if not copies and self._registry.is_running(replica):
+                self._add_recomputed(replica, request, response)
+            respond(response)
 
         replica.state.find_copies(missing, recent, on_found)
+
+    def _add_recomputed(self, replica: Replica, request: FetchRecordsRequest, response: FetchedRecords) -> None:
+        """Completes the response of a replica that has not reached the requested checkpoint. If damage keeps it from
+        getting there, it offers the records that its log would write.
+        """
+        missing = request.missing
+        if _state_index(replica) >= request.checkpoint_index:
+            return
+        is_damaged = replica.has_lost_state or bool(replica.state.known_damage.records)
+        recomputation = self._recomputations.request(replica, request.checkpoint_index) if is_damaged else None
+        if recomputation is None:
+            response.is_behind = not replica.has_lost_state
+            return
+        response.is_behind = not recomputation.is_finished
+        if recomputation.records is not None:
+            written = recomputation.records.buffered(missing.lo, missing.hi, BUFFERED_KEYS_MAX)
+            response.copies = {key: record for key, record in written if missing.accepts(key, record)}
 
     def _on_no_copy(self, replica: Replica, machine: StateMachine, missing: MissingRecords, *, is_ahead: bool) -> None:
         """Finds out why this replica cannot help. With `is_ahead`, only its live state has reached the peer's index."""
@@ -352,6 +377,11 @@ class RecordRepair:
                 self._checkpointer.request(replica, anew=True)  # That will show the peer whether a snapshot can help.
         except Exception as error:  # noqa: BLE001 - the supervisor of replicas
             self._lifecycle.on_error(replica, error)
+
+
+def _state_index(replica: Replica) -> Index:
+    """Returns the last log entry that the replica's live state includes, or its checkpoint if that is closed."""
+    return replica.state.checkpoint_index if replica.machine is None else replica.machine.applied_index
 
 
 def _may_have_replaced(machine: StateMachine, missing: MissingRecords) -> bool:

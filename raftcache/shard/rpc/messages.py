@@ -512,10 +512,12 @@ RECEIVED_BYTES: Final = Rpc(40, tuple[ReplicaId, Checkpoint], int, timeout_ms=20
 
 
 class FetchRecordsRequest(Struct):
-    """A request for intact copies of records that a replica has lost. Its state includes the log up to `index`."""
+    """A request for intact copies of records that a replica has lost."""
 
     shard: ShardId
     index: Index
+    """The last log entry that the replica's state includes."""
+    checkpoint_index: Index
     missing: MissingRecords
 
 
@@ -527,6 +529,8 @@ class FetchedRecords(Struct):
     """Whether the replica has no copies, and its checkpoint shows that one of the records has been overwritten or
     deleted. Only a checkpoint at or after the requested index counts.
     """
+    is_behind: bool = False
+    """Whether the replica is still on its way to the requested checkpoint, so that it may have the records later."""
 
 
 FETCH_RECORDS: Final = Rpc(41, FetchRecordsRequest, FetchedRecords, timeout_ms=1500)

@@ -3,9 +3,13 @@
 from collections.abc import Callable
 from contextlib import closing, suppress
 from functools import partial
+from typing import Final
 
-from raftcache.errors import Corruption, RaftCacheError, RecordDamaged, Unavailable
+from raftcache.errors import Corruption, RaftCacheError, RecordDamaged, StorageFull, Unavailable
+from raftcache.raft.messages import LogEntry
+from raftcache.statemachine.indexes.memtable import Memtable
 from raftcache.statemachine.merkle.tree import LeafRange
+from raftcache.statemachine.recompute import recompute
 from raftcache.storage.fs.background import BackgroundTask
 from raftcache.storage.state.commit_stream import CommitStream
 from raftcache.storage.state.engine import RetainedCommit, StateEngine, StateVerifier
@@ -21,12 +25,17 @@ from raftcache.storage.state.record_repair import (
 from raftcache.storage.state.snapshot_file import storage_error
 from raftcache.storage.state.tasks import StateTasks
 
+MEMORY_CHECK_BYTES: Final = 16 << 20
+"""A recomputation checks that the node has spare memory each time it has grown by this much."""
+
 OnPlan = Callable[[RepairPlan | RaftCacheError], None]
 """Receives a plan whose writes are durable. `Corruption` means that the commit cannot be repaired in place. After a
 `SyncFailed` the process must exit, and any other error says nothing about the commit.
 """
 OnCopies = Callable[[tuple[Copies, bool] | RaftCacheError], None]
 """Receives the records that were found, and whether the checkpoint has replaced any of the missing ones."""
+OnRecomputed = Callable[[Memtable | RaftCacheError], None]
+"""Receives the result of `recompute`. After `Unavailable`, another attempt may succeed."""
 
 
 class CommitRepairs:
@@ -122,3 +131,27 @@ class CommitRepairs:
             return copies, False
 
         self._tasks.run("lookup of records", find, on_done)
+
+    def recompute(
+        self, path: str, root: bytes, entries: list[LogEntry], has_memory: Callable[[], bool], on_done: OnRecomputed
+    ) -> None:
+        """Computes what `entries` write on top of the commit `root`, in the background. It does not retain that either."""
+
+        def work(task: BackgroundTask) -> Memtable:
+            checked_bytes = 0
+
+            def on_step(memtable_bytes: int) -> None:
+                nonlocal checked_bytes
+                task.check()
+                if memtable_bytes >= checked_bytes + MEMORY_CHECK_BYTES:
+                    checked_bytes = memtable_bytes
+                    if not has_memory():
+                        raise StorageFull("the node has too little memory to recompute records")
+
+            with closing(self._verifier.open_editor(path, root)) as commit:
+                try:
+                    return recompute(commit.records, entries, on_step)
+                except (AssertionError, LookupError, ValueError) as error:
+                    raise Corruption(f"an entry cannot be applied to the damaged records: {error!r}") from error
+
+        self._tasks.run("recomputation of records", work, on_done)

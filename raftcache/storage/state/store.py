@@ -41,7 +41,7 @@ from msgspec import structs
 
 from raftcache.errors import Corruption, RaftCacheError, RecordDamaged
 from raftcache.ids import Index
-from raftcache.raft.messages import SnapshotMeta
+from raftcache.raft.messages import LogEntry, SnapshotMeta
 from raftcache.statemachine.merkle.known_damage import KnownDamage
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.tables.state_indexes import StateIndexes
@@ -51,7 +51,7 @@ from raftcache.storage.fs.background import (
     Post,
 )
 from raftcache.storage.fs.disk import Disk, make_directory, parent_of, remove_tree
-from raftcache.storage.state.commit_repair import CommitRepairs, OnCopies, OnPlan
+from raftcache.storage.state.commit_repair import CommitRepairs, OnCopies, OnPlan, OnRecomputed
 from raftcache.storage.state.commit_stream import SnapshotReader
 from raftcache.storage.state.engine import RetainedCommit, StateEngine, StateLost, StateVerifier
 from raftcache.storage.state.file_check import FileCheck
@@ -753,6 +753,11 @@ class StateStore:
             on_done((copies, False))
         else:
             self.repairs.find_copies(self.data_path, self._manifest.checkpoint.root, missing, copies, on_done)
+
+    def begin_recomputation(self, entries: list[LogEntry], on_done: OnRecomputed) -> None:
+        """Computes what the `entries` after the checkpoint write, in the background. The checkpoint may be damaged."""
+        root = self._require_manifest().checkpoint.root
+        self.repairs.recompute(self.data_path, root, entries, self._config.has_spare_memory, on_done)
 
     # --- Snapshots ------------------------------------------------------------------------------------------------
 

@@ -10,6 +10,7 @@
 - `split_model`: a model of the split protocol, which uses no nodes.
 - `watch_cluster`: such a cluster for the tests of watches.
 - `watch_stream`: the client end of a `Watch` stream to one of its nodes.
+- `record_damage`: such a cluster with checkpointed keys, for the tests of record repair.
 - `replica_state`: reads a replica's state, and takes its checkpoints.
 - `metadata`: builds cluster metadata and the status of a cluster without any nodes.
 - `metadata_cluster`: runs the real balancer, jobs and patches on the cluster metadata alone.

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from raftcache.errors import Corruption, KeyLost, RaftCacheError, Unavailable
-from raftcache.feature_level import BASE, NEWEST
+from raftcache.feature_level import BASE
 from raftcache.ids import Index
 from raftcache.shard.repair.record_repair import LOST_TICKS, RETRY_TICKS
 from raftcache.shard.rpc.messages import (
@@ -21,68 +21,28 @@ from raftcache.shard.rpc.messages import (
 from raftcache.statemachine.merkle import known_damage
 from raftcache.statemachine.merkle.node import entry_of
 from raftcache.statemachine.model.layout import DEFAULT_PREFIX, is_sealed, seal
-from raftcache.statemachine.operations import GetResult, Put, WriteResult
-from raftcache.statemachine.verification import require_intact
+from raftcache.statemachine.operations import Put, WriteResult
 from raftcache.storage.backup.stream import END, blocks_of
 from raftcache.storage.state.engine import RecordPage
-from raftcache.storage.state.manifest import read_manifest
 from raftcache.storage.state.record_repair import MissingRecords
-from tests.framework.fakes.state import PagedDatabase, PagedEditor, PagedEngine, read_commit
-from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, PendingRequest, administer
+from tests.framework.fakes.state import PagedEditor, PagedEngine
+from tests.framework.nodes.cluster import SHARD, InProcessCluster, administer
+from tests.framework.nodes.record_damage import (
+    DAMAGED,
+    KEYS,
+    count,
+    filled,
+    is_checkpoint_intact,
+    outcome,
+    read,
+    value_of,
+    wait_for_repair,
+)
 from tests.framework.nodes.replica_state import checkpoint, damage_record, machine_of
-
-KEYS = [b"key %03d" % number for number in range(0, 400, 2)]
-DAMAGED = KEYS[50]
 
 
 class PowerCut(BaseException):
     """Ends a node in the middle of a disk operation."""
-
-
-def value_of(key: bytes) -> bytes:
-    return b"the value of " + key
-
-
-def filled(count: int = 3, feature_level: int = NEWEST, **settings: int) -> InProcessCluster:
-    """Returns a cluster that node 1 leads, in which every replica has all `KEYS` in its checkpoint."""
-    nodes = InProcessCluster(count, init=False, **settings)
-    nodes.init(1, feature_level=feature_level)
-    nodes.make_leader(nodes[1])
-    for key in KEYS:
-        nodes.put(nodes[1], key, value_of(key), run=False)
-    nodes.tick(3)
-    for node in nodes:
-        checkpoint(nodes, node)
-    return nodes
-
-
-def outcome(nodes: InProcessCluster, asked: PendingRequest) -> object:
-    nodes.until(lambda: bool(asked.replies), "the reply")
-    result = asked.result
-    return result.entry and result.entry.value if isinstance(result, GetResult) else result
-
-
-def read(nodes: InProcessCluster, node: InProcessNode, key: bytes = DAMAGED) -> object:
-    return outcome(nodes, nodes.get(node, key))
-
-
-def is_checkpoint_intact(node: InProcessNode) -> bool:
-    """Returns whether a power cut would leave the node an intact checkpoint."""
-    disk, directory = node.disk.survivor(), node.replica().state.directory
-    manifest = read_manifest(disk, directory)[0]
-    with suppress(Corruption):
-        require_intact(read_commit(disk, manifest.data_path(directory), manifest.checkpoint.root, PagedDatabase)[1])
-        return True
-    return False
-
-
-def wait_for_repair(nodes: InProcessCluster) -> None:
-    nodes.until(lambda: nodes.caught_up() and all(map(is_checkpoint_intact, nodes)), "the repair")
-    nodes.until(lambda: not any(node.replica().state.known_damage.records for node in nodes), "the findings to go")
-
-
-def count(nodes: InProcessCluster, event: str) -> list[int]:
-    return [len(node.observer.of(event)) for node in nodes]
 
 
 def hold_fetches(nodes: InProcessCluster) -> Callable[[], None]:
@@ -319,11 +279,12 @@ def test_peer_that_is_behind_does_not_call_a_record_overwritten(lag: int, is_sup
     nodes, key = filled(), DEFAULT_PREFIX + DAMAGED
     other_version = seal(key, machine_of(nodes[3]).table.records.get(key)[:-9] + b"!")
     missing = MissingRecords(key, key + b"\0", [entry_of(key, other_version)], key)
-    request = FetchRecordsRequest(SHARD, Index(nodes[3].replica().state.checkpoint_index + lag), missing)
+    index = Index(nodes[3].replica().state.checkpoint_index + lag)
+    request = FetchRecordsRequest(SHARD, index, index, missing)
     responses: list[object] = []
     nodes[2].server.env.rpc.call(nodes[3].node, FETCH_RECORDS, request, responses.append)
     nodes.run()
-    assert [FetchedRecords({}, is_superseded=is_superseded)] == responses
+    assert [FetchedRecords({}, is_superseded, is_behind=not is_superseded)] == responses
 
 
 @pytest.mark.slow

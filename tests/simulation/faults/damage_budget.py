@@ -7,8 +7,7 @@ plan's budget allows it.
                   No state is damaged, because a compacted entry has no other copy on its node
     "beyond"      any damage, on any nodes
 
-A plan without any of these may still flip bits in the records of all nodes, if each record has an intact copy in the
-checkpoint of another node.
+A plan without any of these may still flip bits in the records of all nodes, but in no key on more than one node.
 
 Within the first two, a node keeps one current copy of its hard state. Then nothing may be lost, and everything must
 heal without an operator. Beyond them, shards may stop and nodes may refuse to start, but no reply may be wrong.
@@ -23,7 +22,6 @@ Rule of this file: it judges by the bytes before and after, never by what the pr
 
 from __future__ import annotations
 
-from contextlib import suppress
 from dataclasses import dataclass
 from random import Random
 from typing import TYPE_CHECKING
@@ -34,7 +32,7 @@ from raftcache.shard.replica.replica import Replica
 from raftcache.statemachine.idempotency.records import segment_hash
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.layout import KEYS_END, TABLE_DATA, TABLE_IDEMPOTENCY, TABLE_TREE, hash_of, is_sealed
-from raftcache.storage.state.manifest import GENERATION_PREFIX, MANIFEST_FILE, read_manifest
+from raftcache.storage.state.manifest import GENERATION_PREFIX, MANIFEST_FILE
 from raftcache.storage.wal.format import (
     BATCH_MAGIC_BYTES,
     EntriesRecord,
@@ -47,7 +45,6 @@ from raftcache.storage.wal.format import (
 from raftcache.storage.wal.hard_state import _load, hard_state_paths
 from raftcache.storage.wal.segment import segment_numbers, segment_path
 from tests.framework.fakes.disk import SECTOR_BYTES, SimulatedDisk
-from tests.framework.fakes.state import PagedDatabase, read_commit
 from tests.simulation.checkers.durability import LOG, entry_survives
 from tests.simulation.faults.damage import DAMAGE, DamageSite, Files
 
@@ -130,8 +127,7 @@ class DamageBudget:
         if self._name or self._world.plan.flips_node:
             keys = [key for key in stored if key.startswith((TABLE_DATA, TABLE_TREE))]
         else:
-            copies = self._records_elsewhere(node, replica.shard)
-            keys = [key for key, record in stored.items() if (key, record) in copies and key not in self._flipped_keys]
+            keys = [key for key in stored if key.startswith(TABLE_DATA) and key not in self._flipped_keys]
         if not keys or not node.disk.exists(path):
             return
         key = draw.choice(keys)
@@ -143,20 +139,6 @@ class DamageBudget:
             self._flipped.add(replica.machine)
             self._flipped_keys.add(key)
             self._do(node, DamageSite(node.disk, path, path, draw).patched([(path, *write)]), [])
-
-    def _records_elsewhere(self, node: SimulatedNode, shard: ShardId) -> set[tuple[bytes, bytes]]:
-        """Returns the keys and records of the shard that the checkpoints of the other nodes have."""
-        found: set[tuple[bytes, bytes]] = set()
-        for other in self._world.nodes.values():
-            for replica in _running(other) if other is not node else ():
-                disk, directory = other.disk.copy(), replica.state.directory
-                if replica.shard == shard and (manifest := read_manifest(disk, directory)[0]) is not None:
-                    with suppress(Corruption):
-                        commit = read_commit(
-                            disk, manifest.data_path(directory), manifest.checkpoint.root, PagedDatabase
-                        )
-                        found.update(commit[1].scan(TABLE_DATA, KEYS_END))
-        return found
 
     @property
     def has_lost_writes(self) -> bool:

@@ -1,0 +1,104 @@
+"""Recomputes a record for another replica, if that one has the only stored copy of its version and has lost it.
+
+Suppose that all replicas are damaged, each in a different key that clients keep overwriting. The two with the older
+checkpoints need versions that nobody has any more, and wait for a snapshot. The third needs a version that the others
+never reached, so it could never send one. One of the two therefore applies its log to a temporary view of its damaged
+checkpoint (`statemachine/recompute.py`), up to the third one's checkpoint, and offers the resulting records.
+
+This is a last resort. It costs as much as the replay after a crash, and holds all that the entries write in memory.
+So a node runs one recomputation at a time, in a thread, and keeps its result only while it is being asked for.
+"""
+
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final
+
+from raftcache.errors import Corruption, RaftCacheError, Unavailable
+from raftcache.ids import Index, ReplicaId
+from raftcache.raft.messages import LogEntry
+from raftcache.shard.env import Env
+from raftcache.shard.raft_groups.registry import ReplicaRegistry
+from raftcache.shard.replica.replica import Replica
+from raftcache.statemachine.indexes.memtable import Memtable
+
+LOG_BYTES_MAX: Final = 256 << 20
+"""The longest log that is applied, which is four times the default distance between two checkpoints."""
+READ_BYTES: Final = 1 << 20
+"""How much of the log is read in one iteration of the event loop."""
+KEEP_TICKS: Final = 100
+"""A result is dropped when nobody has asked for it for this long (10 s)."""
+
+
+@dataclass(slots=True)
+class Recomputation:
+    """The attempt to compute what one replica's log has written between its checkpoint and a later index."""
+
+    asked_tick: int
+    is_finished: bool = False
+    records: Memtable | None = None
+    """The result, or None if the attempt is unfinished or has failed."""
+    entries: list[LogEntry] = field(default_factory=list)
+
+
+class RecordRecomputations:
+    """The recomputations of this node's replicas."""
+
+    def __init__(self, env: Env, registry: ReplicaRegistry) -> None:
+        self._env = env
+        self._registry = registry
+        self._by_target: dict[tuple[ReplicaId, Index], Recomputation] = {}
+
+    def tick(self) -> None:
+        for target, each in list(self._by_target.items()):
+            if each.is_finished and each.asked_tick + KEEP_TICKS < self._env.timers.now:
+                del self._by_target[target]
+
+    def request(self, replica: Replica, index: Index) -> Recomputation | None:
+        """Returns the recomputation of the replica's state at `index`, and starts it unless another one is running.
+        The caller asks again until it `is_finished`.
+
+        Returns None if the replica lacks the checkpoint or the log for that.
+        """
+        target, now = (replica.replica_id, index), self._env.timers.now
+        if (recomputation := self._by_target.get(target)) is not None:
+            recomputation.asked_tick = now
+            return recomputation
+        if not _has_entries(replica, index):
+            return None
+        recomputation = Recomputation(now)
+        if all(each.is_finished for each in self._by_target.values()):
+            self._by_target[target] = recomputation
+            self._read_entries(replica, replica.state.checkpoint_index, index)
+        return recomputation
+
+    def _read_entries(self, replica: Replica, checkpoint_index: Index, index: Index) -> None:
+        """Reads the next part of the log, and starts the computation after the last."""
+        entries, finish = self._by_target[replica.replica_id, index].entries, partial(self._finish, replica, index)
+        is_unchanged = self._registry.is_running(replica) and replica.state.checkpoint_index == checkpoint_index
+        if not (is_unchanged and _has_entries(replica, index)):
+            finish(Unavailable("the replica has changed"))
+            return
+        try:
+            entries += replica.log.entries(Index(checkpoint_index + len(entries) + 1), Index(index + 1), READ_BYTES)
+        except Corruption as damage:
+            finish(damage)
+            return
+        if entries[-1].index < index:
+            self._env.scheduler.call_soon(partial(self._read_entries, replica, checkpoint_index, index))
+        else:
+            replica.state.begin_recomputation(entries, finish)
+
+    def _finish(self, replica: Replica, index: Index, outcome: Memtable | RaftCacheError) -> None:
+        if isinstance(outcome, Unavailable):
+            del self._by_target[replica.replica_id, index]  # It was interrupted, so the next request starts it again.
+            return
+        records, reason = (None, outcome.message) if isinstance(outcome, RaftCacheError) else (outcome, "")
+        self._by_target[replica.replica_id, index] = Recomputation(self._env.timers.now, True, records)
+        self._env.observer.event("records_recomputed", shard=replica.shard, index=index, reason=reason)
+
+
+def _has_entries(replica: Replica, index: Index) -> bool:
+    """Returns whether the replica has a checkpoint before `index`, and a short enough log from there up to `index`."""
+    log, start = replica.log, replica.state.checkpoint_index
+    has_log = max(1, log.start_index) <= start < index <= log.last_index()
+    return has_log and log.bytes_between(start, index) <= LOG_BYTES_MAX
