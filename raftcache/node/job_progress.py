@@ -1,11 +1,12 @@
-"""Tells operators how far the running jobs and snapshots have got, and how long they will take.
+"""Tells operators how far the running jobs, snapshots and restores have got, and how long they will take.
 
 A job counts whole parts, such as replicas or nodes, and the move of one large replica would stay at "0 of 1" for an hour.
 So a part that is being copied counts with the share of its snapshot that has arrived. The time left comes from the pace
 at which parts have been finished, or from the rate of the snapshots if that is unknown or only they remain. It assumes
 that all parts are equally large.
 
-Each node observes the jobs in its own copy of the cluster metadata, so progress costs no writes to the catalog.
+Each node observes the jobs in its own copy of the cluster metadata, so progress costs no writes to the catalog. The
+restore of a namespace is no job. Its command reports to one node, which keeps the figures in memory.
 """
 
 import math
@@ -30,6 +31,8 @@ from raftcache.telemetry.time_left import WorkHistory
 LATE_FACTOR: Final = 3
 LATE_NS: Final = 10 * NS_PER_SECOND
 """A job's pace is unknown once it has not advanced for `LATE_FACTOR` times its usual interval, plus this time."""
+SILENT_RESTORE_NS: Final = 60 * NS_PER_SECOND
+"""The restore of a namespace counts as interrupted once its command's next report is this late."""
 SECONDS_LEFT_MAX: Final = 30 * 86_400
 """Work that would take longer than this has practically stopped, and gets no estimate."""
 
@@ -47,6 +50,14 @@ class SnapshotProgress(Struct):
     @property
     def share_left(self) -> float:
         return 1 - self.received_bytes / max(1, self.total_bytes)
+
+
+class RestoreProgress(Struct):
+    """How much of its records a restore or a conversion has sent to the temporary `namespace`."""
+
+    namespace: str
+    percent: int
+    seconds_left: int | None
 
 
 SNAPSHOT_PROGRESS: Final = Rpc(181, None, list[SnapshotProgress], timeout_ms=500)
@@ -72,9 +83,12 @@ class ProgressTracker:
         """The last snapshot of each replica that is receiving one, or that a job is still adding."""
         self._jobs: dict[int, WorkHistory] = {}
         """The remaining parts of each running job, with a sample for each change."""
+        self._restores: dict[str, WorkHistory] = {}
+        """The remaining percentage of each namespace whose restore reports to this node."""
 
     def sample(self) -> None:
         self._sample_snapshots()
+        self._restores = {name: each for name, each in self._restores.items() if self._is_restoring(name, each)}
         before, self._jobs = self._jobs, {}
         for job in filter(_is_measurable, self._registry.metadata.open_jobs()):
             history = self._jobs[job.id] = before.get(job.id) or self._begin_history(job)
@@ -120,6 +134,23 @@ class ProgressTracker:
                 )
         return found
 
+    def record_restore(self, namespace: str, percent: int) -> None:
+        history = self._restores.setdefault(namespace, WorkHistory())
+        history.add(self._clock.monotonic_ns(), PERCENT - percent)
+
+    def restores(self) -> list[RestoreProgress]:
+        """Returns the progress of the namespace restores and conversions that report to this node."""
+        return [
+            RestoreProgress(name, PERCENT - history.latest[1], _credible(self._seconds_at_pace(history)))
+            for name, history in self._restores.items()
+            if history.latest is not None and self._is_restoring(name, history)
+        ]
+
+    def _is_restoring(self, namespace: str, history: WorkHistory) -> bool:
+        if history.latest is None or namespace not in self._registry.metadata.namespaces.by_name:
+            return False
+        return self._clock.monotonic_ns() - history.latest[0] < LATE_FACTOR * history.interval_ns + SILENT_RESTORE_NS
+
     def of_jobs(self, jobs: Iterable[Job], snapshots: Iterable[SnapshotProgress]) -> dict[int, JobProgress]:
         """Returns the progress of each of `jobs` by its id. `snapshots` are those that the cluster's nodes report."""
         # A shard's part of a job is finished when its slowest copy is.
@@ -141,18 +172,17 @@ class ProgressTracker:
         if moving and waiting:
             parts_per_second = sum(share / seconds for share, seconds in moving)
             by_copies = max(by_copies or 0, math.ceil(parts_left / parts_per_second))
-        by_pace = self._seconds_at_pace(job) if waiting else None
+        by_pace = self._seconds_at_pace(self._jobs.get(job.id)) if waiting else None
         return JobProgress(percent, _credible(max(by_pace or 0, by_copies or 0)))
 
-    def _seconds_at_pace(self, job: Job) -> int | None:
-        """Returns the time that the job's remaining parts take at the pace of the last ones, or None if that is unknown."""
-        history = self._jobs.get(job.id)
+    def _seconds_at_pace(self, history: WorkHistory | None) -> int | None:
+        """Returns the time that the remaining parts take at the pace of the last ones, or None if that is unknown."""
         if history is None or history.latest is None or (seconds := history.seconds_left(*history.latest)) is None:
             return None
         passed_ns = self._clock.monotonic_ns() - history.latest[0]
         if passed_ns > LATE_FACTOR * history.interval_ns + LATE_NS:
             return None
-        # Count down until the job's next advance is due, but no further.
+        # Count down until the next advance is due, but no further.
         return seconds - min(passed_ns, history.interval_ns) // NS_PER_SECOND
 
 

@@ -9,7 +9,7 @@ from raftcache.clock import NS_PER_MS
 from raftcache.feature_level import NEWEST
 from raftcache.ids import Index, NodeId, ReplicaId, ShardId, Term
 from raftcache.node.engine import Engine
-from raftcache.node.job_progress import SnapshotProgress
+from raftcache.node.job_progress import RestoreProgress, SnapshotProgress
 from raftcache.node.restarts import AnnouncedShutdown
 from raftcache.raft.progress import FollowerHealth
 from raftcache.raft.ready import RaftRole
@@ -168,6 +168,7 @@ class NodeStatus(Struct, kw_only=True):
     shutdowns: dict[NodeId, AnnouncedShutdown] = {}
     """The shutdowns that members have announced to this node, including its own."""
     snapshots: list[SnapshotProgress] = []
+    restores: list[RestoreProgress] = []
 
 
 NODE_STATUS: Final = Rpc(4, None, NodeStatus, timeout_ms=1500)
@@ -242,6 +243,7 @@ def node_status(
         starting=engine.restarts.is_starting,
         shutdowns=engine.restarts.shutdowns(),
         snapshots=engine.progress.snapshots(),
+        restores=engine.progress.restores(),
     )
 
 

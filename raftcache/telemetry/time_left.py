@@ -25,8 +25,8 @@ class WorkHistory:
 
     @property
     def interval_ns(self) -> int:
-        """The mean time between two samples. There must be at least two."""
-        return (self._samples[-1][0] - self._samples[0][0]) // (len(self._samples) - 1)
+        """The mean time between two samples, or 0 if there is only one."""
+        return (self._samples[-1][0] - self._samples[0][0]) // max(1, len(self._samples) - 1)
 
     def add(self, now_ns: int, remaining: int) -> None:
         if self._samples and remaining > self._samples[-1][1]:

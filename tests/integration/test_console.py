@@ -20,7 +20,7 @@ import redis
 import raftcache
 from raftcache.node.admin.findings import Finding
 from raftcache.node.admin.model import ClusterInfo, NodeInfo, ReplicaInfo, ShardInfo
-from raftcache.node.job_progress import SnapshotProgress
+from raftcache.node.job_progress import RestoreProgress, SnapshotProgress
 from raftcache.server.http.console.cluster import cluster_document
 from raftcache.v1 import kv_pb2
 from tests.framework.processes.browser import Browser, chromium
@@ -156,7 +156,8 @@ def test_the_console_follows_a_cluster_from_health_to_its_end(browser: Browser, 
         first.kill()
         browser.wait_for("#errors", "does not respond")
         browser.wait_for("#summary.stale", "Quorum lost")
-    documents.append(cluster_document(ClusterInfo(1, 1, snapshots=[SnapshotProgress(1, 1, 0, 1, None)])))
+    busy = ClusterInfo(1, 1, snapshots=[SnapshotProgress(1, 1, 0, 1, None)], restores=[RestoreProgress("a", 0, None)])
+    documents.append(cluster_document(busy))
     documented = re.findall(
         r"\w+", " ".join(re.findall(r"\*\*(.+?)\*\*", (TOP / "docs/operating/console.md").read_text()))
     )
@@ -209,6 +210,7 @@ def test_jobs_and_snapshots_show_the_time_left(browser: Browser, tmp_path: Path,
     """The page shows an upgrade in which the returning node receives a snapshot."""
     info = ClusterInfo(1, 1, maintenance=True, snapshots=[SnapshotProgress(1, 2, 3 << 29, 4 << 30, 200)])
     info.nodes = [NodeInfo(at, f"n{at}", "", "", "", True, maintenance="starting" * (at == 2)) for at in (1, 2, 3)]
+    info.restores = [RestoreProgress("db0.restoring-1a2b3c4d", 40, 90)]
     info.findings = [Finding("replica_behind", "replica 5 of shard 1 on node n2 waits for a snapshot", planned=True)]
     job = {"id": 4, "what": "upgrade to 0.6.0", "state": "running", "by": "operator", "submitted_ms": 1}
     job |= {"done": 1, "total": 3, "percent": 33, "seconds_left": 540, "note": "the cluster: n2 is catching up"}
@@ -217,6 +219,7 @@ def test_jobs_and_snapshots_show_the_time_left(browser: Browser, tmp_path: Path,
         browser.open(url, width=width, scheme=scheme)
         browser.wait_for("#running", "upgrade to 0.6.033% · about 9 min left")
         browser.wait_for("#snapshots", "Snapshot of shard 1 for n2 1.5 GiB of 4 GiB37% · about 3 min left")
+        browser.wait_for("#restores", "Copying keys into db0.restoring-1a2b3c4d40% · about")
         assert ([], True) == (browser.errors(), browser.run(FITS))
         browser.photograph(f"progress-{scheme}")
 

@@ -6,7 +6,7 @@ from raftcache.clock import NS_PER_SECOND
 from raftcache.gateway.grpc.admin.cluster import cluster_message
 from raftcache.ids import NodeId
 from raftcache.node.engine import HOUSEKEEPING_TICKS
-from raftcache.node.job_progress import JobProgress
+from raftcache.node.job_progress import SILENT_RESTORE_NS, JobProgress, RestoreProgress
 from raftcache.server.http.console.cluster import fetch_cluster, fetch_jobs
 from raftcache.shard.state.snapshots import IncomingSnapshot
 from raftcache.telemetry.time_left import RATE_SAMPLES
@@ -138,3 +138,15 @@ def test_restore_is_estimated_from_the_reports_of_its_command() -> None:
     administer(nodes, admin.jobs.record_restore_progress(7, percent=50))
     job = nodes[ASKED].engine.metadata.restore_job
     assert ("done", 100, 100) == (job.state, job.done, job.total)
+
+
+def test_restore_of_a_namespace_is_estimated_until_its_command_falls_silent() -> None:
+    """A report for a namespace that does not exist is ignored."""
+    nodes = cluster()
+    admin = nodes[ASKED].administration
+    for namespace, percent in (("default", 0), ("default", 10), ("dropped", 90)):
+        administer(nodes, admin.jobs.record_restore_progress(7, percent=percent, namespace=namespace))
+        nodes.tick(2 * HOUSEKEEPING_TICKS)
+    assert [RestoreProgress("default", 10, 16)] == administer(nodes, admin.cluster()).restores
+    nodes.tick((SILENT_RESTORE_NS // NS_PER_SECOND + 3) * HOUSEKEEPING_TICKS)
+    assert [] == administer(nodes, admin.cluster()).restores

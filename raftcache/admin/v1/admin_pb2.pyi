@@ -252,6 +252,7 @@ class GetClusterResponse(_message.Message):
     SHARDS_FIELD_NUMBER: _builtins.int
     JOBS_FIELD_NUMBER: _builtins.int
     SNAPSHOTS_FIELD_NUMBER: _builtins.int
+    RESTORES_FIELD_NUMBER: _builtins.int
     FAILURE_TOLERANCE_FIELD_NUMBER: _builtins.int
     HEALTHY_FIELD_NUMBER: _builtins.int
     MAINTENANCE_FIELD_NUMBER: _builtins.int
@@ -293,6 +294,10 @@ class GetClusterResponse(_message.Message):
         """The snapshots that nodes are receiving."""
 
     @_builtins.property
+    def restores(self) -> _containers.RepeatedCompositeFieldContainer[Global___NamespaceRestore]:
+        """The namespaces that are being restored or converted."""
+
+    @_builtins.property
     def problems(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """A message for each problem that needs attention."""
 
@@ -321,6 +326,7 @@ class GetClusterResponse(_message.Message):
         shards: _abc.Iterable[Global___Shard] | None = ...,
         jobs: _abc.Iterable[Global___Job] | None = ...,
         snapshots: _abc.Iterable[Global___Snapshot] | None = ...,
+        restores: _abc.Iterable[Global___NamespaceRestore] | None = ...,
         failure_tolerance: _builtins.int = ...,
         healthy: _builtins.bool = ...,
         maintenance: _builtins.bool = ...,
@@ -334,7 +340,7 @@ class GetClusterResponse(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["auth_enabled", b"auth_enabled", "cluster", b"cluster", "default_settings", b"default_settings", "epoch", b"epoch", "failure_tolerance", b"failure_tolerance", "feature_level", b"feature_level", "findings", b"findings", "healthy", b"healthy", "jobs", b"jobs", "maintenance", b"maintenance", "nodes", b"nodes", "notices", b"notices", "problems", b"problems", "settings", b"settings", "shards", b"shards", "snapshots", b"snapshots"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["auth_enabled", b"auth_enabled", "cluster", b"cluster", "default_settings", b"default_settings", "epoch", b"epoch", "failure_tolerance", b"failure_tolerance", "feature_level", b"feature_level", "findings", b"findings", "healthy", b"healthy", "jobs", b"jobs", "maintenance", b"maintenance", "nodes", b"nodes", "notices", b"notices", "problems", b"problems", "restores", b"restores", "settings", b"settings", "shards", b"shards", "snapshots", b"snapshots"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1745,6 +1751,38 @@ class Snapshot(_message.Message):
 Global___Snapshot: _TypeAlias = Snapshot  # noqa: Y015
 
 @_typing.final
+class NamespaceRestore(_message.Message):
+    """The progress of a restore or a conversion of one namespace."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    PERCENT_FIELD_NUMBER: _builtins.int
+    SECONDS_LEFT_FIELD_NUMBER: _builtins.int
+    namespace: _builtins.str
+    """The temporary namespace that gets the keys."""
+    percent: _builtins.int
+    """The share of the records that has been sent, from 0 to 99."""
+    seconds_left: _builtins.int
+    """An estimate of the time until the last record has been sent; unset = unknown."""
+    def __init__(
+        self,
+        *,
+        namespace: _builtins.str = ...,
+        percent: _builtins.int = ...,
+        seconds_left: _builtins.int | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_seconds_left", b"_seconds_left", "seconds_left", b"seconds_left"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_seconds_left", b"_seconds_left", "namespace", b"namespace", "percent", b"percent", "seconds_left", b"seconds_left"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__seconds_left: _TypeAlias = _typing.Literal["seconds_left"]  # noqa: Y015
+    _WhichOneofArgType__seconds_left: _TypeAlias = _typing.Literal["_seconds_left", b"_seconds_left"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__seconds_left) -> _WhichOneofReturnType__seconds_left | None: ...
+
+Global___NamespaceRestore: _TypeAlias = NamespaceRestore  # noqa: Y015
+
+@_typing.final
 class ListJobsRequest(_message.Message):
     """Asks for jobs."""
 
@@ -3125,26 +3163,30 @@ Global___LoadRecordsResponse: _TypeAlias = LoadRecordsResponse  # noqa: Y015
 
 @_typing.final
 class ReportRestoreProgressRequest(_message.Message):
-    """Says how far a restore has got. It is ignored unless the keys of this backup are being restored."""
+    """Says how far a restore has got. It is ignored unless the keys of this backup are being restored, or `namespace` exists."""
 
     DESCRIPTOR: _descriptor.Descriptor
     _response_type: ReportRestoreProgressResponse
 
     BACKUP_FIELD_NUMBER: _builtins.int
     PERCENT_FIELD_NUMBER: _builtins.int
+    NAMESPACE_FIELD_NUMBER: _builtins.int
     backup: _builtins.int
     """The backup's number."""
     percent: _builtins.int
     """The share of its records that has been sent, from 0 to 100."""
+    namespace: _builtins.str
+    """The temporary namespace that gets the records, or empty for the restore of a whole cluster."""
     def __init__(
         self,
         *,
         backup: _builtins.int = ...,
         percent: _builtins.int = ...,
+        namespace: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "percent", b"percent"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "namespace", b"namespace", "percent", b"percent"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -455,7 +455,7 @@ class AdminServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ReportRestoreProgress(self, request, context):
-        """Records how much of the backup has been sent, so that the restore's job can show its progress and the time left.
+        """Records how much of the backup has been sent, so that the cluster can show the restore's progress and the time left.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -109,7 +109,7 @@ class AdminServiceStub:
     FinishRestore: _grpc.UnaryUnaryMultiCallable[_admin_pb2.FinishRestoreRequest, _admin_pb2.FinishRestoreResponse]
     """Ends the restore, and opens the cluster to clients."""
     ReportRestoreProgress: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ReportRestoreProgressRequest, _admin_pb2.ReportRestoreProgressResponse]
-    """Records how much of the backup has been sent, so that the restore's job can show its progress and the time left."""
+    """Records how much of the backup has been sent, so that the cluster can show the restore's progress and the time left."""
 
 @_typing.type_check_only
 class AdminServiceAsyncStub(AdminServiceStub):
@@ -185,7 +185,7 @@ class AdminServiceAsyncStub(AdminServiceStub):
     FinishRestore: _aio.UnaryUnaryMultiCallable[_admin_pb2.FinishRestoreRequest, _admin_pb2.FinishRestoreResponse]  # type: ignore[assignment]
     """Ends the restore, and opens the cluster to clients."""
     ReportRestoreProgress: _aio.UnaryUnaryMultiCallable[_admin_pb2.ReportRestoreProgressRequest, _admin_pb2.ReportRestoreProgressResponse]  # type: ignore[assignment]
-    """Records how much of the backup has been sent, so that the restore's job can show its progress and the time left."""
+    """Records how much of the backup has been sent, so that the cluster can show the restore's progress and the time left."""
 
 class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
     """Shows the state of a cluster, changes its nodes, shards and namespaces, and saves and restores backups."""
@@ -468,6 +468,6 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.ReportRestoreProgressRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.ReportRestoreProgressResponse, _abc.Awaitable[_admin_pb2.ReportRestoreProgressResponse]]:
-        """Records how much of the backup has been sent, so that the restore's job can show its progress and the time left."""
+        """Records how much of the backup has been sent, so that the cluster can show the restore's progress and the time left."""
 
 def add_AdminServiceServicer_to_server(servicer: AdminServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

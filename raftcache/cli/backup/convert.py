@@ -148,6 +148,7 @@ def _copy_keys(
             cluster=cluster.cluster,
             backup=backup,
             numbers={source.number: temporary.number},
+            temporary_name=temporary.name,
             before_request=maybe_check_space,
         )
         loader.load(copy.shards, f"converting {source.name}")

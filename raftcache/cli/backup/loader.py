@@ -11,8 +11,8 @@ in the cluster, all earlier requests have succeeded. That is how an interrupted 
 import sqlite3
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import closing, contextmanager
-from dataclasses import dataclass
+from contextlib import closing, contextmanager, suppress
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import accumulate, chain, groupby, pairwise
 from operator import add, itemgetter
@@ -24,7 +24,7 @@ from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.failures import TOO_LARGE, TOO_LARGE_HINT
 from raftcache.cli.toolkit.options import Target
 from raftcache.cli.toolkit.progress import TransferProgress
-from raftcache.errors import PermissionDenied
+from raftcache.errors import PermissionDenied, RaftCacheError
 from raftcache.feature_level import FIRST_RELEASES, RECORD_LOADS
 from raftcache.statemachine.loading import BATCH_RECORDS_MAX, count_lasting, loadable, paged_collections
 from raftcache.statemachine.model.collection_records import GARBAGE, PAGES, decode_ranges, parse_page_key
@@ -44,6 +44,7 @@ cluster.
 """
 REQUEST_BYTES_MAX = 512 << 10
 """The most bytes of keys and records in one request, unless it has a single record."""
+REPORT_TIMEOUT_SECONDS = 2.0
 
 LoadRequest = admin_pb2.LoadRecordsRequest
 
@@ -81,13 +82,12 @@ class RecordLoader:
     backup: int
     numbers: dict[int, int]
     """Maps the number of each namespace to load to the number of the namespace that gets its records."""
-    whole_cluster: bool = False
+    temporary_name: str = ""
+    """The name of the one namespace that gets the records, or "" for the restore of a whole cluster."""
     resumes: bool = False
     """Whether an earlier run may have loaded some of the same records."""
     before_request: Callable[[AdminClient], None] = lambda _: None
     """Several threads call this before each request that loads records. It may end the load by raising an error."""
-    on_percent: Callable[[int], None] = lambda _: None
-    """The callback that receives each new percentage of the records that are loaded."""
 
     def load(self, shards: Sequence[ShardRecords], label: str, *, bytes_per_second: int = 0) -> LoadedKeys:
         """Loads the records of `shards`, and returns the number of keys among them.
@@ -96,9 +96,18 @@ class RecordLoader:
         """
         records = sum(shard.estimate_records(self.numbers) for shard in shards)
         progress, counts = TransferProgress(label, records, bytes_per_second=bytes_per_second), list[LoadedKeys]()
-        progress.on_percent = self.on_percent
+        progress.on_percent = self.report_progress
         progress.run([partial(self._load_shard, shard, progress, counts) for shard in shards], threads=THREADS)
         return LoadedKeys(sum(each.total for each in counts), sum(each.lasting for each in counts))
+
+    def report_progress(self, percent: int) -> None:
+        """Tells the cluster how much has been sent. A failure is ignored, because the load does not depend on it."""
+        briefly = replace(self.target, timeout=min(self.target.timeout, REPORT_TIMEOUT_SECONDS))
+        report = admin_pb2.ReportRestoreProgressRequest(
+            backup=self.backup, percent=percent, namespace=self.temporary_name
+        )
+        with suppress(CliError, RaftCacheError), AdminClient(briefly) as admin:
+            admin.send(report)
 
     def _load_shard(self, shard: ShardRecords, progress: TransferProgress, counts: list[LoadedKeys]) -> None:
         keys, lasting, left = 0, 0, shard.estimate_records(self.numbers)
@@ -120,7 +129,7 @@ class RecordLoader:
         """Returns whether the first record of `request` is in the cluster."""
         probe = LoadRequest(
             backup=self.backup,
-            whole_cluster=self.whole_cluster,
+            whole_cluster=not self.temporary_name,
             namespace_number=request.namespace_number,
             keys=request.keys[:1],
             owners=request.owners[:1],
@@ -131,7 +140,7 @@ class RecordLoader:
     def _send(self, admin: AdminClient, request: LoadRequest) -> int:
         """Sends `request` until it has succeeded, and returns its size in bytes."""
         self.before_request(admin)
-        request.backup, request.whole_cluster = self.backup, self.whole_cluster
+        request.backup, request.whole_cluster = self.backup, not self.temporary_name
         try:
             admin.call_with_retries(request)
         except TOO_LARGE as error:

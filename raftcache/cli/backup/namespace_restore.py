@@ -194,6 +194,7 @@ class NamespaceRestorer:
             cluster=self._cluster,
             backup=self.manifest.id,
             numbers={saved.number: temporary.number},
+            temporary_name=temporary.name,
             resumes=temporary.keys > 0,
         )
         shards = [records_of(self._archive, shard) for shard in self.manifest.shards_of(saved)]

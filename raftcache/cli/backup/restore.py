@@ -11,8 +11,7 @@ Rules of this file:
 """
 
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
-from dataclasses import replace
+from contextlib import contextmanager
 from functools import partial
 
 from raftcache.admin.v1 import admin_pb2
@@ -33,7 +32,6 @@ from raftcache.statemachine.tables.namespaces import UNLIMITED, Eviction, Namesp
 from raftcache.storage.backup.archive import BackupArchive
 from raftcache.storage.backup.manifest import BackupManifest, SavedShard
 
-REPORT_TIMEOUT_SECONDS = 2.0
 RENAMED_SETTINGS = {"ops.moves-max": "jobs.moves-max", "ops.bytes-per-second": "jobs.bytes-per-second"}
 """Maps the old names of cluster settings, as backups of release 0.3.0 hold them, to their current names."""
 
@@ -134,9 +132,7 @@ def restore_backup(
                 cluster=status.cluster,
                 backup=manifest.id,
                 numbers=_create_namespaces(admin, manifest) | {FENCES: FENCES},
-                whole_cluster=True,
                 resumes=any(loaded_bytes.values()),
-                on_percent=partial(report_restore_progress, target, manifest.id),
             )
             shards = [records_of(archive, shard) for shard in manifest.shards.values()]
             try:
@@ -147,15 +143,6 @@ def restore_backup(
             _restore_settings(admin, manifest)
         admin.call_with_retries(admin_pb2.FinishRestoreRequest(backup=manifest.id))
     return status.cluster, begun
-
-
-def report_restore_progress(target: Target, backup: int, percent: int) -> None:
-    """Tells the cluster how much of `backup` has been sent, for the restore's job. A failure is ignored, because the
-    restore does not depend on it and older nodes lack the method.
-    """
-    briefly = replace(target, timeout=min(target.timeout, REPORT_TIMEOUT_SECONDS))
-    with suppress(CliError, RaftCacheError), AdminClient(briefly) as admin:
-        admin.send(admin_pb2.ReportRestoreProgressRequest(backup=backup, percent=percent))
 
 
 def records_of(archive: BackupArchive, shard: SavedShard) -> ShardRecords:

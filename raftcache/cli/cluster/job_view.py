@@ -81,8 +81,8 @@ def job_document(job: admin_pb2.Job) -> Document:
     )
 
 
-def time_left_cell(work: admin_pb2.Job | admin_pb2.Snapshot) -> str:
-    """Returns the estimated time that a job or a snapshot still needs, as in `12m`, or `-` if that is unknown."""
+def time_left_cell(work: admin_pb2.Job | admin_pb2.Snapshot | admin_pb2.NamespaceRestore) -> str:
+    """Returns the estimated time that a job, snapshot or restore still needs, as in `12m`, or `-` if that is unknown."""
     return format_age(1000 * work.seconds_left) if work.HasField("seconds_left") else "-"
 
 

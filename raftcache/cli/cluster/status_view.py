@@ -106,7 +106,8 @@ def _slots_text(shard: admin_pb2.Shard) -> str:
 def status_text(cluster: Cluster) -> str:
     """Returns the styled output of `raftcache status`."""
     parts = [verdict_text(cluster), *findings_text(cluster), _totals_text(cluster), _nodes_summary(cluster)]
-    parts += [jobs_summary(cluster.jobs), _snapshots_summary(cluster), _shards_summary(cluster), _catalog_text(cluster)]
+    parts += [jobs_summary(cluster.jobs), _snapshots_summary(cluster), _restores_summary(cluster)]
+    parts += [_shards_summary(cluster), _catalog_text(cluster)]
     return "\n\n".join(filter(None, parts))
 
 
@@ -161,6 +162,12 @@ def _snapshots_summary(cluster: Cluster) -> str:
     ]
     numbers = ("RECEIVED", "SIZE", "PROGRESS", "LEFT")
     return table(("SNAPSHOT", "TO", *numbers), rows, right=numbers, fit=True)
+
+
+def _restores_summary(cluster: Cluster) -> str:
+    """Returns the table of namespaces that are being restored or converted, or "" if there is none."""
+    rows = [(each.namespace, f"{each.percent}%", time_left_cell(each)) for each in cluster.restores]
+    return table(("COPYING KEYS INTO", "PROGRESS", "LEFT"), rows, right=("PROGRESS", "LEFT"), fit=True)
 
 
 def _shards_summary(cluster: Cluster) -> str:

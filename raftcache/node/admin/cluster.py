@@ -120,6 +120,11 @@ class ClusterAdmin:
             (each for each in snapshots if each.received_bytes < each.total_bytes),
             key=lambda each: (each.shard, each.node),
         )
+        # A command that has changed to another node has left an older report behind.
+        restores = sorted(
+            (each for status in statuses.values() for each in status.restores), key=lambda each: each.percent
+        )
+        info.restores = list({each.namespace: each for each in restores}.values())
         info.job_progress = engine.progress.of_jobs(info.jobs, snapshots)
         return info
 

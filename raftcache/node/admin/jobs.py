@@ -185,9 +185,14 @@ class JobAdmin:
         assert job is not None, f"runner {restart.runner} has no job"
         return job
 
-    async def record_restore_progress(self, backup: int, *, percent: int) -> None:
-        """Records how much of `backup` its command has sent. It does nothing unless those keys are being restored."""
+    async def record_restore_progress(self, backup: int, *, percent: int, namespace: str = "") -> None:
+        """Records how much of `backup` its command has sent, to the temporary `namespace` or else to the whole cluster.
+        It does nothing unless those keys are being restored.
+        """
         now_ms, done = self._node.clock.wall_ms(), min(percent, PERCENT - 1)
+        if namespace:
+            self._node.require_engine().progress.record_restore(namespace, done)
+            return
 
         def record(metadata: ClusterMetadata) -> ClusterMetadata:
             job = metadata.restore_job

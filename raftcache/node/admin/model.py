@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from raftcache.catalog.jobs import Job
 from raftcache.ids import ClusterId, Index, NodeId, ReplicaId, ShardId, Term
 from raftcache.node.admin.findings import Finding
-from raftcache.node.job_progress import JobProgress, SnapshotProgress
+from raftcache.node.job_progress import JobProgress, RestoreProgress, SnapshotProgress
 from raftcache.shard.rpc.declaration import Rpc
 from raftcache.statemachine.tables.namespaces import Namespace
 from raftcache.telemetry.events import JournalEvent
@@ -123,6 +123,8 @@ class ClusterInfo:
     """The progress of these jobs, by their ids."""
     snapshots: list[SnapshotProgress] = field(default_factory=list)
     """The snapshots that nodes are receiving."""
+    restores: list[RestoreProgress] = field(default_factory=list)
+    """The namespaces that are being restored or converted."""
     auth_enabled: bool = False
     maintenance: bool = False
     """Whether the cluster has problems, and all of them are planned."""

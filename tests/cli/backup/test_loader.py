@@ -1,5 +1,6 @@
 """A restore of a namespace or of a cluster under faults, on nodes that run in the test's process."""
 
+import re
 import sqlite3
 from collections.abc import Callable
 from contextlib import nullcontext
@@ -20,12 +21,14 @@ from raftcache.config.settings import LimitsSection
 from raftcache.errors import PreconditionFailed, UnsupportedVersion
 from raftcache.feature_level import BASE
 from raftcache.ids import ShardId
+from raftcache.server.http.console.cluster import fetch_cluster
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.collection_records import GARBAGE, PAGES
 from raftcache.storage.backup.archive import BackupArchive
 from tests.framework.cli.in_process_admin import serve_admin_calls
 from tests.framework.cli.shell import Run
 from tests.framework.gateway.redis_servers import RedisServers
+from tests.framework.nodes.cluster import administer
 from tests.framework.statemachine.collections import check_pages
 
 pytestmark = pytest.mark.interpreted
@@ -115,6 +118,27 @@ def test_a_restore_resumes_after_a_power_failure_of_all_nodes(
     assert 0 == resumed.exit_code, resumed.output
     assert [first[-1]] == [each for each in second if each in first]
     assert_restored(new)
+
+
+@pytest.mark.slow
+def test_every_node_shows_how_far_the_restore_of_a_namespace_has_got(
+    run: Run, backup: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The entry disappears when the restore has ended."""
+    new, first = RedisServers(2, kind="sharded", limits=SMALL), []
+
+    def shown() -> list[list[dict[str, Any]]]:
+        return [administer(new.nodes, fetch_cluster(node.server))["restores"] for node in new.nodes]
+
+    serve_admin_calls(new, monkeypatch, recording(first, interrupt=lambda: len(first) == 5))
+    run("backup", "restore", backup, *NAMESPACE)
+    (restore,), other = shown()
+    assert ([restore], True) == (other, 0 < restore["percent"] < 99)
+    assert restore["namespace"].startswith("redis-0.restoring-")
+    assert re.search(f"{restore['namespace']} +{restore['percent']}%", run("status").stdout)
+    serve_admin_calls(new, monkeypatch)
+    assert 0 == run("backup", "restore", backup, *NAMESPACE).exit_code
+    assert [[], []] == shown()
 
 
 @pytest.mark.slow

@@ -2,7 +2,6 @@
 
 import json
 import sys
-from functools import partial
 from typing import Any
 
 import pytest
@@ -12,7 +11,7 @@ from raftcache.auth.authorizer import standalone_authorizer
 from raftcache.auth.login import Login
 from raftcache.auth.table import AuthTable
 from raftcache.catalog.restore import RestoreSpec, RestoreStage
-from raftcache.cli.backup.restore import report_restore_progress
+from raftcache.cli.backup.loader import RecordLoader
 from raftcache.cli.cluster import job_view
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.exits import ExitCode
@@ -166,7 +165,8 @@ def test_the_job_of_a_restore_follows_its_transfer(run: Run, nodes: InProcessClu
     administer(nodes, admin.jobs.submit(RestoreSpec(7, 1, RestoreStage.LOADING)))
     administer(nodes, admin.backups.begin_restore(7, revision=1, saved_ms=1, auth=AuthTable()))
     progress, epoch = TransferProgress("restoring", 1000), nodes[ASKED].engine.metadata.epoch
-    progress.on_percent = partial(report_restore_progress, Target(("127.0.0.1:1",), "a test", timeout=60), 7)
+    target = Target(("127.0.0.1:1",), "a test", timeout=60)
+    progress.on_percent = RecordLoader(target=target, cluster=1, backup=7, numbers={}).report_progress
     for records in (200, 1, 219):
         progress.advance(records=records)
     assert epoch + 2 == nodes[ASKED].engine.metadata.epoch

@@ -138,6 +138,7 @@ def cluster_message(info: ClusterInfo) -> admin_pb2.GetClusterResponse:
         shards=map(_shard_message, info.shards),
         jobs=[job_message(job, info.job_progress.get(job.id)) for job in info.jobs],
         snapshots=[to_message(admin_pb2.Snapshot, each) for each in info.snapshots],
+        restores=[to_message(admin_pb2.NamespaceRestore, each) for each in info.restores],
         findings=map(finding_message, info.findings),
         default_settings=defaults_as_text(info.settings),
     )

@@ -96,7 +96,9 @@ class JobService:
     async def report_restore_progress(
         self, request: admin_pb2.ReportRestoreProgressRequest
     ) -> admin_pb2.ReportRestoreProgressResponse:
-        await self._admin.jobs.record_restore_progress(request.backup, percent=request.percent)
+        await self._admin.jobs.record_restore_progress(
+            request.backup, percent=request.percent, namespace=request.namespace
+        )
         return admin_pb2.ReportRestoreProgressResponse()
 
     async def change_nodes(

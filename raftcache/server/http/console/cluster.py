@@ -59,6 +59,10 @@ def cluster_document(info: ClusterInfo, realm: str = "") -> Document:
         "nodes": [_node_document(node) for node in info.nodes],
         "shards": [_shard_document(shard) for shard in info.shards if shard.ranges],
         "snapshots": [_snapshot_document(snapshot) for snapshot in info.snapshots],
+        "restores": [
+            {"namespace": each.namespace, "percent": each.percent, "seconds_left": each.seconds_left}
+            for each in info.restores
+        ],
         "catalog": next((_shard_document(shard) for shard in info.shards if shard.shard == CATALOG_SHARD), None),
     }
 

@@ -283,6 +283,13 @@ function snapshots(cluster) {
       bar(received / total)));
 }
 
+function restores(cluster) {
+  return cluster.restores.map(({ namespace, percent: done, seconds_left: seconds }) =>
+    html("div", { class: "item" },
+      row(html("span", {}, `Copying keys into ${namespace}`), html("small", { class: "running" }, estimate(done, seconds))),
+      bar(done / 100)));
+}
+
 const sources = (cluster) =>
   [html("option", { value: "" }, "All nodes"), ...cluster.nodes.map((each) => each.name).sort(compare).map((name) => html("option", {}, name))];
 
@@ -320,7 +327,7 @@ const account = ({ user, session }) =>
 // By the document that they show, then by the id of their place in the page.
 export const VIEWS = {
   session: { account },
-  cluster: { identity, summary, safety, findings, snapshots, nodes, map, shards, sources },
+  cluster: { identity, summary, safety, findings, snapshots, restores, nodes, map, shards, sources },
   load: { charts, latencies, keys, failures },
   namespaces: { namespaces },
   clients: { clients, slow },
