@@ -9,11 +9,11 @@ This is a last resort. It costs as much as the replay after a crash, and holds a
 So a node runs one recomputation at a time, in a thread, and keeps its result only while it is being asked for.
 """
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from raftcache.errors import Corruption, RaftCacheError, Unavailable
+from raftcache.errors import Corruption, RaftCacheError, Unavailable, UnsupportedVersion
 from raftcache.ids import Index, ReplicaId
 from raftcache.raft.messages import LogEntry
 from raftcache.shard.env import Env
@@ -27,17 +27,19 @@ READ_BYTES: Final = 1 << 20
 """How much of the log is read in one iteration of the event loop."""
 KEEP_TICKS: Final = 100
 """A result is dropped when nobody has asked for it for this long (10 s)."""
+RETRY_TICKS: Final = 30
 
 
 @dataclass(slots=True)
 class Recomputation:
     """The attempt to compute what one replica's log has written between its checkpoint and a later index."""
 
-    asked_tick: int
-    is_finished: bool = False
+    end_tick: int | None = None
+    """When this attempt is forgotten, or None while it runs."""
+    is_final: bool = False
+    """Whether it has ended, and another attempt would end alike."""
     records: Memtable | None = None
     """The result, or None if the attempt is unfinished or has failed."""
-    entries: list[LogEntry] = field(default_factory=list)
 
 
 class RecordRecomputations:
@@ -50,30 +52,31 @@ class RecordRecomputations:
 
     def tick(self) -> None:
         for target, each in list(self._by_target.items()):
-            if each.is_finished and each.asked_tick + KEEP_TICKS < self._env.timers.now:
+            if each.end_tick is not None and each.end_tick < self._env.timers.now:
                 del self._by_target[target]
 
     def request(self, replica: Replica, index: Index) -> Recomputation | None:
         """Returns the recomputation of the replica's state at `index`, and starts it unless another one is running.
-        The caller asks again until it `is_finished`.
+        The caller asks again until it `is_final`.
 
         Returns None if the replica lacks the checkpoint or the log for that.
         """
-        target, now = (replica.replica_id, index), self._env.timers.now
+        target = replica.replica_id, index
         if (recomputation := self._by_target.get(target)) is not None:
-            recomputation.asked_tick = now
+            if recomputation.is_final:
+                recomputation.end_tick = self._env.timers.now + KEEP_TICKS
             return recomputation
         if not _has_entries(replica, index):
             return None
-        recomputation = Recomputation(now)
-        if all(each.is_finished for each in self._by_target.values()):
+        recomputation = Recomputation()
+        if all(each.end_tick is not None for each in self._by_target.values()):
             self._by_target[target] = recomputation
-            self._read_entries(replica, replica.state.checkpoint_index, index)
+            self._read_entries(replica, replica.state.checkpoint_index, index, [])
         return recomputation
 
-    def _read_entries(self, replica: Replica, checkpoint_index: Index, index: Index) -> None:
-        """Reads the next part of the log, and starts the computation after the last."""
-        entries, finish = self._by_target[replica.replica_id, index].entries, partial(self._finish, replica, index)
+    def _read_entries(self, replica: Replica, checkpoint_index: Index, index: Index, entries: list[LogEntry]) -> None:
+        """Appends the next part of the log to `entries`, and starts the computation after the last."""
+        finish = partial(self._finish, replica, index)
         is_unchanged = self._registry.is_running(replica) and replica.state.checkpoint_index == checkpoint_index
         if not (is_unchanged and _has_entries(replica, index)):
             finish(Unavailable("the replica has changed"))
@@ -81,19 +84,19 @@ class RecordRecomputations:
         try:
             entries += replica.log.entries(Index(checkpoint_index + len(entries) + 1), Index(index + 1), READ_BYTES)
         except Corruption as damage:
-            finish(damage)
+            finish(Unavailable(damage.message))  # The log is about to be repaired.
             return
         if entries[-1].index < index:
-            self._env.scheduler.call_soon(partial(self._read_entries, replica, checkpoint_index, index))
+            self._env.scheduler.call_soon(partial(self._read_entries, replica, checkpoint_index, index, entries))
         else:
             replica.state.begin_recomputation(entries, finish)
 
     def _finish(self, replica: Replica, index: Index, outcome: Memtable | RaftCacheError) -> None:
-        if isinstance(outcome, Unavailable):
-            del self._by_target[replica.replica_id, index]  # It was interrupted, so the next request starts it again.
-            return
+        # A shortage of memory or a failed read may pass, and must not make the other replica give up its state.
+        is_final = not isinstance(outcome, RaftCacheError) or isinstance(outcome, Corruption | UnsupportedVersion)
+        end_tick = self._env.timers.now + (KEEP_TICKS if is_final else RETRY_TICKS)
         records, reason = (None, outcome.message) if isinstance(outcome, RaftCacheError) else (outcome, "")
-        self._by_target[replica.replica_id, index] = Recomputation(self._env.timers.now, True, records)
+        self._by_target[replica.replica_id, index] = Recomputation(end_tick, is_final, records)
         self._env.observer.event("records_recomputed", shard=replica.shard, index=index, reason=reason)
 
 

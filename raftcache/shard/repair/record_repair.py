@@ -343,24 +343,28 @@ class RecordRepair:
                 )
             response = FetchedRecords(copies, is_superseded=is_recent and has_replaced)
             if not copies and self._registry.is_running(replica):
-                self._add_recomputed(replica, request, response)
+                self._add_recomputed(replica, request, response, has_other_version=has_replaced)
             respond(response)
 
         replica.state.find_copies(missing, recent, on_found)
 
-    def _add_recomputed(self, replica: Replica, request: FetchRecordsRequest, response: FetchedRecords) -> None:
+    def _add_recomputed(
+        self, replica: Replica, request: FetchRecordsRequest, response: FetchedRecords, *, has_other_version: bool
+    ) -> None:
         """Completes the response of a replica that has not reached the requested checkpoint. If damage keeps it from
-        getting there, it offers the records that its log would write.
+        getting there, it offers the records that its log would write. That is pointless unless its own checkpoint
+        `has_other_version` of one of them.
         """
         missing = request.missing
         if _state_index(replica) >= request.checkpoint_index:
             return
         is_damaged = replica.has_lost_state or bool(replica.state.known_damage.records)
-        recomputation = self._recomputations.request(replica, request.checkpoint_index) if is_damaged else None
+        may_help = is_damaged and has_other_version
+        recomputation = self._recomputations.request(replica, request.checkpoint_index) if may_help else None
         if recomputation is None:
             response.is_behind = not replica.has_lost_state
             return
-        response.is_behind = not recomputation.is_finished
+        response.is_behind = not recomputation.is_final
         if recomputation.records is not None:
             written = recomputation.records.buffered(missing.lo, missing.hi, BUFFERED_KEYS_MAX)
             response.copies = {key: record for key, record in written if missing.accepts(key, record)}

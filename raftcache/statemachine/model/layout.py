@@ -21,6 +21,7 @@ Rules of this file:
 XXH3 detects damage. It does not withstand an attacker who can choose records, and need not.
 """
 
+from collections.abc import Iterator
 from struct import Struct
 from typing import Final
 
@@ -151,6 +152,15 @@ def unseal(record_key: bytes, record: bytes) -> bytes:
 def hash_of(record: bytes) -> int:
     """Returns a record's checksum, unverified, as an integer. The state hash is the sum of these integers."""
     return int.from_bytes(record[-HASH_BYTES:], "big")
+
+
+def with_one_bit_flipped(data: bytes, bytes_max: int | None = None) -> Iterator[bytes]:
+    """Yields `data` itself, and then each variant that differs in one bit of its first `bytes_max` bytes."""
+    yield data
+    for at, byte in enumerate(data[:bytes_max]):
+        before, after = data[:at], data[at + 1 :]
+        for bit in range(8):
+            yield before + bytes([byte ^ 1 << bit]) + after
 
 
 def damaged_record_error(record_key: bytes, record: bytes, why: str = "fails its checksum") -> Corruption:

@@ -35,7 +35,7 @@ OnPlan = Callable[[RepairPlan | RaftCacheError], None]
 OnCopies = Callable[[tuple[Copies, bool] | RaftCacheError], None]
 """Receives the records that were found, and whether the checkpoint has replaced any of the missing ones."""
 OnRecomputed = Callable[[Memtable | RaftCacheError], None]
-"""Receives the result of `recompute`. After `Unavailable`, another attempt may succeed."""
+"""Receives the result of `recompute`. Unless the error is `Corruption`, another attempt may succeed."""
 
 
 class CommitRepairs:

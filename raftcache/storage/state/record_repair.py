@@ -33,7 +33,14 @@ from raftcache.errors import Corruption, RecordDamaged
 from raftcache.statemachine.merkle.node import ENTRY_BYTES, KEY_HASH_BYTES, entry_of, key_hash_of
 from raftcache.statemachine.merkle.node_cache import MerkleNodeCache
 from raftcache.statemachine.merkle.tree import LeafRange, MerkleTree
-from raftcache.statemachine.model.layout import HASH_BYTES, KEYS_END, TABLE_DATA, digest_of, is_sealed
+from raftcache.statemachine.model.layout import (
+    HASH_BYTES,
+    KEYS_END,
+    TABLE_DATA,
+    digest_of,
+    is_sealed,
+    with_one_bit_flipped,
+)
 from raftcache.statemachine.tables.meta import AppliedState
 from raftcache.storage.state.engine import CommitEditor, FileWrite, RecordPage
 
@@ -165,19 +172,10 @@ def _plan_node_repair(commit: CommitEditor, damage: RecordDamaged) -> RepairPlan
     if "node_key" not in damage.metadata:
         raise Corruption(damage.message)
     key, digest = bytes.fromhex(damage.metadata["node_key"]), bytes.fromhex(damage.metadata["digest"])
-    for body in _with_one_bit_flipped(_read(commit, key)[:-HASH_BYTES]):
+    for body in with_one_bit_flipped(_read(commit, key)[:-HASH_BYTES]):
         if digest_of(key, body) == digest:
             return RepairPlan(commit.rewrite(list(commit.pages(key, key + b"\0")), {key: body + digest}, set()))
     raise Corruption(damage.message)
-
-
-def _with_one_bit_flipped(data: bytes) -> Iterator[bytes]:
-    """Yields `data` itself, and then each variant that differs in one bit."""
-    yield data
-    for at, byte in enumerate(data):
-        before, after = data[:at], data[at + 1 :]
-        for bit in range(8):
-            yield b"%b%c%b" % (before, byte ^ 1 << bit, after)
 
 
 # --- Serving other replicas -------------------------------------------------------------------------------------------

@@ -377,11 +377,11 @@ class PagedEngine:
         """Returns the records of the last commit, as readers see them."""
         return {key: record for leaf in self._require_open().leaves() for key, record in leaf.items()}
 
-    def flip_bit(self, key: bytes, at: int, *, in_key: bool = False) -> FileWrite | None:
-        """Flips a bit in byte `at` of a committed record or of its key, as readers see it. Returns what the caller must
+    def flip_bit(self, key: bytes, at: int, *, in_key: bool = False, mask: int = 1) -> FileWrite | None:
+        """Flips the `mask` in byte `at` of a committed record or of its key, as readers see it. Returns what the caller must
         write to the file for that, or None if the record is not committed.
         """
-        return self._require_open().flip_bit(key, at, in_key=in_key)
+        return self._require_open().flip_bit(key, at, in_key=in_key, mask=mask)
 
     def _require_open(self) -> "PagedDatabase":
         assert self._database is not None, "the database is closed"
@@ -588,13 +588,13 @@ class PagedDatabase:
         first, size, _ = self._extents[position]
         return first * PAGE_BYTES, content[:size]
 
-    def flip_bit(self, key: bytes, at: int, *, in_key: bool) -> FileWrite | None:
+    def flip_bit(self, key: bytes, at: int, *, in_key: bool, mask: int) -> FileWrite | None:
         """Does `PagedEngine.flip_bit`."""
         position = self._leaf_of.get(key)
         if position is None or self.records.written_keys():
             return None
         old = bytearray(key if in_key else self._leaves[position][key])
-        old[at % len(old)] ^= 1
+        old[at % len(old)] ^= mask
         if in_key and bytes(old) in self._leaf_of:
             return None
         damaged = (bytes(old), self._leaves[position][key]) if in_key else (key, bytes(old))

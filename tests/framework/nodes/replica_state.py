@@ -56,12 +56,18 @@ def damage_checkpoint(node: InProcessNode) -> str:
 
 
 def damage_record(
-    node: InProcessNode, key: bytes, *, at: int = 30, in_key: bool = False, namespace: int = DEFAULT_NAMESPACE
+    node: InProcessNode,
+    key: bytes,
+    *,
+    at: int = 30,
+    in_key: bool = False,
+    mask: int = 1,
+    namespace: int = DEFAULT_NAMESPACE,
 ) -> None:
-    """Flips a bit in byte `at` of the stored record of `key`, or of its key, for readers and on the disk."""
+    """Flips the `mask` in byte `at` of the stored record of `key`, or of its key, for readers and on the disk."""
     state = node.replica().state
     assert isinstance(state._live, PagedEngine)
-    flipped = state._live.flip_bit(data_prefix(namespace) + key, at, in_key=in_key)
+    flipped = state._live.flip_bit(data_prefix(namespace) + key, at, in_key=in_key, mask=mask)
     assert flipped is not None, f"{key!r} is not stored"
     content = bytearray(node.disk.content(state.data_path))
     content[flipped[0] : flipped[0] + len(flipped[1])] = flipped[1]

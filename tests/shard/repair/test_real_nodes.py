@@ -66,7 +66,8 @@ def test_destroyed_page_of_a_running_node_costs_no_snapshot(cluster: Cluster) ->
     assert (True, []) == (node.running, node.events("snapshot_installed"))
 
 
-def test_damage_to_the_only_stored_version_on_each_node_needs_no_operator(cluster: Cluster) -> None:
+@pytest.mark.parametrize("whole_page", [False, True], ids=["value", "page"])
+def test_damage_to_the_only_stored_version_on_each_node_needs_no_operator(cluster: Cluster, whole_page: bool) -> None:
     """Each node has its checkpoint at another index, and all three keys are overwritten between any two of them."""
     hot_keys = KEYS[500::1000]
     with Client(cluster.endpoints, timeout=60) as client:
@@ -78,7 +79,7 @@ def test_damage_to_the_only_stored_version_on_each_node_needs_no_operator(cluste
         for node in cluster.nodes:
             node.kill()
         for version, (node, key) in enumerate(zip(cluster.nodes, hot_keys, strict=True), 1):
-            overwrite(node, value_of(key, version))
+            overwrite(node, value_of(key, version), whole_page=whole_page)
         for node in cluster.nodes:
             node.start(wait=False)
         assert [value_of(key, 4) for key in hot_keys] == [client.get(key).value for key in hot_keys]

@@ -132,9 +132,8 @@ class DamageBudget:
             return
         key = draw.choice(keys)
         in_key = key.startswith(TABLE_DATA) and draw.random() < 0.2
-        if (
-            write := replica.state._live.flip_bit(key, -1 if in_key else draw.getrandbits(16), in_key=in_key)
-        ) is not None:
+        bit = -8 if in_key else draw.getrandbits(16)
+        if (write := replica.state._live.flip_bit(key, bit // 8, in_key=in_key, mask=1 << bit % 8)) is not None:
             self._world.checker.count(f"flipped records at {'leaders' if replica.is_leader else 'followers'}")
             self._flipped.add(replica.machine)
             self._flipped_keys.add(key)
