@@ -82,8 +82,8 @@ class DamageBudget:
         """The copies of entries that were damaged. They never count as intact again."""
         self._lost_writes: set[StateMachine] = set()
         """The state machines under which a write was lost."""
-        self._flipped: set[StateMachine] = set()
-        """The state machines under which a bit of a record was flipped."""
+        self._flipped: set[ShardId] = set()
+        """The shards in which a bit of a record was flipped. That outlasts a restart of the replica."""
         self._flipped_keys: set[bytes] = set()
 
     def damage(self, node: SimulatedNode, *, target: str, kind: str, draw: Random) -> None:
@@ -135,7 +135,7 @@ class DamageBudget:
         bit = -8 if in_key else draw.getrandbits(16)
         if (write := replica.state._live.flip_bit(key, bit // 8, in_key=in_key, mask=1 << bit % 8)) is not None:
             self._world.checker.count(f"flipped records at {'leaders' if replica.is_leader else 'followers'}")
-            self._flipped.add(replica.machine)
+            self._flipped.add(replica.shard)
             self._flipped_keys.add(key)
             self._do(node, DamageSite(node.disk, path, path, draw).patched([(path, *write)]), [])
 
@@ -148,7 +148,7 @@ class DamageBudget:
         """Returns whether a lost write or a flipped bit has left the state machine with other keys or values than it has
         written, or with a wrong node of its Merkle tree.
         """
-        if machine not in self._lost_writes and machine not in self._flipped:
+        if machine not in self._lost_writes and machine.shard not in self._flipped:
             return False
         memtable = machine.table.records
         try:
