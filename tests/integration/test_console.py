@@ -198,7 +198,8 @@ def test_a_rolling_restart_looks_like_maintenance_and_the_charts_keep_their_hist
         cluster.restart(first)
         wait_until_healthy()
         browser.wait_for("#summary:not(.stale)", "Healthy")
-        assert 290 < operations() < 330
+        # A node that does not respond in time is missing from that one reply.
+        wait_until(lambda: 290 < operations() < 330, "the history of all three nodes")
         browser.photograph("restarted")
         cluster.nodes[2].kill()
         browser.wait_for("#summary", "Unhealthy")

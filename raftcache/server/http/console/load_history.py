@@ -166,7 +166,8 @@ class LoadReplicator:
             raise PreconditionFailed("this node has no copy of the sender's load history")
         copy = self._copies.setdefault(from_node, TimedHistory(ended_ns=self._clock.monotonic_ns()))
         copy.merge(self._decode(windows))
-        self._disconnected.discard(from_node)
+        if not windows.is_complete:
+            self._disconnected.discard(from_node)  # Only now is it sure to have received the copy.
         respond(self._encode(copy, is_complete=True) if windows.is_complete else None)
 
     def _encode(self, history: TimedHistory, *, is_complete: bool) -> LoadWindows:

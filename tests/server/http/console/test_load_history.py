@@ -6,7 +6,7 @@ from unittest.mock import Mock
 from raftcache.clock import NS_PER_SECOND
 from raftcache.gateway.traffic import OperationCounter
 from raftcache.server.http.console.load import LoadRecorder, fetch_cluster_load
-from raftcache.server.http.console.load_history import WINDOW_NS, WINDOW_SECONDS, WINDOWS_MAX, TimedHistory
+from raftcache.server.http.console.load_history import STORE_LOAD, WINDOW_NS, WINDOW_SECONDS, WINDOWS_MAX, TimedHistory
 from raftcache.shard.request import Request
 from raftcache.shard.routing.hot_keys import KeySampler
 from raftcache.statemachine.operations import Get
@@ -98,6 +98,18 @@ def test_peer_that_has_restarted_unnoticed_gets_the_whole_history_again() -> Non
     cluster.kill(1)
     cluster.kill(3)
     assert [333, 222, 111] == cluster.charts(at=2)[0]
+
+
+def test_peers_report_the_history_of_a_node_that_has_asked_for_it_but_not_got_it_yet() -> None:
+    """Their responses are lost here, and would otherwise be on their way."""
+    cluster = RecordingCluster()
+    cluster.window(1)
+    cluster.kill(3)
+    cluster.start(3)
+    cluster.nodes.tick(10)
+    cluster.nodes.lose_answers = lambda call: call.kind == STORE_LOAD.number
+    cluster.tick()
+    assert [111] == cluster.charts(at=3)[0]
 
 
 def test_history_is_bounded() -> None:
