@@ -24,6 +24,7 @@ from raftcache.ids import CATALOG_SHARD, Index, ReplicaId, Revision, ShardId
 from raftcache.shard.client_cache.recall_gate import RecallGate
 from raftcache.shard.request import Request
 from raftcache.statemachine.machine import StateMachine
+from raftcache.statemachine.model.collection_records import field_times_of_root
 from raftcache.statemachine.model.lease_records import LEASES, key_of
 from raftcache.statemachine.model.ttl import RENEW_BELOW_PERCENT
 from raftcache.statemachine.operations import GetResult, KeyEntry, Operation
@@ -120,7 +121,10 @@ class ClientCacheChecker:
         return GetResult(revision=self._revisions[shard], entry=None if found is None else newest)
 
     def _is_expired(self, entry: KeyEntry, time_ms: int) -> bool:
-        """Returns whether the TTL or the lease of a stored key has run out at the shard time `time_ms`."""
+        """Returns whether a stored key's TTL, its lease or all its fields have run out at the shard time `time_ms`."""
+        if entry.root and (times := field_times_of_root(entry.root)) and times.last_ms:
+            if times.shard_time_of(times.last_ms) <= time_ms:
+                return True
         _, lease = self._newest.get((LEASES, key_of(entry.lease)), ((), None))
         return any(each is not None and 0 < each.expiry_ms <= time_ms for each in (entry, lease))
 
