@@ -268,7 +268,7 @@ languages: native-tree ## Run the Python, Node.js and Go clients and a Ruby stub
 # make flips N=100                           flips 100 bits, and does a fifth as much other damage; also SEED=, BUG= and KEYS=
 # make flips N=1000 PUBLISH=1                keeps the results, from which `make docs` writes the table of faults
 CAMPAIGN = $(BIN)/python -m compileall -q raftcache jepsen-style/faults && $(FAULT_SUITE) $@ $(RUNS) $(if $(N),--count $(N)) \
-	$(if $(SEED),--seed $(SEED)) $(if $(BUG),--bug $(BUG)) $(if $(KEYS),--keys $(KEYS)) $(if $(PUBLISH),--publish)
+	$(if $(SEED),--seed $(SEED)) $(if $(BUG),--bug $(BUG)) $(if $(KEYS),--keys $(KEYS)) $(if $(PUBLISH),--publish $(CURDIR)/jepsen-style/results)
 
 flips: native-tree ## Damage the files of real nodes, and check that they are repaired.
 	$(CAMPAIGN)

@@ -12,7 +12,6 @@ from pathlib import Path
 import uvloop
 
 from faults import doctor, matrix
-from faults.campaigns.results import PUBLISHED
 from faults.campaigns.rounds import CAMPAIGNS
 from faults.campaigns.runner import run_campaign
 from faults.checkers import combine
@@ -75,7 +74,8 @@ def _campaign(arguments: argparse.Namespace, folder: Path) -> int:
     )
     print(f"\n{results.table()}\neverything is in {folder}")
     if arguments.publish:
-        results.save(PUBLISHED / f"{campaign.name}.jsonl")
+        size = f"-{arguments.keys}-keys" if arguments.keys else ""
+        results.save(arguments.publish / f"{campaign.name}{size}.jsonl")
     return matrix.VIOLATION if results.problems else matrix.OK
 
 
@@ -127,7 +127,7 @@ def _arguments() -> argparse.Namespace:
         each.add_argument("--folder", default=str(PACKAGE_ROOT / "runs"), help="where its folder goes")
         either = each.add_mutually_exclusive_group()
         either.add_argument("--bug", default="", help="a deliberate bug of tests/simulation/zoo.py")
-        either.add_argument("--publish", action="store_true", help="keep the results for `make docs`, good or bad")
+        either.add_argument("--publish", type=Path, metavar="FOLDER", help="keep the results there, good or bad")
     return parser.parse_args()
 
 

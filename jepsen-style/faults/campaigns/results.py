@@ -128,6 +128,7 @@ def pages() -> dict[Path, str]:
     results.
     """
     before, _, rest = PAGE.read_text().partition(BEGIN)
-    tables = "\n".join(Results.load(path).table() for path in sorted(PUBLISHED.glob("*.jsonl")))
+    paths = sorted(PUBLISHED.glob("*.jsonl"), key=lambda path: path.stem)
+    tables = "\n".join(Results.load(path).table() for path in paths)
     tables = tables or "No campaign has been published for this release yet.\n"
     return {PAGE: f"{before}{BEGIN}{tables}{END}{rest.partition(END)[2]}"}
