@@ -21,7 +21,7 @@ from raftcache.cli.transfer.databases import (
     prepare_namespace,
 )
 from raftcache.cli.transfer.exporter import Exporter
-from raftcache.cli.transfer.importer import ClusterClock, Importer
+from raftcache.cli.transfer.importer import Importer
 from raftcache.cli.transfer.lines import KeyLine, encode_line, parse_line
 from raftcache.cli.transfer.migration.rdb_import import import_rdb
 from raftcache.cli.transfer.migration.report import LOSSES_SHOWN
@@ -144,7 +144,7 @@ def _import_lines(lines: Iterable[bytes], target: Target, output: str, *, yes: b
     with translate_errors(writes=True), open_client(target) as client, AdminClient(target) as admin:
         prepare_namespace(admin, namespace, yes=yes)
         evicted_before = eviction_count(target)
-        importer = Importer(client, NamespaceCommands(admin, target.namespace), ClusterClock(client), rejected.add)
+        importer = Importer(client, NamespaceCommands(admin, target.namespace), rejected.add)
         importer.run(changed.check(line) if isinstance(line, KeyLine) else line for line in _parse_lines(lines))
         if not is_database(namespace) and (importer.collections or (not target.namespace and has_databases(admin))):
             note("Redis clients see only the namespaces redis-N: for database 0, import with --namespace redis-0")

@@ -5,7 +5,6 @@ import uuid
 from collections.abc import Callable, Iterable
 from datetime import UTC, datetime
 from functools import cache
-from typing import NoReturn
 
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.failures import TOO_LARGE, TOO_LARGE_HINT, to_cli_error
@@ -40,9 +39,9 @@ class ClusterClock:
         """Returns whether `at_ms`, in milliseconds since 1970, has passed in the cluster. It does not ask for the
         cluster's time until an `at_ms` has passed by the local clock. Raises: `RaftCacheError`.
         """
-        return (self._offset_ms is not None or at_ms <= self._clock.wall_ms()) and at_ms <= self.now_ms()
+        return (self._offset_ms is not None or at_ms <= self._clock.wall_ms()) and at_ms <= self._now_ms()
 
-    def now_ms(self) -> int:
+    def _now_ms(self) -> int:
         """Returns the cluster's time in milliseconds since 1970. The API has no call for the time, so it is computed
         from the TTL of a temporary key that expires at a known time. Raises: `RaftCacheError`.
         """
@@ -56,29 +55,19 @@ class ClusterClock:
         return self._offset_ms + self._clock.monotonic_ns() // NS_PER_MS
 
 
-def _raise(error: CliError) -> NoReturn:
-    raise error
-
-
 class Importer:
     """Writes the lines of an export into a namespace, in batches. It overwrites existing keys, and skips expired ones.
 
     A line holds a key with either its plain value or one part of its collection.
     """
 
-    def __init__(
-        self,
-        client: Client,
-        commands: NamespaceCommands,
-        clock: ClusterClock,
-        on_rejected: Callable[[CliError], None] = _raise,
-    ) -> None:
+    def __init__(self, client: Client, commands: NamespaceCommands, on_rejected: Callable[[CliError], None]) -> None:
         """`on_rejected` is told of each line or key that is invalid, too large or forbidden. That key stays unchanged,
         and the import continues unless the callback raises the error.
         """
         self.expired = 0
         self._on_rejected = on_rejected
-        self._clock = clock
+        self._clock = ClusterClock(client)
         self._default_ttl_ms = cache(commands.default_ttl_ms)
         self._collections = CollectionWriter(commands.write, self._on_collection_failure)
         self._values = ValueWriter(client, self._on_value_failure)

@@ -40,7 +40,7 @@ class PageSource:
 
 
 class ReadOnlyPages(PageSource):
-    """A `PageSource` without cost limits, for a collection that is never changed, such as one in a backup."""
+    """A `PageSource` without cost limits, for a collection that is never changed."""
 
     def __init__(self, read: Callable[[int], bytes]) -> None:
         self.read_bytes = 0
