@@ -64,8 +64,8 @@ class LiveCopy:
     def _read_shard(
         self, cluster: admin_pb2.GetClusterResponse, shard: admin_pb2.Shard, progress: TransferProgress
     ) -> None:
-        """Reads a shard from the first replica that can deliver it, and tries the leader last. If the shard has been
-        split, it only notes that.
+        """Reads a shard from the first replica that can deliver it, and tries the leader last. A shard that has been
+        split is only added to `_split`, and `read` continues with the new shards.
         """
         alive = {node.node: node.name for node in cluster.nodes if node.alive}
         nodes = [replica.node for replica in shard.replicas if replica.node in alive]
@@ -73,9 +73,11 @@ class LiveCopy:
             for node in sorted(nodes, key=lambda each: each == shard.leader_node):
                 of = admin_pb2.CopyOf(backup=self._backup, shard=shard.shard, node=node)
                 try:
-                    return self._keep(read_backup_copy(admin, of, progress))
+                    self._keep(read_backup_copy(admin, of, progress))
+                    return
                 except ShardWasSplit:
-                    return self._split.add(shard.shard)
+                    self._split.add(shard.shard)
+                    return
                 except (CliError, RaftCacheError) as error:
                     note(f"shard {shard.shard} from node {alive[node]}: {error.message}")
                 finally:

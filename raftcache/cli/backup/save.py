@@ -165,7 +165,7 @@ def cluster_after_splits(target: Target, cluster_id: int, split: set[int]) -> ad
         if not unrecorded:
             return cluster
         if clock.monotonic_ns() > give_up_ns:
-            hint = "`raftcache status` shows what is wrong; `--resume` continues the backup"
+            hint = "`raftcache status` shows what is wrong"
             raise CliError(f"the split of shard {unrecorded[0]} does not end", code=ExitCode.UNAVAILABLE, hint=hint)
         time.sleep(BACKUP_COPY_POLL_SECONDS)
 
