@@ -15,10 +15,10 @@ from typing import Protocol, TypeVar
 from raftcache.auth.login import Login
 from raftcache.auth.permissions import PrefixSet
 from raftcache.errors import InvalidRequest, NamespaceNotFound, RaftCacheError, Unavailable, WrongShard
-from raftcache.gateway.gateway import Gateway, failure_of, in_flight_limit_error, share_of
+from raftcache.gateway.gateway import Gateway, in_flight_limit_error, share_of
 from raftcache.gateway.routes import SlotRange
 from raftcache.ids import ShardId, Slot
-from raftcache.shard.request import CallbackSink, Consistency, Reply, Request
+from raftcache.shard.request import CallbackSink, Consistency, Reply, Request, failure_of
 from raftcache.statemachine.model.slots import SHARD_WIDE, is_pinned, pinned_slot
 from raftcache.statemachine.operations import Operation, PickKey, PickKeyResult, Scan, ScanResult
 from raftcache.statemachine.operations.ranges.scan import read_barrier

@@ -24,18 +24,16 @@ from raftcache.errors import (
     Overloaded,
     RaftCacheError,
     ValueTooLarge,
-    error_from_reason,
 )
 from raftcache.gateway.caller import NO_DEADLINE, Peer
 from raftcache.gateway.namespace_refresh import NamespaceRefresher
 from raftcache.gateway.reservations import MemoryPool
 from raftcache.gateway.routes import Routes
 from raftcache.ids import base_name, cut_name
-from raftcache.shard.request import Consistency, Reply, Request, Submitter
+from raftcache.shard.request import Consistency, Request, Submitter
 from raftcache.shares import NO_OWNER, Resource, Share
 from raftcache.statemachine.model.limits import limit_metadata
 from raftcache.statemachine.operations import (
-    Failure,
     KeyOperation,
     LeaseScope,
     Operation,
@@ -330,13 +328,3 @@ def in_flight_limit_error(what: str, bytes_max: int) -> Overloaded:
         f"unfinished batches and scans hold this user's share of {bytes_max} bytes: retry this {what} later",
         metadata={"setting": "limits.in_flight_bytes_max", "limit": str(bytes_max)},
     )
-
-
-def failure_of(reply: Reply) -> RaftCacheError | None:
-    """Returns the error that a reply carries, or None if its operation succeeded."""
-    result = reply.result
-    if isinstance(result, RaftCacheError):
-        return result
-    if isinstance(result, Failure):
-        return error_from_reason(result.reason, result.message, definite=True)
-    return None

@@ -12,13 +12,14 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import Any, Final, Protocol
 
-from raftcache.errors import RaftCacheError, ResponseFull
+from raftcache.errors import RaftCacheError, ResponseFull, error_from_reason
 from raftcache.ids import NO_REPLICA, Index, ReplicaId, ShardId, Slot
 from raftcache.shares import Share
 from raftcache.statemachine.idempotency.records import IdempotencyToken
 from raftcache.statemachine.model.lease_records import LOCK_VALUE_BYTES_MAX
 from raftcache.statemachine.operations import (
     DeleteMany,
+    Failure,
     GetResult,
     KeyOperation,
     LoadRecords,
@@ -186,6 +187,16 @@ class Reply:
     """For a write, the index of its log entry. For a read, the last index that was applied when it was served."""
     age_ms: int = 0
     """For a stale read, the time since its replica last knew that it was caught up, or `AGE_UNKNOWN_MS`."""
+
+
+def failure_of(reply: Reply) -> RaftCacheError | None:
+    """Returns the error that a reply carries, or None if its operation succeeded."""
+    result = reply.result
+    if isinstance(result, RaftCacheError):
+        return result
+    if isinstance(result, Failure):
+        return error_from_reason(result.reason, result.message, definite=True)
+    return None
 
 
 class ReplySink(Protocol):

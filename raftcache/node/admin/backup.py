@@ -43,13 +43,12 @@ from raftcache.errors import (
     Unavailable,
     UnsupportedVersion,
     WrongShard,
-    error_from_reason,
 )
 from raftcache.feature_level import RECORD_LOADS
 from raftcache.ids import CATALOG_SHARD, NodeId, ShardId
 from raftcache.node.admin.peer_client import POLL_SECONDS, PeerClient, wait_for_callback
 from raftcache.node.node import Node
-from raftcache.shard.request import CallbackSink, Reply, Request
+from raftcache.shard.request import CallbackSink, Reply, Request, failure_of
 from raftcache.shard.rpc.messages import (
     MAKE_BACKUP_COPY,
     PULL_METADATA,
@@ -65,11 +64,9 @@ from raftcache.statemachine.model.restore_revisions import LOADING_REVISIONS, fi
 from raftcache.statemachine.model.slots import SHARD_WIDE, slot_in
 from raftcache.statemachine.operations import (
     CountKeys,
-    Failure,
     InternalResult,
     KeyCountResult,
     Operation,
-    Result,
 )
 from raftcache.statemachine.operations.internal.restore import Restore, SavedKey
 from raftcache.statemachine.operations.ranges.scan import read_barrier
@@ -335,14 +332,17 @@ class BackupAdmin:
         if commands:
             await wait_for_callback(submit_all)
         for reply in replies:
-            _result_of(reply)
+            if (failure := failure_of(reply)) is not None:
+                raise failure
 
     async def is_loaded(self, planner: LoadPlanner, batch: LoadBatch) -> bool:
         """Returns whether the first record of `batch` has been loaded. Raises: any error of a read."""
         if not batch.keys:
             return False
-        result = _result_of(await self._submit(*planner.probe(batch)))
-        return isinstance(result, InternalResult) and result.succeeded
+        reply = await self._submit(*planner.probe(batch))
+        if (failure := failure_of(reply)) is not None:
+            raise failure
+        return isinstance(reply.result, InternalResult) and reply.result.succeeded
 
     async def finish_restore(self, backup: int) -> None:
         """Ends a restore after all its keys are written, and opens the cluster to clients.
@@ -399,16 +399,6 @@ _NEW_CLUSTER_ADVICE: Final = (
     "A backup is restored into a new cluster: start nodes on empty directories, and run `raftcache init --for-restore`. "
     "With `--namespace NAME`, namespaces are restored into this cluster; see `raftcache help undo`"
 )
-
-
-def _result_of(reply: Reply) -> Result:
-    """Returns the result in `reply`, and raises its error or its `Failure`."""
-    result = reply.result
-    if isinstance(result, RaftCacheError):
-        raise result
-    if isinstance(result, Failure):
-        raise error_from_reason(result.reason, result.message, definite=True)
-    return result
 
 
 def _check_backup(backup: int) -> None:

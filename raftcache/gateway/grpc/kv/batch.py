@@ -20,7 +20,7 @@ from typing import Final
 from raftcache.catalog.namespaces import NamespaceList
 from raftcache.errors import IdempotencyKeyReused, NamespaceNotFound, RaftCacheError
 from raftcache.gateway.caller import Peer
-from raftcache.gateway.gateway import Gateway, failure_of, in_flight_limit_error, share_of
+from raftcache.gateway.gateway import Gateway, in_flight_limit_error, share_of
 from raftcache.gateway.grpc.idempotency import IdempotentBatch
 from raftcache.gateway.grpc.kv.convert import converter_of, decode, fill_result
 from raftcache.gateway.grpc.kv.response_limit import SERIALISED_AT_ONCE_BYTES, encode_within_limit, result_too_large
@@ -29,7 +29,7 @@ from raftcache.gateway.grpc.server.parsing import LazyOperation, parse
 from raftcache.gateway.grpc.server.status import TRANSIENT_REASONS, fill_detail, status_code
 from raftcache.gateway.routes import LeaderHints
 from raftcache.ids import Slot
-from raftcache.shard.request import Reply, Request
+from raftcache.shard.request import Reply, Request, failure_of
 from raftcache.statemachine.operations import Operation, value_bytes
 from raftcache.statemachine.tables.namespaces import DEFAULT_NAME
 from raftcache.v1 import kv_pb2

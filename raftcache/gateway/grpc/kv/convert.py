@@ -13,13 +13,13 @@ from typing import Any, Final
 
 from raftcache.errors import InvalidRequest, RaftCacheError
 from raftcache.gateway.caller import Peer
-from raftcache.gateway.gateway import Decoded, Gateway, failure_of
+from raftcache.gateway.gateway import Decoded, Gateway
 from raftcache.gateway.grpc.kv.convert_leases import LEASE_CONVERSIONS
 from raftcache.gateway.grpc.kv.fast_encode import fast_encode_response
 from raftcache.gateway.grpc.server.parsing import unknown_enum_error
 from raftcache.gateway.grpc.server.status import fill_detail
 from raftcache.gateway.routes import LeaderHints
-from raftcache.shard.request import Consistency, Reply
+from raftcache.shard.request import Consistency, Reply, failure_of
 from raftcache.statemachine.model.limits import INTEGER_MAX, INTEGER_MIN
 from raftcache.statemachine.model.ttl import bad_ttl_error
 from raftcache.statemachine.operations import (

@@ -27,7 +27,6 @@ from raftcache.errors import (
     RaftCacheError,
     RecallPending,
 )
-from raftcache.gateway.gateway import failure_of
 from raftcache.gateway.redis.dispatch.slot_request import NO_REPLY_MEMORY, Sender, SenderContext, SlotRequest
 from raftcache.gateway.redis.dispatch.write_queue import SMALL_REPLY_BYTES_MAX
 from raftcache.gateway.redis.execution.command_table import FastPath
@@ -35,7 +34,7 @@ from raftcache.gateway.redis.execution.leader_call import LeaderCall
 from raftcache.gateway.redis.execution.leader_codec import LEADER_RESULT
 from raftcache.gateway.redis.protocol.replies import OK, CommandError, encode, refusal
 from raftcache.shard.replica.log_share import SHARE_BYTES
-from raftcache.shard.request import Reply, Request
+from raftcache.shard.request import Reply, Request, failure_of
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations import (
     Failure,

@@ -56,7 +56,7 @@ from raftcache.errors import (
 )
 from raftcache.fair_queue import FairQueue
 from raftcache.gateway.caller import BUG
-from raftcache.gateway.gateway import Gateway, failure_of
+from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.redis.execution.batch import CallBatch
 from raftcache.gateway.redis.execution.command_table import CommandTable, DeferredReply, SteppedReply
 from raftcache.gateway.redis.execution.leader_call import LeaderCall
@@ -67,7 +67,7 @@ from raftcache.gateway.redis.execution.slot_view import BatchView, SlotView, Vie
 from raftcache.ids import NodeId, ShardId
 from raftcache.node.node import Node
 from raftcache.node.replica_reader import ReadIndex, ReplicaReader
-from raftcache.shard.request import Latch, Reply, Request
+from raftcache.shard.request import Latch, Reply, Request, failure_of
 from raftcache.shard.routing.router import RESPONSE_BYTES_WAITING_MAX
 from raftcache.shard.rpc.endpoint import OnResponse
 from raftcache.shares import Resource

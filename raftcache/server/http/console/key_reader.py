@@ -15,12 +15,11 @@ from msgspec import Struct
 
 from raftcache.clock import NS_PER_SECOND
 from raftcache.errors import NotCached, NotLeader, RaftCacheError, Unavailable
-from raftcache.gateway.gateway import failure_of
 from raftcache.ids import NodeId, ShardId
 from raftcache.node.node import Node
 from raftcache.node.replica_reader import ReplicaReader
 from raftcache.server.http.console.text import abbreviated, leading_part, printable
-from raftcache.shard.request import CallbackSink, Reply, Request
+from raftcache.shard.request import CallbackSink, Reply, Request, failure_of
 from raftcache.shard.rpc.declaration import Rpc
 from raftcache.shard.rpc.endpoint import OnResponse
 from raftcache.statemachine.collections.bitmap import Bitmap
