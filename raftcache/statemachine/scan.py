@@ -122,8 +122,9 @@ def make_plain(keys: KeyTable, entry: KeyEntry, namespace: int, *, with_value: b
 
         try:
             entry.value = value_of_root(entry.root, read_page)
-        except (InvalidRequest, AssertionError, AttributeError, IndexError, TypeError):
+        except (InvalidRequest, IndexError, OverflowError, TypeError):
             # The pages are missing or do not fit together, as in a forged backup. That must not stop the replica.
+            # Compiled code raises `OverflowError` instead of `IndexError` for an index beyond 64 bits.
             return
         keys.work_bytes += len(entry.value)
     entry.value_type, entry.root = ValueType.STRING, b""

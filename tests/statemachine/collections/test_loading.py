@@ -266,12 +266,20 @@ def test_a_malformed_page_is_refused_before_it_is_proposed() -> None:
         planner().commands(pages, CEILINGS)
 
 
-def test_pages_that_do_not_fit_together_fail_only_the_read() -> None:
-    """Each page is well-formed, but is a branch where a leaf belongs. A replica reads a bitmap's pages by itself."""
+MISPLACED_PAGES = {
+    "branch instead of a leaf": [[b""], [1], [1], [1]],
+    "chunk beyond the end": [(9).to_bytes(4, "big"), BITS[:CHUNK_BYTES]],
+    "chunk number beyond 64 bits": [(1).to_bytes(4, "big") + bytes(9), BITS[:CHUNK_BYTES]],
+}
+
+
+@pytest.mark.parametrize("name", MISPLACED_PAGES)
+def test_pages_that_do_not_fit_together_fail_only_the_read(name: str) -> None:
+    """Each page is well-formed, but the second does not belong there. A replica reads a bitmap's pages by itself."""
     shard, (root, pages) = new_shard(), saved_bitmap()
     load(shard, root)
-    branch = record(encode_fields([[b""], [1], [1], [1]]))
-    load(shard, replace(pages, records=[branch] * len(pages.keys)))
+    pages.records[1] = record(encode_fields(MISPLACED_PAGES[name]))
+    load(shard, pages)
     assert isinstance(shard.machine.read(Get(KEY, OURS.number), slot_of(KEY)), Failure)
     assert [KEY] == [entry.key for entry in shard.scan(Scan(b"", None, namespace=OURS.number)).entries]
 
