@@ -67,11 +67,10 @@ class VerificationQueue:
         if self._repairing:
             paused, self._repairing = filter(self._is_waiting, self._repairing), []
             for replica in paused:
-                progress, damage = replica.state.verification, replica.state.known_damage
-                if not damage.delays_start and (progress is None or progress.may_continue(damage)):
-                    self._enqueue(replica)
-                else:
+                if replica.state.known_damage.delays_start or replica.state.verification_awaits_repair():
                     self._repairing.append(replica)
+                else:
+                    self._enqueue(replica)
             self._start_next()
         if self._failed and self._env.timers.is_due(RETRY_TICKS):
             for replica in filter(self._is_waiting, self._failed):

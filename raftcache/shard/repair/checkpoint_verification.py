@@ -74,7 +74,7 @@ class CheckpointVerifier:
         for replica in [each for each in self._waiting if not self._is_due(each)]:
             self._waiting.pop(replica)(Unavailable(f"the state of shard {replica.shard} was closed or replaced"))
         due = [each for each in self._registry.replicas.values() if self._is_due(each)]
-        ready = [each for each in due if not _waits_for_repair(each)]
+        ready = [each for each in due if not each.state.verification_awaits_repair()]
         self._has_paused = len(ready) < len(due)
         if ready and self._env.timers.now >= self._not_before:
             replica = min(ready, key=lambda each: (each.replica_id <= self._last_replica, each.replica_id))
@@ -127,8 +127,3 @@ class CheckpointVerifier:
         if (on_done := self._waiting.pop(replica, None)) is not None:
             on_done(outcome)
         self._env.scheduler.call_soon(self._begin_next)
-
-
-def _waits_for_repair(replica: Replica) -> bool:
-    progress = replica.state.verification
-    return progress is not None and not progress.may_continue(replica.state.known_damage)

@@ -576,7 +576,8 @@ class StateStore:
         the outcome. If the state `opens_unverified`, the keys are left to `continue_verification`. The pass over
         the keys may fill `cache_bytes` of the page cache in advance.
 
-        If `note_damage` accepts the error, there is no outcome yet. Call it again once the `verification` `may_continue`.
+        If `note_damage` accepts the error, there is no outcome yet. Call it again once `verification_awaits_repair`
+        returns False.
         """
         assert self._records is None, f"{self.directory} is open"
         manifest, indexes, skips_keys = self._require_manifest(), StateIndexes(), self.opens_unverified
@@ -734,6 +735,10 @@ class StateStore:
             return False
         progress.damaged_key, progress.indexes = error.record_key, None
         return True
+
+    def verification_awaits_repair(self) -> bool:
+        """Returns whether the `verification` has stopped at a damaged record, and may not continue yet."""
+        return self.verification is not None and not self.verification.may_continue(self.known_damage)
 
     def mark_damaged(self, reason: str) -> None:
         """Makes each further `open` of this process raise `Corruption`, until a snapshot is installed."""
