@@ -5,8 +5,9 @@ So a part that is being copied counts with the share of its snapshot that has ar
 at which parts have been finished, or from the rate of the snapshots if that is unknown or only they remain. It assumes
 that all parts are equally large.
 
-Each node observes the jobs in its own copy of the cluster metadata, so progress costs no writes to the catalog. The
-restore of a namespace is no job. Its command reports to one node, which keeps the figures in memory.
+Each node observes the jobs in its own copy of the cluster metadata, so estimates cost no writes to the catalog. Only the
+restore of a cluster writes its percentage there, because its command does the work. The restore of a namespace is not a
+job. Its command reports to one node, which keeps the figures in memory.
 """
 
 import math
@@ -73,7 +74,9 @@ class JobProgress:
 
 
 class ProgressTracker:
-    """Measures the snapshots that this node receives, and the pace of the cluster's jobs. Call `sample` once a second."""
+    """Measures the snapshots that this node receives, the namespace restores that report to it, and the pace of the
+    cluster's jobs. Call `sample` once a second.
+    """
 
     def __init__(self, env: Env, registry: ReplicaRegistry, transfers: SnapshotTransfers) -> None:
         self._clock = env.clock

@@ -216,7 +216,10 @@ class ReplicaReader:
             wait()
 
     def _waiter(self, reason: NotCached) -> Callable[[], None]:
-        """Returns `wait_for_pages` for a read that has raised `reason`, or raises the error for the caller."""
+        """Returns the function with which a read that has raised `reason` waits before it tries again.
+
+        Raises: `KeyLost` if the record has no intact copy; `reason` if `wait_for_pages` is not set.
+        """
         if isinstance(reason, RecordLost):
             raise KeyLost(reason.message)
         if self.wait_for_pages is None:

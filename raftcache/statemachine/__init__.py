@@ -3,7 +3,6 @@
 Nothing here does I/O, reads a clock or draws random numbers, so every replica that applies the same log reaches the
 same state. A *record* is one stored key-value pair with a checksum. A log entry holds a batch of commands.
 
-- `recompute`: computes the records that log entries write on top of a damaged state, for a repair.
 - `machine`: `StateMachine`, which applies entries, serves reads and flushes its state. Start here.
 - `applier`: applies the commands of an entry in steps, each at most once.
 - `stepped_commit`: applies a large Redis commit atomically, in many steps.
@@ -12,6 +11,7 @@ same state. A *record* is one stored key-value pair with a checksum. A log entry
 - `expiry_maintenance`: fills, trims and rebuilds the expiry index, a few records at a time.
 - `codec`: the binary format of log entries and of forwarded operations.
 - `loading`: turns the records of a backup into the commands that load them.
+- `recompute`: computes the records that log entries write on top of a damaged state, for a repair.
 - `retries`: tells a true retry from another write under the same session stamp.
 - `scan`: reads one page of a range scan.
 - `scrub`: checks the records of a running replica, a few at a time.

@@ -3,10 +3,11 @@
 The replicas of a shard take their checkpoints at different times, so a recently written version of a key may be stored
 by only one of them. If that copy is damaged, a replica with an older checkpoint can compute it again from its log.
 
-That replica may have damaged records too, and the entries may need them. Each is replaced by a *substitute*. After a
-single flipped bit that is the original record, because its checksum tells which bit it was. Otherwise it is a
-record that lets most commands succeed. A command that succeeds takes the same revision as it did the first time, so
-the other keys still get the right records. If one fails instead, all later revisions are wrong.
+That replica may have damaged records too, and the entries may need them. Each is replaced by a *substitute*. If a
+single bit has flipped, a search for the bit that makes the checksum match usually finds the original record. Otherwise
+the substitute is a placeholder on which most commands succeed. That matters because each successful write takes the next
+revision: as long as every command has the same outcome as the first time, the other keys get the right records. After
+one different outcome, all later revisions are wrong.
 
 Caveat: the result is therefore only a guess. Every record must be checked against a Merkle tree before it is used.
 """
@@ -38,12 +39,14 @@ from raftcache.statemachine.model.layout import (
 from raftcache.statemachine.model.records import Records
 
 RESTARTS_MAX: Final = 16
-"""How often the computation starts again, because a command has met a damaged record that it had not announced."""
+"""The most times that the computation starts again, because a command has met a damaged record that is not among its
+`Operation.lookups`.
+"""
 STEP_WORK_BYTES: Final = 4 << 20
 SEARCH_BYTES_MAX: Final = 1 << 30
 """The most bytes that are hashed to find a flipped bit. That covers all of an 11 KiB record, and the head of any other."""
 PLACEHOLDER_VALUE: Final = b"0"
-"""The value of a key whose own is damaged. Both an increment and an append accept it."""
+"""Stands in for a damaged value. Both an increment and an append accept it."""
 
 
 def recompute(stored: Records, entries: Sequence[LogEntry], on_step: Callable[[int], None]) -> Memtable:
@@ -77,8 +80,8 @@ def recompute(stored: Records, entries: Sequence[LogEntry], on_step: Callable[[i
 
 
 class _ProbedRecords:
-    """A view of a store that calls itself cold. So the state machine checks the records of each command before it
-    executes it, and pauses if one is damaged.
+    """A view of a store whose `is_cold` is always True. That makes the state machine check the records of each command
+    before it executes the command, and pause if one is damaged.
     """
 
     def __init__(self, stored: Records) -> None:
@@ -111,7 +114,7 @@ def _apply(machine: StateMachine, entry: LogEntry) -> Iterator[None]:
 
 
 def _substitute(records: Memtable, key: bytes) -> None:
-    """Hides the damaged record under `key` behind a substitute. Raises: `Corruption` if that has not helped before."""
+    """Hides the damaged record under `key` behind a substitute. Raises: `Corruption` if it is hidden already."""
     if records.is_buffered(key):
         raise Corruption(f"the damage near {key[:80]!r} affects more than single records")
     record = _original_of(records, key) or _approximation_of(records.stored, key)
@@ -132,8 +135,10 @@ def _original_of(records: Memtable, key: bytes) -> bytes | None:
 
 
 def _approximation_of(stored: Records, key: bytes) -> bytes:
-    """Returns a record that keeps the head of the damaged one, if that can be decoded. Only a user's string gets another
-    value.
+    """Returns a placeholder for the damaged record under `key`.
+
+    If the record can still be decoded, the placeholder keeps its revisions and TTL. A client's plain value is replaced
+    by `PLACEHOLDER_VALUE`, whereas a collection's root or an internal record keeps its damaged bytes.
     """
     with suppress(RaftCacheError):
         body = (stored.get(key) or b"")[:-HASH_BYTES]

@@ -66,11 +66,11 @@ class ShardRecords:
 
 
 class LoadedKeys(NamedTuple):
-    """The number of keys that a load has gone through."""
+    """The number of keys that a load has sent, or has skipped because an earlier run had sent them."""
 
     total: int
     lasting: int
-    """Those that cannot have expired."""
+    """The keys without any TTL, all of which must be in the cluster afterwards."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -90,7 +90,7 @@ class RecordLoader:
     """Several threads call this before each request that loads records. It may end the load by raising an error."""
 
     def load(self, shards: Sequence[ShardRecords], label: str, *, bytes_per_second: int = 0) -> LoadedKeys:
-        """Loads the records of `shards`, and returns the number of keys among them.
+        """Loads the records of `shards`, and returns the counts of the keys among them.
 
         Raises: `CliError`, `RaftCacheError`, and what reading a shard raises.
         """

@@ -45,6 +45,7 @@ from raftcache.statemachine.tables.namespaces import Namespace
 from raftcache.storage.backup.archive import BackupArchive
 
 COUNT_POLLS_MAX = 10
+"""How often the loaded keys are counted before a wrong count is believed. The statistics lag after a failover."""
 
 
 @dataclass(slots=True)
@@ -188,7 +189,7 @@ class NamespaceRestorer:
         return create_temporary_namespace(admin, temporary, pinned=pinned, slot=slot)
 
     def _load(self, saved: Namespace, temporary: admin_pb2.Namespace) -> LoadedKeys:
-        """Fills `temporary`, and returns the number of saved keys."""
+        """Fills `temporary` with the keys of `saved`, and returns how many the backup has."""
         loader = RecordLoader(
             target=self._target,
             cluster=self._cluster,
@@ -236,8 +237,8 @@ class NamespaceRestorer:
 
 
 def _check_filled(admin: AdminClient, name: str, loaded: LoadedKeys) -> admin_pb2.Namespace:
-    """Returns the temporary namespace `name`. Raises `CliError` if it does not have the `loaded` keys, although it waits
-    for the statistics of a shard that has just got a new leader.
+    """Returns the temporary namespace `name`, once its number of keys agrees with `loaded`. Keys that may have expired
+    need not be there. Raises: `CliError` if the numbers keep differing.
     """
     for _ in range(COUNT_POLLS_MAX):
         filled = describe_filled(admin, name)

@@ -1,4 +1,4 @@
-"""Recomputes a record for another replica, if that one has the only stored copy of its version and has lost it.
+"""Recomputes a record for another replica, which was the only one to store that version and has lost it.
 
 Suppose that all replicas are damaged, each in a different key that clients keep overwriting. The two with the older
 checkpoints need versions that nobody has any more, and wait for a snapshot. The third needs a version that the others
@@ -28,6 +28,7 @@ READ_BYTES: Final = 1 << 20
 KEEP_TICKS: Final = 100
 """A result is dropped when nobody has asked for it for this long (10 s)."""
 RETRY_TICKS: Final = 30
+"""The pause (3 s) after an attempt that has failed for a temporary reason, such as a lack of memory."""
 
 
 @dataclass(slots=True)
@@ -37,7 +38,7 @@ class Recomputation:
     end_tick: int | None = None
     """When this attempt is forgotten, or None while it runs."""
     is_final: bool = False
-    """Whether it has ended, and another attempt would end alike."""
+    """Whether it has succeeded, or has failed for a reason that a retry cannot remove."""
     records: Memtable | None = None
     """The result, or None if the attempt is unfinished or has failed."""
 

@@ -48,9 +48,11 @@ from raftcache.storage.state.manifest import SyncFailed
 from raftcache.storage.state.record_repair import Copies, MissingRecords, RepairPlan
 
 RETRY_TICKS: Final = 10
+"""The time (1 s) between two attempts to repair a record."""
 LOST_TICKS: Final = 30
 """Clients wait for a repair for this long (3 s), which is less than their usual timeout. Then they get an error."""
 LOST_RETRY_TICKS: Final = 50
+"""The time (5 s) between two attempts, once clients get that error."""
 LARGE_TIMEOUT_NS: Final = 30 * NS_PER_SECOND
 """The timeout for fetching large records, which may have 16 MiB."""
 STEPS_MAX: Final = 64
@@ -85,7 +87,7 @@ class _RepairAttempt:
 
 @dataclass(slots=True)
 class _Backoff:
-    """When the repair of one damaged record has begun, and when it is tried next."""
+    """What the repair of one damaged record remembers between its attempts, including when the next one is due."""
 
     first_tick: int
     due_tick: int = 0
@@ -351,9 +353,11 @@ class RecordRepair:
     def _add_recomputed(
         self, replica: Replica, request: FetchRecordsRequest, response: FetchedRecords, *, has_other_version: bool
     ) -> None:
-        """Completes the response of a replica that has not reached the requested checkpoint. If damage keeps it from
-        getting there, it offers the records that its log would write. That is pointless unless its own checkpoint
-        `has_other_version` of one of them.
+        """Completes a `response` without copies, if this replica has not reached the peer's checkpoint yet.
+
+        A healthy replica only reports that it is behind. A damaged one may never get there, so it computes the records
+        from its log. It does so only if its own checkpoint `has_other_version` of one of them, because otherwise the
+        log has not written them.
         """
         missing = request.missing
         if _state_index(replica) >= request.checkpoint_index:
@@ -370,7 +374,9 @@ class RecordRepair:
             response.copies = {key: record for key, record in written if missing.accepts(key, record)}
 
     def _on_no_copy(self, replica: Replica, machine: StateMachine, missing: MissingRecords, *, is_ahead: bool) -> None:
-        """Finds out why this replica cannot help. With `is_ahead`, only its live state has reached the peer's index."""
+        """Reacts to a peer's request for which this replica has no copy: it checks its own record for the same damage,
+        or takes a checkpoint. `is_ahead` means that its live state has reached the peer's index, but not its checkpoint.
+        """
         try:
             if replica.stopped:
                 return

@@ -23,7 +23,7 @@ from typing import Final, TypeVar
 
 from xxhash import xxh3_64_intdigest
 
-from raftcache.errors import RaftCacheError, RecordDamaged
+from raftcache.errors import NotCached, RecordDamaged
 from raftcache.statemachine.merkle.known_damage import KnownDamage
 from raftcache.statemachine.merkle.tree import LEAF_RECORDS_MAX, MerkleTree
 from raftcache.statemachine.merkle.verified_records import VerifiedRecords
@@ -243,7 +243,7 @@ class Memtable:
         except RecordDamaged as damage:
             raise self.request_repair(damage) from damage
 
-    def request_repair(self, damage: RecordDamaged) -> RaftCacheError:
+    def request_repair(self, damage: RecordDamaged) -> NotCached:
         """Requests the repair of `damage`, and returns a `NotCached` for the caller to raise. It does not wait itself.
 
         Raises: `damage` if no repair is possible, because the Merkle tree is not stored, there is no `known_damage`,

@@ -26,9 +26,9 @@ class DamagedRecord:
     continues there.
     """
     lost_message: str = ""
-    """What clients are told once several attempts have failed. Until then it is "", and they wait."""
+    """The error message for clients once no copy has been found for some seconds. Until then it is "", and they wait."""
     is_lost_everywhere: bool = False
-    """Whether all other replicas have answered by then, so that waiting for one of them would not help."""
+    """Whether, in addition, no other replica is unreachable or behind, so that waiting for one would not help."""
     has_stopped_replica: bool = False
     """Whether it was met by work that could not wait, so that the replica had to restart."""
 
@@ -60,7 +60,7 @@ class KnownDamage:
         return any(found.has_stopped_replica and not found.is_lost_everywhere for found in self.records.values())
 
     def wait_for(self, error: RecordDamaged) -> NotCached:
-        """Adds a finding, and returns the error with which a read waits for its repair."""
+        """Adds a finding, and returns the error that a read must raise to wait for its repair. It does not wait itself."""
         self.add(error)
         self.on_wait()
         message = self.lost_message([error.record_key])

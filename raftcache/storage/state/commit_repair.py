@@ -1,4 +1,4 @@
-"""Runs the functions of `record_repair` in the background, and writes the repairs that they plan."""
+"""Runs the functions of `record_repair` and `recompute` in the background, and writes the repairs that they plan."""
 
 from collections.abc import Callable
 from contextlib import closing, suppress
@@ -39,8 +39,10 @@ OnRecomputed = Callable[[Memtable | RaftCacheError], None]
 
 
 class CommitRepairs:
-    """Repairs the commits of one replica's database. Each call is passed the `path` of its file, plans one repair with
-    the given copies, and writes it. The caller repeats that until the plan has no writes.
+    """Repairs the commits of one replica's database, whose file is at `path`, and gets records for other replicas.
+
+    Each `repair_` method plans one repair with the given copies, and writes it. The caller repeats that until the plan
+    has no writes.
     """
 
     def __init__(self, live: StateEngine, verifier: StateVerifier, tasks: StateTasks, writer: ManifestWriter) -> None:
@@ -135,7 +137,9 @@ class CommitRepairs:
     def recompute(
         self, path: str, root: bytes, entries: list[LogEntry], has_memory: Callable[[], bool], on_done: OnRecomputed
     ) -> None:
-        """Computes what `entries` write on top of the commit `root`, in the background. It does not retain that either."""
+        """Computes what `entries` write on top of the commit `root`, in the background. Like `find_copies`, it does not
+        retain the commit.
+        """
 
         def work(task: BackgroundTask) -> Memtable:
             checked_bytes = 0

@@ -31,7 +31,9 @@ class StateLost(RaftCacheError):
 
 
 class PageDamaged(StateLost):
-    """The lookup of a record has met a page that the engine cannot read. Its `metadata` is that of `damage`."""
+    """The lookup of a record has met a page that the engine cannot read. The live state is lost, but `damage` names the
+    record, so the page may be repaired before the replica restarts.
+    """
 
     @property
     def damage(self) -> RecordDamaged:

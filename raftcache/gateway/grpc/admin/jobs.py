@@ -96,6 +96,7 @@ class JobService:
     async def report_restore_progress(
         self, request: admin_pb2.ReportRestoreProgressRequest
     ) -> admin_pb2.ReportRestoreProgressResponse:
+        """Records how much of a backup its command has sent, for `raftcache status` and the console."""
         await self._admin.jobs.record_restore_progress(
             request.backup, percent=request.percent, namespace=request.namespace
         )
