@@ -127,3 +127,14 @@ def test_redis_write_waits_while_its_record_is_being_repaired() -> None:
     servers.nodes.hold_calls = lambda call: False
     servers.nodes.let_go(servers.nodes.held.pop())
     assert ([b"OK"], b"new") == (wire.replies(1), wire.call([b"GET", LOST]))
+
+
+def test_long_pipeline_cannot_write_the_lost_key() -> None:
+    """Its puts become one command, which would stop the shard if it were committed."""
+    database = DamagedDatabase()
+    database.find_damage()
+    replies = database.wire.pipeline(
+        *[[b"SET", b"new %d" % number, b"v"] for number in range(100)], [b"SET", LOST, b"v"]
+    )
+    assert "CORRUPTION" in str(replies[-1])
+    assert database.stored_keys() >= 50
