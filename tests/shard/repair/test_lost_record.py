@@ -138,3 +138,13 @@ def test_long_pipeline_cannot_write_the_lost_key() -> None:
     )
     assert "CORRUPTION" in str(replies[-1])
     assert database.stored_keys() >= 50
+
+
+def test_puts_of_other_clients_succeed_in_the_same_group() -> None:
+    """They must not get an error, which would also name a key that they may have no right to see."""
+    database = DamagedDatabase()
+    database.find_damage()
+    wires = {key: database.servers.connect(database.node) for key in (OTHERS[0], LOST, OTHERS[1])}
+    for key, wire in wires.items():
+        wire.send([b"SET", key, b"new"])
+    assert [True, False, True] == [wire.replies(1) == [b"OK"] for wire in wires.values()]

@@ -18,6 +18,7 @@ from typing import Final
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import (
     InvalidRequest,
+    KeyLost,
     MemoryShort,
     NamespaceChanged,
     NamespaceNotFound,
@@ -94,6 +95,9 @@ class FastPathSender(Sender):
         if isinstance(error, RecallPending):
             # A client caches this key, or that of another put of its group. The others must not wait for that.
             request.sender = _UNGROUPED_SENDER
+        elif isinstance(error, KeyLost) and self.groupable_put(request) is not None:
+            request.sender = _UNGROUPED_SENDER  # The lost key may be that of another client's put.
+            return True
         elif isinstance(error, InvalidRequest) and request.operation is not None:
             # The command's general implementation produces Redis' own error text.
             fall_back(request)
