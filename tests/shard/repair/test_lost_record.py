@@ -5,8 +5,11 @@ import pytest
 from raftcache.shard.repair.record_repair import LOST_TICKS, RETRY_TICKS
 from raftcache.shard.rpc.messages import FETCH_RECORDS
 from raftcache.statemachine.model.layout import TABLE_DATA, namespace_of, table_end
+from raftcache.statemachine.model.lease_records import MEMBERS, key_of
+from raftcache.statemachine.operations import GrantLease, Put
 from tests.framework.gateway.redis_servers import RedisServers, Wire
 from tests.framework.nodes.cluster import InProcessNode
+from tests.framework.nodes.record_damage import filled, outcome
 from tests.framework.nodes.replica_state import checkpoint, damage_record, machine_of
 
 pytestmark = pytest.mark.slow
@@ -148,3 +151,16 @@ def test_puts_of_other_clients_succeed_in_the_same_group() -> None:
     for key, wire in wires.items():
         wire.send([b"SET", key, b"new"])
     assert [True, False, True] == [wire.replies(1) == [b"OK"] for wire in wires.values()]
+
+
+def test_lease_with_a_lost_list_of_keys_does_not_stop_the_shard() -> None:
+    """No replica could apply its expiry."""
+    nodes = filled(1)
+    node = nodes[1]
+    lease = outcome(nodes, nodes.ask(node, GrantLease(b"k", 8000))).lease
+    nodes.ask(node, Put(b"k", b"v", lease=lease))
+    checkpoint(nodes, node)
+    damage_record(node, key_of(lease), namespace=MEMBERS)
+    node.replica().state.request_verification()
+    nodes.tick(150)
+    assert [] == node.observer.of("state_lost")
