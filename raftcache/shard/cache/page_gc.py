@@ -7,13 +7,18 @@ pages are then deleted through the log, one entry at a time in each shard. A new
 No page is deleted while a backup is being restored, because a repeated step of the restore could write it again.
 """
 
+from functools import partial
 from typing import Final
 
 from raftcache.shard.cache.record_gc import RecordGc
 from raftcache.shard.replica.replica import Replica
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.collection_records import GARBAGE, ID_BYTES, parse_page_key
+from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES
+from raftcache.statemachine.model.records import require_cached
 from raftcache.statemachine.operations import CollectGarbage
+from raftcache.statemachine.tables.keys import KeyTable
+from raftcache.statemachine.tables.pages import garbage_pages
 
 PAGES_PER_ENTRY_MIN: Final = 256
 """The pages that one entry deletes while the backlog is small. That takes each replica about 2 ms."""
@@ -40,4 +45,18 @@ class PageGc(RecordGc):
         pages_max = min(PAGES_PER_ENTRY_MAX, PAGES_PER_ENTRY_MIN + 16 * waiting)
         keys = machine.first_keys(GARBAGE, min(RECORDS_PER_ENTRY_MAX, pages_max // 4))
         keys = [key for key in keys if parse_page_key(key)[0][-ID_BYTES:] not in self._env.open_commits]
+        if replica.state.may_have_damage:
+            keys = _without_damaged(replica, machine.table, keys, pages_max)
         return CollectGarbage(replica.raft.term, keys, pages_max) if keys else None
+
+
+def _without_damaged(replica: Replica, table: KeyTable, keys: list[bytes], pages_max: int) -> list[bytes]:
+    """Returns those garbage `keys` whose collection has no damaged record, and verifies the pages that they list.
+
+    Raises: `NotCached`, also if it finds new damage.
+    """
+    damaged = {parse_page_key(key[DATA_PREFIX_BYTES:])[0] for key in replica.state.known_damage.records}
+    keys = [key for key in keys if parse_page_key(key)[0] not in damaged]
+    pages = table.records.read_cached(partial(garbage_pages, table, keys, pages_max))
+    require_cached(False not in [table.request_write(page) for page in pages])
+    return keys

@@ -4,9 +4,11 @@ import pytest
 
 from raftcache.shard.repair.record_repair import LOST_TICKS, RETRY_TICKS
 from raftcache.shard.rpc.messages import FETCH_RECORDS
+from raftcache.statemachine.model.collection_records import PAGES
 from raftcache.statemachine.model.layout import TABLE_DATA, namespace_of, table_end
 from raftcache.statemachine.model.lease_records import MEMBERS, key_of
 from raftcache.statemachine.operations import GrantLease, Put
+from raftcache.storage.state.store import StateStore
 from tests.framework.gateway.redis_servers import RedisServers, Wire
 from tests.framework.nodes.cluster import InProcessNode
 from tests.framework.nodes.record_damage import filled, outcome
@@ -164,3 +166,24 @@ def test_lease_with_a_lost_list_of_keys_does_not_stop_the_shard() -> None:
     node.replica().state.request_verification()
     nodes.tick(150)
     assert [] == node.observer.of("state_lost")
+
+
+@pytest.mark.parametrize("is_known", [True, False], ids=["known", "during the verification"])
+def test_lost_page_of_a_deleted_hash_holds_up_no_other_pages(is_known: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    """After a restart, the deletion of that page must not be what finds the damage again."""
+    database = DamagedDatabase()
+    fields = [each for number in range(200) for each in (b"%d" % number, b"v" * 100)]
+    database.wire.call([b"HSET", b"damaged", *fields])
+    checkpoint(database.servers.nodes, database.node)
+    machine = machine_of(database.node)
+    pages = machine.keys_in(PAGES)
+    damage_record(database.node, machine.first_keys(PAGES, 3)[-1], namespace=PAGES)
+    if is_known:
+        database.find_damage()
+    else:
+        monkeypatch.setattr(StateStore, "continue_verification", lambda *args, **options: None)
+        database.node.replica().state.request_verification()
+    database.wire.pipeline([b"DEL", b"damaged"], [b"HSET", b"intact", *fields])
+    database.wire.call("DEL intact")
+    database.wait(LOST_TICKS)
+    assert (50, pages) == (database.stored_keys(), machine.keys_in(PAGES))
