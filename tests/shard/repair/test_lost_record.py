@@ -187,3 +187,13 @@ def test_lost_page_of_a_deleted_hash_holds_up_no_other_pages(is_known: bool, mon
     database.wire.call("DEL intact")
     database.wait(LOST_TICKS)
     assert (50, pages) == (database.stored_keys(), machine.keys_in(PAGES))
+
+
+@pytest.mark.parametrize("policy", ["allkeys-lru", "allkeys-lfu"])
+def test_other_keys_are_evicted_after_a_restart(policy: str) -> None:
+    """The order of eviction cannot be rebuilt, and the lost key is in every sample."""
+    database = DamagedDatabase(f"CONFIG SET maxmemory-policy {policy}", "CONFIG SET maxmemory 1mb")
+    database.restart()
+    assert b"OK" == database.wire.call("CONFIG SET maxmemory 1000b")
+    database.wait(5 * RETRY_TICKS)
+    assert database.stored_keys() < 25

@@ -202,12 +202,13 @@ class VictimSampler:
         table, policy, size = self.table, self.policy, 0
         most = STEP_RECORDS if self._value_bytes else PROBED_STEP_RECORDS
         keys = self._unread[-min(most, table.namespaces.keys_within(self.namespace, STEP_BYTES)) :]
+        damaged = {key for key in keys if table.records.is_damaged(self._prefix + key)}
         if not self._value_bytes:
-            table.records.require([self._prefix + key for key in keys])
+            table.records.require([self._prefix + key for key in keys if key not in damaged])
         for key in reversed(keys):
             if size >= STEP_BYTES:
                 return
-            entry = table.get_by_stored_key(key, self.namespace)
+            entry = None if key in damaged else table.get_by_stored_key(key, self.namespace)
             self._unread.pop()
             if entry is not None:
                 size += len(entry.key) + len(entry.value) + len(entry.root)

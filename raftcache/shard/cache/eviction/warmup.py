@@ -24,7 +24,7 @@ from itertools import islice
 from typing import Final
 
 from raftcache.clock import NS_PER_MS
-from raftcache.errors import NotCached, RaftCacheError
+from raftcache.errors import NotCached, RaftCacheError, RecordLost
 from raftcache.feature_level import USE_SKETCHES
 from raftcache.ids import CATALOG_SHARD, NodeId, ReplicaId
 from raftcache.shard.cache.read_gossip import peers_of
@@ -181,6 +181,10 @@ class EvictionWarmup:
                 return
             try:
                 self._add_keys(task, backfill)
+            except RecordLost:
+                # The order stays incomplete, so victims are sampled. The other warm-ups must not wait for this one.
+                task.policy.awaits_peers = False
+                self._policies.discard(self._tasks.popleft().policy)
             except NotCached:
                 self._env.prefetcher.wait_in_background(self._step)
                 return
