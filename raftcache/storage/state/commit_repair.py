@@ -1,5 +1,6 @@
 """Runs the functions of `record_repair` and `recompute` in the background, and writes the repairs that they plan."""
 
+import struct
 from collections.abc import Callable
 from contextlib import closing, suppress
 from functools import partial
@@ -155,7 +156,7 @@ class CommitRepairs:
             with closing(self._verifier.open_editor(path, root)) as commit:
                 try:
                     return recompute(commit.records, entries, on_step)
-                except (AssertionError, LookupError, ValueError) as error:
+                except (AssertionError, LookupError, ValueError, struct.error) as error:
                     raise Corruption(f"an entry cannot be applied to the damaged records: {error!r}") from error
 
         self._tasks.run("recomputation of records", work, on_done)

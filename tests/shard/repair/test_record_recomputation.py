@@ -8,6 +8,7 @@ import pytest
 from raftcache.errors import Corruption, StorageFull
 from raftcache.shard.repair import record_recomputation
 from raftcache.shard.repair.record_repair import LOST_TICKS
+from raftcache.statemachine.model.lease_records import decode_claims
 from raftcache.statemachine.operations import Append, Condition, ConditionKind, Increment, Operation, Put
 from raftcache.statemachine.recompute import RESTARTS_MAX
 from raftcache.storage.state import commit_repair
@@ -161,3 +162,14 @@ def test_replica_keeps_its_state_while_its_peers_have_yet_to_find_their_damage()
     for node in nodes:
         node.disk.clear_faults()
     assert {b"version 4"} == values_after_repair(nodes)
+
+
+def test_substitute_that_cannot_be_parsed_ends_the_recomputation(monkeypatch: pytest.MonkeyPatch) -> None:
+    """For example, the list of a lock's waiters may get a wrong length. Without an outcome, the node would never begin
+    another recomputation.
+    """
+    monkeypatch.setattr(commit_repair, "recompute", lambda *_: decode_claims(b"0"))
+    nodes, outcomes = filled(1), []
+    nodes[1].replica().state.begin_recomputation([], outcomes.append)
+    nodes.run()
+    assert [Corruption] == [type(each) for each in outcomes]
