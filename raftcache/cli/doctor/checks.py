@@ -7,7 +7,7 @@ import statistics
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from raftcache.cli.terminal import green, red, table, yellow
+from raftcache.cli.terminal import blue, green, red, table, yellow
 from raftcache.cli.toolkit.output import format_timestamp, join_names
 from raftcache.config.quantities import MIB
 from raftcache.telemetry.facts import NodeFacts
@@ -62,6 +62,8 @@ class CheckResult:
     text: str
     advice: str = ""
     nodes: list[str] = field(default_factory=list)
+    planned: bool = False
+    """Whether this is a failure that maintenance explains. As in `raftcache status`, it still sets the exit code."""
 
 
 def run_checks(nodes: list[ExaminedNode], found: list[CheckResult]) -> list[CheckResult]:
@@ -86,9 +88,9 @@ def run_checks(nodes: list[ExaminedNode], found: list[CheckResult]) -> list[Chec
         results += [
             CheckResult(check, OK, text) for check, text in _ok_summaries(nodes).items() if check not in complained
         ]
-    alike: dict[tuple[str, str], CheckResult] = {}
+    alike: dict[tuple[str, str, bool], CheckResult] = {}
     for result in sorted(results, key=lambda each: each.check):
-        if (first := alike.setdefault((result.check, result.text), result)) is not result:
+        if (first := alike.setdefault((result.check, result.text, result.planned), result)) is not result:
             first.nodes += result.nodes
     return list(alike.values())
 
@@ -97,9 +99,9 @@ def report_text(results: list[CheckResult]) -> str:
     """Returns the results as a styled table: failures first and then warnings, each with its advice below it."""
     verdicts = {FAILURE: red("FAILURE"), WARNING: yellow("WARNING"), OK: green("ok")}
     rows = []
-    for result in sorted(results, key=lambda each: list(verdicts).index(each.verdict)):
+    for result in sorted(results, key=lambda each: (list(verdicts).index(each.verdict), each.planned)):
         details = f"{join_names(result.nodes)}: {result.text}" if result.nodes else result.text
-        rows.append((result.check, verdicts[result.verdict], details))
+        rows.append((result.check, blue("MAINTENANCE") if result.planned else verdicts[result.verdict], details))
         if result.advice:
             rows.append(("", "", f"to do: {result.advice}"))
     return table(("CHECK", "RESULT", "DETAILS"), rows, fit=True)

@@ -69,7 +69,8 @@ def _examine_all(admin: AdminClient, cluster: Cluster) -> tuple[list[ExaminedNod
         name, asked_ms = node_name(cluster, node.node), SystemClock().wall_ms()
         response = examine_node(admin, node)
         if response.error:
-            silent.append(CheckResult("cluster", FAILURE, f"not examined: {response.error}", nodes=[name]))
+            text = f"not examined: {response.error}"
+            silent.append(CheckResult("cluster", FAILURE, text, nodes=[name], planned=bool(node.maintenance)))
         else:
             facts = NodeFacts.decode(response.facts)
             offset_ms = facts.wall_ms - SystemClock().wall_ms(), facts.wall_ms - asked_ms
@@ -97,9 +98,9 @@ def _check_status(cluster: Cluster) -> Iterator[CheckResult]:
         # A verification before serving is normal after some starts, and ends by itself.
         passing = {finding.text for finding in cluster.findings if finding.code == "replica_verifying"}
         verdict = WARNING if passing.issuperset(cluster.problems) else FAILURE
-        yield CheckResult(
-            "cluster", verdict, first + (f" (and {len(more)} more)" if more else ""), "see `raftcache status`"
-        )
+        text = first + (f" (and {len(more)} more)" if more else "")
+        advice = "stop no other node, and see `raftcache status`" if cluster.maintenance else "see `raftcache status`"
+        yield CheckResult("cluster", verdict, text, advice, planned=cluster.maintenance and verdict == FAILURE)
     elif cluster.failure_tolerance < 1:
         yield CheckResult(
             "cluster",

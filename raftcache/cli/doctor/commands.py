@@ -30,7 +30,7 @@ def doctor(
     """Check settings, disks, clocks, ports and certificates.
 
     It also checks versions, limits and access control, on every node. It changes nothing and needs no quorum; --timeout applies to each node. Exit code 0:
-    at most warnings; 5: a check failed; 4: no node responds.
+    at most warnings; 5: a check failed, or a node is in maintenance; 4: no node responds.
 
     \b
     raftcache doctor

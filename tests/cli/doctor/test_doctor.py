@@ -14,8 +14,8 @@ import pytest
 from raftcache.admin.v1 import admin_pb2, auth_pb2
 from raftcache.cli.cluster import events
 from raftcache.cli.doctor.access_checks import access_results
-from raftcache.cli.doctor.checks import FAILURE, OK, WARNING, ExaminedNode, run_checks
-from raftcache.cli.doctor.collect import _check_status
+from raftcache.cli.doctor.checks import FAILURE, OK, WARNING, ExaminedNode, report_text, run_checks
+from raftcache.cli.doctor.collect import _check_status, _examine_all
 from raftcache.cli.doctor.refusal_checks import check_refusals
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.config.settings import Config, TelemetrySection, TlsSection
@@ -211,6 +211,16 @@ def test_doctor_only_warns_of_a_replica_that_is_verifying(code: str, verdict: st
     cluster.findings.add(code=code, text="a replica has no state")
     cluster.problems.append("a replica has no state")
     assert verdict == next(_check_status(cluster)).verdict
+
+
+@pytest.mark.parametrize(("phase", "shown"), [("stopped", "MAINTENANCE"), ("", "FAILURE")])
+def test_doctor_tells_maintenance_from_a_failure(phase: str, shown: str) -> None:
+    """A node that was shut down is shown as maintenance. The verdict stays a failure, so that scripts keep waiting."""
+    cluster = admin_pb2.GetClusterResponse(maintenance=bool(phase), problems=["n2 is away"])
+    cluster.nodes.add(node=2, name="n2", maintenance=phase)
+    results = [next(_check_status(cluster)), *_examine_all(Mock(), cluster)[1]]
+    assert [FAILURE, FAILURE] == [result.verdict for result in results]
+    assert 2 == report_text(results).count(shown)
 
 
 def test_doctor_does_not_call_a_short_disk_ok() -> None:
