@@ -16,6 +16,7 @@ from raftcache.cli.toolkit.output import (
     JSON,
     Document,
     bytes_document,
+    note,
     output_option,
     plural,
     printable,
@@ -74,12 +75,14 @@ def recover(
     name = None
     try:
         with ExitStack() as stack:
-            recovery = UnsafeRecovery([path for host in directories for path in node_directories(host).values()], stack)
+            paths = [path for host in directories for path in node_directories(host).values()]
+            recovery = UnsafeRecovery(paths, stack, note)
             findings = recovery.assess_shards()
             click.echo(_report_text(recovery, findings), err=output == JSON)
             if location is not None and not dry_run:
                 auth = _auth_to_save(recovery, without_users=without_users)
                 confirm("where writes are missing, the backup has older values, and deleted keys are back", yes=yes)
+                note("writing the backup, for which each shard is read again")
                 name = _save_backup(recovery, findings, auth, location, key_file)
     except OSError as error:
         raise CliError(str(error), hint="the data directories are unchanged; the command may be repeated") from error

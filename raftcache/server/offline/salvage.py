@@ -77,6 +77,8 @@ COMBINATIONS_MAX = 20_000
 """Bounds the search for a slot's missing records, which tries combinations of candidates until their checksums add up
 to the missing sum. This many tries take 10 ms, and the chance of a false match is 1 in 10^15.
 """
+REPORT_EVERY_RECORDS = 100_000
+"""How many records are read between two lines of progress. That takes a few seconds."""
 UNLISTED_SLOTS = -1
 """A stand-in slot number for all slots whose stored key counts and checksum sums are lost. They are checked together
 against the shard's totals.
@@ -128,18 +130,20 @@ def salvage(
     shard: ShardId,
     metadata: ClusterMetadata,
     entries: Iterable[LogEntry],
+    *,
+    report: Callable[[str], None] = lambda _: None,
 ) -> SalvagedState:
     """Copies the intact records of the possibly damaged checkpoint `state` into the empty `records`, as a loadable
     state of `shard`. It leaves out records that are found to be outdated, and returns what is missing.
 
     `others` are further files of that shard, which are searched for missing keys. The cluster's `metadata` and the log
-    `entries` after the checkpoint stand in for the shard's own metadata if that is lost.
+    `entries` after the checkpoint stand in for the shard's own metadata if that is lost. `report` gets lines of progress.
 
     Raises: `StateLost` if `records` cannot be written; `UnsupportedVersion`; `OSError`.
     """
     with ExitStack() as stack:
         files = [stack.enter_context(closing(DamagedFile(each.path, each.root))) for each in (state, *others)]
-        salvaged = _CheckpointSalvage(state, records)
+        salvaged = _CheckpointSalvage(state, records, report)
         salvaged.read_tree(files[0])
         salvaged.delete_outdated_slots()
         if salvaged.deficits():
@@ -156,9 +160,10 @@ def _records_of(file: DamagedFile, state: StateFile) -> Callable[[], Iterable[Re
 class _CheckpointSalvage:
     """An unfinished copy of a checkpoint. A slot *adds up* if its records match the stored count and sum."""
 
-    def __init__(self, state: StateFile, records: LmdbRecords) -> None:
+    def __init__(self, state: StateFile, records: LmdbRecords, report: Callable[[str], None]) -> None:
         self._root, self._checkpoint = state.root, state.checkpoint
         self._records = records
+        self._report = report
         self._uncommitted_bytes = 0
         self._gaps: list[KeyGap] = []
         self._lacks_namespaces = False
@@ -173,7 +178,9 @@ class _CheckpointSalvage:
     def read_tree(self, file: DamagedFile) -> None:
         """Copies the intact records that belong to the checkpoint in `file`, and notes where others may be missing."""
         last, missing = b"", False
-        for record in file.walk(self._root):
+        for count, record in enumerate(file.walk(self._root), 1):
+            if count % REPORT_EVERY_RECORDS == 0 and count < self._checkpoint.record_count:
+                self._report(f"{100 * count // self._checkpoint.record_count}% of its records are read")
             if record is not None:
                 if missing:
                     self._gaps.append((last, record[0]))
@@ -237,6 +244,7 @@ class _CheckpointSalvage:
 
         offers: dict[int, list[set[int]]] = defaultdict(lambda: [set() for _ in sources])
         for number, source in enumerate(sources):
+            self._report(f"searching for the missing keys, pass {number + 1} of {len(sources)}")
             for group, _, value in candidates(source):
                 offers[group][number].add(hash_of(value))
         proven: set[int] = set()

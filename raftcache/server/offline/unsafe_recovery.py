@@ -18,7 +18,7 @@ Rules of this file:
 """
 
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -90,11 +90,13 @@ class RecoveredShard:
 class UnsafeRecovery:
     """Rebuilds the shards of a cluster that has lost its quorum. The result may lack acknowledged writes."""
 
-    def __init__(self, paths: Sequence[str], stack: ExitStack) -> None:
-        """Opens the surviving data directories, which stay locked until `stack` is closed.
+    def __init__(self, paths: Sequence[str], stack: ExitStack, report: Callable[[str], None] = lambda _: None) -> None:
+        """Opens the surviving data directories, which stay locked until `stack` is closed. `report` gets lines of
+        progress, now and during later calls.
 
         Raises: `RaftCacheError` if they are in use, unusable or of different clusters; `OSError`.
         """
+        self._report = report
         self.notes: list[str] = []
         """Messages for the operator: what is wrong with the directories, and which others would help."""
         self._survivors: list[StoppedNode] = []
@@ -145,7 +147,7 @@ class UnsafeRecovery:
         found = [remains for survivor in self._survivors for remains in survivor.replicas(self.metadata)]
         replicas = [remains for remains in found if remains.shard == CATALOG_SHARD]
         try:
-            with _rebuild_shard(CATALOG_SHARD, replicas, self.metadata) as (catalog, records):
+            with _rebuild_shard(CATALOG_SHARD, replicas, self.metadata, self._report) as (catalog, records):
                 if records is None or catalog.refused:
                     return uninformed
                 self.metadata = newest_metadata(records, self.metadata)
@@ -165,7 +167,7 @@ class UnsafeRecovery:
             if listed and not claims.unclaimed(listed):
                 self.notes.append(_replaced_note(shard))
                 continue
-            with _rebuild_shard(shard, self._shards[shard], self.metadata) as (finding, records):
+            with _rebuild_shard(shard, self._shards[shard], self.metadata, self._report) as (finding, records):
                 if records is None:
                     stateless.append(finding)
                     continue
@@ -203,7 +205,10 @@ class UnsafeRecovery:
         Raises: `Corruption` if a result differs from the trial's.
         """
         for expected in [finding for finding in agreed if finding.slots]:
-            with _rebuild_shard(expected.shard, self._shards[expected.shard], self.metadata) as (finding, records):
+            with _rebuild_shard(expected.shard, self._shards[expected.shard], self.metadata, self._report) as (
+                finding,
+                records,
+            ):
                 if finding != self._trials[expected.shard]:
                     raise Corruption(
                         f"the files of shard {finding.shard} read differently now: copy them to a sound disk"
@@ -235,7 +240,7 @@ def _keys_in(records: Records, slots: SlotRanges) -> int:
 
 @contextmanager
 def _rebuild_shard(
-    shard: ShardId, replicas: list[SurvivingReplica], metadata: ClusterMetadata
+    shard: ShardId, replicas: list[SurvivingReplica], metadata: ClusterMetadata, report: Callable[[str], None]
 ) -> Iterator[tuple[RecoveredShard, Records | None]]:
     """Rebuilds one shard in a temporary directory, from the checkpoint that loses the least data and the log entries
     after it.
@@ -250,7 +255,7 @@ def _rebuild_shard(
         return
     trials: list[tuple[RecoveredShard, StateFile]] = []
     for state in states:
-        with _rebuild_from(state, shard, replicas, metadata) as (finding, records):
+        with _rebuild_from(state, shard, replicas, metadata, report) as (finding, records):
             is_whole = finding.lost == KeyLoss() and not state.refused and finding.index >= states[0].checkpoint.index
             if is_whole or len(states) == 1:
                 yield finding, records
@@ -260,15 +265,20 @@ def _rebuild_shard(
     _, best = max(
         trials, key=lambda each: (2 * each[0].keys >= keys_max, not each[0].refused, each[0].index, each[0].keys)
     )
-    with _rebuild_from(best, shard, replicas, metadata) as result:
+    with _rebuild_from(best, shard, replicas, metadata, report) as result:
         yield result
 
 
 @contextmanager
 def _rebuild_from(
-    state: StateFile, shard: ShardId, replicas: list[SurvivingReplica], metadata: ClusterMetadata
+    state: StateFile,
+    shard: ShardId,
+    replicas: list[SurvivingReplica],
+    metadata: ClusterMetadata,
+    report: Callable[[str], None],
 ) -> Iterator[tuple[RecoveredShard, Records]]:
     """Rebuilds one shard from the checkpoint `state` and the later entries. Yields the outcome and the records."""
+    report(f"shard {shard}: reading {state.path}")
     checkpoint = state.checkpoint
     pieces = [piece for remains in replicas for piece in remains.pieces]
     others = [other for remains in replicas for other in remains.states if other is not state]
@@ -276,9 +286,8 @@ def _rebuild_from(
         TemporaryDirectory(prefix="raftcache-recover-") as scratch,
         closing(LmdbRecords(Path(scratch), SCRATCH)) as records,
     ):
-        salvaged = salvage(
-            state, others, records, shard, metadata, entries_after(pieces, checkpoint.index, checkpoint.term)
-        )
+        entries = entries_after(pieces, checkpoint.index, checkpoint.term)
+        salvaged = salvage(state, others, records, shard, metadata, entries, report=lambda line: report(f"  {line}"))
         clock = None if salvaged.has_metadata else _entry_with_time(pieces, checkpoint.index)
         replay(records, salvaged, entries_after(pieces, checkpoint.index, checkpoint.term), clock=clock)
         applied, lost = AppliedState.load(records), salvaged.loss

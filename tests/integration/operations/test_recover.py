@@ -168,6 +168,15 @@ def test_only_state_is_damaged_and_the_lost_key_is_named(disks: list[Path]) -> N
     assert f"in the slots {slot_of(b'k2')}\n" in report
 
 
+def test_progress_goes_to_standard_error(disks: list[Path], monkeypatch: pytest.MonkeyPatch) -> None:
+    """A large shard takes minutes, so the command says which file it reads, and how far it has got."""
+    monkeypatch.setattr("raftcache.server.offline.salvage.REPORT_EVERY_RECORDS", EARLY // 2)
+    damage(disks[2], "replicas/*/state-*/data.mdb", VALUES[2])
+    progress = run(disks[2], "--dry-run").stderr
+    for line in (f"shard 1: reading {disks[2]}/replicas/", "50% of its records", "searching for the missing keys"):
+        assert line in progress
+
+
 def test_refused_state_is_the_last_resort(disks: list[Path]) -> None:
     """A state that differed from the other replicas is used only if there is no other, and with a warning."""
     for directory in map(str, disks[2].glob("replicas/*")):
