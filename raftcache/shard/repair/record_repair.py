@@ -41,7 +41,8 @@ from raftcache.shard.state.checkpoints import Checkpointer
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.merkle.known_damage import DamagedRecord
 from raftcache.statemachine.merkle.tree import LeafRange
-from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, namespace_of
+from raftcache.statemachine.model.collection_records import PAGE_NAMESPACES
+from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, FIRST_NAMED_NAMESPACE, namespace_of
 from raftcache.statemachine.model.limits import describe_key
 from raftcache.storage.state.commit_repair import OnPlan
 from raftcache.storage.state.manifest import SyncFailed
@@ -145,9 +146,13 @@ class RecordRepair:
         return [f"check its disk: it has repaired damaged records ({self._repairs} since the start)"]
 
     def _describe(self, key: bytes) -> str:
+        """Returns what an operator knows the record with the stored `key` as. A page does not name its collection."""
         number = namespace_of(key)
+        if number in PAGE_NAMESPACES:
+            return "a part of a large hash, list or other collection"
         names = [name for name, each in self._registry.metadata.namespaces.by_name.items() if each.number == number]
-        namespace = f"namespace {names[0]}" if names else f"internal namespace {number}"
+        unnamed = "a dropped namespace" if number >= FIRST_NAMED_NAMESPACE else f"internal namespace {number}"
+        namespace = f"namespace {names[0]}" if names else unnamed
         return f"the key {describe_key(key[DATA_PREFIX_BYTES:])} of {namespace}"
 
     # --- Repairing ----------------------------------------------------------------------------------------------------

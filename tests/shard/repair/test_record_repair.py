@@ -10,7 +10,7 @@ import pytest
 from raftcache.errors import Corruption, KeyLost, RaftCacheError, Unavailable
 from raftcache.feature_level import BASE
 from raftcache.ids import Index
-from raftcache.shard.repair.record_repair import LOST_TICKS, RETRY_TICKS
+from raftcache.shard.repair.record_repair import LOST_TICKS, RETRY_TICKS, RecordRepair
 from raftcache.shard.rpc.messages import (
     FETCH_RECORDS,
     FetchedRecords,
@@ -20,7 +20,8 @@ from raftcache.shard.rpc.messages import (
 )
 from raftcache.statemachine.merkle import known_damage
 from raftcache.statemachine.merkle.node import entry_of
-from raftcache.statemachine.model.layout import DEFAULT_PREFIX, is_sealed, seal
+from raftcache.statemachine.model.collection_records import PAGES
+from raftcache.statemachine.model.layout import DEFAULT_PREFIX, FIRST_NAMED_NAMESPACE, data_prefix, is_sealed, seal
 from raftcache.statemachine.operations import Put, WriteResult
 from raftcache.storage.backup.stream import END, blocks_of
 from raftcache.storage.state.engine import RecordPage
@@ -137,6 +138,13 @@ def test_record_without_any_intact_copy_is_named_and_all_other_keys_are_served(r
         for each in administer(nodes, leader.administration.cluster()).problems
     )
     assert [0] * replicas == count(nodes, "state_lost")
+
+
+@pytest.mark.parametrize(("number", "text"), [(PAGES, "collection"), (FIRST_NAMED_NAMESPACE, "of a dropped namespace")])
+def test_record_outside_the_listed_namespaces_is_described_in_words(number: int, text: str) -> None:
+    """The number of a namespace and the stored key of a page mean nothing to an operator."""
+    repairs = Mock(**{"_registry.metadata.namespaces.by_name": {}})
+    assert RecordRepair._describe(repairs, data_prefix(number) + b"k").endswith(text)
 
 
 @pytest.mark.slow
