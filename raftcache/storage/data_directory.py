@@ -397,7 +397,8 @@ def read_identity(disk: Disk, path: str) -> DataDirectoryIdentity:
     """
     formats, _ = read_mirrored(disk, f"{path}/{IDENTITY}", _DataFormat)
     if not formats:
-        raise Corruption(f"{path} has no {IDENTITY}: its identity was lost", metadata={"file": f"{path}/{IDENTITY}"})
+        message = f"{path} has no {IDENTITY}: either it is not a node's data directory, or its identity was lost"
+        raise Corruption(message, metadata={"file": f"{path}/{IDENTITY}"})
     _check_data_format(path, max(copy.format_version for copy in formats))
     intact, _ = read_mirrored(disk, f"{path}/{IDENTITY}", DataDirectoryIdentity)
     level = max(copy.feature_level for copy in intact)

@@ -177,6 +177,11 @@ def test_progress_goes_to_standard_error(disks: list[Path], monkeypatch: pytest.
         assert line in progress
 
 
+def test_wrong_directory_is_not_simply_called_damaged(disks: list[Path]) -> None:
+    """It is easy to name the parent of the data directories by mistake."""
+    assert "not a node's data directory" in run(disks[0].parent, "--dry-run").stderr
+
+
 def test_refused_state_is_the_last_resort(disks: list[Path]) -> None:
     """A state that differed from the other replicas is used only if there is no other, and with a warning."""
     for directory in map(str, disks[2].glob("replicas/*")):
