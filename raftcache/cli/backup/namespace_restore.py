@@ -17,6 +17,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 from hashlib import sha256
+from itertools import filterfalse
 
 import click
 
@@ -39,7 +40,7 @@ from raftcache.cli.toolkit.exits import CliError, EndpointsFailed, ExitCode
 from raftcache.cli.toolkit.options import Target, confirm
 from raftcache.cli.toolkit.output import as_document, note, plural
 from raftcache.errors import NamespaceNotFound, OutcomeUnknown, RaftCacheError, StorageFull, Unavailable
-from raftcache.ids import REPLACED_MARK, RESTORING_MARK, base_name
+from raftcache.ids import REPLACED_MARK, RESTORING_MARK, base_name, is_temporary
 from raftcache.statemachine.model.slots import is_pinned, pinned_slot
 from raftcache.statemachine.tables.namespaces import Namespace
 from raftcache.storage.backup.archive import BackupArchive
@@ -118,7 +119,7 @@ class NamespaceRestorer:
         """Tells the user what is skipped, how many keys are restored, and which saved settings are not."""
         counts = self.manifest.key_counts()
         named = {name for name in (*existing, *(counts or ())) if any(fnmatchcase(name, each) for each in patterns)}
-        if skipped := sorted(named - {each.name for each in planned.values()}):
+        if skipped := sorted(filterfalse(is_temporary, named - {each.name for each in planned.values()})):
             note(f"skipping {', '.join(skipped)}: without saved keys, or left by a restore or a conversion")
         for name, saved in planned.items():
             if counts is not None:

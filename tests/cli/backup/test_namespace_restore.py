@@ -313,3 +313,14 @@ def test_a_wildcard_names_what_it_skips(cluster: Cluster) -> None:
     """A database that is younger than the backup stays as it is."""
     command(cluster, "namespace", "create", "hotter")
     assert "skipping hotter" in restore(cluster, "hot*", "queue", ExitCode.PRECONDITION)
+
+
+@pytest.mark.slow
+def test_a_wildcard_does_not_claim_to_skip_the_restore_that_it_continues(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The pattern also matches the temporary namespace of the interrupted run."""
+    with monkeypatch.context() as patch:
+        patch.setattr(loader.RecordLoader, "_send", Mock(side_effect=CliError("no node", code=ExitCode.UNAVAILABLE)))
+        restore(cluster, "queue*", "queued", ExitCode.UNAVAILABLE)
+    assert "skipping" not in restore(cluster, "queue*", "queued")
