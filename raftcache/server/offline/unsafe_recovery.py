@@ -85,6 +85,8 @@ class RecoveredShard:
     """The slots that are recovered from this shard, without those of a surviving child."""
     knows_phase: bool = True
     """Whether the shard's own state says if it is filling, open or closed. If not, that was inferred."""
+    source: StateFile | None = None
+    """The checkpoint from which the shard was rebuilt, or None if it is lost."""
 
 
 class UnsafeRecovery:
@@ -205,10 +207,8 @@ class UnsafeRecovery:
         Raises: `Corruption` if a result differs from the trial's.
         """
         for expected in [finding for finding in agreed if finding.slots]:
-            with _rebuild_shard(expected.shard, self._shards[expected.shard], self.metadata, self._report) as (
-                finding,
-                records,
-            ):
+            shard, replicas = expected.shard, self._shards[expected.shard]
+            with _rebuild_shard(shard, replicas, self.metadata, self._report, expected.source) as (finding, records):
                 if finding != self._trials[expected.shard]:
                     raise Corruption(
                         f"the files of shard {finding.shard} read differently now: copy them to a sound disk"
@@ -240,14 +240,18 @@ def _keys_in(records: Records, slots: SlotRanges) -> int:
 
 @contextmanager
 def _rebuild_shard(
-    shard: ShardId, replicas: list[SurvivingReplica], metadata: ClusterMetadata, report: Callable[[str], None]
+    shard: ShardId,
+    replicas: list[SurvivingReplica],
+    metadata: ClusterMetadata,
+    report: Callable[[str], None],
+    source: StateFile | None = None,
 ) -> Iterator[tuple[RecoveredShard, Records | None]]:
     """Rebuilds one shard in a temporary directory, from the checkpoint that loses the least data and the log entries
-    after it.
+    after it. `source` is that checkpoint, if an earlier trial has chosen it.
 
     Yields the outcome and the records, which are None if no surviving replica has a checkpoint.
     """
-    states = [state for remains in replicas for state in remains.states]
+    states = [source] if source else [state for remains in replicas for state in remains.states]
     states.sort(key=lambda state: (bool(state.refused), -state.checkpoint.index))
     if not states:
         held = {remains.path: remains.last_index for remains in replicas}
@@ -308,6 +312,7 @@ def _rebuild_from(
             lost=lost,
             refused=state.refused,
             knows_phase=salvaged.has_metadata,
+            source=state,
         )
         yield finding, records
 

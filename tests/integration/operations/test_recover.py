@@ -177,6 +177,15 @@ def test_progress_goes_to_standard_error(disks: list[Path], monkeypatch: pytest.
         assert line in progress
 
 
+def test_damaged_states_are_compared_only_once(disks: list[Path], tmp_path: Path) -> None:
+    """The backup is written from the state that the trial has chosen."""
+    damage(disks[2], "replicas/*/state-*/data.mdb", VALUES[2])
+    shutil.rmtree(disks[2] / "log")
+    twin = shutil.copytree(disks[2], disks[2].with_name("twin"))
+    progress = run(disks[2], twin, "--to", tmp_path / "backup", "--yes").stderr
+    assert 1 == progress.partition("writing the backup")[2].count("shard 1: reading")
+
+
 def test_wrong_directory_is_not_simply_called_damaged(disks: list[Path]) -> None:
     """It is easy to name the parent of the data directories by mistake."""
     assert "not a node's data directory" in run(disks[0].parent, "--dry-run").stderr
