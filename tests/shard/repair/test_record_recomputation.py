@@ -1,21 +1,25 @@
 """A version of a record that only one replica has stored is computed again from another replica's log."""
 
+import struct
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
-from raftcache.errors import Corruption, StorageFull
+from raftcache.errors import StorageFull
+from raftcache.ids import Index
 from raftcache.shard.repair import record_recomputation
+from raftcache.shard.repair.record_recomputation import Recomputation
 from raftcache.shard.repair.record_repair import LOST_TICKS
-from raftcache.statemachine.model.lease_records import decode_claims
+from raftcache.statemachine.model.layout import DEFAULT_PREFIX
 from raftcache.statemachine.operations import Append, Condition, ConditionKind, Increment, Operation, Put
 from raftcache.statemachine.recompute import RESTARTS_MAX
 from raftcache.storage.state import commit_repair
 from raftcache.storage.state.store import StateStore
-from tests.framework.nodes.cluster import InProcessCluster
+from tests.framework.nodes.cluster import InProcessCluster, InProcessNode
 from tests.framework.nodes.record_damage import KEYS, count, filled, read, value_of, wait_for_repair
-from tests.framework.nodes.replica_state import checkpoint, damage_record, restart_verifying
+from tests.framework.nodes.replica_state import checkpoint, damage_record, machine_of, restart_verifying
 
 HOT_KEYS = [KEYS[20], KEYS[90], KEYS[160]]
 
@@ -140,18 +144,6 @@ def test_log_is_read_in_parts_and_the_result_is_dropped_later(monkeypatch: pytes
     assert [{}] * 3 == [node.engine.record_repair._recomputations._by_target for node in nodes]
 
 
-def test_intact_replica_recomputes_nothing() -> None:
-    """It reaches the other replica's checkpoint by itself."""
-    nodes = filled()
-    nodes.isolate(nodes[3])
-    nodes.put(nodes[1], KEYS[0], b"new")
-    checkpoint(nodes, nodes[1])
-    damage_record(nodes[1], KEYS[0])
-    nodes.heal()
-    assert not isinstance(read(nodes, nodes[1], KEYS[0]), Corruption)
-    assert [0, 0, 0] == count(nodes, "records_recomputed")
-
-
 def test_replica_keeps_its_state_while_its_peers_have_yet_to_find_their_damage() -> None:
     """They are still checking their checkpoints, so they can neither offer the record nor recompute it."""
     nodes = damaged_in_hot_keys()
@@ -164,12 +156,85 @@ def test_replica_keeps_its_state_while_its_peers_have_yet_to_find_their_damage()
     assert {b"version 4"} == values_after_repair(nodes)
 
 
-def test_substitute_that_cannot_be_parsed_ends_the_recomputation(monkeypatch: pytest.MonkeyPatch) -> None:
-    """For example, the list of a lock's waiters may get a wrong length. Without an outcome, the node would never begin
-    another recomputation.
-    """
-    monkeypatch.setattr(commit_repair, "recompute", lambda *_: decode_claims(b"0"))
-    nodes, outcomes = filled(1), []
-    nodes[1].replica().state.begin_recomputation([], outcomes.append)
+def with_log() -> InProcessCluster:
+    """Returns a cluster whose log has a write of each hot key after the checkpoints, and an election after the first."""
+    nodes = filled()
+    for key in HOT_KEYS:
+        nodes.put(nodes[1], key, b"new")
+        nodes.make_leader(nodes[2])
+    nodes.tick(2)
+    return nodes
+
+
+def request(node: InProcessNode, offset: int = 0) -> Recomputation | None:
+    """Requests the node's state at the end of its log, or `offset` entries from there."""
+    replica = node.replica()
+    return node.engine.record_repair._recomputations.request(replica, Index(replica.log.last_index() + offset))
+
+
+def test_recomputation_covers_an_election_and_the_last_entry(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its records equal the live ones, although the log is read one entry at a time."""
+    monkeypatch.setattr(record_recomputation, "READ_BYTES", 1)
+    nodes, keys = with_log(), [DEFAULT_PREFIX + key for key in HOT_KEYS]
+    request(nodes[1])
     nodes.run()
-    assert [Corruption] == [type(each) for each in outcomes]
+    computed, live = request(nodes[1]).records, machine_of(nodes[1]).table.records
+    assert list(map(live.get, keys)) == list(map(computed.get, keys))
+
+
+def test_node_runs_one_recomputation_at_a_time() -> None:
+    """The second request starts its work only when it is repeated."""
+    nodes = with_log()
+    for finished in (1, 2):
+        request(nodes[1], -1)
+        assert not request(nodes[1]).is_final
+        nodes.run()
+        assert [finished, 0, 0] == count(nodes, "records_recomputed")
+
+
+def test_log_that_is_incomplete_or_too_long_is_not_applied(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The replica does not promise a result either."""
+    nodes = with_log()
+    assert request(nodes[1], 1) is None
+    monkeypatch.setattr(record_recomputation, "LOG_BYTES_MAX", 1)
+    assert request(nodes[1]) is None
+
+
+def test_recomputation_may_be_repeated_if_its_replica_changes_while_the_log_is_read(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The entries that were read do not follow the new checkpoint."""
+    monkeypatch.setattr(record_recomputation, "READ_BYTES", 1)
+    nodes, later = with_log(), []
+    with monkeypatch.context() as patch:
+        patch.setattr(nodes[1].server.env.scheduler, "call_soon", later.append)
+        request(nodes[1])
+    checkpoint(nodes, nodes[1])
+    later.pop()()
+    nodes.run()
+    assert (False, None) == (request(nodes[1]).is_final, request(nodes[1]).records)
+
+
+@pytest.mark.parametrize("error", [AssertionError, struct.error])
+def test_unusable_substitute_ends_the_recomputation_for_good(monkeypatch: pytest.MonkeyPatch, error: type) -> None:
+    """It may violate an assertion, or fail to parse. The replica keeps running, and the one that has asked need not wait
+    any longer.
+    """
+    monkeypatch.setattr(commit_repair, "recompute", Mock(side_effect=error))
+    nodes = with_log()
+    request(nodes[1])
+    nodes.run()
+    assert (True, None) == (request(nodes[1]).is_final, request(nodes[1]).records)
+
+
+@pytest.mark.interpreted
+def test_recomputation_starts_again_after_an_unannounced_read_of_a_damaged_record(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Some operations read records that their `lookups` leave out, so they cannot pause for a substitute."""
+    nodes, key = with_log(), DEFAULT_PREFIX + HOT_KEYS[1]
+    monkeypatch.setattr(Put, "lookups", lambda self, table: [])
+    damage_record(nodes[1], HOT_KEYS[1])
+    request(nodes[1])
+    nodes.run()
+    assert machine_of(nodes[2]).table.records.get(key) == request(nodes[1]).records.get(key)
