@@ -1,6 +1,7 @@
 """A damaged record is fetched from a replica that has the same version, and costs a snapshot only if none has."""
 
 import errno
+from ast import literal_eval
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from unittest.mock import Mock
@@ -128,7 +129,7 @@ def test_record_without_any_intact_copy_is_named_and_all_other_keys_are_served(r
         node.start()
     leader = nodes.lead()
     for failure in (read(nodes, leader), outcome(nodes, nodes.put(leader, DAMAGED))):
-        assert isinstance(failure, Corruption)
+        assert isinstance(failure, KeyLost)
         assert f"the key {DAMAGED!r} of namespace default" in failure.message
     assert isinstance(outcome(nodes, nodes.put(leader, KEYS[51], b"new")), WriteResult)
     assert (value_of(KEYS[49]), b"new") == (read(nodes, leader, KEYS[49]), read(nodes, leader, KEYS[51]))
@@ -281,18 +282,83 @@ def test_damaged_checkpoint_is_replaced_if_the_live_state_is_intact() -> None:
     assert [0, 0, 0] == count(nodes, "state_lost") == count(nodes, "record_repaired")
 
 
-@pytest.mark.parametrize(("lag", "is_superseded"), [(0, True), (1, False)])
-def test_peer_that_is_behind_does_not_call_a_record_overwritten(lag: int, is_superseded: bool) -> None:
-    """It may not have got that version yet, and its answer would make the asking replica give up its state."""
-    nodes, key = filled(), DEFAULT_PREFIX + DAMAGED
-    other_version = seal(key, machine_of(nodes[3]).table.records.get(key)[:-9] + b"!")
+def fetch_other_version(nodes: InProcessCluster, index: int) -> object:
+    """Returns the response of node 3 to a replica at `index` that has lost a version of `DAMAGED` which nobody has."""
+    key = DEFAULT_PREFIX + DAMAGED
+    other_version = seal(key, machine_of(nodes[1]).table.records.get(key)[:-9] + b"!")
     missing = MissingRecords(key, key + b"\0", [entry_of(key, other_version)], key)
-    index = Index(nodes[3].replica().state.checkpoint_index + lag)
-    request = FetchRecordsRequest(SHARD, index, index, missing)
+    request = FetchRecordsRequest(SHARD, Index(index), Index(index), missing)
     responses: list[object] = []
     nodes[2].server.env.rpc.call(nodes[3].node, FETCH_RECORDS, request, responses.append)
     nodes.run()
-    assert [FetchedRecords({}, is_superseded, is_behind=not is_superseded)] == responses
+    (response,) = responses
+    return response
+
+
+@pytest.mark.parametrize(("lag", "is_superseded"), [(0, True), (1, False)])
+def test_peer_that_is_behind_does_not_call_a_record_overwritten(lag: int, is_superseded: bool) -> None:
+    """It may not have got that version yet, and its answer would make the asking replica give up its state."""
+    nodes = filled()
+    response = fetch_other_version(nodes, nodes[3].replica().state.checkpoint_index + lag)
+    assert FetchedRecords({}, is_superseded, is_behind=not is_superseded) == response
+
+
+@pytest.mark.slow
+def test_peer_without_a_state_or_the_entries_is_not_waited_for() -> None:
+    """It will never have that version."""
+    nodes = filled()
+    nodes.cut(nodes[1], nodes[3])
+    nodes[3].engine.lifecycle.give_up_state(nodes[3].replica(), "a test")
+    nodes.run()
+    response = fetch_other_version(nodes, nodes[3].replica().log.last_index() + 1)
+    assert FetchedRecords({}, is_superseded=False, is_behind=False) == response
+
+
+def test_intact_peer_that_has_yet_to_apply_an_entry_recomputes_nothing() -> None:
+    """It gets there by itself."""
+    nodes = filled()
+    nodes.put(nodes[1], KEYS[0])
+    assert fetch_other_version(nodes, nodes[3].replica().log.last_index()).is_behind
+    assert [0, 0, 0] == count(nodes, "records_recomputed")
+
+
+@pytest.mark.slow
+def test_peer_that_has_overwritten_a_record_takes_a_checkpoint_to_prove_it() -> None:
+    """Only then may the asking replica give up its state for a snapshot."""
+    nodes = filled()
+    nodes.put(nodes[1], DAMAGED, b"new")
+    nodes.tick(2)
+    index = machine_of(nodes[3]).applied_index
+    assert not fetch_other_version(nodes, index).is_superseded
+    nodes.tick(2)
+    assert fetch_other_version(nodes, index).is_superseded
+
+
+@pytest.mark.slow
+def test_unannounced_read_of_a_lost_record_costs_no_state_while_a_peer_is_silent() -> None:
+    """The replica restarts, and waits for that peer's copy."""
+    nodes = filled()
+    damage_record(nodes[1], DAMAGED)
+    damage_record(nodes[2], DAMAGED)
+    nodes[3].crash()
+    assert isinstance(read(nodes, nodes[2]), KeyLost)
+    replica = nodes[2].replica()
+    nodes[2].engine.lifecycle.on_error(replica, replica.state.known_damage.records[DEFAULT_PREFIX + DAMAGED].error)
+    nodes.tick(RETRY_TICKS)
+    assert not nodes[2].replica().has_lost_state
+
+
+@pytest.mark.slow
+def test_damage_to_an_overwritten_version_does_not_hold_up_writes() -> None:
+    """They need only the newer version in the memtable."""
+    nodes = filled()
+    nodes.put(nodes[1], DAMAGED, b"new")
+    damage_record(nodes[1], DAMAGED)
+    release = hold_fetches(nodes)
+    nodes[1].replica().state.request_verification()
+    nodes.until(lambda: bool(nodes.held), "the repair to begin")
+    assert isinstance(outcome(nodes, nodes.put(nodes[1], DAMAGED, b"newer")), WriteResult)
+    release()
 
 
 @pytest.mark.slow
@@ -366,10 +432,29 @@ def test_waiting_entry_outlasts_a_short_loss_of_the_peers() -> None:
 
 
 @pytest.mark.slow
-def test_replica_with_an_unreadable_page_stays_closed_until_its_peers_return(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The storage engine must not meet that page, and silent peers are no reason for a snapshot."""
-    nodes, key = filled(), DEFAULT_PREFIX + DAMAGED
-    readable_pages = PagedEditor.pages
+def test_replica_whose_entry_waits_for_long_closes_its_state_until_its_peers_return() -> None:
+    """An open state would hold up the checkpoints of the node's other replicas."""
+    nodes = filled()
+    damage_record(nodes[2], DAMAGED)
+    release = hold_fetches(nodes)
+    nodes.get(nodes[2], DAMAGED)
+    nodes.put(nodes[1], DAMAGED, b"new")
+    nodes.tick(2)
+    assert machine_of(nodes[2]).waits_for_pages
+    nodes.isolate(nodes[2])
+    release()
+    nodes.until(lambda: nodes[2].replica().machine is None, "the state to be closed")
+    nodes.tick(2 * LOST_TICKS)
+    assert (None, False) == (nodes[2].replica().machine, nodes[2].replica().has_lost_state)
+    nodes.heal()
+    wait_for_repair(nodes)
+    assert ([0, 0, 0], b"new") == (count(nodes, "snapshot_installed"), read(nodes, nodes[2]))
+
+
+@pytest.fixture
+def unreadable_page(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Makes damage to the record of `DAMAGED` look like a page that cannot be read."""
+    readable_pages, key = PagedEditor.pages, DEFAULT_PREFIX + DAMAGED
 
     def pages(editor: PagedEditor, lo: bytes, hi: bytes) -> Iterator[RecordPage]:
         if lo <= key < hi and not is_sealed(key, editor.records.get(key)):
@@ -377,6 +462,28 @@ def test_replica_with_an_unreadable_page_stays_closed_until_its_peers_return(mon
         return readable_pages(editor, lo, hi)
 
     monkeypatch.setattr(PagedEditor, "pages", pages)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("unreadable_page")
+def test_page_that_is_unreadable_on_all_replicas_is_reported_with_its_range_of_keys() -> None:
+    """The range includes the damaged key, but not all others."""
+    nodes = filled()
+    for node in nodes:
+        damage_record(node, DAMAGED)
+        node.replica().state.request_verification()
+    nodes.until(lambda: all(node.replica().has_lost_state for node in nodes), "all replicas to give up", ticks=400)
+    reason = str(nodes[1].observer.of("state_lost")[-1]["reason"])
+    lo, hi = literal_eval(reason.partition("no replica has all records in [")[2].partition(")")[0])
+    named = [key for key in KEYS if lo <= DEFAULT_PREFIX + key < hi]
+    assert (True, True) == (DAMAGED in named, len(named) < len(KEYS))
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("unreadable_page")
+def test_replica_with_an_unreadable_page_stays_closed_until_its_peers_return() -> None:
+    """The storage engine must not meet that page, and silent peers are no reason for a snapshot."""
+    nodes = filled()
     damage_record(nodes[2], DAMAGED)
     nodes.isolate(nodes[2])
     nodes[2].replica().state.request_verification()
