@@ -2,6 +2,7 @@
 
 import pytest
 
+from raftcache.shard.cache import namespace_gc
 from raftcache.shard.repair.record_repair import LOST_TICKS, RETRY_TICKS
 from raftcache.shard.rpc.messages import FETCH_RECORDS
 from raftcache.statemachine.model.collection_records import PAGES
@@ -95,6 +96,39 @@ def test_flush_removes_all_other_keys(is_known: bool) -> None:
     if not is_known:
         database.restart()
     assert (1, 0) == (database.stored_keys(), database.wire.call("DBSIZE"))
+
+
+def test_flush_does_not_stop_at_damage_that_the_verification_has_yet_to_find(monkeypatch: pytest.MonkeyPatch) -> None:
+    """That verification makes no progress here."""
+    database = DamagedDatabase()
+    with monkeypatch.context() as patch:
+        patch.setattr(database.node.replica().state, "continue_verification", lambda *_, **__: None)
+        database.node.replica().state.request_verification()
+        database.wait(RETRY_TICKS)
+        assert not database.node.replica().state.known_damage.records
+        database.wire.call("FLUSHALL")
+        database.wait(LOST_TICKS + 4 * RETRY_TICKS)
+    assert 1 == database.stored_keys()
+
+
+def test_flush_gets_past_a_lost_key_with_one_key_per_entry(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Entries are that small if the values are large."""
+    monkeypatch.setattr(namespace_gc, "BYTES_PER_ENTRY", 1)
+    database = DamagedDatabase()
+    database.find_damage()
+    database.wire.call("FLUSHALL")
+    database.wait(RETRY_TICKS)
+    assert 1 == database.stored_keys()
+
+
+def test_lost_key_does_not_hold_up_a_later_flush() -> None:
+    """It is all that is left of the first flushed namespace."""
+    database = DamagedDatabase()
+    database.find_damage()
+    for _ in range(2):
+        database.wire.pipeline("SET later v", "FLUSHALL")
+        database.wait(RETRY_TICKS)
+    assert 1 == database.stored_keys()
 
 
 def test_other_keys_expire() -> None:
