@@ -16,7 +16,7 @@ from raftcache.statemachine.verification import require_intact
 from raftcache.storage.backup.stream import pack
 from raftcache.storage.lmdb.chunks import CHUNK_PREFIX
 from raftcache.storage.lmdb.editor import LmdbEditor
-from raftcache.storage.lmdb.pages import HEADER_BYTES, NODE_BYTES, CommitReader, read_node
+from raftcache.storage.lmdb.pages import HEADER_BYTES, NODE_BYTES, CommitReader, read_node, read_u64
 from raftcache.storage.lmdb.records import LmdbConfig
 from raftcache.storage.state import commit_stream
 from raftcache.storage.state.engine import PageDamaged
@@ -256,7 +256,8 @@ def test_page_whose_keys_are_out_of_order_keeps_its_large_values(home: Home) -> 
         assert (bytes(5_000), bytes(6_000)) == (copy.replica.get(b"key 0701"), copy.replica.get(b"key 0703"))
 
 
-def test_pointer_to_the_pages_of_another_value_is_not_followed(home: Home) -> None:
+@pytest.mark.parametrize("has_same_head", [False, True], ids=["same value", "same value and revisions"])
+def test_pointer_to_the_pages_of_another_value_is_not_followed(home: Home, has_same_head: bool) -> None:
     """Even if both values are equal, the repair is refused and the other one stays as it is."""
     copy = DamagedCopy(home, small_values() | {b"key 0701": bytes(5_000), b"key 0703": bytes(5_000)})
     pointers = [
@@ -265,6 +266,9 @@ def test_pointer_to_the_pages_of_another_value_is_not_followed(home: Home) -> No
         for at, key in zip(offsets, keys, strict=True)
         if read_node(page, at)[1]
     ]
+    if has_same_head:
+        own, other = (read_u64(copy.original, at) * PAGE_BYTES for at in pointers)
+        copy.overwrite(other + HEADER_BYTES, copy.original[own + HEADER_BYTES : own + PAGE_BYTES])
     copy.overwrite(pointers[0], copy.original[pointers[1] : pointers[1] + 8])
     before = copy.path.read_bytes()
     with closing(LmdbEditor(str(copy.path), copy.root)) as editor, closing(LmdbEditor(str(copy.peer), None)) as peer:
