@@ -13,17 +13,20 @@ import pytest
 from raftcache.admin.v1 import admin_pb2
 from raftcache.auth.table import AuthTable
 from raftcache.cli.backup import loader, namespace_restore, restore_space
+from raftcache.cli.backup.namespace_restore import COUNT_POLLS_MAX
 from raftcache.cli.backup.restore import records_of
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.cli.toolkit.target import Target
 from raftcache.config.settings import LimitsSection
-from raftcache.errors import PreconditionFailed, UnsupportedVersion
+from raftcache.errors import PreconditionFailed, Unavailable, UnsupportedVersion
 from raftcache.feature_level import BASE
 from raftcache.ids import ShardId
 from raftcache.server.http.console.cluster import fetch_cluster
+from raftcache.statemachine.loading import count_lasting
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.collection_records import GARBAGE, PAGES
+from raftcache.statemachine.model.layout import data_prefix
 from raftcache.storage.backup.archive import BackupArchive
 from tests.framework.cli.in_process_admin import serve_admin_calls
 from tests.framework.cli.shell import Run
@@ -154,6 +157,58 @@ def test_keys_that_are_missing_after_a_resumed_restore_do_not_count_as_expired(
     resumed = run("backup", "restore", backup, *NAMESPACE)
     assert (ExitCode.PRECONDITION, True) == (resumed.exit_code, "instead of 31" in resumed.stderr)
     assert 0 == new.connect(new.nodes[1]).call("DBSIZE")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("surplus", "code"),
+    [([-1] * COUNT_POLLS_MAX, ExitCode.PRECONDITION), ([1] * COUNT_POLLS_MAX, ExitCode.PRECONDITION), ([-1, 0], 0)],
+    ids=["one is missing", "one too many", "outdated statistics"],
+)
+def test_a_restore_needs_the_exact_number_of_keys(
+    run: Run, backup: str, monkeypatch: pytest.MonkeyPatch, surplus: list[int], code: int
+) -> None:
+    """No saved key has a TTL. A number that is wrong only at first does not fail the restore."""
+    describe_filled, errors = namespace_restore.describe_filled, iter(surplus)
+
+    def miscount(admin: AdminClient, name: str) -> admin_pb2.Namespace:
+        filled = describe_filled(admin, name)
+        filled.keys += next(errors)
+        return filled
+
+    monkeypatch.setattr(namespace_restore, "describe_filled", miscount)
+    serve_admin_calls(RedisServers(1, limits=SMALL), monkeypatch)
+    assert code == run("backup", "restore", backup, *NAMESPACE).exit_code
+
+
+@pytest.mark.parametrize(
+    "commands",
+    [["SET k v EX 5"], ["RPUSH k v", "EXPIRE k 5"], ["HSETEX k EX 5 FIELDS 1 f v"]],
+    ids=["string", "list", "fields"],
+)
+def test_a_key_that_can_expire_may_be_missing_after_a_restore(commands: list[str]) -> None:
+    """Of these three keys, only the other two count as lasting."""
+    servers = RedisServers(1, kind="pinned")
+    servers.connect(servers.nodes[1]).pipeline("SET string v", "HSET hash f v", *commands)
+    (machine,) = machines(servers)
+    prefix = data_prefix(servers.nodes[1].engine.metadata.namespaces.by_name["redis-0"].number)
+    assert 2 == count_lasting([machine.table.records.get(prefix + key) for key in (b"string", b"hash", b"k")])
+
+
+@pytest.mark.slow
+def test_a_restore_does_not_depend_on_its_progress_reports(
+    run: Run, backup: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each of them fails here."""
+
+    def refuse_reports(request: Any) -> None:
+        if isinstance(request, admin_pb2.ReportRestoreProgressRequest):
+            raise Unavailable("the node is busy")
+
+    new = RedisServers(1, limits=SMALL)
+    serve_admin_calls(new, monkeypatch, refuse_reports)
+    assert 0 == run("backup", "restore", backup, *NAMESPACE).exit_code
+    assert_restored(new)
 
 
 @pytest.mark.slow
