@@ -150,3 +150,20 @@ def test_restore_of_a_namespace_is_estimated_until_its_command_falls_silent() ->
     assert [RestoreProgress("default", 10, 16)] == administer(nodes, admin.cluster()).restores
     nodes.tick((SILENT_RESTORE_NS // NS_PER_SECOND + 3) * HOUSEKEEPING_TICKS)
     assert [] == administer(nodes, admin.cluster()).restores
+
+
+def test_restore_that_has_changed_to_another_node_is_shown_once_with_its_newer_report() -> None:
+    """The nodes that it has left still have older ones."""
+    nodes = cluster()
+    for number, percent in ((1, 10), (3, 20), (2, 30)):
+        nodes[number].engine.progress.record_restore("default", percent)
+    assert [RestoreProgress("default", 30, None)] == administer(nodes, nodes[ASKED].administration.cluster()).restores
+
+
+def test_slow_restore_stays_visible_between_its_reports() -> None:
+    """Its command reports only whole percentages, and each takes longer here than `SILENT_RESTORE_NS`."""
+    node = cluster()[ASKED]
+    for percent in (1, 2):
+        node.engine.progress.record_restore("default", percent)
+        node.clock.advance_ns(2 * SILENT_RESTORE_NS)
+    assert [2] == [each.percent for each in node.engine.progress.restores()]
