@@ -3,6 +3,8 @@
 from random import Random
 from unittest.mock import Mock
 
+import pytest
+
 from raftcache.clock import NS_PER_SECOND
 from raftcache.gateway.traffic import OperationCounter
 from raftcache.server.http.console.load import LoadRecorder, fetch_cluster_load
@@ -110,6 +112,18 @@ def test_peers_report_the_history_of_a_node_that_has_asked_for_it_but_not_got_it
     cluster.nodes.lose_answers = lambda call: call.kind == STORE_LOAD.number
     cluster.tick()
     assert [111] == cluster.charts(at=3)[0]
+
+
+@pytest.mark.slow
+def test_peers_stop_reporting_the_history_of_a_node_that_is_back() -> None:
+    """Its next window shows that it has received their copy."""
+    cluster = RecordingCluster()
+    cluster.window(1)
+    cluster.kill(3)
+    cluster.start(3)
+    cluster.window(2)
+    cluster.window(3)
+    assert [{}] * 3 == [recorder.history.absent() for recorder, _ in cluster.running.values()]
 
 
 def test_history_is_bounded() -> None:
