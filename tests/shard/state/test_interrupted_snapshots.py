@@ -102,6 +102,27 @@ def test_snapshot_continues_where_it_broke(
 
 
 @pytest.mark.slow
+def test_snapshot_continues_after_a_power_cut_in_its_resumed_part(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The part from the first attempt still counts."""
+    link = BrokenLink(monkeypatch, cut)
+    nodes, chunk = link.nodes, SnapshotReader.chunk
+
+    def breaking_chunk(reader: SnapshotReader) -> bytes:
+        if reader.offset <= reader.state_bytes * 0.95:
+            return chunk(reader)
+        nodes[3].run_alone()
+        cut_power(nodes)
+        raise Unavailable("the connection is lost")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(SnapshotReader, "chunk", breaking_chunk)
+        nodes.heal()
+        nodes.until(lambda: nodes[3].server is None, "the power cut")
+    assert link.sent_bytes > 0
+    assert link.finish() < 0.2
+
+
+@pytest.mark.slow
 def test_bytes_that_the_sender_has_forgotten_are_read_again(monkeypatch: pytest.MonkeyPatch) -> None:
     """The receiver has lost more than the sender keeps in memory, and still gets only the rest."""
     monkeypatch.setattr(commit_stream, "RECENT_BYTES_MAX", 0)
