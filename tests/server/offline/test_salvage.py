@@ -262,6 +262,17 @@ def test_replicas_that_are_damaged_at_different_places_fill_each_other(replica: 
     assert KeyLoss() == replica.recover(state, older)[1]
 
 
+@pytest.mark.slow
+def test_record_that_is_damaged_on_all_replicas_is_the_only_loss(replica: Replica) -> None:
+    """Each replica has lost a record of another slot too, which the others still have."""
+    states = [replica.checkpoint() for _ in range(3)]
+    for state, other in zip(states, (KEYS[0], KEYS[100], KEYS[150]), strict=True):
+        flip_in(state, value(KEYS[50])[:20])
+        flip_in(state, value(other)[:20])
+    saved, loss = replica.recover(*states)
+    assert ({KEYS[50]}, 1) == (set(KEYS) - saved.keys(), loss.count)
+
+
 def test_page_that_the_disk_has_kept_at_an_older_version_is_not_believed(replica: Replica) -> None:
     """Its records pass their checksums, but their slot does not add up, and is given up."""
     replica.checkpoint()
