@@ -7,6 +7,7 @@
 - `stopped_node`: opens one such directory, and finds whatever is still readable.
 - `stored_metadata`: reads the cluster metadata, with the users and roles, out of a rebuilt catalog.
 - `salvage`: copies what can be trusted of a possibly damaged checkpoint, and says which keys are lost.
-- `partial_replay`: applies the log to such a copy, and leaves out the keys whose values cannot be known.
+- `verified_replay`: applies the log to such a copy, until an entry needs a lost record.
+- `partial_replay`: applies the rest of the log, and leaves out the keys whose values cannot be known.
 - `collection_check`: finds the collections in such a copy that lack a page, and the pages that lack a collection.
 """

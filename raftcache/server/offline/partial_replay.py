@@ -1,8 +1,9 @@
 """Applies the log to a salvaged state that lacks some of its records, without ever computing a wrong value.
 
-A command that reads a lost key may have another outcome than it had on the replicas. From then on the shard's revision
-and its use of quotas may differ too, and with them every command that depends on those. So only commands whose outcome
-is certain are executed. Every key that another command may have written is deleted, and named as lost.
+It continues where `verified_replay` has stopped. A command that reads a lost key may have another outcome than it had
+on the replicas. From then on the shard's revision and its use of quotas may differ too, and with them every command
+that depends on those. So only commands whose outcome is certain are executed. Every key that another command may have
+written is deleted, and named as lost.
 
     certain       a put or delete without conditions; a write of one known key that depends only on its value and TTL
     uncertain     transactions, scripts, evictions, conditions on versions, revisions or fences, writes with a lease,
@@ -30,6 +31,7 @@ from raftcache.ids import Index, Term
 from raftcache.raft.messages import EntryKind, LogEntry
 from raftcache.server.offline.collection_check import check_collections
 from raftcache.server.offline.salvage import SalvagedState, is_leased
+from raftcache.server.offline.verified_replay import apply_entry
 from raftcache.statemachine.codec import PutRun, decode_batch, encode_batch, namespaces_epoch_of, time_of_day_of
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.collection_records import PAGE_NAMESPACES
@@ -92,14 +94,15 @@ _VALUE_CONDITIONS = (ConditionKind.ABSENT, ConditionKind.EXISTS, ConditionKind.V
 
 
 def replay(records: LmdbRecords, state: SalvagedState, entries: Iterable[LogEntry], *, clock: LogEntry | None) -> None:
-    """Applies the log `entries` that follow the salvaged state in `records`, and flushes the result.
+    """Applies those log `entries` that follow the salvaged state in `records`, and flushes the result.
 
     `state` describes the missing data. Keys that the replay must leave out are added to `state.loss`. If the state has
     lost its clock, the time is taken from `clock`, an optional earlier log entry.
 
     Raises: `Corruption` if an entry cannot be decoded; `UnsupportedVersion`; `StateLost`.
     """
-    entries = iter(entries)
+    applied_index = AppliedState.load(records).applied_index
+    entries = (entry for entry in entries if entry.index > applied_index)
     first = list(islice(entries, 1))
     applied_commands = 0 if state.exact and first else _take_entry_progress(records, state, has_entry=bool(first))
     ownership = SlotOwnership.load(records)
@@ -109,17 +112,13 @@ def replay(records: LmdbRecords, state: SalvagedState, entries: Iterable[LogEntr
         replace(closed, phase=ShardPhase.OPEN).store(records)
     machine = StateMachine(records, LimitsSection())
     partial = None if state.exact else _PartialReplay(machine, state, closed)
-    index, term = machine.applied_index, machine.applied_term
+    index = machine.applied_index
     if partial is not None and clock is not None and not state.has_metadata:
-        partial.set_clock(clock.data, term)
+        partial.set_clock(clock.data, machine.applied_term)
     for entry in chain(first, entries):
-        index, term, following = entry.index, entry.term, Index(machine.applied_index + 1)
-        if entry.kind is EntryKind.CONFIGURATION:
-            machine.apply_configuration(following, term, entry.data)
-        elif entry.kind is not EntryKind.COMMANDS:
-            machine.apply_empty(following, term)
-        elif partial is None:
-            machine.apply(following, term, entry.data)
+        index = entry.index
+        if partial is None or entry.kind is not EntryKind.COMMANDS:
+            apply_entry(machine, entry)
         else:
             partial.apply(entry, applied_commands)
             applied_commands = 0

@@ -5,11 +5,14 @@ sums show where keys are missing, and prove that a record from another place is 
 
     1. Copy the intact records that belong to the checkpoint's tree.
     2. If the sums show that some of them are outdated, delete all keys of the slots that do not add up.
-    3. Search free pages, damaged pages and the other replicas' files for records that make a slot add up again.
-    4. Write new counts, hashes and metadata for what is there.
+    3. Search free pages, damaged pages and the other replicas' files for records that make a slot add up again, or
+       that the checkpoint's Merkle tree lists.
+    4. If records are still missing, apply the log entries that do not need them (`verified_replay`).
+    5. Write new counts, hashes and metadata for what is there.
 
 Rules of this file:
-- A record from outside the tree is used only if the sum proves it. So no deleted or overwritten value comes back.
+- A record from another place is used only if the sum or the Merkle tree proves it. So no deleted or overwritten value
+  comes back.
 - In a slot that does not add up, the absence of a key means nothing.
 
 Caveat: in such a slot, a page that the disk has silently kept at an older version may go unnoticed beside the damage.
@@ -19,7 +22,7 @@ Caveat: in such a slot, a page that the disk has silently kept at an older versi
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field, replace
 from functools import reduce
 from itertools import combinations, islice
@@ -28,13 +31,18 @@ from operator import xor
 from msgspec import UNSET
 
 from raftcache.catalog.metadata import ClusterMetadata
+from raftcache.errors import Corruption
 from raftcache.ids import Revision, ShardId, Slot
 from raftcache.raft.messages import LogEntry
 from raftcache.server.offline.split_lineage import infer_ownership
 from raftcache.server.offline.stopped_node import StateFile
+from raftcache.server.offline.verified_replay import replay_until_damage
 from raftcache.shard.raft_groups.bootstrap import FIRST_INDEX
 from raftcache.statemachine.idempotency.records import segment_hash
 from raftcache.statemachine.machine import StateMachine
+from raftcache.statemachine.merkle.node import entry_of, find_entry
+from raftcache.statemachine.merkle.node_cache import MerkleNodeCache
+from raftcache.statemachine.merkle.tree import MerkleTree
 from raftcache.statemachine.model.collection_records import GARBAGE, PAGES
 from raftcache.statemachine.model.layout import (
     TABLE_DATA,
@@ -70,6 +78,7 @@ from raftcache.statemachine.tables.namespaces import QuotaShare
 from raftcache.statemachine.tables.state_hash import HASH_MASK, PAGE_SLOTS, StateHash, page_key
 from raftcache.storage.lmdb.damaged_file import DamagedFile, Record
 from raftcache.storage.lmdb.records import LmdbRecords
+from raftcache.storage.state.manifest import Checkpoint
 
 COMMIT_EVERY_BYTES = 32 << 20
 """The most bytes of salvaged records that are held in memory before they are committed to the new database."""
@@ -137,7 +146,8 @@ def salvage(
     state of `shard`. It leaves out records that are found to be outdated, and returns what is missing.
 
     `others` are further files of that shard, which are searched for missing keys. The cluster's `metadata` and the log
-    `entries` after the checkpoint stand in for the shard's own metadata if that is lost. `report` gets lines of progress.
+    `entries` after the checkpoint stand in for the shard's own metadata if that is lost. The copy may already include
+    some of these entries. `report` gets lines of progress.
 
     Raises: `StateLost` if `records` cannot be written; `UnsupportedVersion`; `OSError`.
     """
@@ -149,6 +159,8 @@ def salvage(
         if salvaged.deficits():
             trees = [_records_of(file, each) for file, each in zip(files[1:], others, strict=True)]
             salvaged.fill_slots([*trees, *(file.all_records for file in files)])
+        if salvaged.deficits():
+            salvaged.advance(entries)
         return salvaged.finish(shard, metadata, entries)
 
 
@@ -231,10 +243,10 @@ class _CheckpointSalvage:
         self._delete_where(lambda key, _: self._group(slot_of_record(key)) in deficits)
 
     def fill_slots(self, sources: list[Callable[[], Iterable[Record]]]) -> None:
-        """Recovers missing records from `sources`. A set of records is accepted only if it completes a slot's key count
-        and checksum sum exactly, which proves that they are current. Each source is read up to twice.
+        """Recovers missing records from `sources`. A record is accepted if the Merkle tree lists it. Otherwise a set of
+        records must complete a slot's key count and checksum sum exactly. Each source is read up to twice.
         """
-        deficits = self.deficits()
+        deficits, tree = self.deficits(), self._merkle_tree()
 
         def candidates(source: Callable[[], Iterable[Record]]) -> Iterator[tuple[int, bytes, bytes]]:
             for key, value in source():
@@ -245,16 +257,44 @@ class _CheckpointSalvage:
         offers: dict[int, list[set[int]]] = defaultdict(lambda: [set() for _ in sources])
         for number, source in enumerate(sources):
             self._report(f"searching for the missing keys, pass {number + 1} of {len(sources)}")
-            for group, _, value in candidates(source):
-                offers[group][number].add(hash_of(value))
-        proven: set[int] = set()
-        for group, pools in offers.items():
+            for group, key, value in candidates(source):
+                if tree is not None and _is_listed(tree, key, value):
+                    self._add(key, value)
+                else:
+                    offers[group][number].add(hash_of(value))
+        deficits, proven = self.deficits(), set[int]()
+        for group in offers.keys() & deficits.keys():
+            pools = offers[group]
             choices = (_subset_with_sum(pool, *deficits[group]) for pool in (*pools, set().union(*pools)))
             proven |= next(filter(None, choices), set())
         for source in sources if proven else ():
             for _, key, value in candidates(source):
                 if hash_of(value) in proven:
                     self._add(key, value)
+
+    def _merkle_tree(self) -> MerkleTree | None:
+        """Returns the copy of the checkpoint's Merkle tree, or None if it has none or its root is lost."""
+        if root := bytes.fromhex(self._checkpoint.tree_root):
+            with suppress(Corruption):
+                return MerkleTree.open(self._records, MerkleNodeCache(), root)
+        return None
+
+    def advance(self, entries: Iterable[LogEntry]) -> None:
+        """Applies the first of the log `entries`, as far as they need no lost record. It reads none of them unless the
+        copy has the checkpoint's metadata and Merkle tree.
+        """
+        if self._applied_state() is None or self._merkle_tree() is None:
+            return
+        self._report("applying the log")
+        if not (changed := replay_until_damage(self._records, entries)):
+            return
+        for key, value in changed.items():
+            if (old := self._records.get(key)) is not None:
+                self._remove(key, old)
+            if value is not None:
+                self._add(key, value)
+        self._checkpoint = Checkpoint.of(self._records, format=self._checkpoint.format, root=self._checkpoint.root)
+        self._read_sums()
 
     def finish(self, shard: ShardId, metadata: ClusterMetadata, entries: Iterable[LogEntry]) -> SalvagedState:
         """Completes the copy as a state of `shard`, and returns what is missing. The arguments are as for `salvage`."""
@@ -280,8 +320,8 @@ class _CheckpointSalvage:
             infer_ownership(shard, metadata, entries, self._found.counts(), is_first=is_first).store(records)
             _store_substitutes(records, metadata, is_first=is_first)
         ownership, limits, usage = SlotOwnership.load(records), SessionLimits.load(records), ShardUsage.load(records)
-        self._delete_where(lambda *_: True, TABLE_HASHES)
-        self._delete_where(lambda *_: True, TABLE_EXPIRY)  # A replica would build it again.
+        for table in (TABLE_HASHES, TABLE_EXPIRY, TABLE_TREE):  # They are built again from the keys.
+            self._delete_where(lambda *_: True, table)
         StateMachine.create(
             records,
             shard=shard,
@@ -361,8 +401,6 @@ class _CheckpointSalvage:
 
     def _add(self, key: bytes, value: bytes) -> None:
         """Writes an intact record to the copy, and counts a data record towards its slot's sums."""
-        if key.startswith(TABLE_TREE):
-            return
         self._records.put(key, value)
         if key.startswith(TABLE_DATA):
             self._found.touch(slot_of_record(key)).add(value)
@@ -371,6 +409,12 @@ class _CheckpointSalvage:
             self._records.flush()
             self._uncommitted_bytes = 0
 
+    def _remove(self, key: bytes, value: bytes) -> None:
+        """Undoes `_add`."""
+        self._records.delete(key)
+        if key.startswith(TABLE_DATA):
+            self._found.touch(slot_of_record(key)).subtract(value)
+
     def _delete_where(self, matches: Callable[[bytes, bytes], bool], table: bytes = TABLE_DATA) -> None:
         """Deletes the copied records of `table` for whose key and value `matches` returns true."""
         records, after = self._records, table
@@ -378,9 +422,7 @@ class _CheckpointSalvage:
             for key in keys:
                 value = records.get(key) or b""
                 if matches(key, value):
-                    records.delete(key)
-                    if table == TABLE_DATA:
-                        self._found.touch(slot_of_record(key)).subtract(value)
+                    self._remove(key, value)
             records.flush()
             after = keys[-1] + b"\0"
 
@@ -388,6 +430,14 @@ class _CheckpointSalvage:
 def is_leased(key: bytes, record: bytes) -> bool:
     """Returns whether the `record` under the stored `key` is part of a lease or lock, or is a key that has a lease."""
     return key.startswith(TABLE_DATA) and (namespace_of(key) in (LEASES, MEMBERS, LOCKS) or bool(lease_of(record)))
+
+
+def _is_listed(tree: MerkleTree, key: bytes, record: bytes) -> bool:
+    """Returns whether `tree` proves that the intact `record` is the current one of `key`. A damaged node proves nothing."""
+    try:
+        return find_entry(tree.entries_for(key), entry_of(key, record)) >= 0
+    except Corruption:
+        return False
 
 
 def _store_substitutes(records: LmdbRecords, metadata: ClusterMetadata, *, is_first: bool) -> None:

@@ -113,6 +113,12 @@ class Replica:
         self.machine.apply(index, TERM, data)
         self.log.append(LogEntry(TERM, index, EntryKind.COMMANDS, data))
 
+    def store_tree(self) -> None:
+        """Stores the Merkle tree, as a replica does at feature level 2."""
+        tree = self.machine.table.records.tree
+        while not tree.is_stored:
+            tree.convert_some()
+
     def checkpoint(self) -> StateFile:
         """Retains the present state for good, and returns it in a copy of the file."""
         self.machine.flush()
@@ -264,24 +270,30 @@ def test_replicas_that_are_damaged_at_different_places_fill_each_other(replica: 
 
 @pytest.mark.slow
 def test_record_that_is_damaged_on_all_replicas_is_the_only_loss(replica: Replica) -> None:
-    """Each replica has lost a record of another slot too, which the others still have."""
+    """Each replica has lost another record too, which the others still have. The first of these is in the same slot."""
+    replica.store_tree()
     states = [replica.checkpoint() for _ in range(3)]
-    for state, other in zip(states, (KEYS[0], KEYS[100], KEYS[150]), strict=True):
+    for state, other in zip(states, (KEYS[75], KEYS[100], KEYS[150]), strict=True):
         flip_in(state, value(KEYS[50])[:20])
         flip_in(state, value(other)[:20])
     saved, loss = replica.recover(*states)
     assert ({KEYS[50]}, 1) == (set(KEYS) - saved.keys(), loss.count)
 
 
-def test_page_that_the_disk_has_kept_at_an_older_version_is_not_believed(replica: Replica) -> None:
-    """Its records pass their checksums, but their slot does not add up, and is given up."""
+@pytest.mark.parametrize(("has_tree", "lost"), [(False, KEYS[40:80]), (True, [KEYS[50]])], ids=["level 1", "level 2"])
+def test_page_that_the_disk_has_kept_at_an_older_version_is_not_believed(
+    replica: Replica, has_tree: bool, lost: list[bytes]
+) -> None:
+    """Its records pass their checksums, but their slot does not add up. Only a Merkle tree can tell which are current."""
+    if has_tree:
+        replica.store_tree()
     replica.checkpoint()
     replica.run(Put(KEYS[50], value(KEYS[50], "second")))
     state = replica.checkpoint()
     old, new = page_with(state, value(KEYS[50])), page_with(state, value(KEYS[50], "second"))
     overwrite(state, new + 8, Path(state.path).read_bytes()[old + 8 : old + page_bytes(state)])
     saved, loss = replica.recover(state)
-    assert (set(KEYS[40:80]), 40) == (set(KEYS) - saved.keys(), loss.count)
+    assert (set(lost), len(lost)) == (set(KEYS) - saved.keys(), loss.count)
 
 
 @pytest.mark.slow
@@ -446,6 +458,8 @@ def test_random_damage_never_gives_a_wrong_value(tmp_path: Path, seeds: range) -
         print("seed", seed)
         random, replica = Random(seed), Replica(Path(tempfile.mkdtemp(dir=tmp_path)))
         with closing(replica.records):
+            if seed % 3:
+                replica.store_tree()
             workload = Workload(replica, random)
             workload.run(40)
             replica.checkpoint()
@@ -551,6 +565,24 @@ def test_a_collection_that_lacks_a_record_is_left_out_whole(replica: Replica, da
 
 
 @pytest.mark.slow
+@pytest.mark.interpreted
+def test_entries_before_the_first_that_needs_a_lost_record_lose_nothing(replica: Replica) -> None:
+    """That includes collections, transactions, and enough new keys to fill the lost record's leaf of the Merkle tree."""
+    replica.store_tree()
+    state = replica.checkpoint()
+    flip_in(state, value(KEYS[50])[:20])
+    put_hash(replica, b"hash")
+    neighbours = [KEYS[50] + b"%d" % number for number in range(300)]
+    replica.run(Transaction((), (Put(KEYS[51], b"5"), Delete(KEYS[52]))), *(Put(key, b"new") for key in neighbours))
+    saved, loss = replica.recover(state)
+    assert ({KEYS[50], KEYS[52]}, [], 1) == ({*KEYS, *neighbours, b"hash"} - saved.keys(), loss.keys, loss.count)
+
+    replica.run(Increment(KEYS[51]), Append(KEYS[50], b"!"), Transaction((), (Put(KEYS[0], b"uncertain"),)))
+    saved, loss = replica.recover(state)
+    assert (stored(KEYS[0], KEYS[50]), b"6", True) == (loss.keys, saved[KEYS[51]][0], b"hash" in saved)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("closes_first", [True, False])
 def test_damaged_parent_stays_closed_and_refuses_later_writes(replica: Replica, closes_first: bool) -> None:
     """The writes behind the entry that closed a shard were refused, and the replay of a damaged state omits them too."""
@@ -618,15 +650,20 @@ def checkpoint_inside_commit(replica: Replica) -> StateFile:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_damaged", [False, True])
-def test_a_checkpoint_inside_an_entry_repeats_none_of_its_commands(replica: Replica, is_damaged: bool) -> None:
-    """An intact state completes the commit, and a damaged one leaves out all its keys."""
+@pytest.mark.parametrize(("is_damaged", "has_tree"), [(False, False), (True, False), (True, True)])
+def test_a_checkpoint_inside_an_entry_repeats_none_of_its_commands(
+    replica: Replica, is_damaged: bool, has_tree: bool
+) -> None:
+    """The commit is completed, unless the state is damaged and has no Merkle tree. Then all its keys are left out."""
+    if has_tree:
+        replica.store_tree()
     state = checkpoint_inside_commit(replica)
     replica.run(Put(KEYS[2], b"the next entry is replayed from its first command"))
     if is_damaged:
         overwrite(state, page_with(state, value(KEYS[100])), bytes(page_bytes(state)))
     saved, _ = replica.recover(state)
-    assert (b"1", not is_damaged, not is_damaged) == (saved[b"{0}n"][0], KEYS[0] in saved, KEYS[1] in saved)
+    is_complete = has_tree or not is_damaged
+    assert (b"1", is_complete, is_complete) == (saved[b"{0}n"][0], KEYS[0] in saved, KEYS[1] in saved)
 
 
 @pytest.mark.slow
