@@ -405,7 +405,7 @@ def restore(
     """Restore namespaces in place, or everything into a new cluster.
 
     NAME defaults to the newest complete backup. Leases and their keys, locks, sessions and keys that have expired since are not restored.
-    After an interruption, the same command continues where it has stopped. With access control, it needs the role admin.
+    An interrupted restore can be continued, and the command says how. With access control, it needs the role admin.
 
     With --namespace, it undoes a FLUSHALL or a wrong delete while clients stay connected. Each namespace changes to its saved keys in
     one step. The command asks before it replaces keys, and keeps those under another name.

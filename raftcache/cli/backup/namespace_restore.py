@@ -81,10 +81,13 @@ class NamespaceRestorer:
         self._confirmed: set[str] = set()
         self._cluster = 0
         """The id of the cluster, which `plan` finds out."""
+        self._planned: list[str] = []
+        """The saved names of the namespaces that `plan` has selected, in the order in which they are restored."""
 
     def plan(self, patterns: Sequence[str], into: str | None, *, check_space: bool) -> dict[str, Namespace]:
         """Returns the saved namespaces that `patterns` select, by the names that they will get, once the user agrees."""
         planned = self._select(patterns, into)
+        self._planned = [each.name for each in planned.values()]
         with AdminClient(self._target) as admin:
             cluster = check_may_load(admin, "a restore")
             self._cluster, existing = cluster.cluster, _existing(admin)
@@ -163,14 +166,20 @@ class NamespaceRestorer:
                     return restored
             except (CliError, RaftCacheError, OSError, KeyboardInterrupt, click.Abort) as error:
                 if _is_interruption(error):
-                    note(
-                        f"the same command continues this restore; to give it up: raftcache namespace drop {temporary.name} --yes"
-                    )
+                    self._report_interruption(saved, temporary.name)
                 else:
                     drop_temporary_namespace(admin, temporary.name)
                 raise
             drop_temporary_namespace(admin, temporary.name)
             return restored
+
+    def _report_interruption(self, saved: Namespace, temporary: str) -> None:
+        """Tells the user how to continue at `saved`. Repeating the command may not do that: it could select a newer
+        backup, and would replace what clients have written to the finished namespaces.
+        """
+        left = " ".join(f"--namespace {name}" for name in self._planned[self._planned.index(saved.name) :])
+        note(f"to continue this restore, name the backup {self._archive.name} after the location, and give only {left}")
+        note(f"to give it up: raftcache namespace drop {temporary} --yes")
 
     def _open_temporary(
         self, admin: AdminClient, saved: Namespace, name: str, existing: dict[str, admin_pb2.Namespace]

@@ -106,7 +106,7 @@ def test_a_restore_resumes_after_a_power_failure_of_all_nodes(
     new, first, second = RedisServers(3, shards=2, kind="sharded", limits=SMALL), [], []
     serve_admin_calls(new, monkeypatch, recording(first, interrupt=lambda: len(first) == sent))
     stopped = run("backup", "restore", backup, *scope)
-    assert (ExitCode.INTERRUPTED, True) == (stopped.exit_code, "the same command continues" in stopped.stderr)
+    assert (ExitCode.INTERRUPTED, True) == (stopped.exit_code, "continue" in stopped.stderr)
     assert (sent == 12) == bool(first[-1].owners)
     for node in new.nodes:
         node.crash(power_cut=True)

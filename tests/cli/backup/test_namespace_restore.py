@@ -202,9 +202,22 @@ def test_a_long_outage_leaves_the_restore_to_the_next_run(cluster: Cluster, monk
     before = namespaces(cluster)
     with monkeypatch.context() as patch:
         patch.setattr(loader.RecordLoader, "_send", Mock(side_effect=CliError("no node", code=ExitCode.UNAVAILABLE)))
-        assert "the same command continues" in restore(cluster, "hot", "down", ExitCode.UNAVAILABLE)
+        assert "to continue this restore" in restore(cluster, "hot", "down", ExitCode.UNAVAILABLE)
     assert "continuing an interrupted restore" in restore(cluster, "hot", "down")
     assert {*before, "down"} == set(namespaces(cluster))
+
+
+@pytest.mark.slow
+def test_an_interrupted_restore_names_its_backup_and_the_unfinished_namespaces(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It does not advise restoring a finished namespace again, because clients may have written to it since."""
+    loads = Mock(side_effect=[loader.LoadedKeys(0, 0), KeyboardInterrupt])
+    monkeypatch.setattr(loader.RecordLoader, "load", loads)
+    words = ("backup", "restore", cluster.root / "backups", "--namespace=*", "--yes")
+    said = " ".join(command(cluster, *words, code=ExitCode.INTERRUPTED).output.split())
+    command(cluster, "namespace", "drop", *re.findall(r"namespace drop (\S+)", said), "--yes")
+    assert "name the backup one after the location, and give only --namespace queue --namespace hot" in said
 
 
 @pytest.mark.slow
