@@ -359,8 +359,9 @@ class Checkpointer:
         # A stopped replica may reopen from an older checkpoint than this one, as it does after `StateCompactor`'s switch.
         if newest is None or replica.stopped:
             return
-        compact_to = min(newest.index, replica.log.last_index(), self._needed_after(replica))
-        compact_to = self._retention.limit_compaction(replica, compact_to)
+        # Other limits come second, or the retention would stop calling back while a voter is still catching up.
+        compact_to = self._retention.limit_compaction(replica, min(newest.index, replica.log.last_index()))
+        compact_to = min(compact_to, self._needed_after(replica))
         if not (self._log_exceeds(self._log_target_bytes()) or _followers_needing_snapshot(replica)):
             trailing = min(self._settings.storage.trailing_log_bytes, self._log_share_bytes(4))
             compact_to = replica.log.index_keeping(trailing, upto=compact_to)

@@ -3,9 +3,10 @@
 import pytest
 
 from raftcache.errors import StorageFull
-from raftcache.ids import CATALOG_SHARD, Index
+from raftcache.ids import CATALOG_SHARD, Index, NodeId, ShardId
+from raftcache.raft.messages import AppendEntries, AppendEntriesReply, Message
 from raftcache.statemachine.operations import WriteResult
-from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode
+from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, Network
 
 VALUE_BYTES = 2_000
 KEYS = 100
@@ -46,6 +47,28 @@ def test_short_absence_needs_no_snapshot_and_the_log_shrinks_afterwards() -> Non
     write(nodes, KEYS // 2)
     assert min(log_bytes(nodes[1]), log_bytes(nodes[2])) > KEYS // 2 * VALUE_BYTES
     assert 0 == snapshots_to_catch_up(nodes)
+    nodes.tick(12)
+    assert max(map(log_bytes, nodes)) < 10 * VALUE_BYTES
+
+
+def test_log_shrinks_although_the_voter_was_polled_while_it_caught_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The voter reports an entry that it has not acknowledged yet, and no later write causes a checkpoint."""
+    nodes, last_index = with_absent_voter()
+    write(nodes, KEYS // 2)
+    send = Network.send
+
+    def stall(network: Network, node: NodeId, shard: ShardId, message: Message) -> None:
+        if isinstance(message, AppendEntries):
+            message.entries = [each for each in message.entries if each.index <= last_index + 1]
+        if not (isinstance(message, AppendEntriesReply) and not message.rejected):
+            send(network, node, shard, message)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Network, "send", stall)
+        nodes[3].start()
+        nodes.tick(24)
+    assert last_index + 1 == nodes[3].replica().log.last_index()
+    nodes.until(nodes.caught_up, "the absent voter")
     nodes.tick(12)
     assert max(map(log_bytes, nodes)) < 10 * VALUE_BYTES
 
