@@ -19,6 +19,7 @@ from collections.abc import Sequence
 
 from raftcache.errors import (
     InvalidRequest,
+    KeyLost,
     NamespaceNotFound,
     NotLeader,
     OutcomeUnknown,
@@ -289,8 +290,8 @@ def _needs_single_retries(failure: RaftCacheError, *, stamped: bool) -> bool:
     after `WrongShard`, because only the client can resend them to another shard.
     """
     if stamped:
-        return isinstance(failure, (NotLeader, RecallPending, PutResultsDiffer))
-    return isinstance(failure, WrongShard)
+        return isinstance(failure, (KeyLost, NotLeader, RecallPending, PutResultsDiffer))
+    return isinstance(failure, (KeyLost, WrongShard))
 
 
 def _retry_error(failure: RaftCacheError) -> RaftCacheError:

@@ -4,10 +4,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftcache.errors import DeadlineExpired, NotLeader
+from raftcache.errors import DeadlineExpired, KeyLost, NotLeader
 from raftcache.ids import ShardId
 from raftcache.statemachine.model.slots import slot_of
-from raftcache.statemachine.operations import PutMany
+from raftcache.statemachine.operations import Put, PutMany
 from raftcache.v1 import kv_pb2, types_pb2
 from tests.framework.gateway.caller import Caller, get_item, put_item
 from tests.framework.gateway.memory_node import OTHER_ADDRESS, MemoryNode
@@ -167,6 +167,18 @@ def test_puts_of_a_session_are_forwarded_individually() -> None:
     results = caller.batch(*stamped(session, 1, *keys))
     assert [1, 2, 3] == [result.put.header.revision for result in results]
     assert 1 + len(keys) == sum(request.stamp is not None for request in caller.node.requests)
+
+
+@pytest.mark.parametrize("has_session", [False, True])
+def test_lost_key_fails_only_its_own_put(has_session: bool) -> None:
+    """The shard rejects the merged puts as a whole, so they are sent again one by one."""
+    caller, keys = Caller(MemoryNode()), [b"{a}1", b"{a}lost", b"{a}2"]
+    items = stamped(opened(caller, b"{a}"), 1, *keys) if has_session else [put_item(key, b"v") for key in keys]
+    caller.node.fail = lambda request: (
+        None if isinstance(request.operation, Put) and request.operation.key != keys[1] else KeyLost("no copy")
+    )
+    assert ["", "KEY_LOST", ""] == [result.error.reason for result in caller.batch(*items)]
+    assert took_the_fast_path(caller)
 
 
 def test_puts_to_several_shards_keep_their_ttl() -> None:
