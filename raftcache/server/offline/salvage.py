@@ -156,9 +156,13 @@ def salvage(
         salvaged = _CheckpointSalvage(state, records, report)
         salvaged.read_tree(files[0])
         salvaged.delete_outdated_slots()
+        trees = [_records_of(file, each) for file, each in zip(files[1:], others, strict=True)]
+        sources = [*trees, *(file.all_records for file in files)]
         if salvaged.deficits():
-            trees = [_records_of(file, each) for file, each in zip(files[1:], others, strict=True)]
-            salvaged.fill_slots([*trees, *(file.all_records for file in files)])
+            salvaged.fill_slots(sources)
+            if salvaged.has_outdated_records():  # Until now, the missing records have concealed that.
+                salvaged.delete_outdated_slots()
+                salvaged.fill_slots(sources)
         if salvaged.deficits():
             salvaged.advance(entries)
         return salvaged.finish(shard, metadata, entries)
@@ -229,13 +233,16 @@ class _CheckpointSalvage:
             lacking[self._group(slot)] = _difference(lacking[self._group(slot)], self._found.of(Slot(slot)))
         return {group: deficit for group, deficit in lacking.items() if deficit != (0, 0)}
 
+    def has_outdated_records(self) -> bool:
+        """Returns whether a slot does not add up, and records lost to damage cannot explain that."""
+        deficits = self.deficits().values()
+        return bool(deficits) and not (self._key_gaps() and all(map(_is_possible, deficits)))
+
     def delete_outdated_slots(self) -> None:
-        """Deletes all keys of each slot that does not add up, because some of its records may be outdated. Nothing is
-        deleted if records lost to damage could explain every mismatch.
-        """
-        deficits = self.deficits()
-        if not deficits or (self._key_gaps() and all(map(_is_possible, deficits.values()))):
+        """Deletes all keys of each slot that does not add up, if the copy `has_outdated_records`."""
+        if not self.has_outdated_records():
             return
+        deficits = self.deficits()
         # The deleted keys may lie anywhere, so one gap replaces all those among the keys.
         among_keys = self._key_gaps()
         before = among_keys[-1][1] if among_keys else b""

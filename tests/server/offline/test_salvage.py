@@ -692,3 +692,21 @@ def test_half_a_commit_without_its_entry_is_reported(replica: Replica, tmp_path:
         salvaged = salvage(state, [], records, SHARD, ClusterMetadata(ClusterId(1), 0), [])
         replay(records, salvaged, [], clock=None)
         assert (True, False) == (salvaged.ends_mid_command, StateMachine(records, LimitsSection()).mid_entry)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("change", [Put(KEYS[50], value(KEYS[50], "second")), Delete(KEYS[50])], ids=["put", "delete"])
+def test_outdated_page_is_noticed_once_the_other_damage_of_its_slot_is_repaired(
+    replica: Replica, change: Operation
+) -> None:
+    """At first the damaged records explain why the slot does not add up. After another replica has supplied them, nothing does."""
+    replica.store_tree()
+    older = replica.checkpoint()
+    replica.run(change)
+    state = replica.checkpoint()
+    old, new = page_with(older, value(KEYS[49])), page_with(state, value(KEYS[49]))
+    overwrite(state, new + 8, Path(state.path).read_bytes()[old + 8 : old + page_bytes(state)])
+    for key in KEYS[70:76]:
+        flip_in(state, value(key)[:20])
+    saved, loss = replica.recover(state, older)
+    assert ({KEYS[50]}, isinstance(change, Put)) == (set(KEYS) - saved.keys(), loss.count)
