@@ -15,6 +15,7 @@ from raftcache.shard.replica.replica import Replica
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.collection_records import GARBAGE, ID_BYTES, parse_page_key
 from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES
+from raftcache.statemachine.model.limits import MAINTENANCE_RECORD_BYTES_MAX
 from raftcache.statemachine.model.records import require_cached
 from raftcache.statemachine.operations import CollectGarbage
 from raftcache.statemachine.tables.keys import KeyTable
@@ -46,17 +47,23 @@ class PageGc(RecordGc):
         keys = machine.first_keys(GARBAGE, min(RECORDS_PER_ENTRY_MAX, pages_max // 4))
         keys = [key for key in keys if parse_page_key(key)[0][-ID_BYTES:] not in self._env.open_commits]
         if replica.state.may_have_damage:
-            keys = _without_damaged(replica, machine.table, keys, pages_max)
+            damaged = {parse_page_key(key[DATA_PREFIX_BYTES:])[0] for key in replica.state.known_damage.records}
+            keys = [key for key in keys if parse_page_key(key)[0] not in damaged]
+            pages_max = _verify_pages(machine.table, keys, pages_max)
         return CollectGarbage(replica.raft.term, keys, pages_max) if keys else None
 
 
-def _without_damaged(replica: Replica, table: KeyTable, keys: list[bytes], pages_max: int) -> list[bytes]:
-    """Returns those garbage `keys` whose collection has no damaged record, and verifies the pages that they list.
+def _verify_pages(table: KeyTable, keys: list[bytes], pages_max: int) -> int:
+    """Verifies the first pages that the garbage `keys` list, and returns how many may be deleted. That is fewer than
+    `pages_max` if they are large.
 
     Raises: `NotCached`, also if it finds new damage.
     """
-    damaged = {parse_page_key(key[DATA_PREFIX_BYTES:])[0] for key in replica.state.known_damage.records}
-    keys = [key for key in keys if parse_page_key(key)[0] not in damaged]
-    pages = table.records.read_cached(partial(garbage_pages, table, keys, pages_max))
-    require_cached(False not in [table.request_write(page) for page in pages])
-    return keys
+    end_bytes, is_cached = table.work_bytes + MAINTENANCE_RECORD_BYTES_MAX, True
+    for count, page in enumerate(table.records.read_cached(partial(garbage_pages, table, keys, pages_max)), 1):
+        is_cached &= table.request_write(page)
+        if table.work_bytes >= end_bytes:
+            pages_max = count
+            break
+    require_cached(is_cached)
+    return pages_max

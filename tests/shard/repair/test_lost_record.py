@@ -3,11 +3,15 @@
 import pytest
 
 from raftcache.shard.cache import namespace_gc
+from raftcache.shard.cache.page_gc import PageGc
 from raftcache.shard.repair.record_repair import LOST_TICKS, RETRY_TICKS
+from raftcache.shard.replica.replica import Replica
 from raftcache.shard.rpc.messages import FETCH_RECORDS
+from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.collection_records import PAGES
 from raftcache.statemachine.model.layout import TABLE_DATA, namespace_of, table_end
 from raftcache.statemachine.model.lease_records import MEMBERS, key_of
+from raftcache.statemachine.model.limits import MAINTENANCE_RECORD_BYTES_MAX
 from raftcache.statemachine.operations import GrantLease, Put
 from raftcache.storage.state.store import StateStore
 from tests.framework.gateway.redis_servers import RedisServers, Wire
@@ -231,3 +235,25 @@ def test_other_keys_are_evicted_after_a_restart(policy: str) -> None:
     assert b"OK" == database.wire.call("CONFIG SET maxmemory 1000b")
     database.wait(5 * RETRY_TICKS)
     assert database.stored_keys() < 25
+
+
+def test_verification_of_large_garbage_reads_about_what_is_deleted(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The leader checks the pages of one entry without a pause, so it must not read all that the collection has."""
+    database = DamagedDatabase()
+    for number in range(64):
+        database.wire.call([b"HSET", b"large", b"%d" % number, bytes(512 << 10)])
+    checkpoint(database.servers.nodes, database.node)
+    machine, next_removal, read = machine_of(database.node), PageGc._next_removal, []
+
+    def measured(gc: PageGc, replica: Replica, machine: StateMachine) -> object:
+        before = machine.table.work_bytes
+        removal = next_removal(gc, replica, machine)
+        read.append(machine.table.work_bytes - before)
+        return removal
+
+    monkeypatch.setattr(PageGc, "_next_removal", measured)
+    monkeypatch.setattr(StateStore, "continue_verification", lambda *args, **options: None)
+    database.node.replica().state.request_verification()
+    database.wire.call("DEL large")
+    database.wait(LOST_TICKS)
+    assert (0, 1) == (machine.keys_in(PAGES), max(read) // MAINTENANCE_RECORD_BYTES_MAX)
