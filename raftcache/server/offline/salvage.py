@@ -15,8 +15,8 @@ Rules of this file:
   comes back.
 - In a slot that does not add up, the absence of a key means nothing.
 
-Caveat: in such a slot, a page that the disk has silently kept at an older version may go unnoticed beside the damage.
-`KeyLoss.unproven_keys` counts the keys for which that cannot be ruled out.
+Caveat: in such a slot, a page that the disk has silently kept at an older version may go unnoticed beside the damage,
+unless an intact Merkle tree covers it. `KeyLoss.unproven_keys` counts the keys for which that cannot be ruled out.
 """
 
 from bisect import bisect_left
@@ -234,9 +234,16 @@ class _CheckpointSalvage:
         return {group: deficit for group, deficit in lacking.items() if deficit != (0, 0)}
 
     def has_outdated_records(self) -> bool:
-        """Returns whether a slot does not add up, and records lost to damage cannot explain that."""
-        deficits = self.deficits().values()
-        return bool(deficits) and not (self._key_gaps() and all(map(_is_possible, deficits)))
+        """Returns whether a slot does not add up, and either records lost to damage cannot explain that, or the Merkle
+        tree does not list one of its records.
+        """
+        if not (deficits := self.deficits()):
+            return False
+        if not (self._key_gaps() and all(map(_is_possible, deficits.values()))):
+            return True
+        tree, copied = self._merkle_tree(), self._records.scan(TABLE_DATA, table_end(TABLE_DATA))
+        suspects = (record for record in copied if self._group(slot_of_record(record[0])) in deficits)
+        return tree is not None and any(_is_listed(tree, *record) is False for record in suspects)
 
     def delete_outdated_slots(self) -> None:
         """Deletes all keys of each slot that does not add up, if the copy `has_outdated_records`."""
@@ -439,12 +446,12 @@ def is_leased(key: bytes, record: bytes) -> bool:
     return key.startswith(TABLE_DATA) and (namespace_of(key) in (LEASES, MEMBERS, LOCKS) or bool(lease_of(record)))
 
 
-def _is_listed(tree: MerkleTree, key: bytes, record: bytes) -> bool:
-    """Returns whether `tree` proves that the intact `record` is the current one of `key`. A damaged node proves nothing."""
+def _is_listed(tree: MerkleTree, key: bytes, record: bytes) -> bool | None:
+    """Returns whether the intact `record` is the current one of `key`, or None if that part of `tree` is damaged."""
     try:
         return find_entry(tree.entries_for(key), entry_of(key, record)) >= 0
     except Corruption:
-        return False
+        return None
 
 
 def _store_substitutes(records: LmdbRecords, metadata: ClusterMetadata, *, is_first: bool) -> None:

@@ -696,10 +696,11 @@ def test_half_a_commit_without_its_entry_is_reported(replica: Replica, tmp_path:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("change", [Put(KEYS[50], value(KEYS[50], "second")), Delete(KEYS[50])], ids=["put", "delete"])
-def test_outdated_page_is_noticed_once_the_other_damage_of_its_slot_is_repaired(
-    replica: Replica, change: Operation
+@pytest.mark.parametrize("has_copies", [True, False])
+def test_outdated_page_is_noticed_beside_other_damage_of_its_slot(
+    replica: Replica, change: Operation, has_copies: bool
 ) -> None:
-    """At first the damaged records explain why the slot does not add up. After another replica has supplied them, nothing does."""
+    """The damaged records could explain why the slot does not add up, whether or not another replica has them."""
     replica.store_tree()
     older = replica.checkpoint()
     replica.run(change)
@@ -708,5 +709,6 @@ def test_outdated_page_is_noticed_once_the_other_damage_of_its_slot_is_repaired(
     overwrite(state, new + 8, Path(state.path).read_bytes()[old + 8 : old + page_bytes(state)])
     for key in KEYS[70:76]:
         flip_in(state, value(key)[:20])
-    saved, loss = replica.recover(state, older)
-    assert ({KEYS[50]}, isinstance(change, Put)) == (set(KEYS) - saved.keys(), loss.count)
+    saved, _ = replica.recover(state, *([older] if has_copies else []))
+    lost = set(KEYS) - saved.keys() - {KEYS[50]}
+    assert (False, not has_copies, True) == (KEYS[50] in saved, bool(lost), lost <= set(KEYS[70:76]))
