@@ -5,8 +5,7 @@ command on a collection may have changed. But most entries never touch the damag
 those that do, because it still lists the lost records. All earlier entries are applied exactly as the replicas applied
 them, with the same revisions and the same use of quotas.
 
-This needs the stored tree (feature level 2), and all of the checkpoint's metadata. It holds the entries and what they
-write in memory.
+This needs the stored tree (feature level 2), and all of the checkpoint's metadata.
 """
 
 from collections.abc import Iterable
@@ -18,6 +17,9 @@ from raftcache.raft.messages import EntryKind, LogEntry
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.records import Records
 
+MEMORY_BYTES_MAX = 1 << 30
+"""The most memory for the entries and what they write. The usual log after a checkpoint needs less than half of it."""
+
 
 def replay_until_damage(records: Records, entries: Iterable[LogEntry]) -> dict[bytes, bytes | None]:
     """Applies as many of `entries` as possible to the state in `records`, and stores its new position and checksum sums.
@@ -27,12 +29,16 @@ def replay_until_damage(records: Records, entries: Iterable[LogEntry]) -> dict[b
     be applied.
     """
     applied: list[LogEntry] = []
+    entry_bytes = 0
     try:
         machine = StateMachine(records, LimitsSection())
         try:
             for entry in entries:
                 apply_entry(machine, entry)
                 applied.append(entry)
+                entry_bytes += len(entry.data)
+                if entry_bytes + machine.write_back.unstored_bytes > MEMORY_BYTES_MAX:
+                    break
         except Corruption:
             machine = StateMachine(records, LimitsSection())  # The other one has applied half of that entry.
             for entry in applied:

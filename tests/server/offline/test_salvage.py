@@ -15,6 +15,7 @@ from raftcache.catalog.metadata import ClusterMetadata, ShardMetadata
 from raftcache.config.settings import LimitsSection
 from raftcache.ids import ClusterId, Index, ShardId
 from raftcache.raft.messages import EntryKind, LogEntry
+from raftcache.server.offline import verified_replay
 from raftcache.server.offline.partial_replay import replay
 from raftcache.server.offline.salvage import KeyLoss, salvage
 from raftcache.server.offline.stopped_node import StateFile, search_states
@@ -580,6 +581,17 @@ def test_entries_before_the_first_that_needs_a_lost_record_lose_nothing(replica:
     replica.run(Increment(KEYS[51]), Append(KEYS[50], b"!"), Transaction((), (Put(KEYS[0], b"uncertain"),)))
     saved, loss = replica.recover(state)
     assert (stored(KEYS[0], KEYS[50]), b"6", True) == (loss.keys, saved[KEYS[51]][0], b"hash" in saved)
+
+
+def test_log_beyond_the_memory_limit_is_replayed_partially(replica: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only the first transaction fits here."""
+    monkeypatch.setattr(verified_replay, "MEMORY_BYTES_MAX", 1)
+    replica.store_tree()
+    state = replica.checkpoint()
+    flip_in(state, value(KEYS[50])[:20])
+    for key in KEYS[:2]:
+        replica.run(Transaction((), (Put(key, b"new"),)))
+    assert stored(KEYS[1]) == replica.recover(state)[1].keys
 
 
 @pytest.mark.slow
