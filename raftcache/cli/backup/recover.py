@@ -156,7 +156,7 @@ def _loss_text(recovery: "UnsafeRecovery", finding: "RecoveredShard") -> str:
 
     if finding.refused:
         lines += [f"its only usable state was refused by its node, so values may be wrong: {finding.refused}"]
-    if lost.slots:
+    if lost.count:  # A lost page is not counted here, because its collection is among `lost.keys`.
         slots = format_slots(ranges_of(lost.slots))
         gaps = [gap(name(after), name(before)) for after, before in lost.gaps]
         lines += [f"keys of its checkpoint that are lost, unless they were written again later: {lost.count}"]

@@ -4,6 +4,7 @@ import json
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -12,11 +13,14 @@ from click.testing import CliRunner, Result
 import raftcache
 from raftcache.admin.v1 import auth_pb2, auth_pb2_grpc
 from raftcache.auth.table import AuthTable
+from raftcache.cli.backup.recover import _loss_text
 from raftcache.cli.backup.restore import verify_backup
 from raftcache.cli.main import main
 from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.server.node_files import METADATA_FILE
+from raftcache.server.offline.salvage import KeyLoss
 from raftcache.server.offline.verify import DataDirectoryCheck
+from raftcache.statemachine.model.layout import DEFAULT_PREFIX
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.storage.backup.archive import BackupArchive
 from raftcache.storage.boot_ids import BootHistory
@@ -294,3 +298,11 @@ def test_each_slot_comes_from_the_youngest_shard(tmp_path: Path) -> None:
     shutil.rmtree(replicas[3])
     missing = "perhaps writes to the slots 8192-16383 since its split: their new shard is lost"
     assert ([(1, 1, missing), (2, 0, "")], [b"old"]) == outcome(tmp_path / "partial")
+
+
+def test_lost_page_is_reported_only_as_its_collection() -> None:
+    """The slot lacks a record, but no key is missing without being named."""
+    recovery = Mock(**{"metadata.namespaces.by_name": {}})
+    loss = KeyLoss(count=0, slots=[7], gaps=[(b"", None)], keys=[DEFAULT_PREFIX + b"hash"])
+    text = _loss_text(recovery, Mock(lost=loss, refused=""))
+    assert (True, False) == ("'hash'" in text, "anywhere" in text)
