@@ -23,6 +23,7 @@ PURE_MODULES = {
     "binascii",
     "bisect",
     "collections",
+    "contextlib",
     "copy",
     "dataclasses",
     "enum",
@@ -45,6 +46,8 @@ ADVISORY = {
     "nodes.py": {"import of msgspec.msgpack"},
     # Only the node that proposes a load validates its records.
     "validation.py": {"import of msgspec.msgpack", "import of msgspec.MsgspecError", "import of msgspec.Raw"},
+    # Its records are used only if they match a Merkle tree.
+    "recompute.py": {"import of raftcache.raft.messages.EntryKind", "import of raftcache.raft.messages.LogEntry"},
     "packed_keys.py": {"import of ctypes"},
 }
 """Allowed because these uses decide no state: they detect damage, advise a leader, or save time and memory."""

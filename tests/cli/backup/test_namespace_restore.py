@@ -336,4 +336,5 @@ def test_a_wildcard_does_not_claim_to_skip_the_restore_that_it_continues(
     with monkeypatch.context() as patch:
         patch.setattr(loader.RecordLoader, "_send", Mock(side_effect=CliError("no node", code=ExitCode.UNAVAILABLE)))
         restore(cluster, "queue*", "queued", ExitCode.UNAVAILABLE)
-    assert "skipping" not in restore(cluster, "queue*", "queued")
+    said = restore(cluster, "queue*", "queued")
+    assert (True, []) == ("continuing" in said, re.findall(r"skipping .*\.restoring", said))

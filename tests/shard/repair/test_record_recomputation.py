@@ -88,7 +88,7 @@ def test_write_that_depends_on_a_record_with_one_flipped_bit_gets_the_original(d
 
     def swap(key: bytes, value: bytes) -> Operation:
         expected, values[key] = values[key], value
-        return Put(key, value, conditions=[Condition(key, ConditionKind.VALUE, value=expected)])
+        return Put(key, value, conditions=(Condition(key, ConditionKind.VALUE, value=expected),))
 
     assert {b"version 4"} == values_after_repair(damaged_in_hot_keys(swap, **damage))
 
