@@ -326,8 +326,8 @@ class SnapshotTransfers:
         raft = replica.raft
         if self._registry.is_running(replica):
             self.received += 1
-            if message.term < raft.term and raft.leader != NO_REPLICA:
-                # Its content is committed, whoever leads by now. The new leader need not send it again.
+            if message.term < raft.term and raft.leader not in (NO_REPLICA, raft.id):
+                # Its content is committed, whichever other replica leads by now. That one need not send it again.
                 message = InstallSnapshot(message.to, raft.leader, raft.term, message.meta)
             self._on_messages(self._registry.node_of(message.from_) or self._registry.node, [(replica.shard, message)])
         if not raft.log.restoring:

@@ -187,6 +187,22 @@ def test_new_leader_sends_its_own_snapshot(monkeypatch: pytest.MonkeyPatch) -> N
     assert link.finish() > 0.9
 
 
+def test_snapshot_is_dropped_if_its_receiver_has_become_the_leader(monkeypatch: pytest.MonkeyPatch) -> None:
+    """While the snapshot is being verified, the receiver catches up from another leader's log, and is then elected."""
+    link, held = BrokenLink(monkeypatch, cut), []
+    nodes = link.nodes
+    with monkeypatch.context() as patch:
+        patch.setattr(nodes[3].engine.snapshots, "_on_received", lambda *outcome: held.append(outcome))
+        nodes.heal()
+        nodes.until(lambda: bool(held), "the verification")
+        nodes.make_leader(nodes[2])
+        nodes.until(nodes.caught_up, "the log")
+        nodes.make_leader(nodes[3])
+    nodes[3].engine.snapshots._on_received(*held.pop())
+    link.finish()
+    assert (True, []) == (nodes[3].leads(), nodes[3].observer.of("snapshot_installed"))
+
+
 @pytest.mark.slow
 def test_both_ends_give_up_after_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
     """Until then the commit and the received part stay."""
