@@ -265,7 +265,7 @@ class _CheckpointSalvage:
         def candidates(source: Callable[[], Iterable[Record]]) -> Iterator[tuple[int, bytes, bytes]]:
             for key, value in source():
                 group = self._group(slot_of_record(key))
-                if key.startswith(TABLE_DATA) and group in deficits and self._is_missing(key):
+                if key.startswith(TABLE_DATA) and group in deficits and self._records.get(key) is None:
                     yield group, key, value
 
         offers: dict[int, list[set[int]]] = defaultdict(lambda: [set() for _ in sources])
@@ -273,8 +273,8 @@ class _CheckpointSalvage:
             self._report(f"searching for the missing keys, pass {number + 1} of {len(sources)}")
             for group, key, value in candidates(source):
                 if tree is not None and _is_listed(tree, key, value):
-                    self._add(key, value)
-                else:
+                    self._add(key, value)  # Even outside the gaps, because an outdated page may lack it.
+                elif self._is_missing(key):
                     offers[group][number].add(hash_of(value))
         deficits, proven = self.deficits(), set[int]()
         for group in offers.keys() & deficits.keys():

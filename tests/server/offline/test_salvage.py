@@ -724,3 +724,19 @@ def test_outdated_page_is_noticed_beside_other_damage_of_its_slot(
     saved, _ = replica.recover(state, *([older] if has_copies else []))
     lost = set(KEYS) - saved.keys() - {KEYS[50]}
     assert (False, not has_copies, True) == (KEYS[50] in saved, bool(lost), lost <= set(KEYS[70:76]))
+
+
+@pytest.mark.slow
+def test_key_that_an_outdated_page_lacks_is_taken_from_another_replica(replica: Replica) -> None:
+    """The page holds no outdated record, and the other damage of its slot could explain why that does not add up."""
+    replica.store_tree()
+    older, added = replica.checkpoint(), KEYS[50] + b"+"
+    replica.run(Put(added, b"new"))
+    state = replica.checkpoint()
+    other = replace(state, path=replica.copy())
+    old, new = page_with(older, value(KEYS[50])), page_with(state, value(KEYS[50]))
+    overwrite(state, new + 8, Path(state.path).read_bytes()[old + 8 : old + page_bytes(state)])
+    flip_in(state, value(KEYS[75])[:20])
+    flip_in(other, value(KEYS[130])[:20])
+    saved, loss = replica.recover(state, other)
+    assert ({*KEYS, added}, KeyLoss()) == (saved.keys(), loss)
