@@ -161,6 +161,11 @@ class RaftLog:
         """Whether a snapshot was received and is not installed yet."""
         return self._restoring is not None
 
+    @property
+    def has_unwritten_snapshot(self) -> bool:
+        """Whether a snapshot was received and has not been handed out to be installed yet."""
+        return self._restoring is not None and not self._restoring_taken
+
     def first_index(self) -> Index:
         """Returns the index of the first entry that can be read."""
         if self._restoring is not None and not self._restoring_keeps_log:

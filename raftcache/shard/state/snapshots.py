@@ -330,7 +330,7 @@ class SnapshotTransfers:
                 # Its content is committed, whichever other replica leads by now. That one need not send it again.
                 message = InstallSnapshot(message.to, raft.leader, raft.term, message.meta)
             self._on_messages(self._registry.node_of(message.from_) or self._registry.node, [(replica.shard, message)])
-        if not raft.log.restoring:
+        if not raft.log.has_unwritten_snapshot:  # Otherwise the installation deletes every file that it does not use.
             replica.state.state_copies.discard_received(result)
         done(True)
 

@@ -9,7 +9,8 @@ from msgspec.structs import replace
 
 from raftcache.errors import StorageFull, Unavailable
 from raftcache.feature_level import BASE, NEWEST
-from raftcache.ids import CATALOG_SHARD
+from raftcache.ids import CATALOG_SHARD, Index
+from raftcache.raft.messages import SnapshotRequest
 from raftcache.shard.rpc.messages import RECEIVED_BYTES
 from raftcache.shard.state import interrupted_snapshots
 from raftcache.statemachine.operations import WriteResult
@@ -19,7 +20,7 @@ from raftcache.storage.state.incoming_snapshot import IncomingSnapshotFile
 from tests.framework.fakes.state import EngineProfile, PagedExport, simulated_state_store
 from tests.framework.nodes import cluster
 from tests.framework.nodes.cluster import SHARD, InProcessCluster
-from tests.framework.nodes.replica_state import checkpoint
+from tests.framework.nodes.replica_state import checkpoint, restart_without_state
 
 PIECES = 50
 
@@ -201,6 +202,24 @@ def test_snapshot_is_dropped_if_its_receiver_has_become_the_leader(monkeypatch: 
     nodes[3].engine.snapshots._on_received(*held.pop())
     link.finish()
     assert (True, []) == (nodes[3].leads(), nodes[3].observer.of("snapshot_installed"))
+
+
+def test_second_snapshot_is_deleted_while_the_first_waits_for_the_log() -> None:
+    """A request for a snapshot has crossed the first one's confirmation, and the receiver's log is stuck in a sync."""
+    nodes = InProcessCluster(3)
+    leader, receiver = nodes.make_leader(nodes[1]), nodes[3]
+    nodes.put(leader, b"key")
+    checkpoint(nodes, leader)
+    restart_without_state(receiver)
+    receiver.engine.log.syncing = True
+    nodes.until(lambda: bool(receiver.observer.of("snapshot_installed")), "the first snapshot")
+    raft = receiver.replica().raft
+    leader.engine.on_messages(receiver.node, [(SHARD, SnapshotRequest(raft.leader, raft.id, raft.term, Index(0)))])
+    nodes.run()
+    assert (2, True) == (receiver.engine.snapshots.received, raft.log.restoring)
+    receiver.engine.log.syncing = False
+    nodes.tick(30)
+    assert (True, []) == (nodes.caught_up(), [path for path in receiver.disk.paths() if "/snapshot-" in path])
 
 
 @pytest.mark.slow
