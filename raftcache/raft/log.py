@@ -299,7 +299,7 @@ class RaftLog:
 
     def has_unwritten(self) -> bool:
         """Returns whether there are entries or a snapshot that have not been handed out to be persisted."""
-        return self.writing < self.last_index or (self._restoring is not None and not self._restoring_taken)
+        return self.writing < self.last_index or self.has_unwritten_snapshot
 
     def take_unwritten(self, number: int, *, has_hard_state: bool) -> tuple[list[LogEntry], SnapshotMeta | None, bool]:
         """Hands out what must be persisted next, as `(entries, snapshot, whether the snapshot keeps the log)`, and
@@ -314,7 +314,7 @@ class RaftLog:
             entries = self._recent[self.writing + 1 - self.offset :]
             self.writing = self.last_index
         snapshot: SnapshotMeta | None = None
-        if self._restoring is not None and not self._restoring_taken:
+        if self.has_unwritten_snapshot:
             snapshot = self._restoring
             self._restoring_taken = True
         keeps_log = snapshot is not None and self._restoring_keeps_log
