@@ -4,7 +4,8 @@ The model is hostile on purpose (weaker than ext4 with its journal). *Durable st
 - Writes go to *dirty* pages of 4 KiB. A crash keeps any subset of them, each whole, not at all, or torn between sectors
   of 512 bytes. `fdatasync` makes all of a file's dirty pages and its size durable.
 - Changes of names (create, rename, unlink, mkdir, rmdir) are pending until `fsync_directory`. A crash keeps any subset
-  in which a change survives only together with the earlier pending ones on the same names.
+  in which a change survives only together with the earlier pending ones on the same names. A name belongs to its
+  directory and not to a path: it moves with the directory, and a new directory at the same path does not inherit it.
 - A failed `fdatasync` (EIO) writes a random part and marks the rest clean. Reads go on showing it and later syncs
   succeed, but it is gone after a crash or `drop_cache` (fsyncgate).
 - A sector is written whole or not at all, and rewriting a sector with the same leading bytes does not harm them.
@@ -22,6 +23,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import lru_cache
 from random import Random
+from typing import TypeVar
 
 from raftcache.storage.fs import disk as real_disk
 from raftcache.storage.fs.disk import Buffer
@@ -262,16 +264,20 @@ class _Fault:
     times: int
 
 
-@dataclass(slots=True, frozen=True)
-class _NameChange:
-    """A pending directory operation: each name is bound to an inode (None: a directory), moved, or unbound."""
+class _Directory:
+    """The identity of a directory, which stays the same when it is renamed."""
 
-    verb: str
-    names: tuple[str, ...]
-    inode: _Inode | None = None
+    __slots__ = ()
 
 
-_Namespace = dict[str, _Inode | None]
+_Node = _Inode | _Directory
+_Entry = tuple[_Node, str]
+"""A directory, and a name in it."""
+_NameChange = dict[_Entry, _Node | None]
+"""One atomic directory operation: what each entry refers to afterwards, or None if the entry is removed."""
+_Name = TypeVar("_Name", str, _Entry)
+
+_ROOTS: dict[str, _Node] = dict.fromkeys(("", "."), _Directory()) | {"/": _Directory()}
 
 
 class SimulatedDisk:
@@ -299,8 +305,8 @@ class SimulatedDisk:
         self.generation = 0
         self.journals = False
         self.damaged: set[str] = set()
-        self._visible: _Namespace = {"": None, ".": None, "/": None}
-        self._durable: _Namespace = dict(self._visible)
+        self._visible = dict(_ROOTS)
+        self._durable: dict[_Entry, _Node] = {}
         self._pending: list[_NameChange] = []
         self._faults: list[_Fault] = []
         self._inodes_created = 0
@@ -310,7 +316,7 @@ class SimulatedDisk:
     def open(self, path: str, *, create: bool = False) -> SimulatedFile:
         if path in self._visible:
             inode = self._visible[path]
-            if inode is None:
+            if not isinstance(inode, _Inode):
                 raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), path)
             self.raise_fault("open", path)
         else:
@@ -320,39 +326,41 @@ class SimulatedDisk:
             self.step("create", path)
             self._inodes_created += 1
             inode = _Inode(self._inodes_created)
-            self._change(_NameChange("bind", (path,), inode))
+            self._change({path: inode})
         return SimulatedFile(self, path, inode, self.generation)
 
     def rename(self, source: str, target: str) -> None:
         if source not in self._visible:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), source)
         self._require_directory(parent_of(target))
-        if self._visible.get(target, self) is None and self._children(target):
+        if isinstance(self._visible.get(target), _Directory) and self._children(target):
             raise OSError(errno.ENOTEMPTY, os.strerror(errno.ENOTEMPTY), target)
         self.step("rename", target)
-        self._change(_NameChange("move", (source, target)))
+        self._change({source: None, target: self._visible[source]})
+        for path in [path for path in self._visible if path.startswith(f"{source}/")]:
+            self._visible[target + path.removeprefix(source)] = self._visible.pop(path)
 
     def unlink(self, path: str) -> None:
         if path not in self._visible:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
-        if self._visible[path] is None:
+        if isinstance(self._visible[path], _Directory):
             raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), path)
         self.step("unlink", path)
-        self._change(_NameChange("unbind", (path,)))
+        self._change({path: None})
 
     def mkdir(self, path: str) -> None:
         if path in self._visible:
             raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), path)
         self._require_directory(parent_of(path))
         self.step("mkdir", path)
-        self._change(_NameChange("bind", (path,), None))
+        self._change({path: _Directory()})
 
     def rmdir(self, path: str) -> None:
         self._require_directory(path)
         if self._children(path):
             raise OSError(errno.ENOTEMPTY, os.strerror(errno.ENOTEMPTY), path)
         self.step("rmdir", path)
-        self._change(_NameChange("unbind", (path,)))
+        self._change({path: None})
 
     def listdir(self, path: str) -> list[str]:
         self._require_directory(path)
@@ -365,12 +373,13 @@ class SimulatedDisk:
 
     def _make_durable(self, path: str) -> None:
         # Whatever touches a name in this directory becomes durable, and before it what that depends on.
-        needed: set[str] = set()
+        directory = self._visible[path]
+        needed: set[_Entry] = set()
         chosen: list[bool] = []
         for change in reversed(self._pending):
-            wanted = any(parent_of(name) == path or name in needed for name in change.names)
+            wanted = any(entry[0] is directory or entry in needed for entry in change)
             if wanted:
-                needed.update(change.names)
+                needed.update(change)
             chosen.append(wanted)
         chosen.reverse()
         for change, wanted in zip(self._pending, chosen, strict=True):
@@ -394,17 +403,14 @@ class SimulatedDisk:
         With `power_cut`, all unsynced data is lost.
         """
         keep = 0.0 if power_cut else random.choice((0.0, 0.2, 0.5, 0.8, 1.0))
-        dropped: set[str] = set()
+        dropped: set[_Entry] = set()
         for change in self._pending:
-            if dropped.isdisjoint(change.names) and random.random() < keep:
+            if dropped.isdisjoint(change) and random.random() < keep:
                 _apply(self._durable, change)
             else:
-                dropped.update(change.names)
+                dropped.update(change)
         self._pending.clear()
-        for path in sorted(self._durable, key=len):
-            if path not in ("", ".", "/") and self._durable.get(parent_of(path), self) is not None:
-                del self._durable[path]
-        self._visible = dict(self._durable)
+        self._start_from(_reachable(self._durable))
         for inode in sorted(self._files(), key=lambda file: file.number):
             inode.crash(random, keep)
         self.generation += 1
@@ -422,31 +428,29 @@ class SimulatedDisk:
     def survivor(self) -> SimulatedDisk:
         """Returns a separate disk with what a power cut at this moment would leave. This disk is not changed."""
         copy = SimulatedDisk(self.random)
-        copies = {id(inode): inode.survivor() for inode in self._durable.values() if inode is not None}
-        for path, inode in self._durable.items():
-            if path in ("", ".", "/") or self._durable.get(parent_of(path), self) is None:
-                copy._durable[path] = None if inode is None else copies[id(inode)]
-        copy._visible = dict(copy._durable)
+        nodes = _reachable(self._durable)
+        copy._start_from({path: node.survivor() if isinstance(node, _Inode) else node for path, node in nodes.items()})
         return copy
 
     def copy(self) -> SimulatedDisk:
         """Returns a separate disk with the same durable, unsynced and pending changes, and no injected errors."""
-        inodes = [*self._visible.values(), *self._durable.values(), *(change.inode for change in self._pending)]
-        copies: dict[_Inode | None, _Inode] = {inode: inode.copy() for inode in set(inodes) if inode is not None}
+        nodes = {node for names in (self._visible, self._durable, *self._pending) for node in names.values()}
+        copies = {node: node.copy() if isinstance(node, _Inode) else node for node in nodes}
         copy = SimulatedDisk(self.random)
-        copy._visible = {path: copies.get(inode) for path, inode in self._visible.items()}
-        copy._durable = {path: copies.get(inode) for path, inode in self._durable.items()}
-        copy._pending = [_NameChange(each.verb, each.names, copies.get(each.inode)) for each in self._pending]
+        copy._visible = {path: copies[node] for path, node in self._visible.items()}
+        copy._durable = {entry: copies[node] for entry, node in self._durable.items()}
+        copy._pending = [{entry: copies[node] for entry, node in change.items()} for change in self._pending]
         copy._inodes_created = self._inodes_created
         return copy
 
     def versions(self, path: str) -> list[bytes]:
         """Returns the durable content of each file that may have the name `path` after a crash at this moment."""
-        names, inodes = dict(self._durable), [self._durable.get(path), self._visible.get(path)]
+        entries, nodes = dict(self._durable), [_resolve(self._durable, path), self._visible.get(path)]
         for change in self._pending:
-            _apply(names, change)
-            inodes.append(names.get(path))
-        return [inode.survivor().read(inode.durable_size, 0) for inode in dict.fromkeys(inodes) if inode is not None]
+            _apply(entries, change)
+            nodes.append(_resolve(entries, path))
+        inodes = [node for node in dict.fromkeys(nodes) if isinstance(node, _Inode)]
+        return [inode.survivor().read(inode.durable_size, 0) for inode in inodes]
 
     def inject(self, operation: str, error: int, *, path_part: str = "", skip: int = 0, times: int = 1) -> None:
         """Makes `times` calls of `operation` ("pwrite", "fdatasync", "rename" ...) fail with the errno `error`, after
@@ -460,19 +464,19 @@ class SimulatedDisk:
 
     def paths(self) -> list[str]:
         """Returns the paths of all files that processes can see, durable or not."""
-        return sorted(path for path, inode in self._visible.items() if inode is not None)
+        return sorted(path for path, node in self._visible.items() if isinstance(node, _Inode))
 
     def size_of(self, path: str) -> int:
         """Returns a file's size in bytes as processes see it."""
-        inode = self._visible[path]
-        return 0 if inode is None else inode.size
+        node = self._visible[path]
+        return node.size if isinstance(node, _Inode) else 0
 
     def survives(self, path: str, start: int, end: int) -> bool:
         """Returns whether a power cut now would keep both the file's name and its bytes `[start, end)` as they read
         now.
         """
         inode = self._visible.get(path)
-        if inode is None or self._durable.get(path) is not inode or end > inode.durable_size:
+        if not isinstance(inode, _Inode) or _resolve(self._durable, path) is not inode or end > inode.durable_size:
             return False
         for number in range(start // PAGE_BYTES, (end - 1) // PAGE_BYTES + 1):
             cached = inode.dirty.get(number) or inode.lost.get(number)
@@ -496,9 +500,8 @@ class SimulatedDisk:
         inode = self._file(path)
         self.damaged.add(path)
         if content is None:
+            self._change({path: None})
             self._make_durable(parent_of(path))
-            del self._visible[path]
-            self._durable.pop(path, None)
             return
         for number in range(_pages(max(inode.size, len(content)))):
             page = content[number * PAGE_BYTES : (number + 1) * PAGE_BYTES].ljust(PAGE_BYTES, b"\0")
@@ -551,48 +554,75 @@ class SimulatedDisk:
 
     def used_bytes(self) -> int:
         """Returns the space that all files take, in whole pages."""
-        return -sum([-inode.size // PAGE_BYTES for inode in self._visible.values() if inode is not None]) * PAGE_BYTES
+        return -sum([-inode.size // PAGE_BYTES for inode in self._files()]) * PAGE_BYTES
 
     # --- Inside ---
 
     def _file(self, path: str) -> _Inode:
         inode = self._visible[path]
-        assert inode is not None, f"{path} is a directory"
+        assert isinstance(inode, _Inode), f"{path} is a directory"
         return inode
 
-    def _change(self, change: _NameChange) -> None:
-        _apply(self._visible, change)
-        self._pending.append(change)
+    def _entry(self, path: str) -> _Entry:
+        return self._visible[parent_of(path)], _name_of(path)
+
+    def _change(self, nodes: dict[str, _Node | None]) -> None:
+        """Makes each path refer to its node, or to nothing. Processes see that at once, but it is not durable yet."""
+        self._pending.append({self._entry(path): node for path, node in nodes.items()})
+        _apply(self._visible, nodes)
+
+    def _start_from(self, nodes: dict[str, _Node]) -> None:
+        """Makes these paths the only ones, both for processes and in durable storage."""
+        self._visible = nodes
+        self._durable = {self._entry(path): node for path, node in nodes.items() if path not in _ROOTS}
 
     def _require_directory(self, path: str) -> None:
         if path not in self._visible:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
-        if self._visible[path] is not None:
+        if not isinstance(self._visible[path], _Directory):
             raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), path)
 
     def _children(self, path: str) -> list[str]:
         return sorted(
-            name.rpartition("/")[2] for name in self._visible if name not in ("", ".", "/") and parent_of(name) == path
+            name.rpartition("/")[2] for name in self._visible if name not in _ROOTS and parent_of(name) == path
         )
 
     def _files(self) -> list[_Inode]:
-        return [inode for inode in self._visible.values() if inode is not None]
+        return [node for node in self._visible.values() if isinstance(node, _Inode)]
 
 
-def _apply(namespace: _Namespace, change: _NameChange) -> None:
-    match change.verb:
-        case "bind":
-            namespace[change.names[0]] = change.inode
-        case "unbind":
-            namespace.pop(change.names[0], None)
-        case _:
-            source, target = change.names
-            if source not in namespace:
-                return
-            namespace[target] = namespace.pop(source)
-            below = source + "/"
-            for name in [name for name in namespace if name.startswith(below)]:
-                namespace[f"{target}/{name[len(below) :]}"] = namespace.pop(name)
+def _apply(names: dict[_Name, _Node], change: dict[_Name, _Node | None]) -> None:
+    for name, node in change.items():
+        if node is None:
+            names.pop(name, None)
+        else:
+            names[name] = node
+
+
+def _name_of(path: str) -> str:
+    """Returns the name of `path` in its directory. Paths are not normalized, so a leading "./" stays part of the name."""
+    return path if parent_of(path) == "." else path.rpartition("/")[2]
+
+
+def _resolve(entries: dict[_Entry, _Node], path: str) -> _Node | None:
+    """Returns the file or directory to which `entries` lead along `path`, or None."""
+    if path in _ROOTS:
+        return _ROOTS[path]
+    directory = _resolve(entries, parent_of(path))
+    return None if directory is None else entries.get((directory, _name_of(path)))
+
+
+def _reachable(entries: dict[_Entry, _Node]) -> dict[str, _Node]:
+    """Returns every file and directory to which `entries` lead from a root, by its path."""
+    nodes = dict(_ROOTS)
+    prefixes = [("", _ROOTS["."]), ("/", _ROOTS["/"])]
+    for prefix, directory in prefixes:
+        for (parent, name), node in entries.items():
+            if parent is directory:
+                nodes[prefix + name] = node
+                if isinstance(node, _Directory):
+                    prefixes.append((f"{prefix}{name}/", node))
+    return nodes
 
 
 def _pages(size: int) -> int:

@@ -15,6 +15,7 @@ from raftcache.storage.fs.disk import (
     Disk,
     OsDisk,
     make_directory,
+    parent_of,
     read_file,
     remove_tree,
     write_file_atomically,
@@ -182,6 +183,55 @@ def test_a_name_without_its_directorys_sync_is_kept_by_some_crashes_only() -> No
 
 
 @pytest.mark.slow
+def directory_with_a_file(disk: SimulatedDisk, directory: str, name: str) -> None:
+    """Durably creates the top-level `directory` with the empty file `name` in it."""
+    disk.mkdir(directory)
+    disk.open(f"{directory}/{name}", create=True).close()
+    disk.fsync_directory(directory)
+    disk.fsync_directory(".")
+
+
+def files_after_crashes(disk: SimulatedDisk) -> set[tuple[str, ...]]:
+    """Returns each set of files that one of many different crashes leaves."""
+    copies = [disk.copy() for _ in range(40)]
+    for seed, copy in enumerate(copies):
+        copy.crash(Random(seed))
+    return {tuple(copy.paths()) for copy in copies}
+
+
+@pytest.mark.parametrize("name", ["old", "new"])
+def test_a_directory_inherits_nothing_from_a_deleted_one_of_the_same_name(name: str) -> None:
+    """Neither the files of the deleted directory nor their pending unlinks reach the new one after a crash."""
+    disk = SimulatedDisk(Random(0))
+    directory_with_a_file(disk, "d", "old")
+    remove_tree(disk, "d")  # It syncs only the parent, so the unlink of the file stays pending.
+    directory_with_a_file(disk, "draft", name)
+    disk.rename("draft", "d")
+    disk.fsync_directory(".")
+    assert files_after_crashes(disk) == {(f"d/{name}",)}
+
+
+@pytest.mark.parametrize("path", ["f", "./f", "/f"])
+def test_a_file_keeps_its_path_after_a_crash(path: str) -> None:
+    """A synced file is found again under the same spelling of its path."""
+    disk = SimulatedDisk(Random(0))
+    disk.open(path, create=True).close()
+    disk.fsync_directory(parent_of(path))
+    assert files_after_crashes(disk) == {(path,)}
+
+
+def test_a_pending_unlink_moves_with_its_directory_when_that_is_renamed() -> None:
+    """A crash may keep or undo the unlink, until the directory is synced under its new name."""
+    disk = SimulatedDisk(Random(0))
+    directory_with_a_file(disk, "draft", "f")
+    disk.unlink("draft/f")
+    disk.rename("draft", "d")
+    disk.fsync_directory(".")
+    assert files_after_crashes(disk) == {(), ("d/f",)}
+    disk.fsync_directory("d")
+    assert files_after_crashes(disk) == {()}
+
+
 def test_unsynced_pages_are_kept_in_any_subset_and_torn_between_sectors() -> None:
     """A later page may survive without an earlier one; within a page, whole sectors are old or new."""
     later_without_earlier = torn = 0
