@@ -209,6 +209,7 @@ class SimulatedFile:
             self._disk.step("fdatasync", self.path)
         except OSError:
             inode.fail_sync(self._disk.random)
+            self._disk.failed_syncs.add(self.path)
             raise
         inode.sync()
 
@@ -293,6 +294,7 @@ class SimulatedDisk:
         generation: grows by one with each crash; files that were opened before are unusable.
         journals: whether files record their writes, for `writes_to`.
         damaged: the paths that `damage` or `flip_bit` have ever changed.
+        failed_syncs: the paths of the files whose `fdatasync` has ever failed.
     """
 
     def __init__(self, random: Random, *, capacity_bytes: int | None = None) -> None:
@@ -305,6 +307,7 @@ class SimulatedDisk:
         self.generation = 0
         self.journals = False
         self.damaged: set[str] = set()
+        self.failed_syncs: set[str] = set()
         self._visible = dict(_ROOTS)
         self._durable: dict[_Entry, _Node] = {}
         self._pending: list[_NameChange] = []

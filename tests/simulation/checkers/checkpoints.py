@@ -106,6 +106,8 @@ class CheckpointChecker:
         """Checks that a fault has damaged the database file at `path`, which the node has found damaged."""
         if reason.endswith(os.strerror(errno.EIO)):
             return  # A simulated disk fails a read only if a fault tells it to.
+        if path in self._node.disk.failed_syncs and reason.startswith("the disk does not hold what was written"):
+            return  # The pages that the sync has lost stay in the cache when the process restarts.
         if path.endswith(f"/{DATA_FILE}") and not self._was_damaged(parent_of(parent_of(path))):
             self.fail("checkpoint", f"no fault has damaged {path}, and yet {reason}")
 

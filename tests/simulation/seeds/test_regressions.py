@@ -17,6 +17,7 @@ from raftcache.ids import Index, NodeId, ReplicaId, ShardId
 from raftcache.raft.configuration import ConfigurationChange
 from raftcache.shard.rpc.messages import MakeBackupCopyRequest
 from raftcache.shard.settings import EngineSettings
+from raftcache.storage.state.file_check import FileCheck
 from tests.framework.settings import with_settings
 from tests.simulation.checkers.convergence import run_until
 from tests.simulation.checkers.liveness import BOUND_MS, TIMEOUT_NS, Probe, choose_core, heal_a_majority
@@ -120,6 +121,24 @@ def test_what_a_node_acknowledged_counts_after_its_log_was_damaged() -> None:
     victim.disk.damaged.add("a segment")
     assert world.checker._survives(raft.id, raft.commit, raft.term)
     assert not world.checker._survives(raft.id, Index(raft.last_index + 1), raft.term)
+
+
+def test_a_failed_sync_explains_only_that_the_disk_differs_from_the_cache() -> None:
+    """The scrub rightly finds the pages that a failed sync has lost. Any other damage after it is still a violation."""
+    world = started(calm_plan(EngineSettings()))
+    victim = follower_of(world)
+    path = victim.engine.local(SHARD).state.data_path
+    file = victim.disk.open(path)
+    file.pwrite(b"x" * (64 << 10), file.size())
+    victim.disk.inject("fdatasync", errno.EIO, path_part=path)
+    with pytest.raises(OSError, match="Input/output error"):
+        file.fdatasync()
+    check = FileCheck(victim.disk, path)
+    check.step(1 << 20)
+    victim.checkpoints.on_damage_found(path, check.damage)
+    assert [] == world.problems
+    victim.checkpoints.on_damage_found(path, "the file is missing")
+    assert 1 == len(world.problems)
 
 
 @pytest.mark.slow
