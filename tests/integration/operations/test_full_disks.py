@@ -23,11 +23,12 @@ from tests.framework.resources import small_disk
 pytestmark = pytest.mark.long
 
 DISK_BYTES = 200 * MIB
+FREE_BYTES_MIN = 16 * MIB
 VALUE_BYTES = 250_000
 LOG_KEPT_SECONDS = 3
 """A leader keeps its log for a follower that has died until it counts as silent, which takes two election timeouts."""
 SETTINGS: dict[str, object] = {
-    "storage.disk_free_bytes_min": "16MiB",
+    "storage.disk_free_bytes_min": f"{FREE_BYTES_MIN // MIB}MiB",
     "storage.segment_bytes": "8MiB",
     "storage.log_bytes_per_checkpoint": "2MiB",
     "storage.trailing_log_bytes": "1MiB",
@@ -81,6 +82,12 @@ def leave_free(node: Node, free_bytes: int) -> None:
             os.posix_fallocate(file.fileno(), file.seek(0, os.SEEK_END), max(4096, excess // 2))
 
 
+def has_space(node: Node) -> bool:
+    """Returns whether the node's disk has enough free space for writes, and the node has noticed that."""
+    has_noticed = len(node.events("disk_low")) == len(node.events("disk_recovered"))
+    return has_noticed and shutil.disk_usage(node.data).free > FREE_BYTES_MIN
+
+
 def codes(cluster: Cluster) -> list[str]:
     return [finding.code for finding in cluster.info().findings]
 
@@ -92,7 +99,7 @@ def assert_kept(cluster: Cluster, written: dict[bytes, bytes]) -> None:
 def test_follower_catches_up_under_load_on_disks_that_are_four_fifths_full(tmp_path: Path) -> None:
     """Neither of its two shards fits twice. The status and the alert's metric warn of the low space."""
     with on_small_disks(tmp_path) as (cluster, _):
-        first, _, follower = cluster.nodes
+        first, second, follower = cluster.nodes
         assert "disk_short" not in codes(cluster)
         written = fill(cluster, 0.62)
         wait_until(cluster.caught_up, "all replicas")
@@ -103,6 +110,8 @@ def test_follower_catches_up_under_load_on_disks_that_are_four_fifths_full(tmp_p
             number += time.monotonic() > silent_at
         for node in cluster.nodes:
             leave_free(node, shutil.disk_usage(node.data).total // 5)
+        # The large writes above may have filled a disk until its next checkpoint.
+        wait_until(lambda: has_space(first) and has_space(second), "the space of the old log")
         with Writers(cluster, threads=2, value_bytes=1000, pace_seconds=0.02) as writers:
             follower.start()
             # A new leader counts the follower as healthy until it has heard how far behind it is.
