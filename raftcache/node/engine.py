@@ -551,10 +551,10 @@ class Engine:
         """Applies committed entries unless they must wait for the disk or a later turn. Returns whether it has begun."""
         if self._is_parked(replica):
             return False
-        if self.flusher.is_behind or (
-            not replica.unapplied and self.ready_queue.parked and self._unapplied_bytes >= UNAPPLIED_BYTES_MAX
-        ):
-            self._park(replica)
+        if self.flusher.is_behind:
+            self._park(replica, self._env.prefetcher.wait_to_flush)
+        elif not replica.unapplied and self.ready_queue.parked and self._unapplied_bytes >= UNAPPLIED_BYTES_MAX:
+            self._park(replica, self._env.prefetcher.wait_behind_parked)
         elif replica.unapplied and not self._apply_budget.spent() and not self._pauses_for_checkpoint(replica):
             self._apply(replica, now_ns)
             return True
@@ -569,10 +569,10 @@ class Engine:
         parked = self.ready_queue.parked
         return replica.space.awaits_checkpoint or (bool(parked) and replica.replica_id in parked)
 
-    def _park(self, replica: Replica) -> None:
-        """Lets the replica apply nothing until the pages that were requested so far are loaded."""
+    def _park(self, replica: Replica, wait: Callable[[Callable[[], None]], None]) -> None:
+        """Lets the replica apply nothing until `wait`, a method of the prefetcher, calls back."""
         self.ready_queue.parked[replica.replica_id] = replica
-        self._env.prefetcher.wait_to_write(partial(self._unpark, replica))
+        wait(partial(self._unpark, replica))
 
     def _unpark(self, replica: Replica) -> None:
         if self.ready_queue.parked.get(replica.replica_id) is replica:
@@ -589,7 +589,7 @@ class Engine:
         was_open, requests = replica.is_open, self._env.prefetcher.requests
         replica.apply(now_ns, self._apply_budget)
         if replica.machine is not None and replica.machine.waits_for_pages:
-            self._park(replica)
+            self._park(replica, self._env.prefetcher.wait_to_write)
         self._observer.applied(self._clock.monotonic_ns() - started_ns, replica.commands_applied - commands)
         self.flusher.on_applied(replica, unstored_bytes, cold_reads=self._env.prefetcher.requests - requests)
         self.router.lock_waits.on_applied(replica)

@@ -1,5 +1,7 @@
 """No work of a replica makes the event loop wait for pages that are not cached."""
 
+from unittest.mock import patch
+
 import pytest
 
 from raftcache.errors import DeadlineExpired
@@ -259,6 +261,26 @@ def test_entries_wait_while_the_flush_waits_for_the_disk() -> None:
         assert machine_of(leader).write_back.unstored_bytes < 150_000
     nodes.run()
     assert all(write.result.succeeded for write in writes)
+
+
+@pytest.mark.interpreted
+def test_flush_does_not_wait_for_a_repair_that_other_work_needs() -> None:
+    """That work has met a damaged record, and has failed instead of waiting. The entries would poll the parked flush."""
+    nodes = InProcessCluster(1, memtable_bytes=100_000)
+    leader = fill(nodes)
+    make_cold(nodes)
+    fill(nodes)
+    leader.page_cache.drop()
+    with leader.page_cache.hanging():
+        writes = [nodes.put(leader, key, bytes(10_000)) for key in KEYS[:60]]
+        assert leader.engine.flusher.is_behind
+    write_back, on_damage = machine_of(leader).write_back, leader.replica().state.known_damage.on_wait
+    with patch.object(type(write_back), "request_pages", side_effect=lambda _: on_damage() or 0) as request_pages:
+        while not request_pages.called:
+            assert leader.scheduler.step()
+    assert not all(leader.scheduler.step() for _ in range(100_000)), "the node does not come to rest"
+    assert not leader.replica().unapplied
+    assert writes[0].result.succeeded
 
 
 def test_entries_do_not_wait_for_a_flush_that_has_stopped() -> None:

@@ -245,7 +245,7 @@ class Flusher:
             try:
                 if not self._write_back(replica, machine):
                     self._scheduled = True
-                    self._env.prefetcher.wait_to_write(self._store_slice)
+                    self._env.prefetcher.wait_to_flush(self._store_slice)
                 if not machine.write_back.storing:
                     self._check_space(replica)
                     if replica.replica_id in self._flush_callbacks and machine.write_back.flushed is None:

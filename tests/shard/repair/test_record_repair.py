@@ -4,14 +4,16 @@ import errno
 from ast import literal_eval
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 
 from raftcache.errors import Corruption, KeyLost, RaftCacheError, Unavailable
 from raftcache.feature_level import BASE
-from raftcache.ids import Index
+from raftcache.ids import CATALOG_SHARD, Index
+from raftcache.node import engine
 from raftcache.shard.repair.record_repair import LOST_TICKS, RETRY_TICKS, RecordRepair
+from raftcache.shard.replica.replica import Replica
 from raftcache.shard.rpc.messages import (
     FETCH_RECORDS,
     FetchedRecords,
@@ -429,6 +431,31 @@ def test_waiting_entry_outlasts_a_short_loss_of_the_peers() -> None:
     release()
     wait_for_repair(nodes)
     assert ([0, 0, 0], b"new") == (count(nodes, "state_lost"), read(nodes, nodes[2]))
+
+
+@pytest.mark.interpreted
+def test_other_replicas_do_not_poll_an_entry_that_waits_for_a_repair() -> None:
+    """They take no further entries while the waiting ones fill the node's memory for unapplied entries."""
+    nodes = filled()
+    damage_record(nodes[2], DAMAGED)
+    release = hold_fetches(nodes)
+    nodes.get(nodes[2], DAMAGED)
+    for key in (DAMAGED, b"large"):
+        nodes.put(nodes[1], key, bytes(10_000), run=False)
+    nodes.tick(2)
+    node, unpark, wakeups = nodes[2].engine, nodes[2].engine._unpark, iter(range(100))
+
+    def unpark_seldom(replica: Replica) -> None:
+        assert next(wakeups, None) is not None, "the node does not come to rest"
+        unpark(replica)
+
+    with patch.object(engine, "UNAPPLIED_BYTES_MAX", 10_000), patch.object(node, "_unpark", unpark_seldom):
+        nodes.make_leader(nodes[1] if nodes.lead(CATALOG_SHARD) is nodes[3] else nodes[3], CATALOG_SHARD)  # An entry.
+        nodes.tick(2)
+        assert 2 == len(node.ready_queue.parked)
+    release()
+    wait_for_repair(nodes)
+    assert not node.ready_queue.parked
 
 
 @pytest.mark.slow
