@@ -249,13 +249,19 @@ def test_probing_large_records_is_done_in_steps() -> None:
         assert len(read) < 15
 
 
-def test_entries_wait_while_the_flush_waits_for_the_disk() -> None:
-    """So the memtable stays near its limit."""
+def with_cold_flush() -> tuple[InProcessCluster, InProcessNode]:
+    """Returns a cluster and its only node, whose small memtable cannot be flushed without reading from the disk."""
     nodes = InProcessCluster(1, memtable_bytes=100_000)
     leader = fill(nodes)
     make_cold(nodes)
     fill(nodes)
     leader.page_cache.drop()
+    return nodes, leader
+
+
+def test_entries_wait_while_the_flush_waits_for_the_disk() -> None:
+    """So the memtable stays near its limit."""
+    nodes, leader = with_cold_flush()
     with leader.page_cache.hanging():
         writes = [nodes.put(leader, key, bytes(10_000)) for key in KEYS[:60]]
         assert machine_of(leader).write_back.unstored_bytes < 150_000
@@ -266,11 +272,7 @@ def test_entries_wait_while_the_flush_waits_for_the_disk() -> None:
 @pytest.mark.interpreted
 def test_flush_does_not_wait_for_a_repair_that_other_work_needs() -> None:
     """That work has met a damaged record, and has failed instead of waiting. The entries would poll the parked flush."""
-    nodes = InProcessCluster(1, memtable_bytes=100_000)
-    leader = fill(nodes)
-    make_cold(nodes)
-    fill(nodes)
-    leader.page_cache.drop()
+    nodes, leader = with_cold_flush()
     with leader.page_cache.hanging():
         writes = [nodes.put(leader, key, bytes(10_000)) for key in KEYS[:60]]
         assert leader.engine.flusher.is_behind
@@ -285,11 +287,7 @@ def test_flush_does_not_wait_for_a_repair_that_other_work_needs() -> None:
 
 def test_entries_do_not_wait_for_a_flush_that_has_stopped() -> None:
     """The disk fills while the flush is behind."""
-    nodes = InProcessCluster(1, memtable_bytes=100_000)
-    leader = fill(nodes)
-    make_cold(nodes)
-    fill(nodes)
-    leader.page_cache.drop()
+    nodes, leader = with_cold_flush()
     with leader.page_cache.hanging():
         writes = [nodes.put(leader, key, bytes(10_000)) for key in KEYS[:60]]
         assert leader.engine.flusher.is_behind

@@ -172,17 +172,17 @@ class Prefetcher:
         self._park(self._small_reads if is_small else self._large_reads, then, min(deadline_ns, NO_DEADLINE))
 
     def wait_to_write(self, then: _Callback) -> None:
-        """Is `wait` for applying entries and for eviction."""
+        """Like `wait`, for applying entries and for eviction."""
         self._park(self._writes, then, NO_DEADLINE)
 
     def wait_to_flush(self, then: _Callback) -> None:
-        """Is `wait_to_write` for writing memtables back. That needs no repair, and all replicas may be waiting for it."""
+        """Like `wait_to_write`, but never waits for a repair. A flush needs none, and it may be holding up all replicas."""
         self._is_next_delayed = False
         self.wait_to_write(then)
 
     def wait_behind_parked(self, then: _Callback) -> None:
-        """Is `wait_to_write` for work that needs no pages itself, but cannot go on before other parked work does. If that
-        waits only for repairs, so does this work, which would otherwise poll.
+        """Like `wait_to_write`, for work that is held up by other parked work. If the other work is waiting for a repair,
+        this work waits for it too, instead of polling.
         """
         self._is_next_delayed = bool(self._delayed) and not self._in_flight
         self.wait_to_write(then)
