@@ -162,6 +162,7 @@ class Prefetcher:
                 self._start(read, None)
             else:
                 self._requested[read] = None
+        self._is_next_delayed = False
         return True
 
     def wait(self, then: _Callback, deadline_ns: int = NO_DEADLINE) -> None:
@@ -192,7 +193,11 @@ class Prefetcher:
         self._park(self._background, then, NO_DEADLINE)
 
     def delay_next_wait(self) -> None:
-        """Makes the work that is about to wait stay parked until `wake_delayed`, because it needs a damaged record."""
+        """Makes the work that is about to wait stay parked until `wake_delayed`, because it needs a damaged record.
+
+        That work may fail instead of waiting, so a later `request` cancels the delay. Work that needs both pages and a
+        repair then waits for the pages first, and asks for the delay again on its next attempt.
+        """
         self._is_next_delayed = True
 
     def wake_delayed(self) -> None:

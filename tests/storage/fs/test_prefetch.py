@@ -33,3 +33,21 @@ def test_large_values_that_two_clients_need_are_read_once_and_a_few_at_a_time() 
     while scheduler.step():
         assert len(file.started) - len(file.finished) <= 2
     assert (offsets, [offsets, offsets]) == (file.started, woken)
+
+
+def test_cold_read_does_not_wait_for_the_repair_that_an_earlier_read_gave_up_on() -> None:
+    """A read of a lost record asks for a repair, and then fails instead of waiting."""
+    scheduler, woken = Scheduler(), []
+    prefetcher = Prefetcher(ManualClock(), scheduler.call_soon, scheduler.run_blocking, lambda: 0)
+    prefetcher.delay_next_wait()
+    prefetcher.request(RecordingFile(), 0, 4096)
+    prefetcher.wait(lambda: woken.append("cold"))
+    prefetcher.delay_next_wait()
+    prefetcher.wait(lambda: woken.append("damaged"))
+    while scheduler.step():
+        pass
+    assert ["cold"] == woken
+
+    prefetcher.wake_delayed()
+    scheduler.step()
+    assert ["cold", "damaged"] == woken
