@@ -171,8 +171,9 @@ def test_a_rolling_restart_looks_like_maintenance_and_the_charts_keep_their_hist
     with running(tmp_path, shards=3) as cluster:
         first = cluster.nodes[0]
 
-        def operations() -> float:
-            return 5 * sum(json.loads(first.http("/api/v1/load")[1])["history"].get("operations_per_second", ()))
+        def rates() -> list[float]:
+            history = json.loads(first.http("/api/v1/load")[1])["history"]
+            return [rate or 0 for rate in history.get("operations_per_second", ())]
 
         def wait_until_healthy() -> None:
             wait_until(lambda: cluster.info().healthy, "the cluster to be healthy")
@@ -180,7 +181,9 @@ def test_a_rolling_restart_looks_like_maintenance_and_the_charts_keep_their_hist
         for node in cluster.nodes:
             for number in range(100):
                 cluster.kv(node).Put(kv_pb2.PutRequest(key=b"%d" % number), timeout=60)
-        wait_until(lambda: operations() > 290, "the puts to be counted")
+        # The rates do not add up to the number of puts, because a slow start lengthens a node's first window.
+        wait_until(lambda: (newest := rates())[:2] == [0, 0] and any(newest), "the puts to be counted")
+        all_three_nodes = pytest.approx(sum(rates()), rel=0.1)
         browser.open(f"http://{first.admin_address}/")
         for node in cluster.nodes[1:]:
             assert 0 == node.stop()
@@ -188,7 +191,7 @@ def test_a_rolling_restart_looks_like_maintenance_and_the_charts_keep_their_hist
             assert "Maintenance2 of 3 nodes upTolerates no node failure" in browser.texts("#summary")[0]
             assert [] == browser.texts("#summary .error, #findings .problem, #nodes .error, #shards .error")
             assert "start it" not in browser.texts("#findings")[0]
-            assert operations() > 290
+            assert all_three_nodes == sum(rates())
             browser.photograph("maintenance")
             cluster.restart(node)
             wait_until_healthy()
@@ -199,7 +202,7 @@ def test_a_rolling_restart_looks_like_maintenance_and_the_charts_keep_their_hist
         wait_until_healthy()
         browser.wait_for("#summary:not(.stale)", "Healthy")
         # A node that does not respond in time is missing from that one reply.
-        wait_until(lambda: 290 < operations() < 330, "the history of all three nodes")
+        wait_until(lambda: all_three_nodes == sum(rates()), "the history of all three nodes")
         browser.photograph("restarted")
         cluster.nodes[2].kill()
         browser.wait_for("#summary", "Unhealthy")
