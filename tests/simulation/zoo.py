@@ -1508,11 +1508,13 @@ def field_expires_without_a_commit(patch: Patches) -> None:
     )
 
 
-@_bug("one write of a page in a hundred is lost, on all replicas alike", "state hashes cannot reveal it", "hash")
+@_bug("some overwrites of a page are lost, on all replicas alike", "state hashes cannot reveal it", "hash")
 def page_write_lost(patch: Patches) -> None:
     def splice_page(self: WriteSet, key: bytes, splices: bytes) -> None:
         original(self, key, splices)
-        if not crc32(self._pages[-1][1]) % 100:
+        old, new = self._keys.stored(key, PAGES), self._pages[-1][1]
+        # Losing a change of size could break the whole collection, so that clients would see errors instead of values.
+        if old is not None and len(old.value) == len(new) and not crc32(new) % 10:
             self._pages.pop()
 
     original = patch.set(WriteSet, "splice_page", splice_page)

@@ -64,7 +64,7 @@ def test_redis_clients_see_one_history_whatever_the_hash_seed() -> None:
         ("retried_pop_applied_twice", {"queue"}),
         ("cut_pipeline_repeated", {"replies", "queue"}),
         ("commit_ignores_versions", {"hash", "replies", "pages"}),
-        ("page_write_lost", {"hash", "replies", "pages"}),
+        ("page_write_lost", {"hash"}),
         ("pages_of_two_versions", {"hash", "replies"}),
         ("field_expires_without_a_commit", {"field"}),
         ("pages_orphaned", {"pages"}),
