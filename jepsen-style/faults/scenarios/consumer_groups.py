@@ -26,8 +26,6 @@ GROUPS = ("a", "b")
 CONSUMERS = ("c0", "c1", "c2")
 WORKERS_STREAM = "jobs"
 WORKERS_PER_GROUP = 2
-LAST_READS = 3
-"""How often each worker must return after the faults have ended."""
 IDLE_KEYS = 3_200
 """The sweep needs 10 s for these, which is twice the time of `POLLS_MAX`."""
 WAKE_UPS = "workers woken after the faults"
@@ -38,6 +36,9 @@ class ConsumerGroups(Scenario):
 
     A stream first grows, so that its pages split. Then it drains, so that consumers block.
     """
+
+    last_reads = 3
+    """How often each worker must return after the faults have ended."""
 
     def __init__(self, random: Random) -> None:
         super().__init__(random)
@@ -83,7 +84,7 @@ class ConsumerGroups(Scenario):
         return [self._wake(), self._stay_idle(), *workers]
 
     def _work(self, group: str, consumer: str) -> ClientScript:
-        left = LAST_READS
+        left = self.last_reads
         while left:
             yield (read := self._read_new(f"{WORKERS_STREAM}/{group}", consumer, 1, 0))
             if self.have_faults_ended and read.status == "ok":

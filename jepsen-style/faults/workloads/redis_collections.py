@@ -83,10 +83,16 @@ class RedisPops(ScenarioWorkload):
     scenario_type = PoppedQueues
 
 
+class _LongerConsumerGroups(ConsumerGroups):
+    """On a busy machine, the sweep may serve the workers' first few reads before the idle client is registered."""
+
+    last_reads = 20
+
+
 class RedisConsumerGroups(ScenarioWorkload):
     """A workload of streams with two consumer groups, which must lose no entry and miss no wake-up."""
 
-    scenario_type = ConsumerGroups
+    scenario_type = _LongerConsumerGroups
 
 
 class RedisHashes(ScenarioWorkload):
