@@ -181,8 +181,9 @@ def test_a_rolling_restart_looks_like_maintenance_and_the_charts_keep_their_hist
         for node in cluster.nodes:
             for number in range(100):
                 cluster.kv(node).Put(kv_pb2.PutRequest(key=b"%d" % number), timeout=60)
-        # The rates do not add up to the number of puts, because a slow start lengthens a node's first window.
         wait_until(lambda: (newest := rates())[:2] == [0, 0] and any(newest), "the puts to be counted")
+        # A slow start makes a node's first window longer than 5 s, so this can be below 300. Two nodes give about 200.
+        assert 220 < 5 * sum(rates()) < 330
         all_three_nodes = pytest.approx(sum(rates()), rel=0.1)
         browser.open(f"http://{first.admin_address}/")
         for node in cluster.nodes[1:]:
