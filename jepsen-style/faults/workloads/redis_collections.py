@@ -84,7 +84,9 @@ class RedisPops(ScenarioWorkload):
 
 
 class _LongerConsumerGroups(ConsumerGroups):
-    """On a busy machine, the sweep may serve the workers' first few reads before the idle client is registered."""
+    """The scenario with more reads after the faults. On a busy machine, the leader's sweep may serve the first few before
+    the idle client is registered, which would hide a missed wake-up.
+    """
 
     last_reads = 20
 

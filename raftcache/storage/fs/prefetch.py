@@ -189,7 +189,7 @@ class Prefetcher:
         self.wait_to_write(then)
 
     def wait_in_background(self, then: _Callback) -> None:
-        """Is `wait` for work that no client waits for."""
+        """Like `wait`, for work that no client waits for."""
         self._park(self._background, then, NO_DEADLINE)
 
     def delay_next_wait(self) -> None:
