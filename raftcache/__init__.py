@@ -23,22 +23,15 @@ The packages, from the top layer down. Imports point only down this list.
 - `config`: the settings of a node.
 - `telemetry`: logs, metrics and traces.
 - `net`: addresses, dialing, TLS and HTTP/2.
+- `flow_control`: time budgets, fair queues, shares of a limit and rate limits.
+- `formats`: the declaration of formats on disk and between nodes, and the feature level.
+- `model`: ids, key ranges and labels.
 - `v1`, `admin`: the generated protobuf code of the data API and the admin API.
 
-The modules that all layers may use:
+The modules that belong to no layer:
 
 - `errors`: the error classes.
-- `ids`: the types of ids and log positions, and the reserved names of namespaces.
-- `formats`: private formats, declared as types. The client must not use it.
-- `dataclass_format`: such a format for the dataclasses of compiled modules.
 - `clock`: the clocks.
-- `time_budget`: limits on the time that one event-loop iteration takes.
-- `fair_queue`: a queue in which groups, such as remote hosts, take turns.
-- `shares`: divides a limited resource among users or namespaces.
-- `token_bucket`: a rate limit that allows bursts.
-- `key_range`: ranges of keys, and the end of a prefix.
-- `labels`: the labels that name a node's failure domains.
-- `feature_level`: the number that lets two releases run in one cluster.
 - `version`: the release number.
 - `testing`: a pytest plugin that starts a local cluster for users' tests.
 """

@@ -1,6 +1,6 @@
 """The release number, and whether this is the compiled build. `pyproject.toml` reads the release from here."""
 
-from raftcache import ids
+from raftcache.model import ids
 
 VERSION = "0.6.0.dev0"
 

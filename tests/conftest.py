@@ -117,7 +117,7 @@ def next_level(monkeypatch: pytest.MonkeyPatch) -> int:
     """Makes the server modules that are imported know one more feature level than this release has, and returns that level."""
     for name, module in list(sys.modules.items()):
         # A module that is imported during the test must not keep the made-up level, so the definition stays as it is.
-        if name.startswith("raftcache.") and name != "raftcache.feature_level" and "NEWEST" in vars(module):
+        if name.startswith("raftcache.") and name != "raftcache.formats.feature_level" and "NEWEST" in vars(module):
             monkeypatch.setattr(module, "NEWEST", NEXT_LEVEL)
     return NEXT_LEVEL
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from socketserver import BaseRequestHandler, ThreadingTCPServer
 
 from benchmarks.cold.servers import LimitedCluster, Setup
-from raftcache.ids import CATALOG_SHARD
+from raftcache.model.ids import CATALOG_SHARD
 from raftcache.transport.frames import FrameParser, FrameType
 from raftcache.transport.snapshots import SNAPSHOT_BEGIN
 

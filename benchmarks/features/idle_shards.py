@@ -22,7 +22,7 @@ from benchmarks.run import TOP, say, scratch_directory
 from raftcache.catalog.changes.membership import with_replica_change
 from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, initial_metadata
 from raftcache.catalog.patch import apply_patch, patch_between
-from raftcache.ids import ClusterId, NodeId, ShardId
+from raftcache.model.ids import ClusterId, NodeId, ShardId
 from tests.framework.processes.cluster import Cluster, Node, wait_until
 
 REPEATS = 10

@@ -29,7 +29,7 @@ from raftcache.gateway.grpc.kv.service import _encode_shard_map
 from raftcache.gateway.listener import ClientLimiter, ClientListener
 from raftcache.gateway.redis.server import RedisServer
 from raftcache.gateway.redis.state.topology import POLL_INTERVAL_MS
-from raftcache.ids import NodeId, ShardId
+from raftcache.model.ids import NodeId, ShardId
 from raftcache.server.listeners import build_routes
 from raftcache.server.metric_samples import sample_node
 from raftcache.statemachine.model.watch_position import WatchPosition

@@ -40,7 +40,7 @@ from raftcache.errors import (
     Unauthenticated,
     Unavailable,
 )
-from raftcache.ids import NO_USER, NODE_ADMIN, UserId
+from raftcache.model.ids import NO_USER, NODE_ADMIN, UserId
 
 DEFAULT_USER: Final = "default"
 """The user name that is assumed when a Redis client gives only a password."""

@@ -4,8 +4,8 @@ from bisect import bisect_right
 from typing import Final
 
 from raftcache.auth.roles import Access, Privilege, Role
-from raftcache.ids import UserId, base_name, cut_name, is_temporary
-from raftcache.key_range import KeyRange, prefix_end
+from raftcache.model.ids import UserId, base_name, cut_name, is_temporary
+from raftcache.model.key_range import KeyRange, prefix_end
 
 NAMESPACES_CACHED_MAX: Final = 128
 """The most namespaces for which a user's merged rights are cached. A cluster has at most half as many, but clients can

@@ -15,7 +15,7 @@ from dataclasses import replace
 from raftcache.auth.roles import BUILTIN_ROLES, Access, Role
 from raftcache.auth.table import TABLE_BYTES_MAX, AuthTable
 from raftcache.errors import InvalidRequest, PreconditionFailed
-from raftcache.ids import NODE_ADMIN, UserId
+from raftcache.model.ids import NODE_ADMIN, UserId
 
 NAMES_SHOWN_MAX = 10
 """The most names of users or roles that one message lists."""

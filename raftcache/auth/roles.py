@@ -9,7 +9,7 @@ from enum import StrEnum
 from typing import Final
 
 from raftcache.errors import InvalidRequest
-from raftcache.ids import base_name
+from raftcache.model.ids import base_name
 
 NAME_LENGTH_MAX: Final = 128
 """The most characters in the name of a user or role. It is enough for an email address."""

@@ -15,8 +15,8 @@ from typing import Final
 
 from raftcache.auth.roles import ADMIN_ROLE, BUILTIN_ROLES, NAME_LENGTH_MAX, Role, check_name
 from raftcache.errors import InvalidRequest, PreconditionFailed
-from raftcache.formats import JsonFormat
-from raftcache.ids import UserId
+from raftcache.formats.struct_format import JsonFormat
+from raftcache.model.ids import UserId
 
 TABLE_BYTES_MAX: Final = 3 << 20
 """The most bytes of all users, roles and tokens as JSON. That is room for 8,000 users with a password and a token each.

@@ -21,7 +21,7 @@ from typing import Final
 from msgspec import Struct
 
 from raftcache.catalog.restore import RestoreSpec
-from raftcache.ids import NodeId, ShardId, Slot
+from raftcache.model.ids import NodeId, ShardId, Slot
 
 HISTORY_MAX: Final = 100
 """The number of ended jobs that the cluster metadata keeps. It applies to operators' jobs and to automatic jobs

@@ -12,8 +12,8 @@ from msgspec import Meta
 
 from raftcache.auth.table import AuthTable
 from raftcache.errors import InvalidRequest
-from raftcache.formats import U32, JsonFormat
-from raftcache.shares import allowance
+from raftcache.flow_control.shares import allowance
+from raftcache.formats.struct_format import U32, JsonFormat
 
 SHARED: Final = 0
 """The `Library.owner` of a shared library."""

@@ -33,9 +33,9 @@ from raftcache.catalog.restore import RESTORE_AWAITED, RestoreSpec
 from raftcache.catalog.settings import DEFAULTS, SETTINGS, ClusterSettings, non_default_values, with_changed_setting
 from raftcache.catalog.shard_change import ReplicaChange, ReplicaCountChange, ShardChange, Split
 from raftcache.errors import InvalidRequest, PreconditionFailed, Unavailable, UnsupportedVersion
-from raftcache.feature_level import BASE, NEWEST
-from raftcache.formats import JsonFormat
-from raftcache.ids import SHARDS_MAX, ClusterId, NodeId, ReplicaId, ShardId, Slot
+from raftcache.formats.feature_level import BASE, NEWEST
+from raftcache.formats.struct_format import JsonFormat
+from raftcache.model.ids import SHARDS_MAX, ClusterId, NodeId, ReplicaId, ShardId, Slot
 from raftcache.statemachine.model.slots import SLOT_COUNT, SlotRanges
 
 METADATA_KEY = b"metadata"

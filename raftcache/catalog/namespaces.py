@@ -20,7 +20,7 @@ from typing import Final
 from msgspec import Struct
 
 from raftcache.errors import InvalidRequest, NamespaceNotFound, PreconditionFailed
-from raftcache.ids import BASE_NAME_BYTES_MAX, NAMESPACE_NAME_BYTES_MAX, base_name
+from raftcache.model.ids import BASE_NAME_BYTES_MAX, NAMESPACE_NAME_BYTES_MAX, base_name
 from raftcache.statemachine.model.layout import FIRST_NAMED_NAMESPACE
 from raftcache.statemachine.model.slots import PINNED, SLOT_COUNT, SlotRanges, is_pinned, pinned_slot, serial_of
 from raftcache.statemachine.model.ttl import TTL_MS_MAX, bad_ttl_error

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata
 from raftcache.errors import PreconditionFailed
-from raftcache.ids import ClusterId
+from raftcache.model.ids import ClusterId
 
 
 @dataclass(slots=True, frozen=True)

@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from raftcache.ids import SHARDS_MAX, NodeId
+from raftcache.model.ids import SHARDS_MAX, NodeId
 
 
 class Locality(NamedTuple):

@@ -8,7 +8,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from raftcache.ids import NodeId
+from raftcache.model.ids import NodeId
 
 RESTORING_MESSAGE: Final = (
     "clients are refused until a backup is restored completely; "

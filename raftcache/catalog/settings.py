@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from raftcache.config.quantities import GIB, MIB, TIB, format_duration, format_size, parse_duration, parse_size
 from raftcache.errors import InvalidRequest
-from raftcache.feature_level import BASE
+from raftcache.formats.feature_level import BASE
 
 MINUTE_MS: Final = 60_000
 DAY_MS: Final = 24 * 60 * MINUTE_MS

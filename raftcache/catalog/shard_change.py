@@ -12,7 +12,7 @@ Rules of this file:
 
 from msgspec import Struct
 
-from raftcache.ids import NO_REPLICA, ReplicaId, ShardId, Slot
+from raftcache.model.ids import NO_REPLICA, ReplicaId, ShardId, Slot
 
 
 class ReplicaChange(Struct, frozen=True, tag="replicas"):

@@ -8,8 +8,8 @@ from collections.abc import Collection, Mapping
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.toolkit.output import format_bytes, plural
-from raftcache.ids import CATALOG_SHARD
-from raftcache.labels import LABELS
+from raftcache.model.ids import CATALOG_SHARD
+from raftcache.model.labels import LABELS
 
 _EVICTION_REACH = {
     admin_pb2.EVICTION_UNSPECIFIED: 0,

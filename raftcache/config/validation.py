@@ -21,7 +21,7 @@ from raftcache.config.settings import (
     Config,
 )
 from raftcache.errors import ConfigError
-from raftcache.labels import LABEL_RULE, LABELS, is_valid_label
+from raftcache.model.labels import LABEL_RULE, LABELS, is_valid_label
 from raftcache.net.addresses import is_loopback as is_loopback
 from raftcache.net.addresses import parse_address
 

@@ -12,7 +12,7 @@ from raftcache.controller.balancer.balancer import Balancer, ReceiverInfo
 from raftcache.controller.job_runner import JobRunner
 from raftcache.controller.node_replacement import NodeReplacement
 from raftcache.controller.quota_allocator import QuotaAllocator
-from raftcache.ids import CATALOG_SHARD, NO_REPLICA, NodeId
+from raftcache.model.ids import CATALOG_SHARD, NO_REPLICA, NodeId
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.leader_transfer import LeaderTransfers
 from raftcache.shard.raft_groups.registry import ReplicaRegistry

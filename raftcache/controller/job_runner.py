@@ -18,7 +18,7 @@ from raftcache.catalog.shard_change import ClosedShard
 from raftcache.clock import NS_PER_MS
 from raftcache.controller.balancer.balancer import ReceiverInfo
 from raftcache.errors import RaftCacheError
-from raftcache.ids import NodeId, ShardId
+from raftcache.model.ids import NodeId, ShardId
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.leader_transfer import LeaderTransfers
 from raftcache.shard.raft_groups.registry import ReplicaRegistry

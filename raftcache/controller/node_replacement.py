@@ -12,7 +12,7 @@ from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, NodeState
 from raftcache.catalog.node_identity import NodeIdentity
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import IdentityMismatch, RaftCacheError
-from raftcache.ids import NodeId
+from raftcache.model.ids import NodeId
 from raftcache.net.addresses import parse_address
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.registry import ReplicaRegistry

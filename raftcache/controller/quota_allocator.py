@@ -23,7 +23,7 @@ from typing import Final
 from raftcache.clock import NS_PER_MS
 from raftcache.controller.quota_shares import QuotaClaim, ideal_shares, next_shares, scaled_share
 from raftcache.errors import RaftCacheError
-from raftcache.ids import NodeId, ShardId
+from raftcache.model.ids import NodeId, ShardId
 from raftcache.shard.cache.namespace_usage import (
     ReplicaNamespaceUsage,
     ReplicaUsageReport,

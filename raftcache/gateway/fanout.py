@@ -17,7 +17,7 @@ from raftcache.auth.permissions import PrefixSet
 from raftcache.errors import InvalidRequest, NamespaceNotFound, RaftCacheError, Unavailable, WrongShard
 from raftcache.gateway.gateway import Gateway, in_flight_limit_error, share_of
 from raftcache.gateway.routes import SlotRange
-from raftcache.ids import ShardId, Slot
+from raftcache.model.ids import ShardId, Slot
 from raftcache.shard.request import CallbackSink, Consistency, Reply, Request, failure_of
 from raftcache.statemachine.model.slots import SHARD_WIDE, is_pinned, pinned_slot
 from raftcache.statemachine.operations import Operation, PickKey, PickKeyResult, Scan, ScanResult

@@ -25,13 +25,14 @@ from raftcache.errors import (
     RaftCacheError,
     ValueTooLarge,
 )
+from raftcache.flow_control.shares import NO_OWNER, Resource, Share
+from raftcache.flow_control.time_budget import SharedBudget
 from raftcache.gateway.caller import NO_DEADLINE, Peer
 from raftcache.gateway.namespace_refresh import NamespaceRefresher
 from raftcache.gateway.reservations import MemoryPool
 from raftcache.gateway.routes import Routes
-from raftcache.ids import base_name, cut_name
+from raftcache.model.ids import base_name, cut_name
 from raftcache.shard.request import Consistency, Request, Submitter
-from raftcache.shares import NO_OWNER, Resource, Share
 from raftcache.statemachine.model.limits import limit_metadata
 from raftcache.statemachine.operations import (
     KeyOperation,
@@ -41,7 +42,6 @@ from raftcache.statemachine.operations import (
     SessionStamp,
 )
 from raftcache.telemetry.metrics import Metrics
-from raftcache.time_budget import SharedBudget
 from raftcache.v1 import kv_pb2
 
 _SIZE_LIMIT: Final = re.compile(

@@ -22,7 +22,7 @@ from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError, Unavailable, WrongShard
 from raftcache.gateway.caller import Peer
 from raftcache.gateway.gateway import Gateway
-from raftcache.ids import NO_USER
+from raftcache.model.ids import NO_USER
 from raftcache.shard.request import CallbackSink, Consistency, Reply, ReplySink, Request
 from raftcache.statemachine.model.results import LeaseResult
 from raftcache.statemachine.operations import (

@@ -7,7 +7,7 @@ Rules of this file:
 - It knows no protocol. The gRPC and Redis servers each provide a `ServedConnection`, and get limits, TLS, timeout
   checks and a graceful stop from here.
 - The limits apply to all ports together. A client that meets a limit is told which one.
-- No client is trusted. Each user gets only its share of a limit (`raftcache.shares`). Large calls wait for memory
+- No client is trusted. Each user gets only its share of a limit (`raftcache.flow_control.shares`). Large calls wait for memory
   (`reservations`). If a user's connections exceed their share nevertheless, the one that holds most is closed, as in Redis.
 - Connections that have not signed in go first, both when memory and when connections run out. Among them,
   those of the remote host that holds most go first, so that a flood does not displace a client that is signing in.
@@ -23,12 +23,12 @@ from raftcache.auth.permissions import Permissions
 from raftcache.clock import NS_PER_MS, Clock
 from raftcache.config.settings import Config
 from raftcache.errors import Overloaded, RaftCacheError, Unavailable
-from raftcache.fair_queue import FairQueue
+from raftcache.flow_control.fair_queue import FairQueue
+from raftcache.flow_control.shares import NO_OWNER, Resource, Share
 from raftcache.gateway.reservations import SMALL_CALL_BYTES, MemoryPool, Reservation
 from raftcache.gateway.traffic import SlowCalls
 from raftcache.net.tls import ClientPortTls
 from raftcache.net.tls_server import WAITING_MAX, OnRefused, TlsServer, take_over_sockets
-from raftcache.shares import NO_OWNER, Resource, Share
 
 TIMEOUT_CHECK_SECONDS: Final = 0.25
 """The interval at which a listener calls `ServedConnection.check_timeouts` on each of its connections."""

@@ -9,8 +9,8 @@ from collections.abc import Callable
 from typing import Final
 
 from raftcache.clock import NS_PER_SECOND
-from raftcache.fair_queue import FairQueue
-from raftcache.shares import Share
+from raftcache.flow_control.fair_queue import FairQueue
+from raftcache.flow_control.shares import Share
 
 SMALL_CALL_BYTES: Final = 16 << 10
 """A call of at most this size never waits behind larger ones, which get only half of their user's allowance."""

@@ -13,7 +13,7 @@ from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.catalog.namespaces import NamespaceList
 from raftcache.catalog.shard_change import ClosedShard
 from raftcache.errors import Unavailable
-from raftcache.ids import ClusterId, NodeId, ShardId, cluster_id_in_realm
+from raftcache.model.ids import ClusterId, NodeId, ShardId, cluster_id_in_realm
 from raftcache.statemachine.model.slots import SlotRanges
 from raftcache.statemachine.tables.namespaces import DEFAULT_NAME
 

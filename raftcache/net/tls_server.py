@@ -26,7 +26,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Self
 
-from raftcache.fair_queue import FairQueue
+from raftcache.flow_control.fair_queue import FairQueue
 from raftcache.net.addresses import format_address, host_of
 from raftcache.net.tls_alerts import NOT_TLS, AlertKeepingContext, AlertKeepingSslObject, alert_of
 

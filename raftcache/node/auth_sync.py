@@ -19,7 +19,7 @@ from raftcache.auth.authorizer import Authorizer, TableState
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND
 from raftcache.errors import RaftCacheError
-from raftcache.ids import NodeId
+from raftcache.model.ids import NodeId
 from raftcache.node.admin.auth.node_state import AUTH_STATE, NodeAuthState
 from raftcache.node.admin.peer_client import PeerClient
 from raftcache.node.node import Node

@@ -30,7 +30,8 @@ from raftcache.controller.balancer.load_reports import LOAD_REPORT, LoadReporter
 from raftcache.controller.controller import Controller
 from raftcache.controller.job_runner import COUNT_LED_SHARDS, count_led_shards
 from raftcache.errors import Corruption
-from raftcache.ids import CATALOG_SHARD, NO_REPLICA, Index, NodeId, ReplicaId, ShardId
+from raftcache.flow_control.time_budget import WorkBudget
+from raftcache.model.ids import CATALOG_SHARD, NO_REPLICA, Index, NodeId, ReplicaId, ShardId
 from raftcache.node.job_progress import SNAPSHOT_PROGRESS, ProgressTracker
 from raftcache.node.namespace_sync import NamespaceSync
 from raftcache.node.recovery_progress import RecoveryProgress
@@ -103,7 +104,6 @@ from raftcache.shard.state.write_pacer import WritePacer
 from raftcache.shard.watch.hub import WatchHub
 from raftcache.storage.fs.small_files import SmallFiles
 from raftcache.storage.wal.wal import Wal
-from raftcache.time_budget import WorkBudget
 
 HOUSEKEEPING_TICKS = 10
 """The ticks (about a second) between two rounds of checking the disk, deleting log segments and dialing peers."""

@@ -22,7 +22,7 @@ from raftcache.catalog.changes.split import PERCENT
 from raftcache.catalog.jobs import Job, JobState, RollingRestartSpec
 from raftcache.catalog.restore import RestoreSpec
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND
-from raftcache.ids import NodeId, ReplicaId, ShardId
+from raftcache.model.ids import NodeId, ReplicaId, ShardId
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.rpc.declaration import Rpc

@@ -19,7 +19,7 @@ from raftcache.catalog.namespaces import NamespaceList
 from raftcache.clock import NS_PER_MS
 from raftcache.controller.quota_shares import scaled_share
 from raftcache.errors import RaftCacheError, Unavailable
-from raftcache.ids import CATALOG_SHARD, NodeId, ShardId
+from raftcache.model.ids import CATALOG_SHARD, NodeId, ShardId
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.raft_groups.space_guard import SpaceGuard

@@ -32,8 +32,8 @@ from raftcache.errors import (
     Unavailable,
     UnsupportedVersion,
 )
-from raftcache.feature_level import NEWEST
-from raftcache.ids import ClusterId, NodeId, ReplicaId
+from raftcache.formats.feature_level import NEWEST
+from raftcache.model.ids import ClusterId, NodeId, ReplicaId
 from raftcache.node.engine import Engine
 from raftcache.node.status import NODE_STATUS, NodeStatus, ProcessFindings, node_status
 from raftcache.shard.env import Env

@@ -1,6 +1,6 @@
 """Reports when another member goes down, and when it is back. These events are only for operators."""
 
-from raftcache.ids import NodeId
+from raftcache.model.ids import NodeId
 from raftcache.node.node import Node
 
 DOWN_SECONDS = 5

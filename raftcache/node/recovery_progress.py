@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from enum import Enum
 
-from raftcache.feature_level import STORED_MERKLE_TREES
+from raftcache.formats.feature_level import STORED_MERKLE_TREES
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.replica.replica import Replica

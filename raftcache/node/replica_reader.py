@@ -24,7 +24,7 @@ from raftcache.errors import (
     UnsupportedVersion,
     error_from_reason,
 )
-from raftcache.ids import Index, ShardId, Slot
+from raftcache.model.ids import Index, ShardId, Slot
 from raftcache.node.engine import Engine
 from raftcache.shard.state.commit_space import CommitSize
 from raftcache.statemachine.collections.pager import ReadOnlyPages

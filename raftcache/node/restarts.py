@@ -24,7 +24,7 @@ from msgspec import Struct
 
 from raftcache.catalog.metadata import ClusterMetadata, NodeState
 from raftcache.clock import NS_PER_MS
-from raftcache.ids import NodeId
+from raftcache.model.ids import NodeId
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
 from raftcache.shard.raft_groups.registry import ReplicaRegistry

@@ -6,8 +6,8 @@ from typing import Final
 from msgspec import Struct
 
 from raftcache.clock import NS_PER_MS
-from raftcache.feature_level import NEWEST
-from raftcache.ids import Index, NodeId, ReplicaId, ShardId, Term
+from raftcache.formats.feature_level import NEWEST
+from raftcache.model.ids import Index, NodeId, ReplicaId, ShardId, Term
 from raftcache.node.engine import Engine
 from raftcache.node.job_progress import RestoreProgress, SnapshotProgress
 from raftcache.node.restarts import AnnouncedShutdown

@@ -17,7 +17,7 @@ import struct
 from dataclasses import dataclass
 
 from raftcache.errors import Corruption, PreconditionFailed, UnsupportedVersion
-from raftcache.ids import ReplicaId
+from raftcache.model.ids import ReplicaId
 from raftcache.raft.messages import Configuration
 
 _VERSION = 1

@@ -47,7 +47,7 @@ from typing import assert_never
 
 from raftcache.config.settings import RaftSection
 from raftcache.errors import Corruption, NotLeader, Overloaded, PreconditionFailed, Unavailable
-from raftcache.ids import NO_REPLICA, Index, ReplicaId, Term
+from raftcache.model.ids import NO_REPLICA, Index, ReplicaId, Term
 from raftcache.raft.configuration import (
     ConfigurationChange,
     change_configuration,

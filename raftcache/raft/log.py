@@ -23,7 +23,7 @@ from collections import deque
 from dataclasses import dataclass
 from typing import Protocol
 
-from raftcache.ids import Index, Term
+from raftcache.model.ids import Index, Term
 from raftcache.raft.messages import LogEntry, SnapshotMeta
 from raftcache.raft.ready import data_bytes_of
 

@@ -26,7 +26,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from raftcache.ids import Index, ReplicaId, Term
+from raftcache.model.ids import Index, ReplicaId, Term
 
 LogEnd = tuple[Term, Index]
 """The term and index of a log's last entry. Of two such pairs, the larger belongs to the more up-to-date log."""

@@ -15,8 +15,8 @@ from typing import Final, final
 from msgspec import field
 
 from raftcache.errors import ProtocolError
-from raftcache.formats import U64, Packed, Unsigned, Unsigned32, VersionedFormat
-from raftcache.ids import Index, ReplicaId, ShardId, Term
+from raftcache.formats.struct_format import U64, Packed, Unsigned, Unsigned32, VersionedFormat
+from raftcache.model.ids import Index, ReplicaId, ShardId, Term
 
 
 class EntryKind(IntEnum):

@@ -16,7 +16,7 @@ There are three states, as in etcd-io/raft's tracker:
 from collections import deque
 from enum import IntEnum
 
-from raftcache.ids import Index
+from raftcache.model.ids import Index
 
 TIMEOUTS_WITHOUT_REQUEST_MAX = 3
 """The number of election timeouts without a snapshot request after which the leader assumes that a follower has its

@@ -13,7 +13,7 @@ The tests compare it with a naive implementation that counts, for each index, ho
 from collections.abc import Mapping, Sequence
 from enum import IntEnum
 
-from raftcache.ids import ReplicaId
+from raftcache.model.ids import ReplicaId
 
 UNBOUNDED = (1 << 63) - 1
 """The index that an empty set of voters counts as having acknowledged. It exceeds any index or read position."""

@@ -16,7 +16,7 @@ Rules of this file:
 from collections import deque
 from dataclasses import dataclass, field
 
-from raftcache.ids import NO_REPLICA, Index, ReplicaId
+from raftcache.model.ids import NO_REPLICA, Index, ReplicaId
 
 
 @dataclass(slots=True)

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
 
-from raftcache.ids import NO_REPLICA, Index, ReplicaId, Term
+from raftcache.model.ids import NO_REPLICA, Index, ReplicaId, Term
 from raftcache.raft.messages import LogEntry, Message, SnapshotMeta
 
 

@@ -12,7 +12,7 @@ so a hanging disk stops these writes and not the loop.
 from collections.abc import Callable, Container
 
 from raftcache.clock import NS_PER_SECOND, Clock
-from raftcache.ids import NodeId
+from raftcache.model.ids import NodeId
 from raftcache.storage.data_directory import DataDirectory
 
 SAVE_EVERY_NS = 10 * NS_PER_SECOND

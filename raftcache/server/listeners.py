@@ -17,6 +17,8 @@ from raftcache.auth.authorizer import Authorizer
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.config.ports import advertised
 from raftcache.config.settings import Config, ListenSection
+from raftcache.flow_control.time_budget import SharedBudget
+from raftcache.flow_control.token_bucket import TokenBucket
 from raftcache.gateway.gateway import Gateway, GatewaySettings
 from raftcache.gateway.grpc.server.grpcio_server import GrpcioServer
 from raftcache.gateway.grpc.server.handlers import Handlers
@@ -39,8 +41,6 @@ from raftcache.server.telemetry import NodeTelemetry
 from raftcache.shard.replica.tracing import TracingSubmitter
 from raftcache.shard.request import Submitter
 from raftcache.storage.data_directory import NO_CLUSTER
-from raftcache.time_budget import SharedBudget
-from raftcache.token_bucket import TokenBucket
 
 TRACED_REQUESTS_PER_SECOND_MAX = 200
 """The most requests that a node traces in a second, however many its clients have sampled. Each span takes about 0.1 ms

@@ -1,7 +1,7 @@
 """Reads the current values of a node's metrics off the engine when Prometheus scrapes it."""
 
 from raftcache.clock import NS_PER_SECOND
-from raftcache.ids import NO_REPLICA
+from raftcache.model.ids import NO_REPLICA
 from raftcache.node.engine import Engine
 from raftcache.node.node import Node
 from raftcache.node.status import ROLE_NAMES, disk_used_bytes

@@ -24,7 +24,7 @@ from crc32c import crc32c
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.catalog.patch import apply_patch, patch_between
 from raftcache.errors import Corruption, PreconditionFailed, UnsupportedVersion
-from raftcache.ids import CATALOG_SHARD, ClusterId
+from raftcache.model.ids import CATALOG_SHARD, ClusterId
 from raftcache.storage import quarantine
 from raftcache.storage.boot_ids import BootHistory
 from raftcache.storage.data_directory import LOG, NO_CLUSTER, REPLICAS, DataDirectory

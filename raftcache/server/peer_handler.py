@@ -8,8 +8,8 @@ from typing import NoReturn
 
 from raftcache.clock import NS_PER_SECOND, Clock
 from raftcache.errors import NotInCluster, Unavailable
-from raftcache.feature_level import ANNOUNCED_SHUTDOWNS
-from raftcache.ids import NodeId, ShardId
+from raftcache.formats.feature_level import ANNOUNCED_SHUTDOWNS
+from raftcache.model.ids import NodeId, ShardId
 from raftcache.net.addresses import format_address, parse_address
 from raftcache.node.engine import Engine
 from raftcache.node.node import Node

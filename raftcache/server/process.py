@@ -31,7 +31,7 @@ from raftcache.config.settings import Config
 from raftcache.errors import Corruption, RaftCacheError, StorageFull
 from raftcache.gateway.grpc.server.health import HealthService
 from raftcache.gateway.grpc.services import SERVICES
-from raftcache.ids import NodeId, ReplicaId, ShardId
+from raftcache.model.ids import NodeId, ReplicaId, ShardId
 from raftcache.net.addresses import format_address
 from raftcache.node.admin.event_replication import EventReplicator
 from raftcache.node.admin.model import EXAMINE_NODE

@@ -11,7 +11,7 @@ from contextlib import suppress
 
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.errors import RaftCacheError
-from raftcache.ids import NodeId
+from raftcache.model.ids import NodeId
 from raftcache.node.node import Node
 from raftcache.storage import quarantine
 from raftcache.storage.data_directory import read_identity

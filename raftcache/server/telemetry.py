@@ -7,7 +7,7 @@ from typing import NoReturn
 
 from raftcache.clock import Clock
 from raftcache.config.settings import Config
-from raftcache.ids import NodeId
+from raftcache.model.ids import NodeId
 from raftcache.server.journal_file import JournalFile
 from raftcache.storage.fs.disk import OsDisk, exit_process
 from raftcache.telemetry.journal import EventJournal

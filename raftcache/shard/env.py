@@ -13,7 +13,7 @@ from typing import NoReturn, Protocol
 
 from raftcache.clock import Clock
 from raftcache.errors import RaftCacheError
-from raftcache.ids import ClusterId, NodeId, ReplicaId, ShardId
+from raftcache.model.ids import ClusterId, NodeId, ReplicaId, ShardId
 from raftcache.raft.messages import InstallSnapshot, Message
 from raftcache.shard.activity import ActivityCounters
 from raftcache.shard.observer import Observer

@@ -13,8 +13,8 @@ from enum import IntEnum
 from typing import Any, Final, Protocol
 
 from raftcache.errors import RaftCacheError, ResponseFull, error_from_reason
-from raftcache.ids import NO_REPLICA, Index, ReplicaId, ShardId, Slot
-from raftcache.shares import Share
+from raftcache.flow_control.shares import Share
+from raftcache.model.ids import NO_REPLICA, Index, ReplicaId, ShardId, Slot
 from raftcache.statemachine.idempotency.records import IdempotencyToken
 from raftcache.statemachine.model.lease_records import LOCK_VALUE_BYTES_MAX
 from raftcache.statemachine.operations import (

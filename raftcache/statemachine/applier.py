@@ -19,7 +19,7 @@ from raftcache.errors import (
     SessionWindow,
     Unavailable,
 )
-from raftcache.ids import Index, ShardId, Slot
+from raftcache.model.ids import Index, ShardId, Slot
 from raftcache.statemachine.codec import PutRun
 from raftcache.statemachine.executor import OperationExecutor
 from raftcache.statemachine.idempotency.records import IdempotencyToken

@@ -27,8 +27,8 @@ from struct import Struct
 from struct import error as struct_error
 from typing import Final
 
-from raftcache.dataclass_format import DataclassFormat
-from raftcache.formats import MalformedBytes, newer_version_error
+from raftcache.formats.dataclass_format import DataclassFormat
+from raftcache.formats.struct_format import MalformedBytes, newer_version_error
 from raftcache.statemachine.idempotency.records import TOKEN_BYTES, IdempotencyToken, pack_run_tokens, unpack_run_tokens
 from raftcache.statemachine.model.limits import INTEGER_MAX
 from raftcache.statemachine.model.result_codec import decode_outcome, decode_result, encode_outcome, encode_result

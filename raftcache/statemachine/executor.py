@@ -13,7 +13,7 @@ from raftcache.errors import (
     WrongShard,
     WrongType,
 )
-from raftcache.ids import Index, Slot, Term
+from raftcache.model.ids import Index, Slot, Term
 from raftcache.statemachine.model.collection_records import wrong_type_error
 from raftcache.statemachine.model.layout import (
     FIRST_NAMED_NAMESPACE,

@@ -12,7 +12,7 @@ from typing import Final
 
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import InvalidRequest
-from raftcache.ids import ShardId
+from raftcache.model.ids import ShardId
 from raftcache.statemachine.collections.validation import is_valid_page, is_valid_root
 from raftcache.statemachine.model.collection_records import (
     ID_BYTES,

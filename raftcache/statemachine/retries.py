@@ -10,7 +10,7 @@ from struct import Struct
 from typing import Final
 
 from raftcache.errors import InvalidRequest, SessionExpired
-from raftcache.ids import NO_USER, REDIS_SERVER
+from raftcache.model.ids import NO_USER, REDIS_SERVER
 from raftcache.statemachine.operations import (
     TAG_BY_OPERATION,
     CompareAndSwap,

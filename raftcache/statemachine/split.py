@@ -4,7 +4,7 @@ open the two new shards. Nothing here changes the replicated state.
 
 from dataclasses import dataclass
 
-from raftcache.ids import ShardId, Slot
+from raftcache.model.ids import ShardId, Slot
 from raftcache.statemachine.indexes.split_copy_tracker import RECORD_COST_BYTES, SplitCopyTracker
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.layout import (

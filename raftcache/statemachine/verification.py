@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from raftcache.errors import Corruption, UnsupportedVersion
-from raftcache.ids import Slot
+from raftcache.model.ids import Slot
 from raftcache.statemachine.idempotency.records import segment_hash, without_bodies
 from raftcache.statemachine.merkle.bulk import LeafBuilder, LeafChecker
 from raftcache.statemachine.model.layout import (

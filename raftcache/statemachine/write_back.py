@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 from msgspec import UNSET
 
-from raftcache.ids import Index, Term
+from raftcache.model.ids import Index, Term
 from raftcache.statemachine.indexes.memtable import Memtable
 from raftcache.statemachine.model.layout import TABLE_HASHES, TABLE_IDEMPOTENCY
 from raftcache.statemachine.tables.keys import KeyTable

@@ -44,8 +44,8 @@ from raftcache.errors import (
     StorageFull,
     UnsupportedVersion,
 )
-from raftcache.feature_level import BASE, NEWEST
-from raftcache.ids import ClusterId, NodeId, ReplicaId
+from raftcache.formats.feature_level import BASE, NEWEST
+from raftcache.model.ids import ClusterId, NodeId, ReplicaId
 from raftcache.storage import quarantine
 from raftcache.storage.boot_ids import BOOT_IDS, BootHistory, DiskProgress, new_boot_id, read_boot_history
 from raftcache.storage.fs.disk import (

@@ -17,7 +17,7 @@ from contextlib import suppress
 
 from crc32c import crc32c
 
-from raftcache.ids import NodeId
+from raftcache.model.ids import NodeId
 from raftcache.storage.boot_ids import DiskProgress
 from raftcache.storage.fs.disk import PAGE_BYTES, Disk, DiskFile
 

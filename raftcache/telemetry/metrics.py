@@ -21,7 +21,7 @@ from prometheus_client.metrics_core import Metric as MetricFamily
 from prometheus_client.process_collector import ProcessCollector
 from prometheus_client.utils import floatToGoString
 
-from raftcache.ids import CATALOG_SHARD
+from raftcache.model.ids import CATALOG_SHARD
 from raftcache.telemetry import names
 from raftcache.telemetry.names import Metric, MetricKind
 from raftcache.telemetry.samples import NamespaceSample, NodeSample, PeerSample, ShardSample

@@ -6,7 +6,7 @@ A callback from the composition root fills them in. Counters count from the star
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
-from raftcache.ids import ShardId
+from raftcache.model.ids import ShardId
 
 
 @dataclass(slots=True)

@@ -14,7 +14,7 @@ from typing import Final
 from msgspec import msgpack, structs
 
 from raftcache.errors import ProtocolError
-from raftcache.ids import ShardId
+from raftcache.model.ids import ShardId
 from raftcache.raft.configuration import find_defect
 from raftcache.raft.messages import SECTION, AppendEntries, InstallSnapshot, Message
 from raftcache.raft.ready import data_bytes_of

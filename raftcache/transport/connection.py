@@ -20,8 +20,8 @@ from dataclasses import dataclass
 from typing import Protocol, cast
 
 from raftcache.errors import ProtocolError, RaftCacheError, UnsupportedVersion
+from raftcache.flow_control.time_budget import SharedBudget
 from raftcache.net.tls import check_peer_certificate
-from raftcache.time_budget import SharedBudget
 from raftcache.transport.frames import HELLO_FRAME_BYTES_MAX, FrameParser, FrameType, encode_frame
 from raftcache.transport.outbox import Outbox
 

@@ -32,9 +32,9 @@ from typing import Annotated
 from msgspec import Meta
 
 from raftcache.errors import IdentityMismatch, Overloaded, ProtocolError, RaftCacheError, UnsupportedVersion, WrongNode
-from raftcache.feature_level import BASE
-from raftcache.formats import U16, U32, U64, Format, JsonFormat, Unsigned
-from raftcache.ids import ClusterId, NodeId
+from raftcache.formats.feature_level import BASE
+from raftcache.formats.struct_format import U16, U32, U64, Format, JsonFormat, Unsigned
+from raftcache.model.ids import ClusterId, NodeId
 
 PROTOCOL_VERSION_MIN = 19
 PROTOCOL_VERSION_MAX = 19

@@ -16,7 +16,7 @@ from functools import partial
 
 from raftcache.clock import NS_PER_SECOND
 from raftcache.errors import ConfigError, Overloaded, ProtocolError, RaftCacheError, Unavailable
-from raftcache.ids import NodeId
+from raftcache.model.ids import NodeId
 from raftcache.net.addresses import format_address
 from raftcache.net.tls import PeerTls
 from raftcache.net.tls_server import TlsServer

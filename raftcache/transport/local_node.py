@@ -16,11 +16,11 @@ from typing import Protocol
 from raftcache.clock import Clock
 from raftcache.config.settings import LimitsSection, RaftSection
 from raftcache.errors import IdentityMismatch, RaftCacheError
-from raftcache.feature_level import BASE, NEWEST
-from raftcache.ids import ClusterId, NodeId, ShardId, cluster_id_in_realm
+from raftcache.flow_control.time_budget import SharedBudget
+from raftcache.formats.feature_level import BASE, NEWEST
+from raftcache.model.ids import ClusterId, NodeId, ShardId, cluster_id_in_realm
 from raftcache.net.tls import PeerTls
 from raftcache.raft.messages import Message
-from raftcache.time_budget import SharedBudget
 from raftcache.transport.connection import PeerTraffic
 from raftcache.transport.handshake import (
     NEVER_SEEN,

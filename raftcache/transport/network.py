@@ -21,7 +21,7 @@ from dataclasses import dataclass
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import Unavailable
-from raftcache.ids import ClusterId, NodeId, ShardId
+from raftcache.model.ids import ClusterId, NodeId, ShardId
 from raftcache.net.tls import PeerTls
 from raftcache.raft.messages import InstallSnapshot, Message
 from raftcache.transport.connection import PeerTraffic

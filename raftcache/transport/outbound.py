@@ -30,7 +30,7 @@ from raftcache.errors import (
     UnsupportedVersion,
     WrongNode,
 )
-from raftcache.ids import NodeId, ShardId
+from raftcache.model.ids import NodeId, ShardId
 from raftcache.net.addresses import format_address
 from raftcache.net.dial import dial
 from raftcache.net.tls import describe_peer_error

@@ -20,7 +20,7 @@ Rules of this file:
 from collections import deque
 from collections.abc import Iterator
 
-from raftcache.ids import ReplicaId, ShardId
+from raftcache.model.ids import ReplicaId, ShardId
 from raftcache.raft.messages import AppendEntries, Heartbeat, HeartbeatReply, Message
 from raftcache.transport.codec import (
     SECTION_HEAD_BYTES,

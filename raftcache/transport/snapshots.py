@@ -26,8 +26,8 @@ from crc32c import crc32c
 
 from raftcache.clock import NS_PER_SECOND
 from raftcache.errors import Overloaded, ProtocolError, RaftCacheError, Unavailable
-from raftcache.formats import U64, Format, Packed, Unsigned32
-from raftcache.ids import NodeId, ReplicaId, ShardId
+from raftcache.formats.struct_format import U64, Format, Packed, Unsigned32
+from raftcache.model.ids import NodeId, ReplicaId, ShardId
 from raftcache.net.dial import dial, require_open
 from raftcache.net.tls import check_peer_certificate, describe_peer_error
 from raftcache.net.tls_alerts import sending_alert

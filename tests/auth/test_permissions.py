@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from raftcache.auth.permissions import Permissions, PrefixSet
 from raftcache.auth.roles import BUILTIN_ROLES, Access, KeyGrant, Role
 from raftcache.errors import InvalidRequest
-from raftcache.ids import UserId
+from raftcache.model.ids import UserId
 
 ALPHABET = (0x00, 0x01, 0x02, 0xFE, 0xFF)
 KEYS = sorted(bytes(key) for length in range(4) for key in product(ALPHABET, repeat=length))

@@ -11,7 +11,7 @@ from raftcache.auth.restore import decode_saved_table, merge_saved_table
 from raftcache.auth.roles import Access, Role
 from raftcache.auth.table import AuthTable, Token
 from raftcache.errors import InvalidRequest, PreconditionFailed
-from raftcache.ids import NODE_ADMIN
+from raftcache.model.ids import NODE_ADMIN
 from tests.framework.auth import FAR_FUTURE_MS, prefix_role
 
 SAVED = (

@@ -10,7 +10,7 @@ from raftcache.auth.table import AuthTable, Token, User
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.catalog.patch import apply_patch, patch_between
 from raftcache.errors import InvalidRequest, PreconditionFailed
-from raftcache.ids import UserId
+from raftcache.model.ids import UserId
 from tests.framework.auth import prefix_role
 from tests.framework.nodes.metadata import cluster
 

@@ -8,7 +8,7 @@ from raftcache.catalog.backup_status import BackupStatus
 from raftcache.catalog.metadata import NodeMetadata, initial_metadata
 from raftcache.catalog.patch import apply_patch, patch_between
 from raftcache.errors import InvalidRequest
-from raftcache.ids import ClusterId, NodeId
+from raftcache.model.ids import ClusterId, NodeId
 from tests.framework.nodes.metadata import cluster_info
 
 HOUR = 3_600_000

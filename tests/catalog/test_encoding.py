@@ -25,7 +25,7 @@ from raftcache.catalog.jobs import (
 from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, NodeState, initial_metadata, with_setting
 from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.catalog.restore import RestoreSpec, RestoreStage
-from raftcache.ids import ClusterId, NodeId, ShardId, Slot
+from raftcache.model.ids import ClusterId, NodeId, ShardId, Slot
 from raftcache.statemachine.tables.namespaces import Eviction
 
 ONE, LAST = NodeId(1), NodeId(2**64 - 1)

@@ -7,7 +7,7 @@ import pytest
 from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, initial_metadata
 from raftcache.catalog.placement import Locality
 from raftcache.controller.balancer.cluster_view import MoveReplica
-from raftcache.ids import ClusterId, NodeId
+from raftcache.model.ids import ClusterId, NodeId
 from tests.framework.nodes.metadata import cluster_info
 from tests.framework.nodes.model_cluster import ModelCluster, in_three_zones
 

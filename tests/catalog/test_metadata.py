@@ -24,8 +24,8 @@ from raftcache.catalog.metadata import (
 )
 from raftcache.catalog.shard_change import ReplicaChange
 from raftcache.errors import InvalidRequest, PreconditionFailed, UnsupportedVersion
-from raftcache.feature_level import NEWEST
-from raftcache.ids import ClusterId, NodeId, ReplicaId, ShardId
+from raftcache.formats.feature_level import NEWEST
+from raftcache.model.ids import ClusterId, NodeId, ReplicaId, ShardId
 from raftcache.raft.messages import Configuration
 from raftcache.statemachine.model.slots import SLOT_COUNT
 

@@ -17,8 +17,8 @@ from raftcache.catalog.metadata import (
 )
 from raftcache.catalog.patch import apply_patch, patch_between
 from raftcache.errors import Corruption, UnsupportedVersion
-from raftcache.feature_level import NEWEST
-from raftcache.ids import ClusterId, NodeId, ShardId
+from raftcache.formats.feature_level import NEWEST
+from raftcache.model.ids import ClusterId, NodeId, ShardId
 from raftcache.server.node_files import read_metadata
 from raftcache.shard.reconcile import document_store, replicated_document
 from raftcache.shard.rpc.messages import PULL_METADATA, PUSH_METADATA, DocumentChanges

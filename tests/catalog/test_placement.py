@@ -7,7 +7,7 @@ import pytest
 
 from raftcache.catalog.metadata import NodeMetadata, initial_metadata
 from raftcache.errors import Unavailable
-from raftcache.ids import ClusterId, NodeId
+from raftcache.model.ids import ClusterId, NodeId
 from raftcache.shard.rpc.bootstrap import INIT_NODE
 from tests.framework.nodes.cluster import DATA, InProcessCluster, RecordedRpc, administer
 

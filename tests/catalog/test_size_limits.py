@@ -9,7 +9,7 @@ from raftcache.catalog.changes.split import check_split, with_split_begun
 from raftcache.catalog.jobs import SplitSpec
 from raftcache.catalog.metadata import VOTERS_MAX, ClusterMetadata, NodeMetadata, ReplicaMetadata, ShardMetadata
 from raftcache.errors import PreconditionFailed
-from raftcache.ids import CATALOG_SHARD, SHARDS_MAX, ClusterId, NodeId, ReplicaId, ShardId, Slot
+from raftcache.model.ids import CATALOG_SHARD, SHARDS_MAX, ClusterId, NodeId, ReplicaId, ShardId, Slot
 from raftcache.shard.settings import EngineSettings
 from raftcache.transport.local_node import PeerSettings
 

@@ -20,7 +20,7 @@ from raftcache.client.model.keys import encode_key, encode_value, range_bounds
 from raftcache.client.model.options import Tls, parse_endpoints
 from raftcache.client.pipelines import AsyncPipeline, Pipeline
 from raftcache.errors import ConfigError, InvalidRequest
-from raftcache.key_range import prefix_end
+from raftcache.model.key_range import prefix_end
 from raftcache.v1 import types_pb2
 
 SYNC_OF_ASYNC = {

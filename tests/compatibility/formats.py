@@ -15,10 +15,10 @@ from typing import Any
 
 from msgspec import inspect, json, msgpack
 
-from raftcache.dataclass_format import DataclassFormat
 from raftcache.errors import RaftCacheError, error_classes
-from raftcache.feature_level import NEWEST
-from raftcache.formats import Format, JsonFormat, VersionedFormat
+from raftcache.formats.dataclass_format import DataclassFormat
+from raftcache.formats.feature_level import NEWEST
+from raftcache.formats.struct_format import Format, JsonFormat, VersionedFormat
 from raftcache.gateway.redis.protocol.keyspace_events import encode_event
 from raftcache.gateway.redis.protocol.packing import pack
 from raftcache.raft.configuration import encode_configuration

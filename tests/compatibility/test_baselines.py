@@ -12,7 +12,7 @@ from msgspec import Struct, defstruct, msgpack
 
 import raftcache
 from raftcache.catalog.settings import SETTINGS
-from raftcache.formats import U8, Format, Packed
+from raftcache.formats.struct_format import U8, Format, Packed
 from raftcache.shard.rpc import messages
 from raftcache.statemachine.codec import decode_operation
 from raftcache.storage.wal import format as wal

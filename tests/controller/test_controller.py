@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from raftcache.catalog.namespaces import NamespaceChange
-from raftcache.ids import CATALOG_SHARD
+from raftcache.model.ids import CATALOG_SHARD
 from raftcache.shard.rpc.messages import NAMESPACE_USAGE
 from tests.framework.nodes.cluster import InProcessCluster, administer
 

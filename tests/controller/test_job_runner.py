@@ -24,7 +24,7 @@ from raftcache.catalog.jobs import (
 )
 from raftcache.controller.job_runner import GIVE_UP_AFTER_NS, SILENT_ELECTIONS, STEP_EVERY_TICKS
 from raftcache.errors import NotLeader, OutcomeUnknown, PreconditionFailed, Unavailable
-from raftcache.ids import NodeId, ShardId
+from raftcache.model.ids import NodeId, ShardId
 from raftcache.node.admin.cluster import ClusterAdmin
 from raftcache.node.admin.peer_client import PeerClient
 from raftcache.server.http.readiness import readiness_checks

@@ -8,7 +8,7 @@ from raftcache.catalog.metadata import NodeMetadata
 from raftcache.catalog.node_identity import NodeIdentity
 from raftcache.catalog.settings import DEFAULTS
 from raftcache.errors import PreconditionFailed
-from raftcache.ids import ClusterId
+from raftcache.model.ids import ClusterId
 from raftcache.server.http.readiness import readiness_checks
 from raftcache.shard.rpc.bootstrap import JOIN_CLUSTER
 from raftcache.statemachine.operations import GetResult

@@ -6,7 +6,7 @@ import pytest
 
 from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.controller import quota_allocator
-from raftcache.ids import ShardId
+from raftcache.model.ids import ShardId
 from raftcache.shard.cache.namespace_usage import ReplicaUsageReport
 from raftcache.shard.rpc.messages import NAMESPACE_USAGE
 from raftcache.statemachine.tables.namespaces import Namespace, QuotaAllocation

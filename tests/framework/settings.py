@@ -4,7 +4,7 @@ from dataclasses import fields, is_dataclass, replace
 from typing import Any, TypeVar
 
 from raftcache.config.settings import Config, RaftSection
-from raftcache.ids import ReplicaId
+from raftcache.model.ids import ReplicaId
 from raftcache.raft.core import RaftConfig
 from raftcache.shard.settings import EngineSettings
 from raftcache.transport.local_node import PeerSettings

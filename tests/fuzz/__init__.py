@@ -19,7 +19,7 @@ The targets:
 - `on_grpc`: gRPC's messages, request headers and statuses.
 - `on_server`: the whole gRPC server with two clients, without sockets.
 - `on_redis`: the Redis protocol parser, and the values and files of RDB.
-- `on_formats`: every format that is declared with `raftcache.formats`.
+- `on_formats`: every format that is declared with `raftcache.formats.struct_format`.
 
 The tools:
 - `__main__`: the command line behind `make fuzz`.

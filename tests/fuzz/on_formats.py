@@ -17,9 +17,9 @@ from typing import Any, Final
 
 from msgspec import inspect, json, msgpack
 
-from raftcache.dataclass_format import DataclassFormat
 from raftcache.errors import UnsupportedVersion
-from raftcache.formats import Format, JsonFormat, MalformedBytes, VersionedFormat
+from raftcache.formats.dataclass_format import DataclassFormat
+from raftcache.formats.struct_format import Format, JsonFormat, MalformedBytes, VersionedFormat
 from raftcache.gateway.grpc.kv.page_tokens import decode_delete_range_token, decode_scan_token
 from raftcache.gateway.redis.execution.key_rights import decode_key_rights
 from raftcache.gateway.redis.execution.leader_codec import decode_leader_call

@@ -9,7 +9,7 @@ import pytest
 from h2.exceptions import H2Error
 from hpack import HPACKError
 
-from raftcache import formats
+from raftcache.formats import struct_format
 from raftcache.gateway.grpc.server import http2_calls
 from raftcache.gateway.listener import ClientLimiter
 from raftcache.gateway.redis.protocol import parser
@@ -65,7 +65,7 @@ def test_no_decoder_bypasses_the_formats() -> None:
     decoder = re.compile(r"(msgpack|json)\.(Decoder|decode)\b|from msgspec\.(msgpack|json) ")
     found = {path.name for path in (ROOT / "raftcache").rglob("*.py") if decoder.search(path.read_text())}
     # The pages of collections are untyped arrays, which backups hold. `test_no_changed_byte_stops_a_replica` damages them.
-    assert {"formats.py", "nodes.py", "validation.py"} == found
+    assert {"struct_format.py", "nodes.py", "validation.py"} == found
 
 
 # --- Canaries ---------------------------------------------------------------------------------------------------------
@@ -195,7 +195,7 @@ CANARIES: dict[str, tuple[str, object, str, Callable[..., Any] | object]] = {
     "requests that are over stay counted": ("server", http2_calls.Http2Call, "release", _nothing),
     "any two bytes end a line": ("resp", parser, "_ends_line", lambda buffer, at: True),
     "any item is a number": ("rdb", streams, "parse_number", int),
-    "errors of msgspec as they are": ("formats", formats, "_DECODE_ERRORS", ()),
+    "errors of msgspec as they are": ("formats", struct_format, "_DECODE_ERRORS", ()),
     "an encoder that drops the messages": ("formats", SECTION, "encode", lambda messages: encode_head(0)),
 }
 """The deliberate bugs by description. Each has the target that must find it, and the object, attribute and value to

@@ -3,7 +3,7 @@
 from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, ShardMetadata, initial_metadata
 from raftcache.catalog.shard_change import ClosedShard
 from raftcache.gateway.routes import MetadataRoutes
-from raftcache.ids import CATALOG_SHARD, ClusterId, NodeId, ShardId, Slot
+from raftcache.model.ids import CATALOG_SHARD, ClusterId, NodeId, ShardId, Slot
 
 
 def test_the_table_is_rebuilt_only_when_something_changes() -> None:

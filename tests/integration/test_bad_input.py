@@ -10,7 +10,7 @@ import pytest
 from google.protobuf.message import Message
 
 from raftcache.admin.v1 import admin_pb2
-from raftcache.shares import allowance
+from raftcache.flow_control.shares import allowance
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.v1 import kv_pb2, kv_pb2_grpc, types_pb2
 from tests.framework.network.grpc_errors import refused

@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from raftcache.clock import NS_PER_MS
-from raftcache.ids import NodeId, ShardId
+from raftcache.model.ids import NodeId, ShardId
 from raftcache.raft.ready import RaftRole
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.request import Reply, Request

@@ -11,7 +11,7 @@ from raftcache.auth.login import Login
 from raftcache.auth.table import AuthTable
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError
-from raftcache.ids import CATALOG_SHARD
+from raftcache.model.ids import CATALOG_SHARD
 from raftcache.node.admin.peer_client import PeerClient
 from raftcache.node.auth_sync import AuthSync
 from raftcache.server.http.readiness import is_serving, readiness_checks

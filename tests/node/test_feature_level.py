@@ -11,8 +11,8 @@ import pytest
 from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, initial_metadata, with_feature_level, with_setting
 from raftcache.catalog.settings import SETTINGS
 from raftcache.errors import PreconditionFailed, Unavailable, UnsupportedVersion
-from raftcache.feature_level import BASE
-from raftcache.ids import ClusterId, NodeId
+from raftcache.formats.feature_level import BASE
+from raftcache.model.ids import ClusterId, NodeId
 from raftcache.node.admin.cluster_status import feature_level_blockers
 from raftcache.node.admin.model import ClusterInfo, NodeInfo
 from raftcache.node.admin.peer_client import PeerClient

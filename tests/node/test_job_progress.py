@@ -4,7 +4,7 @@ from raftcache.auth.table import AuthTable
 from raftcache.catalog.jobs import DecommissionSpec, JobSpec, ReplicaChangeSpec, RollingRestartSpec
 from raftcache.clock import NS_PER_SECOND
 from raftcache.gateway.grpc.admin.cluster import cluster_message
-from raftcache.ids import NodeId
+from raftcache.model.ids import NodeId
 from raftcache.node.engine import HOUSEKEEPING_TICKS
 from raftcache.node.job_progress import SILENT_RESTORE_NS, JobProgress, RestoreProgress
 from raftcache.server.http.console.cluster import fetch_cluster, fetch_jobs

@@ -18,7 +18,7 @@ from raftcache.errors import (
     Unavailable,
 )
 from raftcache.gateway.grpc.kv.service import KvService
-from raftcache.ids import ShardId
+from raftcache.model.ids import ShardId
 from raftcache.shard.request import Request
 from raftcache.shard.routing.forwarding import decode_requests
 from raftcache.shard.rpc.messages import FORWARD

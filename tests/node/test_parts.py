@@ -11,7 +11,7 @@ import pytest
 
 from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, initial_metadata
 from raftcache.errors import Unavailable
-from raftcache.ids import ClusterId, Index, NodeId, ReplicaId, ShardId
+from raftcache.model.ids import ClusterId, Index, NodeId, ReplicaId, ShardId
 from raftcache.shard.env import Env, Network, OnReply
 from raftcache.shard.raft_groups.ready_queue import ReadyQueue
 from raftcache.shard.raft_groups.registry import ReplicaRegistry

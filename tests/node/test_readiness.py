@@ -6,7 +6,7 @@ import pytest
 
 from raftcache.catalog.jobs import DecommissionSpec, ReplicaChangeSpec
 from raftcache.errors import StorageFull
-from raftcache.ids import NodeId
+from raftcache.model.ids import NodeId
 from raftcache.server.http.readiness import is_serving, readiness_checks
 from raftcache.statemachine.operations import Delete
 from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, administer, join, voters

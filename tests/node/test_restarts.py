@@ -7,7 +7,7 @@ import pytest
 
 from raftcache.catalog.jobs import DrainSpec
 from raftcache.clock import NS_PER_MS
-from raftcache.ids import NodeId
+from raftcache.model.ids import NodeId
 from raftcache.node.admin.model import ClusterInfo
 from raftcache.node.outages import DOWN_SECONDS, OutageReporter
 from raftcache.node.restarts import RESTART_MS_MAX, RETURN_TICKS

@@ -5,7 +5,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftcache.errors import Corruption, PreconditionFailed, UnsupportedVersion
-from raftcache.ids import ReplicaId
+from raftcache.model.ids import ReplicaId
 from raftcache.raft.configuration import (
     ConfigurationChange,
     change_configuration,

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 
-from raftcache.ids import Index
+from raftcache.model.ids import Index
 from raftcache.raft.progress import LAG_TIMEOUTS_MAX, Inflights, Progress
 
 RATE = 100_000

@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 
 import raftcache.raft.core as core
-from raftcache.ids import Index, ReplicaId, Term
+from raftcache.model.ids import Index, ReplicaId, Term
 from raftcache.raft.messages import AppendEntries, Heartbeat, VoteReply
 from raftcache.raft.ready import RaftRole
 from tests.framework import settings as settings_module

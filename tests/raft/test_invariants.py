@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from raftcache.ids import NO_REPLICA, Index, ReplicaId, Term
+from raftcache.model.ids import NO_REPLICA, Index, ReplicaId, Term
 from raftcache.raft.messages import Configuration, EntryKind, LogEntry
 from raftcache.raft.ready import HardState, RaftRole
 from tests.framework.raft.cluster import entry, ids

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftcache.ids import Index, ReplicaId, Term
+from raftcache.model.ids import Index, ReplicaId, Term
 from raftcache.raft import log as log_module
 from raftcache.raft.log import RaftLog
 from raftcache.raft.messages import Configuration, LogEntry, SnapshotMeta

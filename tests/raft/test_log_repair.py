@@ -4,7 +4,7 @@ damage.
 
 import pytest
 
-from raftcache.ids import Index, ReplicaId, Term
+from raftcache.model.ids import Index, ReplicaId, Term
 from raftcache.raft.log_repair import OPEN_END, TermSpan, next_fetch, spans_of
 from tests.framework.raft.memory_storage import entry
 from tests.framework.raft.single_replica import TICK_NS, TIMEOUT, Solo, append, heartbeat, lost_tail

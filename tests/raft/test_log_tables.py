@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from raftcache.ids import Index, ReplicaId, Term
+from raftcache.model.ids import Index, ReplicaId, Term
 from raftcache.raft.log import RaftLog
 from raftcache.raft.messages import Configuration, SnapshotMeta
 from raftcache.raft.progress import Inflights, Progress, ProgressState

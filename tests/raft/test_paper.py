@@ -8,7 +8,7 @@ from itertools import product
 
 import pytest
 
-from raftcache.ids import NO_REPLICA, Index, ReplicaId, Term
+from raftcache.model.ids import NO_REPLICA, Index, ReplicaId, Term
 from raftcache.raft.messages import (
     AppendEntries,
     AppendEntriesReply,

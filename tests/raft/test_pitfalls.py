@@ -14,7 +14,7 @@ from collections.abc import Sequence
 import pytest
 
 from raftcache.errors import Overloaded, PreconditionFailed
-from raftcache.ids import NO_REPLICA, Index, ReplicaId, Term
+from raftcache.model.ids import NO_REPLICA, Index, ReplicaId, Term
 from raftcache.raft.configuration import ConfigurationChange, encode_configuration
 from raftcache.raft.messages import (
     AppendEntries,

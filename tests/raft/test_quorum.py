@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftcache.ids import ReplicaId
+from raftcache.model.ids import ReplicaId
 from raftcache.raft.quorum import UNBOUNDED, VoteResult, joint_index, joint_vote, majority_index, majority_vote
 from tests.framework.properties import scaled
 

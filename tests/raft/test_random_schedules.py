@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from raftcache.errors import RaftCacheError
-from raftcache.ids import ReplicaId
+from raftcache.model.ids import ReplicaId
 from raftcache.raft.configuration import ConfigurationChange, members_of
 from raftcache.raft.messages import InstallSnapshot
 from raftcache.raft.ready import RaftRole

@@ -3,7 +3,7 @@
 import pytest
 
 from raftcache.errors import Overloaded
-from raftcache.ids import NO_REPLICA, Index, ReplicaId
+from raftcache.model.ids import NO_REPLICA, Index, ReplicaId
 from raftcache.raft.messages import ReadIndexReply, ReadIndexRequest
 from raftcache.raft.reads import ForwardedReads, ReadQueue
 from tests.framework.raft.single_replica import TIMEOUT, Solo, heartbeat, of

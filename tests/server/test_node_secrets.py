@@ -17,7 +17,7 @@ from raftcache.catalog.restore import RESTORE_AWAITED
 from raftcache.config.load import load
 from raftcache.config.settings import Config
 from raftcache.errors import ConfigError, PreconditionFailed
-from raftcache.ids import CATALOG_SHARD, ClusterId, NodeId
+from raftcache.model.ids import CATALOG_SHARD, ClusterId, NodeId
 from raftcache.node.admin.peer_client import PeerClient
 from raftcache.server.access_control import NodeSecrets
 from raftcache.server.node_files import DiskNodeFiles

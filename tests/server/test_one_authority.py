@@ -18,7 +18,7 @@ from click.testing import CliRunner, Result
 from raftcache.admin.v1 import admin_pb2, admin_pb2_grpc
 from raftcache.cli import main
 from raftcache.cli.toolkit.exits import ExitCode
-from raftcache.ids import NodeId
+from raftcache.model.ids import NodeId
 from raftcache.net.addresses import parse_address
 from raftcache.server.system.dev_ca import create_authority, issue_client, issue_node
 from raftcache.transport.frames import FrameType

@@ -11,8 +11,8 @@ import pytest
 from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata
 from raftcache.clock import SystemClock
 from raftcache.errors import IdentityMismatch, RaftCacheError, Unavailable
-from raftcache.feature_level import BASE, NEWEST
-from raftcache.ids import ClusterId, Index, NodeId, ReplicaId, ShardId, Term
+from raftcache.formats.feature_level import BASE, NEWEST
+from raftcache.model.ids import ClusterId, Index, NodeId, ReplicaId, ShardId, Term
 from raftcache.raft.messages import Configuration, InstallSnapshot, SnapshotMeta
 from raftcache.server.address_book import SAVE_EVERY_NS, SYNC_EVERY_NS
 from raftcache.server.peer_handler import ESTABLISHED_NS, STARTUP_GRACE_NS, NodePeerHandler

@@ -64,7 +64,7 @@ from raftcache.gateway.redis.execution.running_call import RunningCall
 from raftcache.gateway.redis.execution.slot_view import BatchView, SlotView
 from raftcache.gateway.redis.state.client_state import ClientState
 from raftcache.gateway.redis.state.pubsub.subscriber_nodes import SubscriberNodes
-from raftcache.ids import NO_REPLICA, Index, NodeId, ReplicaId, Revision, ShardId, Slot, Term
+from raftcache.model.ids import NO_REPLICA, Index, NodeId, ReplicaId, Revision, ShardId, Slot, Term
 from raftcache.node.admin import cluster_status
 from raftcache.node.admin.backup import BackupAdmin
 from raftcache.node.admin.namespaces import NamespaceAdmin

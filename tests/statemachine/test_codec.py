@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from raftcache import errors
 from raftcache.errors import NotLeader, OutcomeUnknown, RaftCacheError, Unavailable, UnsupportedVersion
-from raftcache.ids import Revision, Slot, UserId
+from raftcache.model.ids import Revision, Slot, UserId
 from raftcache.statemachine.codec import (
     MalformedBytes,
     decode_batch,

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from raftcache.errors import NotCached
-from raftcache.ids import Index
+from raftcache.model.ids import Index
 from raftcache.statemachine.codec import encode_batch, encode_operation
 from raftcache.statemachine.model.layout import FIRST_NAMED_NAMESPACE, PROBED_RECORD_BYTES
 from raftcache.statemachine.model.records import RecordAccess

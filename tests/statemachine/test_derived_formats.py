@@ -7,8 +7,8 @@ from typing import get_args
 import pytest
 from msgspec import msgpack
 
-from raftcache.dataclass_format import DataclassFormat
-from raftcache.formats import MalformedBytes
+from raftcache.formats.dataclass_format import DataclassFormat
+from raftcache.formats.struct_format import MalformedBytes
 from raftcache.statemachine import operations as op
 from raftcache.statemachine.codec import (
     decode_batch,

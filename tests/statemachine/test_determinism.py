@@ -53,16 +53,16 @@ ADVISORY = {
 """Allowed because these uses decide no state: they detect damage, advise a leader, or save time and memory."""
 PROJECT = (
     "raftcache.statemachine",
-    "raftcache.ids",
+    "raftcache.model.ids",
     "raftcache.errors",
-    "raftcache.feature_level",
-    "raftcache.formats",
+    "raftcache.formats.feature_level",
+    "raftcache.formats.struct_format",
     "msgspec.Meta",
     "msgspec.Struct",
     "msgspec.UNSET",
     "msgspec.UnsetType",
     "raftcache.config.settings",
-    "raftcache.dataclass_format",
+    "raftcache.formats.dataclass_format",
 )
 
 

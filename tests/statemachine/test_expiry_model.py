@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from raftcache.config.settings import LimitsSection
-from raftcache.ids import Term
+from raftcache.model.ids import Term
 from raftcache.statemachine.codec import encode_batch
 from raftcache.statemachine.merkle.tree import BUILT_LEAF_RECORDS
 from raftcache.statemachine.operations import (

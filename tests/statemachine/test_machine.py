@@ -4,7 +4,7 @@ import pytest
 
 from raftcache.config.settings import VALUE_BYTES_CEILING, LimitsSection
 from raftcache.errors import Corruption, UnsupportedVersion
-from raftcache.ids import Index, Revision, Slot, Term
+from raftcache.model.ids import Index, Revision, Slot, Term
 from raftcache.statemachine.codec import encode_batch
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.layout import DEFAULT_PREFIX, seal

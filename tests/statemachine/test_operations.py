@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from raftcache.dataclass_format import DataclassFormat
+from raftcache.formats.dataclass_format import DataclassFormat
 from raftcache.statemachine import codec, operations
 from raftcache.statemachine.codec import decode_operation, encode_operation
 from raftcache.statemachine.operations import (

@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftcache.errors import InvalidRequest
-from raftcache.ids import Index, ShardId, Slot, Term
+from raftcache.model.ids import Index, ShardId, Slot, Term
 from raftcache.statemachine.collections.collection import new_collection
 from raftcache.statemachine.collections.field_map import FieldMap
 from raftcache.statemachine.indexes.split_copy_tracker import SplitCopyTracker

@@ -5,7 +5,7 @@ from collections.abc import Callable
 import pytest
 
 from raftcache.errors import BatchTooLarge
-from raftcache.ids import Index, Revision, Slot
+from raftcache.model.ids import Index, Revision, Slot
 from raftcache.shard.watch.history import WatchHistory
 from raftcache.statemachine import scan
 from raftcache.statemachine.applier import PUTS_AT_ONCE

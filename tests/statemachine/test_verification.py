@@ -8,7 +8,7 @@ from xxhash import xxh3_64_intdigest
 
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import Corruption
-from raftcache.ids import Index, Slot
+from raftcache.model.ids import Index, Slot
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.layout import DEFAULT_PREFIX, TABLE_DATA, TABLE_HASHES, seal, table_end, unseal
 from raftcache.statemachine.model.slots import SLOT_COUNT, slot_of

@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from raftcache.errors import Corruption, IdentityMismatch, StorageFull
-from raftcache.ids import ClusterId, NodeId
+from raftcache.model.ids import ClusterId, NodeId
 from raftcache.storage.boot_ids import BOOT_IDS, BootHistory
 from raftcache.storage.data_directory import DataDirectory
 from raftcache.storage.wal.wal import Wal, WalConfig

@@ -4,7 +4,7 @@ import os
 from contextlib import closing
 from pathlib import Path
 
-from raftcache.ids import Index, NodeId, ReplicaId, ShardId, Term
+from raftcache.model.ids import Index, NodeId, ReplicaId, ShardId, Term
 from raftcache.raft.messages import SnapshotMeta
 from raftcache.storage.fs.disk import PAGE_BYTES, OsDisk
 from raftcache.storage.peer_progress import PEER_PROGRESS, PeerProgressFile

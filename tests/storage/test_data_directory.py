@@ -17,8 +17,8 @@ from raftcache.errors import (
     StorageFull,
     UnsupportedVersion,
 )
-from raftcache.feature_level import BASE
-from raftcache.ids import ClusterId, NodeId, ReplicaId, ShardId
+from raftcache.formats.feature_level import BASE
+from raftcache.model.ids import ClusterId, NodeId, ReplicaId, ShardId
 from raftcache.storage.data_directory import DATA_FORMAT, NO_CLUSTER, DataDirectory
 from raftcache.storage.fs.disk import Disk, OsDisk, read_file, remove_tree
 from raftcache.storage.fs.mirrored import seal

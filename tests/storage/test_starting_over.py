@@ -9,7 +9,7 @@ import pytest
 
 from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata
 from raftcache.errors import ConfigError, Corruption, PreconditionFailed
-from raftcache.ids import ClusterId, NodeId
+from raftcache.model.ids import ClusterId, NodeId
 from raftcache.server.node_files import DiskNodeFiles
 from raftcache.server.quarantine_gc import QuarantineGc
 from raftcache.storage.boot_ids import BOOT_IDS

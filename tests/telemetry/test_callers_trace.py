@@ -6,14 +6,14 @@ from unittest.mock import Mock
 import pytest
 from google.protobuf.message import Message
 
+from raftcache.flow_control.token_bucket import TokenBucket
 from raftcache.gateway.grpc.server.handlers import ErrorStatus
-from raftcache.ids import Index, ShardId, Term
+from raftcache.model.ids import Index, ShardId, Term
 from raftcache.raft.messages import EntryKind, LogEntry
 from raftcache.shard.replica.tracing import REQUESTS_PER_PARENT_MAX, EntryTraces, TracingSubmitter
 from raftcache.shard.request import Request
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import Put, WriteResult
-from raftcache.token_bucket import TokenBucket
 from raftcache.v1 import kv_pb2, lease_pb2
 from tests.framework.fakes.clock import ManualClock
 from tests.framework.gateway.caller import Caller, get_item, put_item

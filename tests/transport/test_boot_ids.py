@@ -7,7 +7,7 @@ import pytest
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import Unavailable
-from raftcache.ids import NodeId
+from raftcache.model.ids import NodeId
 from raftcache.storage.boot_ids import BootHistory
 from raftcache.transport.frames import FrameType
 from raftcache.transport.handshake import (

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from msgspec import msgpack
 
 from raftcache.errors import IdentityMismatch, Overloaded, ProtocolError, UnsupportedVersion, WrongNode
-from raftcache.ids import ClusterId, NodeId
+from raftcache.model.ids import ClusterId, NodeId
 from raftcache.transport.handshake import (
     ANY_NODE,
     HELLO_REPLY,

@@ -3,7 +3,7 @@
 import pytest
 
 from raftcache.errors import ProtocolError
-from raftcache.ids import Index, ReplicaId, ShardId, Term
+from raftcache.model.ids import Index, ReplicaId, ShardId, Term
 from raftcache.raft.messages import AppendEntries, AppendEntriesReply, Heartbeat, HeartbeatReply, Message, VoteReply
 from raftcache.transport.codec import decode_section
 from raftcache.transport.frames import FrameParser, FrameType, encode_frame

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from raftcache.errors import IdentityMismatch, Unavailable
-from raftcache.ids import ClusterId, NodeId, ShardId
+from raftcache.model.ids import ClusterId, NodeId, ShardId
 from raftcache.transport.frames import FrameType
 from raftcache.transport.handshake import (
     NO_CLUSTER,

@@ -10,8 +10,8 @@ from raftcache.errors import (
     RaftCacheError,
     Unavailable,
 )
-from raftcache.feature_level import NEWEST
-from raftcache.ids import NodeId, ReplicaId, ShardId, Term
+from raftcache.formats.feature_level import NEWEST
+from raftcache.model.ids import NodeId, ReplicaId, ShardId, Term
 from raftcache.raft.messages import AppendEntries, Heartbeat, Message, VoteReply
 from raftcache.transport.frames import FrameType, encode_frame
 from raftcache.transport.handshake import decode_refusal

@@ -15,8 +15,8 @@ from raftcache.errors import (
     ResponseDropped,
     Unavailable,
 )
-from raftcache.ids import NodeId, ShardId
-from raftcache.time_budget import TURN_BUDGET_NS, SharedBudget
+from raftcache.flow_control.time_budget import TURN_BUDGET_NS, SharedBudget
+from raftcache.model.ids import NodeId, ShardId
 from raftcache.transport import inbound, requests
 from raftcache.transport.frames import FrameType
 from raftcache.transport.inbound import SMALL_RESPONSE_BYTES

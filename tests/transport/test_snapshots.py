@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftcache.errors import ProtocolError, RaftCacheError, UnsupportedVersion
-from raftcache.ids import NodeId, ReplicaId, ShardId, Term
+from raftcache.model.ids import NodeId, ReplicaId, ShardId, Term
 from raftcache.net import dial
 from raftcache.raft.messages import Configuration, InstallSnapshot, TimeoutNow
 from raftcache.transport.frames import FrameType

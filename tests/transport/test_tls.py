@@ -10,7 +10,7 @@ import pytest
 from cryptography import x509
 
 from raftcache.errors import ConfigError
-from raftcache.ids import NodeId, ShardId
+from raftcache.model.ids import NodeId, ShardId
 from raftcache.net.tls import (
     PeerTls,
     TlsFiles,

@@ -17,7 +17,7 @@ from raftcache.catalog.placement import choose_node
 from raftcache.catalog.shard_change import ClosedShard
 from raftcache.config.quantities import MIB
 from raftcache.errors import PreconditionFailed
-from raftcache.ids import NodeId, ShardId
+from raftcache.model.ids import NodeId, ShardId
 
 STEP_REPLICAS: Final = 16
 """The number of replicas for which nodes are chosen in one event-loop iteration. That takes 5 ms with 200 nodes."""

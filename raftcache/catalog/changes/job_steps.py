@@ -71,7 +71,7 @@ from raftcache.catalog.metadata import (
 from raftcache.catalog.placement import choose_more_nodes, choose_node
 from raftcache.catalog.shard_change import ClosedShard, NewShard, ReplicaChange, ReplicaCountChange, Split
 from raftcache.errors import InvalidRequest, PreconditionFailed
-from raftcache.ids import NodeId, ShardId
+from raftcache.model.ids import NodeId, ShardId
 
 WAITS_FOR_MOVE_SLOT: Final = "its turn (jobs.moves-max)"
 """The note of a job that waits because the maximum number of replica moves is running."""

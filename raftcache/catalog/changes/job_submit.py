@@ -32,8 +32,8 @@ from raftcache.catalog.metadata import ClusterMetadata, NodeState, ShardMetadata
 from raftcache.catalog.restore import RestoreSpec, RestoreStage
 from raftcache.catalog.shard_change import ClosedShard, ReplicaChange, ReplicaCountChange, Split
 from raftcache.errors import InvalidRequest, PreconditionFailed
-from raftcache.ids import NodeId, ShardId
-from raftcache.labels import LABEL_RULE, LABELS, is_valid_label
+from raftcache.model.ids import NodeId, ShardId
+from raftcache.model.labels import LABEL_RULE, LABELS, is_valid_label
 
 OPEN_JOBS_MAX: Final = 256
 """The maximum number of open jobs in a cluster. Every node holds all of them, at some 400 bytes each. All moves off one

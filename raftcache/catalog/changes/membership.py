@@ -33,7 +33,7 @@ from raftcache.catalog.jobs import JobState, ReplicaChangeSpec
 from raftcache.catalog.metadata import VOTERS_MAX, ClusterMetadata, ReplicaMetadata, ShardMetadata, with_change
 from raftcache.catalog.shard_change import ClosedShard, ReplicaChange, ReplicaCountChange
 from raftcache.errors import InvalidRequest, PreconditionFailed
-from raftcache.ids import NO_REPLICA, NodeId, ReplicaId, ShardId
+from raftcache.model.ids import NO_REPLICA, NodeId, ReplicaId, ShardId
 from raftcache.raft.configuration import ConfigurationChange
 from raftcache.raft.core import Raft
 from raftcache.raft.messages import Configuration

@@ -19,7 +19,7 @@ from raftcache.catalog.jobs import Job, JobOrigin, JobState, ReplaceSpec
 from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, format_shards, with_node
 from raftcache.catalog.node_identity import NodeIdentity
 from raftcache.errors import InvalidRequest, PreconditionFailed
-from raftcache.ids import NodeId
+from raftcache.model.ids import NodeId
 
 
 def replace_host(

@@ -31,7 +31,7 @@ from raftcache.catalog.changes.steps import (
 from raftcache.catalog.metadata import ClusterMetadata, NodeState, ReplicaMetadata, ShardMetadata, with_change
 from raftcache.catalog.placement import total_overlap
 from raftcache.catalog.shard_change import ReplicaChange, ReplicaCountChange
-from raftcache.ids import CATALOG_SHARD, NodeId, ReplicaId, ShardId
+from raftcache.model.ids import CATALOG_SHARD, NodeId, ReplicaId, ShardId
 from raftcache.raft.configuration import ConfigurationChange
 from raftcache.raft.core import Raft
 from raftcache.raft.messages import Configuration

@@ -24,7 +24,7 @@ from raftcache.catalog.jobs import JobState, SplitSpec
 from raftcache.catalog.metadata import ClusterMetadata, ReplicaMetadata, ShardMetadata
 from raftcache.catalog.shard_change import ClosedShard, NewShard, Split
 from raftcache.errors import InvalidRequest, PreconditionFailed
-from raftcache.ids import CATALOG_SHARD, SHARD_ID_MAX, SHARDS_MAX, NodeId, ReplicaId, ShardId
+from raftcache.model.ids import CATALOG_SHARD, SHARD_ID_MAX, SHARDS_MAX, NodeId, ReplicaId, ShardId
 from raftcache.raft.core import Raft
 
 RETRIES_MAX: Final = 10

@@ -7,7 +7,7 @@ from typing import Final
 from raftcache.catalog.metadata import ClusterMetadata, ShardMetadata
 from raftcache.catalog.placement import choose_node, missing_label
 from raftcache.catalog.shard_change import ClosedShard, Split
-from raftcache.ids import CATALOG_SHARD, NodeId, Slot
+from raftcache.model.ids import CATALOG_SHARD, NodeId, Slot
 from raftcache.statemachine.model.slots import is_pinned, pinned_slot
 
 CLUSTER_PORT_NAMESPACE: Final = "redis-0"

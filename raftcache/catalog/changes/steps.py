@@ -8,7 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from raftcache.catalog.metadata import ClusterMetadata
-from raftcache.ids import NO_REPLICA, ReplicaId
+from raftcache.model.ids import NO_REPLICA, ReplicaId
 from raftcache.raft.configuration import ConfigurationChange
 
 

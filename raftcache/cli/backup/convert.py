@@ -32,7 +32,7 @@ from raftcache.cli.toolkit.options import Target
 from raftcache.cli.toolkit.output import note, plural
 from raftcache.clock import NS_PER_MS, SystemClock
 from raftcache.errors import RaftCacheError, RetriesPending
-from raftcache.ids import CONVERTING_MARK, OLD_SUFFIX
+from raftcache.model.ids import CONVERTING_MARK, OLD_SUFFIX
 
 CHECK_SPACE_EVERY_NS = 100 * NS_PER_MS
 WAIT_SLACK_NS = 20_000 * NS_PER_MS

@@ -25,7 +25,7 @@ from raftcache.cli.toolkit.failures import TOO_LARGE, TOO_LARGE_HINT
 from raftcache.cli.toolkit.options import Target
 from raftcache.cli.toolkit.progress import TransferProgress
 from raftcache.errors import PermissionDenied, RaftCacheError
-from raftcache.feature_level import FIRST_RELEASES, RECORD_LOADS
+from raftcache.formats.feature_level import FIRST_RELEASES, RECORD_LOADS
 from raftcache.statemachine.loading import BATCH_RECORDS_MAX, count_lasting, loadable, paged_collections
 from raftcache.statemachine.model.collection_records import GARBAGE, PAGES, decode_ranges, parse_page_key
 from raftcache.statemachine.model.layout import (

@@ -40,7 +40,7 @@ from raftcache.cli.toolkit.exits import CliError, EndpointsFailed, ExitCode
 from raftcache.cli.toolkit.options import Target, confirm
 from raftcache.cli.toolkit.output import as_document, note, plural
 from raftcache.errors import NamespaceNotFound, OutcomeUnknown, RaftCacheError, StorageFull, Unavailable
-from raftcache.ids import REPLACED_MARK, RESTORING_MARK, base_name, is_temporary
+from raftcache.model.ids import REPLACED_MARK, RESTORING_MARK, base_name, is_temporary
 from raftcache.statemachine.model.slots import is_pinned, pinned_slot
 from raftcache.statemachine.tables.namespaces import Namespace
 from raftcache.storage.backup.archive import BackupArchive

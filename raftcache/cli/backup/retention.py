@@ -14,7 +14,7 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from raftcache.cli.toolkit.output import note, plural
-from raftcache.ids import base_name
+from raftcache.model.ids import base_name
 from raftcache.storage.backup.archive import ArchiveError, Backup, BackupArchive, read_manifests
 from raftcache.storage.backup.keys import BackupKeyFile
 from raftcache.storage.backup.manifest import BackupManifest

@@ -25,7 +25,7 @@ from raftcache.errors import (
     Unauthenticated,
     Unavailable,
 )
-from raftcache.ids import SHARDS_MAX
+from raftcache.model.ids import SHARDS_MAX
 
 INIT_SECONDS = 60.0
 """The default timeout of `init`, before the extra time per shard."""

@@ -18,7 +18,7 @@ from raftcache.cli.toolkit.output import as_document, format_bytes, note, output
 from raftcache.client.model.arguments import INT64_MAX
 from raftcache.config.quantities import format_duration
 from raftcache.errors import NamespaceNotFound
-from raftcache.ids import base_name
+from raftcache.model.ids import base_name
 
 NONE = "none"
 HIDDEN = "hidden"

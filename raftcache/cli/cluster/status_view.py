@@ -11,8 +11,8 @@ from raftcache.cli.cluster.job_view import job_document, jobs_summary, time_left
 from raftcache.cli.terminal import NO_BREAK_SPACE, blue, green, red, table, wrap, yellow
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.output import Document, as_document, format_bytes, format_timestamp, plural
-from raftcache.ids import CATALOG_SHARD
-from raftcache.labels import LABELS
+from raftcache.model.ids import CATALOG_SHARD
+from raftcache.model.labels import LABELS
 
 SHARDS_SHOWN_MAX = 16
 """With more shards than this, `status` lists only those that need attention, and at most this many."""

@@ -16,7 +16,7 @@ import click
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.output import JSON, Document, bytes_document, note, output_option, write_json
 from raftcache.errors import RaftCacheError
-from raftcache.ids import CATALOG_SHARD, Index
+from raftcache.model.ids import CATALOG_SHARD, Index
 
 if TYPE_CHECKING:
     from raftcache.raft.messages import LogEntry

@@ -25,7 +25,7 @@ from raftcache.cli.toolkit.output import note
 from raftcache.cli.upgrade.plan import FinishRestart, RestartHost, RollingPlan, WaitForCluster
 from raftcache.clock import NS_PER_SECOND, SystemClock
 from raftcache.errors import PreconditionFailed, RaftCacheError
-from raftcache.feature_level import BASE, FIRST_RELEASES
+from raftcache.formats.feature_level import BASE, FIRST_RELEASES
 from raftcache.version import VERSION
 
 POLL_SECONDS = 0.5

@@ -5,7 +5,7 @@ readers assume. `bytearray` and `memoryview` are accepted for both.
 """
 
 from raftcache.errors import InvalidRequest
-from raftcache.key_range import prefix_end
+from raftcache.model.key_range import prefix_end
 
 NAME_BYTES_MAX = 200
 """The maximum length of a cache key or tag that `cached` embeds in a key. Short keys are cheaper to store."""

@@ -13,7 +13,7 @@ from raftcache.controller.balancer.cluster_view import ClusterView
 from raftcache.controller.balancer.convert import BY_PLANNER, is_outdated
 from raftcache.controller.balancer.split_policy import SplitObservations, SplitPlan, plan_split
 from raftcache.errors import RaftCacheError
-from raftcache.ids import ShardId
+from raftcache.model.ids import ShardId
 from raftcache.shard.env import Env
 from raftcache.shard.reconcile.replicated_document import ReplicatedDocument
 from raftcache.shard.rpc.endpoint import ignore_response

@@ -33,7 +33,7 @@ from raftcache.controller.balancer.convert import (
 from raftcache.controller.balancer.load_reports import LOAD_REPORT, LoadReport
 from raftcache.controller.balancer.planner import Decisions, plan
 from raftcache.errors import RaftCacheError
-from raftcache.ids import NodeId, ShardId
+from raftcache.model.ids import NodeId, ShardId
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.reconcile.replicated_document import ReplicatedDocument

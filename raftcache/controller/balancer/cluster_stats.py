@@ -20,7 +20,7 @@ from raftcache.catalog.settings import ClusterSettings
 from raftcache.controller.balancer.cluster_view import NodeHealth
 from raftcache.controller.balancer.load_reports import LoadReport, ShardLoad
 from raftcache.controller.balancer.planner import BUSY_CPU_PERCENT
-from raftcache.ids import CATALOG_SHARD, NodeId, ReplicaId, ShardId
+from raftcache.model.ids import CATALOG_SHARD, NodeId, ReplicaId, ShardId
 
 ROUNDS_TO_FAIL: Final = 3
 """A node or link has failed after this many bad rounds in a row. One may be due to a lost message or a checkpoint."""

@@ -7,7 +7,7 @@ from enum import Enum
 
 from raftcache.catalog.placement import Locality
 from raftcache.catalog.settings import ClusterSettings
-from raftcache.ids import NodeId, ShardId
+from raftcache.model.ids import NodeId, ShardId
 
 
 class NodeHealth(Enum):

@@ -27,7 +27,7 @@ from raftcache.controller.balancer.cluster_view import (
 )
 from raftcache.controller.balancer.planner import SPARE_BYTES
 from raftcache.errors import PreconditionFailed
-from raftcache.ids import NodeId, ShardId
+from raftcache.model.ids import NodeId, ShardId
 
 BY_PLANNER: Final = "planner"
 """The value of `JobOrigin.by` in the jobs that the balancer submits."""

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from raftcache.clock import NS_PER_MS
-from raftcache.ids import NodeId, ReplicaId, ShardId
+from raftcache.model.ids import NodeId, ReplicaId, ShardId
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.leader_transfer import LeaderTransfers
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle

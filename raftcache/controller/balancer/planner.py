@@ -40,7 +40,7 @@ from raftcache.controller.balancer.cluster_view import (
     ShardView,
 )
 from raftcache.controller.balancer.score import LoadScore
-from raftcache.ids import CATALOG_SHARD, NodeId, ShardId
+from raftcache.model.ids import CATALOG_SHARD, NodeId, ShardId
 from raftcache.shard.settings import MIB
 
 HEALS_MAX: Final = 16

@@ -7,7 +7,7 @@ measure.
 from collections import defaultdict
 from typing import Final
 
-from raftcache.ids import NodeId, ShardId
+from raftcache.model.ids import NodeId, ShardId
 
 UNITS_PER_AVERAGE: Final = 4
 """The points that a shard of average size or request rate adds to a node's score, besides the one point that every

@@ -26,7 +26,7 @@ from raftcache.controller.balancer.cluster_view import ClusterView, NodeHealth, 
 from raftcache.controller.balancer.convert import BY_PLANNER
 from raftcache.controller.balancer.planner import BUSY_CPU_PERCENT, SMALL_BYTES, SMALL_LOAD, SPARE_BYTES
 from raftcache.errors import PreconditionFailed
-from raftcache.ids import CATALOG_SHARD, NodeId, ShardId, Slot
+from raftcache.model.ids import CATALOG_SHARD, NodeId, ShardId, Slot
 from raftcache.shard.split.split_point import SplitPoint, SplitPoints
 from raftcache.statemachine.model.slots import is_pinned, pinned_slot
 

@@ -12,7 +12,7 @@ from xxhash import xxh3_128_digest
 from raftcache.errors import InvalidRequest
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.grpc.server.handlers import GrpcCall
-from raftcache.ids import Slot
+from raftcache.model.ids import Slot
 from raftcache.shard.request import Request
 from raftcache.statemachine.idempotency.records import (
     KEY_HASH_BYTES,

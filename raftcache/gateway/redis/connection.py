@@ -29,6 +29,8 @@ from typing import Any, Final
 from raftcache.auth.authorizer import TableState
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND
 from raftcache.errors import RaftCacheError
+from raftcache.flow_control.shares import Share
+from raftcache.flow_control.time_budget import ANONYMOUS_BUDGET_NS, SharedBudget, TimeBudget
 from raftcache.gateway.gateway import share_of
 from raftcache.gateway.listener import KEEPALIVE_TIME_MS, KEEPALIVE_TIMEOUT_MS, ClientListener
 from raftcache.gateway.redis.dispatch.client import PIPELINE_BYTES_MAX, RedisClient
@@ -39,8 +41,6 @@ from raftcache.gateway.redis.state.client_socket import ClientSocket
 from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.gateway.reservations import SMALL_CALL_BYTES, Reservation
 from raftcache.net.addresses import format_address, host_of
-from raftcache.shares import Share
-from raftcache.time_budget import ANONYMOUS_BUDGET_NS, SharedBudget, TimeBudget
 
 READ_AHEAD_BYTES_MAX: Final = 256 << 10
 """The maximum bytes that a connection reads ahead while its earlier commands run. Further input waits in the socket."""

@@ -56,7 +56,7 @@ from raftcache.gateway.redis.sentinel.cut_off import CutOffMonitor
 from raftcache.gateway.redis.state.client_socket import ClientSocket, NoSocket
 from raftcache.gateway.redis.state.env import CallbackLoop, RedisEnv
 from raftcache.gateway.redis.state.services import RedisServices
-from raftcache.ids import NodeId
+from raftcache.model.ids import NodeId
 from raftcache.node.namespaces import NamespaceUpdater
 from raftcache.node.node import Node
 from raftcache.shard.rpc.endpoint import OnResponse

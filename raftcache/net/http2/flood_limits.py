@@ -17,8 +17,8 @@ finished calls and time refill it. A peer whose bucket is empty gets ENHANCE_YOU
 from dataclasses import dataclass
 from typing import Final
 
+from raftcache.flow_control.token_bucket import TokenBucket
 from raftcache.net.http2.errors import ENHANCE_YOUR_CALM, ConnectionViolation
-from raftcache.token_bucket import TokenBucket
 
 
 @dataclass(frozen=True, slots=True)

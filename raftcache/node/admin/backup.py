@@ -44,8 +44,8 @@ from raftcache.errors import (
     UnsupportedVersion,
     WrongShard,
 )
-from raftcache.feature_level import RECORD_LOADS
-from raftcache.ids import CATALOG_SHARD, NodeId, ShardId
+from raftcache.formats.feature_level import RECORD_LOADS
+from raftcache.model.ids import CATALOG_SHARD, NodeId, ShardId
 from raftcache.node.admin.peer_client import POLL_SECONDS, PeerClient, wait_for_callback
 from raftcache.node.node import Node
 from raftcache.shard.request import CallbackSink, Reply, Request, failure_of

@@ -22,7 +22,7 @@ from raftcache.catalog.restore import RESTORE_AWAITED
 from raftcache.catalog.settings import DEFAULTS, parse_replica_count
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import InitInProgress, InvalidRequest, PreconditionFailed, RaftCacheError, Unavailable
-from raftcache.ids import ClusterId, NodeId
+from raftcache.model.ids import ClusterId, NodeId
 from raftcache.node.admin.auth import password_hasher
 from raftcache.node.admin.peer_client import POLL_SECONDS, PeerClient, wait_for_callback
 from raftcache.node.node import Node

@@ -36,8 +36,8 @@ from raftcache.errors import (
     RaftCacheError,
     Unavailable,
 )
-from raftcache.feature_level import NEWEST, VOLATILE_POLICIES
-from raftcache.ids import NO_REPLICA, ClusterId, NodeId, ShardId, Slot
+from raftcache.formats.feature_level import NEWEST, VOLATILE_POLICIES
+from raftcache.model.ids import NO_REPLICA, ClusterId, NodeId, ShardId, Slot
 from raftcache.node.admin.auth.libraries import LibraryAdmin
 from raftcache.node.admin.auth.roles import RoleAdmin
 from raftcache.node.admin.auth.switch import AuthSwitch

@@ -15,7 +15,7 @@ from raftcache.catalog.changes.membership import failure_tolerance
 from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, ReplicaMetadata, ShardMetadata
 from raftcache.catalog.settings import settings_as_text
 from raftcache.catalog.shard_change import ClosedShard, ReplicaChange, ReplicaCountChange
-from raftcache.ids import CATALOG_SHARD, NO_REPLICA, Index, NodeId, ReplicaId, Term
+from raftcache.model.ids import CATALOG_SHARD, NO_REPLICA, Index, NodeId, ReplicaId, Term
 from raftcache.node.admin.health import NodeStatuses, ReplicaStatuses, find_problems, find_restarts
 from raftcache.node.admin.model import ClusterInfo, NodeInfo, ReplicaInfo, ShardInfo
 from raftcache.node.status import NodeStatus, ReplicaStatus

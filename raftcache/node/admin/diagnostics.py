@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.errors import InvalidRequest
-from raftcache.ids import NodeId
+from raftcache.model.ids import NodeId
 from raftcache.node.admin.event_replication import LIST_EVENTS, event_peers
 from raftcache.node.admin.model import EXAMINE_NODE, NODE_LOAD, ClusterLoad, EventListing, NodeExamination
 from raftcache.node.admin.peer_client import PeerClient

@@ -15,7 +15,7 @@ from functools import partial
 
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.errors import RaftCacheError
-from raftcache.ids import CATALOG_SHARD, NodeId
+from raftcache.model.ids import CATALOG_SHARD, NodeId
 from raftcache.node.node import Node
 from raftcache.shard.rpc.declaration import Rpc
 from raftcache.telemetry.events import LINE_BYTES_MAX, EventFilter

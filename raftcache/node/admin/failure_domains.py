@@ -9,7 +9,7 @@ from raftcache.catalog.changes.replica_count import shards_to_resize
 from raftcache.catalog.jobs import format_nodes
 from raftcache.catalog.metadata import ClusterMetadata, format_shards
 from raftcache.catalog.placement import Locality, count_hosts, missing_label
-from raftcache.ids import ShardId
+from raftcache.model.ids import ShardId
 from raftcache.node.admin.findings import Finding
 
 

@@ -5,7 +5,7 @@ codes, so they are never renamed.
 from dataclasses import dataclass
 from typing import Final
 
-from raftcache.ids import NodeId
+from raftcache.model.ids import NodeId
 
 PROBLEMS: Final = {
     "node_down": "start it, or check the network; if it is gone for good, see `raftcache help membership`",

@@ -16,8 +16,8 @@ from raftcache.catalog.restore import RESTORING_MESSAGE, RestoreSpec
 from raftcache.clock import NS_PER_MS
 from raftcache.config.quantities import format_duration
 from raftcache.controller.balancer.planner import dead_node_reason
-from raftcache.feature_level import MID_ENTRY_CHECKPOINTS
-from raftcache.ids import CATALOG_SHARD, NO_REPLICA, NodeId, ReplicaId, ShardId
+from raftcache.formats.feature_level import MID_ENTRY_CHECKPOINTS
+from raftcache.model.ids import CATALOG_SHARD, NO_REPLICA, NodeId, ReplicaId, ShardId
 from raftcache.node.admin.failure_domains import label_findings, replica_count_findings, spread_findings
 from raftcache.node.admin.findings import NOTICES, PROBLEMS, UPGRADE_FREES_DISKS, Finding
 from raftcache.node.admin.model import ClusterInfo, ShardInfo

@@ -27,7 +27,7 @@ from raftcache.catalog.jobs import (
 from raftcache.catalog.metadata import ClusterMetadata, ShardMetadata
 from raftcache.catalog.restore import RestoreSpec, RestoreStage
 from raftcache.errors import OutcomeUnknown, PreconditionFailed, Unavailable
-from raftcache.ids import ShardId, Slot
+from raftcache.model.ids import ShardId, Slot
 from raftcache.node.admin.model import ClusterInfo, SubmitResult
 from raftcache.node.admin.peer_client import PeerClient
 from raftcache.node.job_progress import SNAPSHOT_PROGRESS, JobProgress

@@ -12,7 +12,7 @@ from raftcache.catalog.node_identity import NodeIdentity
 from raftcache.catalog.placement import missing_label, shards_to_cover
 from raftcache.catalog.settings import SETTINGS
 from raftcache.errors import PreconditionFailed
-from raftcache.ids import CATALOG_SHARD
+from raftcache.model.ids import CATALOG_SHARD
 
 
 def with_joined(

@@ -5,7 +5,7 @@ clients.
 from dataclasses import dataclass, field
 
 from raftcache.catalog.jobs import Job
-from raftcache.ids import ClusterId, Index, NodeId, ReplicaId, ShardId, Term
+from raftcache.model.ids import ClusterId, Index, NodeId, ReplicaId, ShardId, Term
 from raftcache.node.admin.findings import Finding
 from raftcache.node.job_progress import JobProgress, RestoreProgress, SnapshotProgress
 from raftcache.shard.rpc.declaration import Rpc

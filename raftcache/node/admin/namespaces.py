@@ -21,7 +21,7 @@ from raftcache.catalog.namespaces import NamespaceChange, NamespaceList, kind_of
 from raftcache.catalog.shard_change import NewShard, Split
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import InvalidRequest, PreconditionFailed, RaftCacheError, RetriesPending, Unavailable
-from raftcache.ids import ShardId
+from raftcache.model.ids import ShardId
 from raftcache.node.admin.model import NamespaceInfo, ShareInfo
 from raftcache.node.admin.peer_client import POLL_SECONDS, PeerClient, wait_for_callback
 from raftcache.node.namespace_sync import ADOPTION_TIMEOUT_NS

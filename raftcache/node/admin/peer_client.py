@@ -23,7 +23,7 @@ from raftcache.errors import (
     RaftCacheError,
     Unavailable,
 )
-from raftcache.ids import NodeId
+from raftcache.model.ids import NodeId
 from raftcache.net.addresses import parse_address
 from raftcache.node.node import Node
 from raftcache.shard.reconcile.change_queue import ADMINISTRATORS

@@ -24,7 +24,7 @@ from raftcache.auth.permissions import Permissions
 from raftcache.auth.roles import Privilege
 from raftcache.clock import Clock
 from raftcache.errors import Overloaded, PermissionDenied, RaftCacheError, Unauthenticated, Unavailable
-from raftcache.ids import NodeId
+from raftcache.model.ids import NodeId
 from raftcache.server.http.application import caller_of, connection_of
 from raftcache.server.http.console_sessions import SESSION_SECONDS, ConsoleSessions
 from raftcache.server.http.supervisor_socket import ACCESS_HEADER, CALLER_HEADER

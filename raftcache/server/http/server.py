@@ -29,12 +29,12 @@ from typing import Protocol, cast
 
 from raftcache.auth.login import Login
 from raftcache.clock import SystemClock
-from raftcache.fair_queue import FairQueue
+from raftcache.flow_control.fair_queue import FairQueue
+from raftcache.flow_control.time_budget import SharedBudget
 from raftcache.net.addresses import format_address, host_of
 from raftcache.net.tls_server import OnRefused, TlsServer, take_over_sockets
 from raftcache.server.http.supervisor_socket import is_from_own_account
 from raftcache.server.system.tls_reload import CertificateReloader
-from raftcache.time_budget import SharedBudget
 
 HEAD_BYTES_MAX = 8 * 1024
 """The maximum size of a request line and its headers, as in nginx. Probes send about 200 bytes."""

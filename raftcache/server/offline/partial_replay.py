@@ -27,7 +27,7 @@ from msgspec import UNSET
 
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import RaftCacheError, SessionExpired, SessionWindow
-from raftcache.ids import Index, Term
+from raftcache.model.ids import Index, Term
 from raftcache.raft.messages import EntryKind, LogEntry
 from raftcache.server.offline.collection_check import check_collections
 from raftcache.server.offline.salvage import SalvagedState, is_leased

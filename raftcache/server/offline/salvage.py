@@ -32,7 +32,7 @@ from msgspec import UNSET
 
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.errors import Corruption
-from raftcache.ids import Revision, ShardId, Slot
+from raftcache.model.ids import Revision, ShardId, Slot
 from raftcache.raft.messages import LogEntry
 from raftcache.server.offline.split_lineage import infer_ownership
 from raftcache.server.offline.stopped_node import StateFile

@@ -15,7 +15,7 @@ from itertools import groupby
 
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.catalog.shard_change import ClosedShard, NewShard
-from raftcache.ids import ShardId, Slot
+from raftcache.model.ids import ShardId, Slot
 from raftcache.raft.messages import EntryKind, LogEntry
 from raftcache.statemachine.codec import PutRun, decode_batch
 from raftcache.statemachine.model.slots import SLOT_COUNT, SlotRanges

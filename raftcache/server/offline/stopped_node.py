@@ -7,7 +7,7 @@ from pathlib import Path
 
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.errors import ConfigError, Corruption, DataDirectoryInUse, IdentityMismatch, InvalidRequest
-from raftcache.ids import ReplicaId, ShardId, cluster_id_in_realm
+from raftcache.model.ids import ReplicaId, ShardId, cluster_id_in_realm
 from raftcache.server.node_files import METADATA_FILE, decode_metadata, read_metadata
 from raftcache.statemachine.tables.meta import CONFIGURATION_KEY, STATE_KEY, AppliedState, StoredConfiguration
 from raftcache.storage.boot_ids import read_boot_history

@@ -27,7 +27,7 @@ from tempfile import TemporaryDirectory
 from raftcache.auth.table import AuthTable
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.errors import Corruption, InvalidRequest
-from raftcache.ids import CATALOG_SHARD, Index, ShardId
+from raftcache.model.ids import CATALOG_SHARD, Index, ShardId
 from raftcache.raft.configuration import decode_configuration
 from raftcache.raft.log_repair import OPEN_END
 from raftcache.raft.messages import EntryKind, LogEntry

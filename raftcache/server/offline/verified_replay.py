@@ -12,7 +12,7 @@ from collections.abc import Iterable
 
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import Corruption
-from raftcache.ids import Index
+from raftcache.model.ids import Index
 from raftcache.raft.messages import EntryKind, LogEntry
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.records import Records

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from raftcache.catalog.shard_change import ClosedShard
 from raftcache.errors import ConfigError, Corruption, IdentityMismatch, PreconditionFailed
-from raftcache.ids import ClusterId, Index, NodeId, ReplicaId, ShardId, Term
+from raftcache.model.ids import ClusterId, Index, NodeId, ReplicaId, ShardId, Term
 from raftcache.raft.log_repair import OPEN_END
 from raftcache.server.node_files import METADATA_FILE, PLAN_FILE, decode_metadata, read_metadata
 from raftcache.storage.boot_ids import BOOT_IDS, BootHistoryFile, read_boot_history

@@ -25,7 +25,7 @@ from typing import Final
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError
-from raftcache.ids import ReplicaId, ShardId, Term
+from raftcache.model.ids import ReplicaId, ShardId, Term
 from raftcache.shard.client_cache.hub import ClientCacheHub
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.ready_queue import ReadyQueue

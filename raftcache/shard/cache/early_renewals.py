@@ -14,7 +14,7 @@ stall would be simpler, but would let one client extend the TTLs of all others, 
 
 Renewals that have passed the queue stay in memory until the stall ends, so their number is limited. An early response
 lets the sender send the next keep-alive, and one client could reach any limit that way. Therefore a lease passes the
-queue only as often as it needs to, and users and namespaces have shares of the limits (`raftcache.shares`).
+queue only as often as it needs to, and users and namespaces have shares of the limits (`raftcache.flow_control.shares`).
 
 Caveats: the renewal of a key gets its response only when it is applied, because the large call may change that key. A
 script or a transaction cannot run during a stall, so it renews nothing before the end.
@@ -26,7 +26,9 @@ from itertools import chain, islice, zip_longest
 from typing import Final
 
 from raftcache.errors import NotCached
-from raftcache.ids import NO_USER, Index, Term
+from raftcache.flow_control.shares import Resource, Share
+from raftcache.flow_control.time_budget import TURN_BUDGET_NS, TimeBudget
+from raftcache.model.ids import NO_USER, Index, Term
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
 from raftcache.shard.raft_groups.ready_queue import ReadyQueue
@@ -36,7 +38,6 @@ from raftcache.shard.replica.pending_requests import PendingRequests
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.replica.write_gates import is_renewal
 from raftcache.shard.request import NO_NAMESPACE, CallbackSink, Request
-from raftcache.shares import Resource, Share
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.long_keys import stored_key
 from raftcache.statemachine.model.results import LeaseResult
@@ -62,7 +63,6 @@ from raftcache.statemachine.operations import (
     Touch,
 )
 from raftcache.statemachine.tables.lease_terms import LEASE_TERMS
-from raftcache.time_budget import TURN_BUDGET_NS, TimeBudget
 
 KEEP_ALIVES_MAX: Final = 32_768
 """No keep-alive passes the queue of a shard with this many unapplied ones, which take about 20 MiB of memory."""

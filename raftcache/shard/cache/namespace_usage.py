@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from typing import Final
 
-from raftcache.ids import ShardId
+from raftcache.model.ids import ShardId
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.rpc.messages import EncodedReplicaUsage, NamespaceUsageReport

@@ -16,7 +16,7 @@ from functools import partial
 from typing import Final
 
 from raftcache.errors import RaftCacheError
-from raftcache.ids import NodeId, ReplicaId
+from raftcache.model.ids import NodeId, ReplicaId
 from raftcache.raft.configuration import members_of
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.registry import ReplicaRegistry

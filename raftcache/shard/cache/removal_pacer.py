@@ -11,7 +11,7 @@ records, that shard's `RemovalGate` lets new data in only as fast as old data le
 
 from typing import Final
 
-from raftcache.ids import NodeId
+from raftcache.model.ids import NodeId
 from raftcache.shard.cache.key_memory import KeyMemory
 from raftcache.shard.cache.space_limits import DISK_MARGIN_BYTES, MEMORY_MARGIN_BYTES
 from raftcache.shard.env import Env

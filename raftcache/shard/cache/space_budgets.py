@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftcache.clock import NS_PER_SECOND
-from raftcache.ids import ShardId
+from raftcache.model.ids import ShardId
 from raftcache.shard.state.headroom import record_room_bytes
 from raftcache.statemachine.tables.namespaces import UNLIMITED
 

@@ -17,8 +17,8 @@ from functools import partial
 from typing import Final
 
 from raftcache.errors import RaftCacheError
-from raftcache.feature_level import STORED_MERKLE_TREES
-from raftcache.ids import CATALOG_SHARD, NodeId, ShardId
+from raftcache.formats.feature_level import STORED_MERKLE_TREES
+from raftcache.model.ids import CATALOG_SHARD, NodeId, ShardId
 from raftcache.shard.cache.key_memory import KeyMemory
 from raftcache.shard.cache.space_budgets import CacheHolding, DelayedBudget, PageOverhead, disk_budget, divide_budget
 from raftcache.shard.env import Env

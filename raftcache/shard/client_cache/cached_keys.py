@@ -14,10 +14,10 @@ from itertools import islice
 from typing import Final
 
 from raftcache.clock import NS_PER_MS
-from raftcache.ids import Slot
+from raftcache.flow_control.time_budget import WorkBudget
+from raftcache.model.ids import Slot
 from raftcache.shard.client_cache.delegations import CacheTotals, CachingClient, Delegation, RecallNotice
 from raftcache.statemachine.model.slots import slot_of
-from raftcache.time_budget import WorkBudget
 
 HOLDERS_MAX: Final = 256
 """The most clients that may cache one key. Asking so many to drop it takes the leader about 10 ms."""

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError
-from raftcache.ids import Slot
+from raftcache.model.ids import Slot
 from raftcache.shard.routing.internal_proposals import InternalProposals
 from raftcache.statemachine.operations import Result, SetCachedSlots
 from raftcache.statemachine.tables.meta import SLOT_BITMAP_BYTES, SlotOwnership

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftcache.clock import NS_PER_MS
-from raftcache.ids import ShardId, UserId
-from raftcache.shares import allowance
+from raftcache.flow_control.shares import allowance
+from raftcache.model.ids import ShardId, UserId
 from raftcache.statemachine.operations import KeyEntry
 
 RETRY_MS: Final = {

@@ -10,12 +10,12 @@ from typing import Final
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import InvalidRequest, Overloaded
-from raftcache.ids import CATALOG_SHARD, ShardId, UserId
+from raftcache.flow_control.time_budget import WorkBudget
+from raftcache.model.ids import CATALOG_SHARD, ShardId, UserId
 from raftcache.shard.client_cache.delegations import CacheNotice, CachingClient, Delegation
 from raftcache.shard.client_cache.leader import CacheContext, CacheLeader
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
 from raftcache.shard.replica.replica import Replica
-from raftcache.time_budget import WorkBudget
 
 FLUSHES_PER_TURN: Final = 64
 """The most clients that get their messages in one event-loop iteration. Each takes some 40 us."""

@@ -22,7 +22,8 @@ from typing import Final
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError, RecordDamaged
-from raftcache.ids import NO_REPLICA, Index, Slot
+from raftcache.flow_control.time_budget import WorkBudget
+from raftcache.model.ids import NO_REPLICA, Index, Slot
 from raftcache.shard.client_cache.cached_keys import CachedKeyTable
 from raftcache.shard.client_cache.cached_slots import CachedSlots
 from raftcache.shard.client_cache.delegations import CacheTotals, CopyNotice, Delegation, GrantNotice
@@ -44,7 +45,6 @@ from raftcache.statemachine.model.ttl import RENEW_BELOW_PERCENT
 from raftcache.statemachine.operations import CheckUnchanged, Get, GetResult, KeyEntry
 from raftcache.statemachine.operations.operation import LOOKUPS_AT_ONCE
 from raftcache.statemachine.tables.keys import record_keys_of
-from raftcache.time_budget import WorkBudget
 
 CLIENT_PERCENT: Final[int] = TRUSTED_PERCENT
 """The share of a delegation's duration for which the client may serve copies. At 80 %, its clock and the leader's may

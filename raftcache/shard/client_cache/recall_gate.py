@@ -18,7 +18,7 @@ from typing import Final
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import RecallPending
-from raftcache.ids import Slot
+from raftcache.model.ids import Slot
 from raftcache.shard.client_cache.cached_keys import CachedKeyTable
 from raftcache.shard.client_cache.cached_slots import CachedSlots
 from raftcache.shard.client_cache.delegations import Delegation

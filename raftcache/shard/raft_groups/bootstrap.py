@@ -14,7 +14,7 @@ from raftcache.catalog.metadata import METADATA_KEY, ClusterMetadata, ShardMetad
 from raftcache.catalog.shard_change import NewShard
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import Corruption
-from raftcache.ids import CATALOG_SHARD, Index, NodeId, ReplicaId, Slot, Term
+from raftcache.model.ids import CATALOG_SHARD, Index, NodeId, ReplicaId, Slot, Term
 from raftcache.raft.configuration import encode_configuration
 from raftcache.raft.messages import Configuration, SnapshotMeta
 from raftcache.shard.env import Env

@@ -14,7 +14,7 @@ from typing import Final
 
 from xxhash import xxh3_128_digest
 
-from raftcache.ids import Index, ReplicaId, Term
+from raftcache.model.ids import Index, ReplicaId, Term
 from raftcache.shard.replica.replica import Replica
 
 DIGEST_BYTES: Final = 16

@@ -21,7 +21,7 @@ from raftcache.catalog.metadata import NodeState, ShardMetadata
 from raftcache.catalog.shard_change import ReplicaChange, ReplicaCountChange
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import PreconditionFailed, RaftCacheError
-from raftcache.ids import NO_REPLICA, NodeId, ReplicaId, ShardId, Term
+from raftcache.model.ids import NO_REPLICA, NodeId, ReplicaId, ShardId, Term
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.log_latency import STUCK_NS, is_much_slower, may_return_to_preferred, outpaces
 from raftcache.shard.raft_groups.log_writer import LogWriter

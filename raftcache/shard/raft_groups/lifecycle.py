@@ -26,7 +26,7 @@ from functools import partial
 from raftcache.catalog.metadata import ShardMetadata
 from raftcache.catalog.shard_change import NewShard
 from raftcache.errors import Corruption, RecordDamaged, StorageFull, Unavailable, UnsupportedVersion
-from raftcache.ids import NO_REPLICA, Index, ReplicaId, ShardId
+from raftcache.model.ids import NO_REPLICA, Index, ReplicaId, ShardId
 from raftcache.raft.core import Raft, RaftConfig
 from raftcache.raft.messages import Configuration
 from raftcache.shard.env import Env

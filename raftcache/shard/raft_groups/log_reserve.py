@@ -14,7 +14,7 @@ A vote may be sent while older entries are not durable. They count in the compar
 from collections.abc import Sequence
 from dataclasses import replace
 
-from raftcache.ids import CATALOG_SHARD, ReplicaId, ShardId
+from raftcache.model.ids import CATALOG_SHARD, ReplicaId, ShardId
 from raftcache.raft.messages import AppendEntriesReply, EntryKind, Message, RequestVote
 from raftcache.raft.ready import Ready
 from raftcache.shard.replica.replica import Replica

@@ -23,7 +23,7 @@ from collections.abc import Callable
 from functools import partial
 
 from raftcache.errors import StorageFull
-from raftcache.ids import Index, ReplicaId
+from raftcache.model.ids import Index, ReplicaId
 from raftcache.raft.ready import Ready, data_bytes_of
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.log_latency import LogLatency

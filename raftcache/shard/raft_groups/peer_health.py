@@ -22,7 +22,7 @@ from functools import partial
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError
-from raftcache.ids import NO_REPLICA, NodeId, ReplicaId
+from raftcache.model.ids import NO_REPLICA, NodeId, ReplicaId
 from raftcache.raft.progress import FollowerHealth
 from raftcache.raft.quorum import VoteResult, joint_index, joint_vote
 from raftcache.shard.env import Env

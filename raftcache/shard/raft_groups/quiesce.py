@@ -20,7 +20,7 @@ from collections.abc import Callable
 from functools import partial
 
 from raftcache.errors import RaftCacheError
-from raftcache.ids import CATALOG_SHARD, Index, NodeId, ReplicaId, ShardId, Term
+from raftcache.model.ids import CATALOG_SHARD, Index, NodeId, ReplicaId, ShardId, Term
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.coalesced_heartbeats import QuiescedFollowers, QuiescedLeaders
 from raftcache.shard.raft_groups.registry import ReplicaRegistry

@@ -11,7 +11,7 @@ A component that gives a replica work adds it here, and so needs no reference to
 
 from collections.abc import Callable
 
-from raftcache.ids import ReplicaId
+from raftcache.model.ids import ReplicaId
 from raftcache.shard.env import Scheduler
 from raftcache.shard.replica.replica import Replica
 

@@ -17,7 +17,7 @@ from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, ShardMetad
 from raftcache.catalog.patch import changed_keys
 from raftcache.catalog.shard_change import Split
 from raftcache.errors import NotLeader, RaftCacheError
-from raftcache.ids import CATALOG_SHARD, NO_REPLICA, NodeId, ReplicaId, ShardId
+from raftcache.model.ids import CATALOG_SHARD, NO_REPLICA, NodeId, ReplicaId, ShardId
 from raftcache.raft.configuration import members_of
 from raftcache.raft.progress import replicates
 from raftcache.shard.env import Env

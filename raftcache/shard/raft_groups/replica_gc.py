@@ -17,7 +17,7 @@ Rules of this file:
 from collections.abc import Callable
 
 from raftcache.errors import RaftCacheError
-from raftcache.ids import ReplicaId, ShardId
+from raftcache.model.ids import ReplicaId, ShardId
 from raftcache.raft.configuration import members_of
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.registry import ReplicaRegistry

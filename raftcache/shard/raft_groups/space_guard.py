@@ -20,7 +20,7 @@ So the space that its unapplied entries will take does not count as free.
 from contextlib import suppress
 from typing import Final
 
-from raftcache.ids import ReplicaId, ShardId
+from raftcache.model.ids import ReplicaId, ShardId
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.log_writer import LogWriter
 from raftcache.shard.raft_groups.registry import ReplicaRegistry

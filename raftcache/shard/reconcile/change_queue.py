@@ -18,8 +18,8 @@ from typing import Final
 
 from raftcache.clock import NS_PER_SECOND, Clock
 from raftcache.errors import Overloaded, RaftCacheError, Unavailable
-from raftcache.fair_queue import FairQueue
-from raftcache.ids import NodeId
+from raftcache.flow_control.fair_queue import FairQueue
+from raftcache.model.ids import NodeId
 from raftcache.shard.rpc.messages import ChangeAuthor
 
 CLUSTER: Final = ChangeAuthor("cluster", is_privileged=True)

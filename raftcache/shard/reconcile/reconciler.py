@@ -29,7 +29,7 @@ from raftcache.catalog.changes.steps import (
 from raftcache.catalog.metadata import ClusterMetadata, ShardMetadata, with_node
 from raftcache.catalog.shard_change import ClosedShard, NewShard, ReplicaChange, ReplicaCountChange, Split
 from raftcache.errors import RaftCacheError
-from raftcache.ids import NO_REPLICA, ReplicaId, ShardId
+from raftcache.model.ids import NO_REPLICA, ReplicaId, ShardId
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.leader_transfer import LeaderTransfers
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle

@@ -23,7 +23,7 @@ from typing import Generic, Protocol, TypeVar
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import BatchTooLarge, DeadlineExpired, OutcomeUnknown, RaftCacheError, Unavailable
-from raftcache.ids import CATALOG_SHARD, NodeId, Slot
+from raftcache.model.ids import CATALOG_SHARD, NodeId, Slot
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.reconcile.change_queue import CLUSTER, ChangeQueue, OnAdmitted

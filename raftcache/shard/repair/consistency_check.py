@@ -20,7 +20,7 @@ from functools import partial
 from typing import TypeVar
 
 from raftcache.errors import Corruption, RaftCacheError
-from raftcache.ids import Index, NodeId, ReplicaId, ShardId
+from raftcache.model.ids import Index, NodeId, ReplicaId, ShardId
 from raftcache.raft.configuration import members_of
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle

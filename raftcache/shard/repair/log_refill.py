@@ -28,7 +28,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from raftcache.errors import RaftCacheError
-from raftcache.ids import Index, ReplicaId, ShardId, Term
+from raftcache.model.ids import Index, ReplicaId, ShardId, Term
 from raftcache.raft.configuration import members_of
 from raftcache.raft.log_repair import OPEN_END, LogEnd, RepairFetch, TermSpan, next_fetch, spans_of
 from raftcache.raft.messages import EntryKind, LogEntry

@@ -14,7 +14,7 @@ from functools import partial
 from typing import Final
 
 from raftcache.errors import Corruption, RaftCacheError, Unavailable, UnsupportedVersion
-from raftcache.ids import Index, ReplicaId
+from raftcache.model.ids import Index, ReplicaId
 from raftcache.raft.messages import LogEntry
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.registry import ReplicaRegistry

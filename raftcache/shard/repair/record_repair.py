@@ -28,7 +28,7 @@ from typing import Any, Final, TypeVar
 
 from raftcache.clock import NS_PER_SECOND
 from raftcache.errors import Corruption, RaftCacheError, RecordDamaged
-from raftcache.ids import Index, NodeId, ReplicaId
+from raftcache.model.ids import Index, NodeId, ReplicaId
 from raftcache.raft.configuration import members_of
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle

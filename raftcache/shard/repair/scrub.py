@@ -27,6 +27,7 @@ from typing import Final
 
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND
 from raftcache.errors import Corruption, NotCached, RaftCacheError, RecordLost
+from raftcache.flow_control.time_budget import TimeBudget
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
 from raftcache.shard.raft_groups.log_writer import LogWriter
@@ -41,7 +42,6 @@ from raftcache.storage.fs.small_files import SmallFiles
 from raftcache.storage.state.file_check import FileCheck
 from raftcache.storage.state.store import OnDone, StateLost
 from raftcache.storage.wal.segment_check import SegmentCheck
-from raftcache.time_budget import TimeBudget
 
 PIECE_BYTES: Final = 128 << 10
 """The bytes of a file that one step reads. A sync of the log waits behind one such read for about a millisecond (at 100

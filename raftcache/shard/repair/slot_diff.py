@@ -7,7 +7,7 @@ difference.
 from typing import Final
 
 from raftcache.errors import RaftCacheError
-from raftcache.ids import Index, NodeId, ReplicaId, ShardId
+from raftcache.model.ids import Index, NodeId, ReplicaId, ShardId
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.rpc.messages import SLOT_HASHES, SlotHashesRequest

@@ -7,7 +7,7 @@ Puts are merged on their way wherever that saves work: by the gateway (a `PutMan
 from collections.abc import Iterator, Sequence
 
 from raftcache.errors import PutResultsDiffer, QuotaExceeded, Unavailable, WrongShard
-from raftcache.ids import Revision, ShardId
+from raftcache.model.ids import Revision, ShardId
 from raftcache.shard.request import Request
 from raftcache.statemachine.operations import Failure, PutMany, PutManyResult, Result, WriteResult
 

@@ -7,7 +7,7 @@ record here. Everybody may read a record, and each field has one module that wri
 
 from dataclasses import dataclass, field
 
-from raftcache.ids import NO_REPLICA, ReplicaId, Term
+from raftcache.model.ids import NO_REPLICA, ReplicaId, Term
 from raftcache.raft.ready import RaftRole
 
 

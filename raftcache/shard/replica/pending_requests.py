@@ -24,10 +24,10 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftcache.errors import DeadlineExpired, NotLeader, OutcomeUnknown, RaftCacheError, Unavailable, WrongShard
-from raftcache.ids import NO_REPLICA, Index, ReplicaId, ShardId
+from raftcache.flow_control.shares import NO_OWNER, Resource, Share
+from raftcache.model.ids import NO_REPLICA, Index, ReplicaId, ShardId
 from raftcache.shard.env import Env
 from raftcache.shard.request import Consistency, Reply, ReplySink, Request
-from raftcache.shares import NO_OWNER, Resource, Share
 from raftcache.statemachine.operations import Result
 
 NO_SHARD: Final = ShardId(-1)

@@ -32,7 +32,8 @@ from raftcache.errors import (
     Unavailable,
     error_from_reason,
 )
-from raftcache.ids import NO_REPLICA, Index, ShardId
+from raftcache.flow_control.time_budget import WorkBudget
+from raftcache.model.ids import NO_REPLICA, Index, ShardId
 from raftcache.raft.core import Raft
 from raftcache.raft.ready import RaftRole, ReadState
 from raftcache.shard.env import Env
@@ -56,7 +57,6 @@ from raftcache.statemachine.operations import (
     ScanResult,
     result_bytes,
 )
-from raftcache.time_budget import WorkBudget
 
 READ_BYTES_PER_TURN: Final = 4 << 20
 """The most bytes that all replicas of a node together may read in one event-loop iteration. Reading that many takes

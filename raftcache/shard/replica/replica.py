@@ -20,7 +20,8 @@ from functools import partial
 from itertools import islice
 
 from raftcache.errors import RaftCacheError
-from raftcache.ids import CATALOG_SHARD, NO_REPLICA, Index, NodeId, Term
+from raftcache.flow_control.time_budget import WorkBudget
+from raftcache.model.ids import CATALOG_SHARD, NO_REPLICA, Index, NodeId, Term
 from raftcache.raft.core import Raft
 from raftcache.raft.log import APPLY_ENTRIES_MAX
 from raftcache.raft.messages import EntryKind, LogEntry
@@ -41,7 +42,6 @@ from raftcache.statemachine.operations.operation import LOOKUPS_AT_ONCE
 from raftcache.statemachine.tables.keys import RECORD_WORK_BYTES
 from raftcache.storage.state.store import StateStore
 from raftcache.storage.wal.wal import ReplicaLog
-from raftcache.time_budget import WorkBudget
 
 UNAPPLIED_ENTRIES_MAX = 1024
 """A replica with more committed entries than this left to apply counts as replaying, and is given no leadership. It is

@@ -13,7 +13,7 @@ machine's time never goes back.
 from typing import Final
 
 from raftcache.clock import NS_PER_MS
-from raftcache.ids import Term
+from raftcache.model.ids import Term
 from raftcache.raft.messages import EntryKind, LogEntry
 from raftcache.statemachine.codec import shard_time_of
 

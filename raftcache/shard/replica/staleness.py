@@ -22,7 +22,7 @@ from typing import Final
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import Overloaded, Unavailable
-from raftcache.ids import Index, Term
+from raftcache.model.ids import Index, Term
 from raftcache.raft.core import Raft
 from raftcache.raft.ready import RaftRole
 from raftcache.shard.request import AGE_UNKNOWN_MS

@@ -16,7 +16,8 @@ from dataclasses import dataclass
 
 from raftcache.clock import Clock
 from raftcache.errors import NotLeader, RaftCacheError
-from raftcache.ids import Index, ShardId, Term
+from raftcache.flow_control.token_bucket import TokenBucket
+from raftcache.model.ids import Index, ShardId, Term
 from raftcache.raft.messages import LogEntry
 from raftcache.shard.request import Reply, ReplySink, Request, Submitter
 from raftcache.telemetry.names import (
@@ -29,7 +30,6 @@ from raftcache.telemetry.names import (
     SPAN_REPLICATE,
 )
 from raftcache.telemetry.tracing import Span, Tracer
-from raftcache.token_bucket import TokenBucket
 
 REQUESTS_PER_PARENT_MAX = 128
 """The most requests that a node traces below one span of a caller. Without it, a sampled pipeline would put millions

@@ -24,7 +24,7 @@ from raftcache.errors import (
     Unavailable,
     error_from_reason,
 )
-from raftcache.ids import NO_USER, Index, ShardId, Term, UserId
+from raftcache.model.ids import NO_USER, Index, ShardId, Term, UserId
 from raftcache.raft.core import Raft
 from raftcache.raft.messages import LogEntry
 from raftcache.raft.ready import RaftRole

@@ -15,8 +15,8 @@ from collections.abc import Callable
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import OutcomeUnknown, RaftCacheError
-from raftcache.formats import newer_version_error
-from raftcache.ids import ShardId
+from raftcache.formats.struct_format import newer_version_error
+from raftcache.model.ids import ShardId
 from raftcache.shard.request import Consistency, Reply, Request, ResponseBudget, response_full_error
 from raftcache.shard.rpc.messages import FORWARDED_REPLIES, FORWARDED_REQUESTS, ForwardedReply, ForwardedRequest
 from raftcache.statemachine.codec import decode_operation, encode_operation

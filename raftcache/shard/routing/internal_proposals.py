@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import Final
 
 from raftcache.errors import Overloaded, RaftCacheError
-from raftcache.ids import ShardId
+from raftcache.model.ids import ShardId
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.ready_queue import ReadyQueue
 from raftcache.shard.raft_groups.registry import ReplicaRegistry

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftcache.clock import NS_PER_MS
-from raftcache.ids import ShardId
+from raftcache.model.ids import ShardId
 from raftcache.shard.raft_groups.ready_queue import ReadyQueue
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.replica.replica import Replica

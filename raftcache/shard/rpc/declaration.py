@@ -4,7 +4,7 @@ Values travel as MessagePack, and msgspec checks them against the declared type 
 unknown fields, so a later release may add fields that have defaults. If the whole type is `bytes`, the value is sent
 as it is, without a copy: that is for bulk data, and for hot paths with a format of their own.
 
-As for every format, the types must not be defined in compiled modules (see `raftcache.formats`).
+As for every format, the types must not be defined in compiled modules (see `raftcache.formats.struct_format`).
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final, Generic, TypeVar, cast
 
 from msgspec import msgpack, to_builtins
 
-from raftcache.formats import Format
+from raftcache.formats.struct_format import Format
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm

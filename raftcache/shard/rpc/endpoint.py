@@ -21,7 +21,7 @@ from typing import Any, Final, Protocol
 
 from raftcache.clock import NS_PER_MS, Clock
 from raftcache.errors import InvalidRequest, OutcomeUnknown, RaftCacheError, Unavailable
-from raftcache.ids import NodeId
+from raftcache.model.ids import NodeId
 from raftcache.shard.observer import Observer
 from raftcache.shard.rpc.declaration import RequestT, ResponseT, Rpc
 

@@ -1,6 +1,6 @@
 """The RPCs that the parts of `shard` serve, with the types of their requests and responses.
 
-They are declared here, and not beside their handlers, because most handlers are compiled (see `raftcache.formats`).
+They are declared here, and not beside their handlers, because most handlers are compiled (see `raftcache.formats.struct_format`).
 `Engine._serve_rpcs` names the handler of each. Where an RPC's timeout follows the configured election timeout or a
 client's deadline, the caller passes a deadline, and the declared timeout is only the default.
 """
@@ -9,8 +9,8 @@ from typing import Annotated, Final, NamedTuple
 
 from msgspec import Meta, Struct
 
-from raftcache.formats import U8, U32, U64, Format, Packed, Unsigned, Unsigned32
-from raftcache.ids import Index, NodeId, ReplicaId, Revision, ShardId, Slot, Term, UserId
+from raftcache.formats.struct_format import U8, U32, U64, Format, Packed, Unsigned, Unsigned32
+from raftcache.model.ids import Index, NodeId, ReplicaId, Revision, ShardId, Slot, Term, UserId
 from raftcache.raft.messages import EntryKind
 from raftcache.shard.rpc.declaration import Rpc
 from raftcache.statemachine.idempotency.records import TOKEN_BYTES, IdempotencyToken

@@ -22,7 +22,7 @@ from typing import Final
 from raftcache.catalog.shard_change import Split
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND
 from raftcache.errors import InvalidRequest, NotCached, PreconditionFailed, RaftCacheError, RecordLost
-from raftcache.ids import Index, ShardId
+from raftcache.model.ids import Index, ShardId
 from raftcache.shard.client_cache.hub import ClientCacheHub
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle

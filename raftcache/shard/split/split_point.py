@@ -16,7 +16,7 @@ from typing import Final
 from msgspec import Struct
 
 from raftcache.errors import RaftCacheError
-from raftcache.ids import NodeId, ShardId, Slot
+from raftcache.model.ids import NodeId, ShardId, Slot
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.rpc.declaration import Rpc

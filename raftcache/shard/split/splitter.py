@@ -29,7 +29,7 @@ from raftcache.catalog.jobs import JobState
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.catalog.shard_change import NewShard, Split
 from raftcache.errors import RaftCacheError
-from raftcache.ids import NO_REPLICA, ShardId
+from raftcache.model.ids import NO_REPLICA, ShardId
 from raftcache.raft.ready import RaftRole
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.rpc.messages import SHARD_CLOSED, ShardClosedNotice

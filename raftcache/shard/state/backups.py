@@ -17,7 +17,7 @@ from typing import Final
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import Corruption, PreconditionFailed, RaftCacheError
-from raftcache.ids import ShardId
+from raftcache.model.ids import ShardId
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
 from raftcache.shard.raft_groups.registry import ReplicaRegistry

@@ -20,8 +20,8 @@ log again in short rounds.
 from contextlib import suppress
 from typing import Final
 
-from raftcache.feature_level import MID_ENTRY_CHECKPOINTS
-from raftcache.ids import Index, ReplicaId
+from raftcache.formats.feature_level import MID_ENTRY_CHECKPOINTS
+from raftcache.model.ids import Index, ReplicaId
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
 from raftcache.shard.raft_groups.ready_queue import ReadyQueue

@@ -26,7 +26,7 @@ from contextlib import suppress
 from functools import partial
 
 from raftcache.errors import Corruption, RaftCacheError
-from raftcache.ids import NO_REPLICA, Index, ReplicaId
+from raftcache.model.ids import NO_REPLICA, Index, ReplicaId
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
 from raftcache.shard.raft_groups.log_writer import LogWriter

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftcache.errors import StorageFull
-from raftcache.feature_level import MID_ENTRY_CHECKPOINTS
+from raftcache.formats.feature_level import MID_ENTRY_CHECKPOINTS
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.peer_health import PeerHealthMonitor
 from raftcache.shard.raft_groups.registry import ReplicaRegistry

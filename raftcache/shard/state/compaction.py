@@ -15,7 +15,7 @@ from functools import partial
 from typing import Final
 
 from raftcache.errors import Corruption, RaftCacheError
-from raftcache.ids import NO_REPLICA, Index, ReplicaId
+from raftcache.model.ids import NO_REPLICA, Index, ReplicaId
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.leader_transfer import LeaderTransfers
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle

@@ -20,7 +20,8 @@ Rules of this file:
 from collections.abc import Callable
 from functools import partial
 
-from raftcache.ids import ReplicaId
+from raftcache.flow_control.time_budget import TimeBudget
+from raftcache.model.ids import ReplicaId
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
 from raftcache.shard.raft_groups.ready_queue import ReadyQueue
@@ -29,7 +30,6 @@ from raftcache.shard.raft_groups.space_guard import has_room_to_flush, is_disk_s
 from raftcache.shard.replica.replica import Replica
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.write_back import STORE_RECORDS
-from raftcache.time_budget import TimeBudget
 
 CHECK_SPACE_EVERY_TICKS = 10
 """How often each active replica's LMDB map is checked for free space, besides after each written memtable."""

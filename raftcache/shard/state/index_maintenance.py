@@ -15,7 +15,7 @@ from functools import partial
 from typing import Final
 
 from raftcache.errors import NotCached
-from raftcache.feature_level import STORED_EXPIRY_INDEX, STORED_MERKLE_TREES
+from raftcache.formats.feature_level import STORED_EXPIRY_INDEX, STORED_MERKLE_TREES
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
 from raftcache.shard.raft_groups.registry import ReplicaRegistry

@@ -14,8 +14,8 @@ Rules of this file:
 from dataclasses import dataclass
 from typing import Final
 
-from raftcache.feature_level import RESUMED_SNAPSHOTS
-from raftcache.ids import NO_REPLICA, ReplicaId
+from raftcache.formats.feature_level import RESUMED_SNAPSHOTS
+from raftcache.model.ids import NO_REPLICA, ReplicaId
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.raft_groups.space_guard import usable_bytes

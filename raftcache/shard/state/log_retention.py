@@ -20,7 +20,7 @@ from functools import partial
 from typing import Final
 
 from raftcache.errors import RaftCacheError
-from raftcache.ids import Index, ReplicaId
+from raftcache.model.ids import Index, ReplicaId
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.replica.replica import Replica

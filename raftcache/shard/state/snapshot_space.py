@@ -17,7 +17,7 @@ from typing import Final
 
 from raftcache.config.quantities import MIB
 from raftcache.errors import RaftCacheError, StorageFull
-from raftcache.ids import Index, NodeId, ReplicaId, ShardId
+from raftcache.model.ids import Index, NodeId, ReplicaId, ShardId
 from raftcache.raft.messages import SnapshotMeta
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle

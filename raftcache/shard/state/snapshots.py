@@ -15,7 +15,7 @@ from collections.abc import Callable
 from functools import partial
 
 from raftcache.errors import Corruption, Overloaded, RaftCacheError, StorageFull, Unavailable
-from raftcache.ids import NO_REPLICA, Index, NodeId, ReplicaId, ShardId
+from raftcache.model.ids import NO_REPLICA, Index, NodeId, ReplicaId, ShardId
 from raftcache.raft.messages import InstallSnapshot, Message
 from raftcache.raft.ready import Ready
 from raftcache.shard.env import Env

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from itertools import chain
 from typing import Final
 
-from raftcache.ids import CATALOG_SHARD, NodeId, ShardId
+from raftcache.model.ids import CATALOG_SHARD, NodeId, ShardId
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.ready_queue import ReadyQueue
 from raftcache.shard.raft_groups.registry import ReplicaRegistry

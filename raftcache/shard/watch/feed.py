@@ -16,7 +16,7 @@ from typing import Final
 
 from raftcache.clock import Clock
 from raftcache.errors import Compacted, NamespaceNotFound, RaftCacheError
-from raftcache.ids import ShardId
+from raftcache.model.ids import ShardId
 from raftcache.shard.watch.history import HistoryPage, WatchHistories, change_bytes
 from raftcache.shard.watch.history_fetch import HistoryFetcher
 from raftcache.shard.watch.watcher import CursorGroup, WatchCursor, Watcher, WatchEvents

@@ -18,7 +18,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final
 
-from raftcache.ids import CATALOG_SHARD, Index, ShardId
+from raftcache.model.ids import CATALOG_SHARD, Index, ShardId
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.replica.replica import Replica

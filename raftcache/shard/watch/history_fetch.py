@@ -18,8 +18,8 @@ from functools import partial
 from typing import Final
 
 from raftcache.errors import Compacted, RaftCacheError, Unavailable
-from raftcache.formats import MalformedBytes
-from raftcache.ids import NodeId, ShardId
+from raftcache.formats.struct_format import MalformedBytes
+from raftcache.model.ids import NodeId, ShardId
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.rpc.endpoint import ignore_response

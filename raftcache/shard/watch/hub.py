@@ -20,7 +20,9 @@ from typing import Final
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import Compacted, NamespaceNotFound, Overloaded, RaftCacheError, Unavailable, WrongShard
-from raftcache.ids import ShardId
+from raftcache.flow_control.shares import NO_OWNER, Resource, Share
+from raftcache.flow_control.time_budget import TURN_BUDGET_NS, TimeBudget
+from raftcache.model.ids import ShardId
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.ready_queue import ReadyQueue
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
@@ -30,12 +32,10 @@ from raftcache.shard.watch.history import WatchHistories
 from raftcache.shard.watch.history_fetch import HistoryFetcher
 from raftcache.shard.watch.supervised_sink import SupervisedSink
 from raftcache.shard.watch.watcher import WatchCursor, Watcher, WatchFilter, WatchSink
-from raftcache.shares import NO_OWNER, Resource, Share
 from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT, SlotRanges, is_pinned, slot_in
 from raftcache.statemachine.model.watch_position import RevisionSpan, WatchPosition, bad_position_error
 from raftcache.statemachine.operations import ScanResult
 from raftcache.statemachine.operations.ranges.scan import read_barrier
-from raftcache.time_budget import TURN_BUDGET_NS, TimeBudget
 
 CURSOR_BYTES: Final = 2_000
 """The memory that a watcher of one key takes, with its cursor."""

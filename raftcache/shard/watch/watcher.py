@@ -13,8 +13,8 @@ from typing import Protocol
 
 from raftcache.auth.permissions import PrefixSet
 from raftcache.errors import RaftCacheError
-from raftcache.ids import ShardId
-from raftcache.shares import Share
+from raftcache.flow_control.shares import Share
+from raftcache.model.ids import ShardId
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX
 from raftcache.statemachine.model.slots import slot_in

@@ -13,7 +13,7 @@ from struct import Struct
 from typing import Final
 
 from raftcache.config.settings import LimitsSection
-from raftcache.ids import UserId
+from raftcache.model.ids import UserId
 from raftcache.statemachine.model.layout import HASH_BYTES, TABLE_IDEMPOTENCY, seal, u32_at
 
 IdempotencyToken = bytes

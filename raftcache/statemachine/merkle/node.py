@@ -23,7 +23,7 @@ from typing import Final
 from xxhash import xxh3_64_digest
 
 from raftcache.errors import Corruption
-from raftcache.formats import U64, VersionedFormat, newer_version_error
+from raftcache.formats.struct_format import U64, VersionedFormat, newer_version_error
 from raftcache.statemachine.model.layout import HASH_BYTES, PROBED_RECORD_BYTES, TABLE_TREE, damage_at, is_sealed, seal
 
 KEY_HASH_BYTES: Final = 3

@@ -28,8 +28,8 @@ from typing import Final
 from xxhash import xxh3_64, xxh3_64_digest
 
 from raftcache.errors import Corruption, RecordDamaged
-from raftcache.formats import newer_version_error
-from raftcache.ids import Slot
+from raftcache.formats.struct_format import newer_version_error
+from raftcache.model.ids import Slot
 from raftcache.statemachine.model.results import VALUE_TYPES, KeyEntry
 from raftcache.statemachine.model.slots import slot_in
 from raftcache.statemachine.model.ttl import FieldTimes, Lifetime, field_times_at

@@ -17,7 +17,7 @@ from struct import pack, unpack
 from typing import Final
 
 from raftcache.errors import CrossSlot
-from raftcache.ids import Slot
+from raftcache.model.ids import Slot
 from raftcache.statemachine.model.limits import check_integer, describe_key
 from raftcache.statemachine.model.slots import SLOT_COUNT, slot_in, tag_of
 

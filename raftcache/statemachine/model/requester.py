@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import Final
 
-from raftcache.ids import NO_USER, UserId
+from raftcache.model.ids import NO_USER, UserId
 
 
 class LeaseScope(IntEnum):

@@ -10,9 +10,9 @@ checks the bytes.
 from struct import Struct
 from typing import Final, get_args
 
-from raftcache.dataclass_format import DataclassFormat
 from raftcache.errors import RaftCacheError, error_from_reason
-from raftcache.formats import MalformedBytes
+from raftcache.formats.dataclass_format import DataclassFormat
+from raftcache.formats.struct_format import MalformedBytes
 from raftcache.statemachine.model.results import Failure, Result, SentError, WriteResult, is_plain, truncate_text
 
 _OUTCOME: Final[DataclassFormat[Result | SentError]] = DataclassFormat(

@@ -10,8 +10,8 @@ from enum import IntEnum
 from itertools import pairwise
 from typing import Final, TypeGuard, assert_never
 
-from raftcache.formats import I64, U32, Local
-from raftcache.ids import Revision
+from raftcache.formats.struct_format import I64, U32, Local
+from raftcache.model.ids import Revision
 from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX
 
 RESULT_OVERHEAD_BYTES: Final = 200

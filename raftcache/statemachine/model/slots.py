@@ -14,7 +14,7 @@ from binascii import crc_hqx
 from functools import cache
 from typing import Final
 
-from raftcache.ids import Slot
+from raftcache.model.ids import Slot
 
 SLOT_COUNT: Final = 16384
 """The number of hash slots, as in Redis Cluster. A bitmap of them takes 2 KiB, and they suffice for 1,000 shards."""

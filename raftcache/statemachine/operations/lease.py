@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import InvalidRequest, ValueTooLarge
-from raftcache.formats import U32, Local
-from raftcache.ids import NO_USER, Slot
+from raftcache.formats.struct_format import U32, Local
+from raftcache.model.ids import NO_USER, Slot
 from raftcache.statemachine.indexes.leased_expiries import LeaseReadProgress
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, data_prefix
 from raftcache.statemachine.model.lease_records import (

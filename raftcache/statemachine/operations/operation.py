@@ -13,9 +13,9 @@ from typing import Final
 
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import InvalidRequest
-from raftcache.feature_level import BASE
-from raftcache.formats import U32
-from raftcache.ids import Slot
+from raftcache.formats.feature_level import BASE
+from raftcache.formats.struct_format import U32
+from raftcache.model.ids import Slot
 from raftcache.statemachine.idempotency.records import IdempotencyToken
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, SYSTEM_NAMESPACE, data_prefix
 from raftcache.statemachine.model.limits import check_key, check_lookup_key, check_namespace

@@ -19,8 +19,8 @@ from msgspec import Meta
 
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import BatchTooLarge, InvalidRequest
-from raftcache.formats import U32, Local
-from raftcache.ids import Slot
+from raftcache.formats.struct_format import U32, Local
+from raftcache.model.ids import Slot
 from raftcache.statemachine.model.collection_records import PAGES, id_of_root, page_prefix, page_record_key
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 from raftcache.statemachine.model.limits import check_lookup_key, check_namespace

@@ -5,9 +5,9 @@ from dataclasses import dataclass
 
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import BatchTooLarge, CrossSlot, InvalidRequest
-from raftcache.feature_level import BASE
-from raftcache.formats import U32
-from raftcache.ids import Slot
+from raftcache.formats.feature_level import BASE
+from raftcache.formats.struct_format import U32
+from raftcache.model.ids import Slot
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, SYSTEM_NAMESPACE
 from raftcache.statemachine.model.limits import (
     TRANSACTION_REPLY_BYTES_CEILING,

@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import Final
 
-from raftcache.ids import Index, Revision
+from raftcache.model.ids import Index, Revision
 from raftcache.statemachine.model.layout import data_prefix, decode_record
 from raftcache.statemachine.model.long_keys import stored_key
 from raftcache.statemachine.model.results import KeyEntry

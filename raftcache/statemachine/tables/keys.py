@@ -22,7 +22,7 @@ from xxhash import xxh3_64_digest
 
 from raftcache.config.settings import KEY_BYTES_CEILING
 from raftcache.errors import RecordDamaged
-from raftcache.ids import Revision, Slot
+from raftcache.model.ids import Revision, Slot
 from raftcache.statemachine.idempotency.index import IdempotencyIndex
 from raftcache.statemachine.idempotency.table import IdempotencyTable
 from raftcache.statemachine.indexes.cursor_windows import CursorWindow, WindowBudget

@@ -3,8 +3,8 @@
 from typing import Final
 
 from raftcache.errors import Corruption
-from raftcache.formats import U32, U64, Packed, Unsigned32, VersionedFormat
-from raftcache.ids import UserId
+from raftcache.formats.struct_format import U32, U64, Packed, Unsigned32, VersionedFormat
+from raftcache.model.ids import UserId
 
 
 class LeaseTerms(Packed):

@@ -23,7 +23,7 @@ from typing import Final
 from xxhash import xxh3_128_digest
 
 from raftcache.errors import Fenced, InvalidRequest, LeaseExpired
-from raftcache.ids import Revision, Slot
+from raftcache.model.ids import Revision, Slot
 from raftcache.statemachine.model.layout import data_prefix
 from raftcache.statemachine.model.lease_records import (
     FENCE_TOKEN_BYTES,

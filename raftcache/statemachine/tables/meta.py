@@ -20,8 +20,8 @@ from xxhash import xxh3_64_digest
 
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import Corruption
-from raftcache.formats import U32, U64, MalformedBytes, Unsigned, Unsigned32, VersionedFormat
-from raftcache.ids import Index, Revision, ShardId, Slot, Term
+from raftcache.formats.struct_format import U32, U64, MalformedBytes, Unsigned, Unsigned32, VersionedFormat
+from raftcache.model.ids import Index, Revision, ShardId, Slot, Term
 from raftcache.statemachine.model.collection_records import PAGE_NAMESPACES
 from raftcache.statemachine.model.layout import (
     TABLE_META,

@@ -21,7 +21,7 @@ from struct import Struct
 from typing import Final
 
 from raftcache.errors import NamespaceChanged, QuotaExceeded, Unavailable
-from raftcache.ids import is_temporary
+from raftcache.model.ids import is_temporary
 from raftcache.statemachine.model.collection_records import PAGES
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, FIRST_NAMED_NAMESPACE
 from raftcache.statemachine.model.records import Records

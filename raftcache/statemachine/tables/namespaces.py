@@ -9,8 +9,8 @@ from typing import Annotated, Final
 
 from msgspec import Meta, Struct
 
-from raftcache.feature_level import VOLATILE_POLICIES
-from raftcache.formats import U32, U64, Format, Packed
+from raftcache.formats.feature_level import VOLATILE_POLICIES
+from raftcache.formats.struct_format import U32, U64, Format, Packed
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, FIRST_NAMED_NAMESPACE
 
 DEFAULT_NAME: Final = "default"

@@ -2,8 +2,8 @@
 
 from typing import Final
 
-from raftcache.formats import U32, U64, Packed, Unsigned, Unsigned32, VersionedFormat
-from raftcache.ids import Index, UserId
+from raftcache.formats.struct_format import U32, U64, Packed, Unsigned, Unsigned32, VersionedFormat
+from raftcache.model.ids import Index, UserId
 
 SESSION_VERSION: Final = 3
 

@@ -17,8 +17,8 @@ from struct import Struct
 from typing import Final
 
 from raftcache.errors import Corruption
-from raftcache.formats import newer_version_error
-from raftcache.ids import Slot
+from raftcache.formats.struct_format import newer_version_error
+from raftcache.model.ids import Slot
 from raftcache.statemachine.model.layout import TABLE_HASHES, damaged_record_error, seal, table_end, u32_at, unseal
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.model.slots import SLOT_COUNT

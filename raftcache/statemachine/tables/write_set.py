@@ -10,7 +10,7 @@ Rules of this file:
 from dataclasses import replace
 
 from raftcache.errors import BatchTooLarge
-from raftcache.ids import Revision
+from raftcache.model.ids import Revision
 from raftcache.statemachine.model.collection_records import PAGES, id_of_root, page_prefix
 from raftcache.statemachine.model.lease_records import LeasedKey
 from raftcache.statemachine.model.limits import COMMAND_VALUE_BYTES_CEILING

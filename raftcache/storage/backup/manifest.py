@@ -9,7 +9,7 @@ from typing import Annotated, TypeVar
 import msgspec
 
 from raftcache.errors import Corruption, UnsupportedVersion
-from raftcache.feature_level import BASE
+from raftcache.formats.feature_level import BASE
 from raftcache.statemachine.model.slots import SLOT_COUNT, is_pinned, pinned_slot
 from raftcache.statemachine.tables.namespaces import Namespace
 from raftcache.storage.backup.stream import BackupShardHeader

@@ -25,7 +25,7 @@ from xxhash import xxh3_64_digest
 
 from raftcache.config.settings import VALUE_BYTES_CEILING
 from raftcache.errors import Corruption
-from raftcache.formats import Format, JsonFormat
+from raftcache.formats.struct_format import Format, JsonFormat
 from raftcache.statemachine.indexes.memtable import Memtable
 from raftcache.statemachine.model.layout import (
     COLLECTION,

@@ -1,7 +1,7 @@
 """The checks of a file's header: its format must be known, and the file must belong to this node."""
 
 from raftcache.errors import IdentityMismatch, UnsupportedVersion
-from raftcache.ids import ClusterId, NodeId
+from raftcache.model.ids import ClusterId, NodeId
 
 
 def check_format(path: str, found: int, supported: int) -> None:

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 
 from raftcache.errors import Corruption
-from raftcache.formats import JsonFormat
+from raftcache.formats.struct_format import JsonFormat
 from raftcache.statemachine.tables.state_indexes import VerifiedPart
 from raftcache.statemachine.verification import require_intact
 from raftcache.storage.fs.child_process import open_channel

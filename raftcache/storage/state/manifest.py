@@ -17,7 +17,7 @@ from contextlib import closing, contextmanager
 import msgspec
 
 from raftcache.errors import Corruption, RaftCacheError
-from raftcache.ids import Index, Term
+from raftcache.model.ids import Index, Term
 from raftcache.raft.configuration import decode_configuration
 from raftcache.raft.messages import SnapshotMeta
 from raftcache.statemachine.model.records import Records

@@ -40,7 +40,7 @@ from functools import partial
 from msgspec import structs
 
 from raftcache.errors import Corruption, RaftCacheError, RecordDamaged
-from raftcache.ids import Index
+from raftcache.model.ids import Index
 from raftcache.raft.messages import LogEntry, SnapshotMeta
 from raftcache.statemachine.merkle.known_damage import KnownDamage
 from raftcache.statemachine.model.records import Records

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from crc32c import crc32c
 
 from raftcache.errors import Corruption
-from raftcache.ids import ClusterId, Index, ReplicaId, Term
+from raftcache.model.ids import ClusterId, Index, ReplicaId, Term
 from raftcache.storage.fs.disk import Disk, read_file
 
 COMMIT_HINTS_FILE = "committed"

@@ -27,7 +27,7 @@ from typing import Final, NewType
 from crc32c import crc32c
 
 from raftcache.errors import Corruption, RaftCacheError
-from raftcache.ids import ClusterId, Index, NodeId, ReplicaId, ShardId, Term
+from raftcache.model.ids import ClusterId, Index, NodeId, ReplicaId, ShardId, Term
 from raftcache.raft.configuration import decode_configuration, encode_configuration
 from raftcache.raft.log_repair import LogEnd
 from raftcache.raft.messages import LogEntry, SnapshotMeta

@@ -30,7 +30,7 @@ from typing import NoReturn
 from crc32c import crc32c
 
 from raftcache.errors import Corruption, StorageFull, UnsupportedVersion
-from raftcache.ids import ClusterId, NodeId, ReplicaId, ShardId, Term
+from raftcache.model.ids import ClusterId, NodeId, ReplicaId, ShardId, Term
 from raftcache.raft.log_repair import LogEnd
 from raftcache.raft.ready import HardState
 from raftcache.storage.fs.disk import Disk, DiskFile, parent_of, read_file, write_file_atomically, write_temporary_file

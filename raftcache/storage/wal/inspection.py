@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from raftcache.errors import Corruption
-from raftcache.ids import NO_REPLICA, ClusterId, Index, NodeId, ReplicaId, Term
+from raftcache.model.ids import NO_REPLICA, ClusterId, Index, NodeId, ReplicaId, Term
 from raftcache.raft.log_repair import TermSpan, next_fetch
 from raftcache.raft.messages import LogEntry
 from raftcache.storage.fs.disk import Disk

@@ -30,7 +30,7 @@ from dataclasses import dataclass, field
 from typing import NoReturn, assert_never
 
 from raftcache.errors import Corruption
-from raftcache.ids import ClusterId, NodeId, ReplicaId
+from raftcache.model.ids import ClusterId, NodeId, ReplicaId
 from raftcache.raft.log_repair import LogEnd
 from raftcache.storage.fs.disk import PAGE_BYTES, Disk
 from raftcache.storage.wal.format import (

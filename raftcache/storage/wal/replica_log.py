@@ -21,7 +21,7 @@ from collections.abc import Callable, Sequence
 from crc32c import crc32c
 
 from raftcache.errors import Corruption
-from raftcache.ids import Index, ReplicaId, ShardId, Term
+from raftcache.model.ids import Index, ReplicaId, ShardId, Term
 from raftcache.raft.configuration import decode_configuration
 from raftcache.raft.log_repair import LogEnd, TermSpan, spans_of
 from raftcache.raft.messages import Configuration, EntryKind, LogEntry, SnapshotMeta

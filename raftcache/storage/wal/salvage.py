@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 from typing import assert_never
 
 from raftcache.errors import Corruption
-from raftcache.ids import Index, ReplicaId, Term
+from raftcache.model.ids import Index, ReplicaId, Term
 from raftcache.raft.log_repair import OPEN_END, LogEnd
 from raftcache.raft.messages import SnapshotMeta
 from raftcache.raft.ready import HardState

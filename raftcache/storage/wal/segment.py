@@ -11,7 +11,7 @@ file is ever reused: a torn batch would have old records in its gaps, and look l
 import re
 from dataclasses import dataclass
 
-from raftcache.ids import ClusterId, NodeId
+from raftcache.model.ids import ClusterId, NodeId
 from raftcache.storage.fs.disk import Disk, DiskFile, zero_fill
 from raftcache.storage.wal.format import encode_segment_header, segment_seed
 

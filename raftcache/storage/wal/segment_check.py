@@ -5,7 +5,7 @@ deleted or replaced.
 """
 
 from raftcache.errors import RaftCacheError
-from raftcache.ids import ClusterId, NodeId
+from raftcache.model.ids import ClusterId, NodeId
 from raftcache.storage.fs.disk import Disk, DiskFile
 from raftcache.storage.fs.small_files import RESOURCE_ERRNOS
 from raftcache.storage.wal.format import (

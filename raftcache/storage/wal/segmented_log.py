@@ -25,7 +25,7 @@ from typing import NoReturn
 
 from raftcache.config.settings import StorageSection
 from raftcache.errors import StorageFull
-from raftcache.ids import ClusterId, NodeId
+from raftcache.model.ids import ClusterId, NodeId
 from raftcache.storage.fs.disk import PAGE_BYTES, Disk
 from raftcache.storage.wal.format import (
     BATCH_HEADER_BYTES,

@@ -37,7 +37,7 @@ from dataclasses import dataclass, field
 from typing import NoReturn
 
 from raftcache.errors import Corruption, StorageFull
-from raftcache.ids import ClusterId, Index, NodeId, ReplicaId, ShardId, Term
+from raftcache.model.ids import ClusterId, Index, NodeId, ReplicaId, ShardId, Term
 from raftcache.raft.log_repair import LogEnd, next_fetch
 from raftcache.raft.messages import LogEntry, SnapshotMeta
 from raftcache.raft.ready import HardState, data_bytes_of

@@ -28,7 +28,7 @@ from raftcache.catalog.metadata import (
 )
 from raftcache.catalog.restore import RestoreSpec, RestoreStage
 from raftcache.errors import InvalidRequest, PreconditionFailed
-from raftcache.ids import NodeId, ShardId
+from raftcache.model.ids import NodeId, ShardId
 from raftcache.raft.messages import Configuration
 from tests.framework.nodes.metadata import ONE, TWO, A, B, C, D, E, cluster, submit
 from tests.simulation.zoo import broken

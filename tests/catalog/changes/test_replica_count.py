@@ -14,7 +14,7 @@ from raftcache.catalog.jobs import DecommissionSpec, JobState, ReplicaChangeSpec
 from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, initial_metadata, with_node, with_setting
 from raftcache.catalog.shard_change import ReplicaChange, ReplicaCountChange
 from raftcache.errors import InvalidRequest, PreconditionFailed
-from raftcache.ids import CATALOG_SHARD, ClusterId, NodeId, ShardId, Slot
+from raftcache.model.ids import CATALOG_SHARD, ClusterId, NodeId, ShardId, Slot
 from raftcache.node.admin.failure_domains import replica_count_findings
 from raftcache.raft.messages import Configuration
 from tests.framework.nodes.metadata import ONE, A, D, E, cluster, submit

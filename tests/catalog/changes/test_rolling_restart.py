@@ -8,7 +8,7 @@ from raftcache.catalog.changes.rolling_restart import record_rolling_restart
 from raftcache.catalog.jobs import JobState, RollingRestartSpec
 from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, initial_metadata
 from raftcache.errors import PreconditionFailed
-from raftcache.ids import ClusterId, NodeId
+from raftcache.model.ids import ClusterId, NodeId
 from raftcache.raft import Ready
 from raftcache.raft.log import APPLY_ENTRIES_MAX
 from raftcache.server.http.readiness import readiness_checks

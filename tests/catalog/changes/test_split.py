@@ -33,7 +33,7 @@ from raftcache.catalog.metadata import (
 from raftcache.catalog.shard_change import ClosedShard, Split
 from raftcache.errors import PreconditionFailed
 from raftcache.gateway.redis.state.databases import namespace_of_database
-from raftcache.ids import SHARD_ID_MAX, ClusterId, NodeId, ReplicaId, ShardId, Slot
+from raftcache.model.ids import SHARD_ID_MAX, ClusterId, NodeId, ReplicaId, ShardId, Slot
 from raftcache.statemachine.model.slots import PINNED, pinned_slot
 from raftcache.statemachine.tables.namespaces import Namespace
 from tests.framework.raft.single_replica import Solo

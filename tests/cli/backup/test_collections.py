@@ -10,7 +10,7 @@ import pytest
 from raftcache.auth.table import AuthTable
 from raftcache.cli.backup import loader
 from raftcache.config.settings import LimitsSection
-from raftcache.ids import ShardId
+from raftcache.model.ids import ShardId
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.collection_records import GARBAGE, PAGES
 from raftcache.storage.backup.archive import BackupArchive

@@ -20,8 +20,8 @@ from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.cli.toolkit.target import Target
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import PreconditionFailed, Unavailable, UnsupportedVersion
-from raftcache.feature_level import BASE
-from raftcache.ids import ShardId
+from raftcache.formats.feature_level import BASE
+from raftcache.model.ids import ShardId
 from raftcache.server.http.console.cluster import fetch_cluster
 from raftcache.statemachine.loading import count_lasting
 from raftcache.statemachine.machine import StateMachine

@@ -20,7 +20,7 @@ from raftcache.errors import (
     Unauthenticated,
     Unavailable,
 )
-from raftcache.ids import SHARDS_MAX, ClusterId, NodeId
+from raftcache.model.ids import SHARDS_MAX, ClusterId, NodeId
 from tests.framework.cli.fake_admin import CLUSTER, A, B, C, FakeAdmin, small_cluster
 from tests.framework.cli.shell import Run
 

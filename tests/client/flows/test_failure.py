@@ -26,7 +26,7 @@ from raftcache.errors import (
     error_classes,
 )
 from raftcache.gateway.grpc.server.status import error_status_of, fill_detail, status_code
-from raftcache.ids import ShardId
+from raftcache.model.ids import ShardId
 from raftcache.v1 import types_pb2
 
 

@@ -16,7 +16,7 @@ from raftcache.client.model.errors import AmbiguousResult, ClientClosed, Deadlin
 from raftcache.client.model.ops import Operation
 from raftcache.errors import NotLeader, OutcomeUnknown, Overloaded, RaftCacheError, RecallPending, StorageFull
 from raftcache.gateway.grpc.kv.service import KvService
-from raftcache.ids import ShardId
+from raftcache.model.ids import ShardId
 from raftcache.shard.request import Request
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import OpenSession

@@ -11,7 +11,7 @@ from raftcache.controller.balancer.cluster_view import MoveReplica
 from raftcache.controller.balancer.convert import apply_decisions
 from raftcache.controller.balancer.load_reports import LOAD_REPORT
 from raftcache.errors import InvalidRequest
-from raftcache.ids import ShardId
+from raftcache.model.ids import ShardId
 from raftcache.shard.settings import MIB
 from tests.framework.nodes.balanced_cluster import cluster, configure, planned
 from tests.framework.nodes.cluster import (

@@ -23,7 +23,7 @@ from raftcache.controller.balancer.cluster_view import (
 )
 from raftcache.controller.balancer.load_reports import LoadReport, ShardLoad
 from raftcache.controller.balancer.planner import HEALS_MAX, plan
-from raftcache.ids import NodeId
+from raftcache.model.ids import NodeId
 from raftcache.shard.settings import MIB
 from tests.framework.nodes.model_cluster import DISK_BYTES, SETTINGS, ModelCluster, in_three_zones
 

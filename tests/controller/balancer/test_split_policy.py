@@ -21,7 +21,7 @@ from raftcache.controller.balancer.cluster_view import ClusterView, NodeHealth
 from raftcache.controller.balancer.convert import build_cluster_view
 from raftcache.controller.balancer.planner import plan
 from raftcache.controller.balancer.split_policy import SplitObservations, SplitPlan, plan_split
-from raftcache.ids import ClusterId, NodeId, ShardId
+from raftcache.model.ids import ClusterId, NodeId, ShardId
 from raftcache.shard.split.split_point import SplitPoints, halve
 from raftcache.statemachine.model.slots import SLOT_COUNT, pinned_slot
 

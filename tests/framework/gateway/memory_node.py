@@ -19,7 +19,7 @@ from raftcache.gateway.caller import NO_DEADLINE
 from raftcache.gateway.gateway import Gateway, GatewaySettings
 from raftcache.gateway.grpc.server.handlers import CallResponse, ErrorStatus, GrpcCall
 from raftcache.gateway.routes import LeaderHint, NodeRoute, RoutingTable, ShardRoute
-from raftcache.ids import ClusterId, Index, NodeId, ReplicaId, ShardId, Slot, Term
+from raftcache.model.ids import ClusterId, Index, NodeId, ReplicaId, ShardId, Slot, Term
 from raftcache.node.admin.model import ClusterInfo, JoinResult, NodeInfo, ReplicaInfo, ShardInfo, SubmitResult
 from raftcache.shard.client_cache.hub import ClientCacheHub
 from raftcache.shard.replica.batch_results import match_results

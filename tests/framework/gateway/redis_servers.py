@@ -23,7 +23,7 @@ from raftcache.auth.authorizer import Authorizer, standalone_authorizer
 from raftcache.auth.roles import Role
 from raftcache.config.settings import Config, LimitsSection, RedisSection
 from raftcache.errors import OutcomeUnknown
-from raftcache.feature_level import NEWEST
+from raftcache.formats.feature_level import NEWEST
 from raftcache.gateway.gateway import Gateway, GatewaySettings
 from raftcache.gateway.listener import ClientLimiter, ClientListener
 from raftcache.gateway.namespace_refresh import NamespaceRefresher
@@ -32,7 +32,7 @@ from raftcache.gateway.redis.connection import RedisConnection
 from raftcache.gateway.redis.protocol import rpcs
 from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
 from raftcache.gateway.redis.server import RedisServer
-from raftcache.ids import ShardId
+from raftcache.model.ids import ShardId
 from raftcache.node.namespaces import NamespaceUpdater
 from raftcache.server.listeners import build_routes
 from raftcache.shard.rpc.declaration import Rpc

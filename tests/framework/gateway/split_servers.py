@@ -2,7 +2,7 @@
 
 from raftcache.catalog.metadata import with_setting
 from raftcache.config.settings import LimitsSection
-from raftcache.ids import ShardId
+from raftcache.model.ids import ShardId
 from raftcache.shard.routing.forwarding import decode_requests
 from raftcache.shard.rpc.messages import FORWARD
 from raftcache.statemachine.operations import OpenShard

@@ -2,7 +2,7 @@
 
 from hypothesis import strategies as st
 
-from raftcache.ids import Index, ReplicaId, ShardId, Term
+from raftcache.model.ids import Index, ReplicaId, ShardId, Term
 from raftcache.raft.messages import (
     AppendEntries,
     AppendEntriesReply,

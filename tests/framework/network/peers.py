@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 
 from raftcache.clock import NS_PER_SECOND, SystemClock
 from raftcache.errors import RaftCacheError, Unavailable
-from raftcache.feature_level import BASE
-from raftcache.ids import ClusterId, Index, NodeId, ReplicaId, ShardId, Term
+from raftcache.formats.feature_level import BASE
+from raftcache.model.ids import ClusterId, Index, NodeId, ReplicaId, ShardId, Term
 from raftcache.net.tls import PeerTls
 from raftcache.raft.messages import AppendEntries, EntryKind, Heartbeat, LogEntry, Message
 from raftcache.storage.boot_ids import BootHistory

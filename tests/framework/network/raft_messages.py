@@ -1,6 +1,6 @@
 """Raft messages as nodes send them to each other."""
 
-from raftcache.ids import ShardId
+from raftcache.model.ids import ShardId
 from raftcache.raft.messages import AppendEntries, Heartbeat, HeartbeatReply, Message
 from raftcache.transport.codec import (
     encode_append,

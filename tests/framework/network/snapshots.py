@@ -5,7 +5,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from raftcache.errors import RaftCacheError, StorageFull
-from raftcache.ids import Index, NodeId, ReplicaId, ShardId, Term
+from raftcache.model.ids import Index, NodeId, ReplicaId, ShardId, Term
 from raftcache.raft.messages import Configuration, InstallSnapshot, SnapshotMeta
 from raftcache.transport.snapshots import SnapshotSink
 from tests.framework.network.peers import Node

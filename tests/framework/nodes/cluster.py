@@ -26,8 +26,8 @@ from raftcache.catalog.jobs import ReplicaChangeSpec
 from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, initial_metadata
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import OutcomeUnknown, RaftCacheError, Unavailable
-from raftcache.feature_level import NEWEST
-from raftcache.ids import ClusterId, NodeId, ReplicaId, ShardId, Slot
+from raftcache.formats.feature_level import NEWEST
+from raftcache.model.ids import ClusterId, NodeId, ReplicaId, ShardId, Slot
 from raftcache.node.admin.cluster import ClusterAdmin
 from raftcache.node.engine import Engine
 from raftcache.node.node import Node

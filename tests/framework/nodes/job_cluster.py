@@ -1,7 +1,7 @@
 """An in-process cluster with a spare node, to which tests submit jobs."""
 
 from raftcache.catalog.jobs import JobSpec, LabelSpec
-from raftcache.ids import NodeId
+from raftcache.model.ids import NodeId
 from tests.framework.nodes.cluster import CATALOG, SHARD, InProcessCluster, InProcessNode, administer, join
 
 FIRST, SPARE, ASKED = NodeId(1), NodeId(4), NodeId(5)

@@ -5,7 +5,7 @@ from dataclasses import replace
 from raftcache.catalog.changes.job_submit import submit_job
 from raftcache.catalog.jobs import OPERATOR, JobOrigin, JobSpec
 from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, initial_metadata
-from raftcache.ids import ClusterId, NodeId, ShardId
+from raftcache.model.ids import ClusterId, NodeId, ShardId
 from raftcache.node.admin.cluster_status import fill_in_steps
 from raftcache.node.admin.health import NodeStatuses
 from raftcache.node.admin.model import ClusterInfo

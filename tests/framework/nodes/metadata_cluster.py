@@ -25,7 +25,7 @@ from raftcache.controller.balancer.cluster_view import BalancerBlocked, PreferLe
 from raftcache.controller.balancer.convert import apply_decisions, build_cluster_view, reported_space
 from raftcache.controller.balancer.load_reports import LoadReport, ShardLoad
 from raftcache.controller.balancer.planner import plan
-from raftcache.ids import CATALOG_SHARD, ClusterId, NodeId
+from raftcache.model.ids import CATALOG_SHARD, ClusterId, NodeId
 from raftcache.raft.messages import Configuration
 
 SHARD_BYTES = 1 << 30

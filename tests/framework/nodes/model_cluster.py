@@ -22,7 +22,7 @@ from raftcache.controller.balancer.cluster_view import (
 )
 from raftcache.controller.balancer.load_reports import LoadReport, ShardLoad
 from raftcache.controller.balancer.planner import plan
-from raftcache.ids import NodeId, ShardId
+from raftcache.model.ids import NodeId, ShardId
 
 ROUND_MS = 20_000
 SETTINGS = ClusterSettings(heal_after_ms=5 * ROUND_MS)

@@ -3,7 +3,7 @@
 from contextlib import suppress
 
 from raftcache.errors import Corruption
-from raftcache.feature_level import NEWEST
+from raftcache.formats.feature_level import NEWEST
 from raftcache.statemachine.operations import GetResult
 from raftcache.statemachine.verification import require_intact
 from raftcache.storage.state.manifest import read_manifest

@@ -1,6 +1,6 @@
 """An in-process cluster for the tests of slow and full disks."""
 
-from raftcache.ids import ShardId
+from raftcache.model.ids import ShardId
 from raftcache.shard.raft_groups.leader_transfer import LEAD_NS_MIN, UNWILLING_TICKS
 from raftcache.shard.raft_groups.log_latency import WORST_WINDOW_NS
 from tests.framework.nodes.cluster import CATALOG, SETTINGS, SHARD, InProcessCluster, InProcessNode

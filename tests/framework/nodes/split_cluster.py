@@ -1,7 +1,7 @@
 """An in-process cluster whose shards tests split, and whose splits they can stop at chosen steps."""
 
 from raftcache.catalog.jobs import Job, JobState, SplitSpec
-from raftcache.ids import ShardId, Slot
+from raftcache.model.ids import ShardId, Slot
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import GetResult

@@ -5,7 +5,8 @@ Run as a module, it is the `raftcache` command of that release.
 
 import re
 
-from raftcache import feature_level, version
+from raftcache import version
+from raftcache.formats import feature_level
 
 _major, _minor, _ = version.VERSION.split(".", 2)
 NEXT = f"{_major}.{int(_minor) + 1}.0"

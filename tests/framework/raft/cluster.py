@@ -25,7 +25,7 @@ from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 from raftcache.config.settings import RaftSection
-from raftcache.ids import NO_REPLICA, Index, ReplicaId, Term
+from raftcache.model.ids import NO_REPLICA, Index, ReplicaId, Term
 from raftcache.raft.configuration import decode_configuration
 from raftcache.raft.core import Raft
 from raftcache.raft.log_repair import next_fetch, spans_of

@@ -21,7 +21,7 @@ the entry before it. If no registration ever disagrees, two logs that hold the s
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
-from raftcache.ids import NO_REPLICA, Index, ReplicaId, Term
+from raftcache.model.ids import NO_REPLICA, Index, ReplicaId, Term
 from raftcache.raft.messages import Configuration, EntryKind, LogEntry
 from raftcache.raft.ready import HardState, RaftRole
 

@@ -1,6 +1,6 @@
 """A `LogReader` over a list, for the tests of single replicas."""
 
-from raftcache.ids import Index, Term
+from raftcache.model.ids import Index, Term
 from raftcache.raft.messages import EntryKind, LogEntry, SnapshotMeta
 
 

@@ -9,7 +9,7 @@ otherwise than the sentence claims, the golden does not match.
 
 from typing import Any
 
-from raftcache.ids import NO_REPLICA, Index, ReplicaId, Term
+from raftcache.model.ids import NO_REPLICA, Index, ReplicaId, Term
 from raftcache.raft.configuration import decode_configuration
 from raftcache.raft.messages import (
     AppendEntriesReply,

@@ -34,7 +34,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from raftcache.errors import RaftCacheError
-from raftcache.ids import ReplicaId
+from raftcache.model.ids import ReplicaId
 from raftcache.raft.configuration import ConfigurationChange
 from raftcache.raft.messages import Message
 from raftcache.raft.ready import RaftRole

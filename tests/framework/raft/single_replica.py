@@ -4,7 +4,7 @@ import random
 from typing import TypeVar
 
 from raftcache.config.settings import RaftSection
-from raftcache.ids import Index, ReplicaId, Term
+from raftcache.model.ids import Index, ReplicaId, Term
 from raftcache.raft.core import Raft, RaftConfig
 from raftcache.raft.messages import (
     AppendEntries,

@@ -27,7 +27,7 @@ from itertools import combinations, combinations_with_replacement, product
 from random import Random
 from typing import NamedTuple
 
-from raftcache.ids import Index, ReplicaId, Term
+from raftcache.model.ids import Index, ReplicaId, Term
 from raftcache.raft import log_repair
 from raftcache.raft.core import Raft
 from raftcache.raft.log_repair import OPEN_END, LogEnd, TermSpan, spans_of

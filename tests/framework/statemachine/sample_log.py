@@ -9,7 +9,7 @@ import sys
 from hashlib import sha256
 
 from raftcache.config.settings import LimitsSection
-from raftcache.ids import Slot
+from raftcache.model.ids import Slot
 from raftcache.statemachine.codec import encode_batch, encode_result
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.operations import (

@@ -2,7 +2,7 @@
 
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import RaftCacheError
-from raftcache.ids import Index, ShardId, Slot, Term, UserId
+from raftcache.model.ids import Index, ShardId, Slot, Term, UserId
 from raftcache.shard.replica.writes import join_run
 from raftcache.statemachine.codec import PutRun, decode_batch, encode_batch
 from raftcache.statemachine.idempotency.records import KEY_HASH_BYTES, REQUEST_HASH_BYTES, IdempotencyToken, make_token

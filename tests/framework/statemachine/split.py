@@ -1,6 +1,6 @@
 """Splits a state machine with the commands that a shard's leader would send, without a log or a network."""
 
-from raftcache.ids import Index, ShardId, Slot
+from raftcache.model.ids import Index, ShardId, Slot
 from raftcache.statemachine.codec import encode_batch
 from raftcache.statemachine.indexes.split_copy_tracker import SplitCopyTracker
 from raftcache.statemachine.machine import StateMachine

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 from hypothesis import strategies as st
 
-from raftcache.ids import Revision, Slot, UserId
+from raftcache.model.ids import Revision, Slot, UserId
 from raftcache.statemachine.model.collection_records import ROOT_HEAD
 from raftcache.statemachine.model.layout import RECORD_HEAD
 from raftcache.statemachine.model.splices import splices_between

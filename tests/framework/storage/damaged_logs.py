@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from raftcache.ids import Index, ReplicaId, ShardId, Term
+from raftcache.model.ids import Index, ReplicaId, ShardId, Term
 from raftcache.raft.messages import LogEntry
 from raftcache.raft.ready import HardState
 from raftcache.storage.wal.format import SEGMENT_HEADER_BYTES, read_batch, segment_seed

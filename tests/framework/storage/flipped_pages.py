@@ -14,7 +14,7 @@ from pathlib import Path
 
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import RaftCacheError
-from raftcache.ids import Slot
+from raftcache.model.ids import Slot
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import Get, GetResult, Put, Scan, ScanResult

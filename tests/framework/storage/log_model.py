@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import NoReturn
 
-from raftcache.ids import ClusterId, Index, NodeId, ReplicaId, ShardId, Term
+from raftcache.model.ids import ClusterId, Index, NodeId, ReplicaId, ShardId, Term
 from raftcache.raft.messages import Configuration, EntryKind, LogEntry, SnapshotMeta
 from raftcache.raft.ready import HardState
 from raftcache.storage.fs.disk import Disk, OsDisk

@@ -10,7 +10,7 @@ from typing import TypeVar
 
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import RaftCacheError
-from raftcache.ids import Index, ReplicaId, ShardId, Slot, Term
+from raftcache.model.ids import Index, ReplicaId, ShardId, Slot, Term
 from raftcache.raft.configuration import encode_configuration
 from raftcache.raft.messages import Configuration, SnapshotMeta
 from raftcache.statemachine.codec import encode_batch

@@ -10,7 +10,7 @@ import pytest
 
 from raftcache.config.settings import RedisSection
 from raftcache.errors import Corruption, Overloaded
-from raftcache.ids import REDIS_SERVER
+from raftcache.model.ids import REDIS_SERVER
 from raftcache.shard.request import CallbackSink, Request
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations import CloseSession, Put, Requester

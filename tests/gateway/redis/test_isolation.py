@@ -6,7 +6,7 @@ from unittest.mock import Mock
 import pytest
 
 from raftcache.auth.roles import Access, ChannelGrant, Privilege, Role
-from raftcache.feature_level import BASE, NEWEST
+from raftcache.formats.feature_level import BASE, NEWEST
 from raftcache.gateway.redis.execution.pacing import run_at_once
 from raftcache.gateway.redis.protocol.patterns import GlobPattern
 from raftcache.gateway.redis.state.pubsub.subscriptions import BACKLOG_BYTES_MAX, PLAIN

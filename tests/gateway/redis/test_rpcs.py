@@ -4,7 +4,7 @@ from msgspec import msgpack
 
 from raftcache.errors import InvalidRequest, RaftCacheError
 from raftcache.gateway.redis.protocol import rpcs
-from raftcache.ids import NodeId
+from raftcache.model.ids import NodeId
 from tests.framework.gateway.redis_servers import REDIS_RPCS, RedisServers
 
 GARBAGE = (None, -1, "x", [], [[]], {}, [[], True], [b"no kind", b"*", [], [], True], [99, 1, 0, [], []])

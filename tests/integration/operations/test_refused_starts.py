@@ -16,7 +16,7 @@ import pytest
 from crc32c import crc32c
 
 from raftcache.admin.v1 import admin_pb2
-from raftcache.feature_level import NEWEST
+from raftcache.formats.feature_level import NEWEST
 from raftcache.storage.fs.mirrored import seal, unseal
 from tests.framework.processes.cluster import Node, running, wait_until
 from tests.framework.processes.ports import free_ports

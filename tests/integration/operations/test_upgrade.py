@@ -12,7 +12,7 @@ import pytest
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.client import Client
-from raftcache.feature_level import NEWEST
+from raftcache.formats.feature_level import NEWEST
 from raftcache.version import VERSION
 from tests.framework.processes import releases
 from tests.framework.processes.background_clients import PlainPuts, PutClient

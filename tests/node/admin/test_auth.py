@@ -19,7 +19,7 @@ from raftcache.errors import (
     Unauthenticated,
     Unavailable,
 )
-from raftcache.ids import CATALOG_SHARD, UserId
+from raftcache.model.ids import CATALOG_SHARD, UserId
 from raftcache.node.admin.auth import password_hasher
 from raftcache.node.admin.auth.table_updater import OWN_CHANGES_MAX
 from raftcache.node.admin.auth.tokens import DAY_MS, OWN_TOKENS_MAX

@@ -7,7 +7,7 @@ import pytest
 from raftcache.auth.authorizer import standalone_authorizer
 from raftcache.auth.table import AuthTable
 from raftcache.errors import DeadlineExpired, PreconditionFailed, Unavailable
-from raftcache.ids import CATALOG_SHARD
+from raftcache.model.ids import CATALOG_SHARD
 from raftcache.node.admin.backup import BegunRestore
 from raftcache.node.admin.peer_client import PeerClient
 from raftcache.node.auth_sync import AuthSync

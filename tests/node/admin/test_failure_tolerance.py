@@ -7,7 +7,7 @@ import pytest
 from raftcache.catalog.changes.membership import learner_lag
 from raftcache.catalog.jobs import DecommissionSpec, DrainSpec, JobSpec, ReplicaChangeSpec
 from raftcache.errors import PreconditionFailed
-from raftcache.ids import NodeId
+from raftcache.model.ids import NodeId
 from raftcache.node.admin.model import ClusterInfo
 from raftcache.raft.messages import AppendEntries
 from raftcache.raft.progress import FollowerHealth

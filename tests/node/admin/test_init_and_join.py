@@ -17,7 +17,7 @@ from raftcache.errors import (
     StorageFull,
     Unavailable,
 )
-from raftcache.ids import ClusterId, NodeId
+from raftcache.model.ids import ClusterId, NodeId
 from raftcache.node.admin.bootstrap import INIT_SHARD_TIMEOUT_NS, INITS_AT_ONCE_MAX
 from raftcache.node.node import Node
 from raftcache.shard.request import Request

@@ -3,7 +3,7 @@
 import pytest
 
 from raftcache.errors import NotLeader
-from raftcache.ids import Index, ReplicaId, Term
+from raftcache.model.ids import Index, ReplicaId, Term
 from raftcache.raft.messages import AppendEntries, HeartbeatReply, RequestVote, VoteReply
 from raftcache.raft.ready import RaftRole
 from tests.framework.raft.cluster import ELECTION_TICKS, Cluster, Shell, beat, ids, only

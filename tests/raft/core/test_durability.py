@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftcache.ids import Index, ReplicaId, Term
+from raftcache.model.ids import Index, ReplicaId, Term
 from raftcache.raft.configuration import ConfigurationChange
 from raftcache.raft.messages import (
     AppendEntries,

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftcache.ids import NO_REPLICA, Index, ReplicaId, Term
+from raftcache.model.ids import NO_REPLICA, Index, ReplicaId, Term
 from raftcache.raft.messages import (
     AppendEntries,
     AppendEntriesReply,

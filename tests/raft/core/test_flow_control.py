@@ -3,7 +3,7 @@
 import pytest
 
 from raftcache.errors import Overloaded
-from raftcache.ids import Index, Term
+from raftcache.model.ids import Index, Term
 from raftcache.raft.messages import AppendEntries, AppendEntriesReply, Heartbeat, HeartbeatReply
 from raftcache.raft.progress import ProgressState
 from raftcache.raft.ready import RaftRole

@@ -3,7 +3,7 @@
 import pytest
 
 from raftcache.errors import NotLeader, PreconditionFailed, Unavailable
-from raftcache.ids import NO_REPLICA, Index, Term
+from raftcache.model.ids import NO_REPLICA, Index, Term
 from raftcache.raft.configuration import ConfigurationChange
 from raftcache.raft.messages import (
     AppendEntries,

@@ -5,7 +5,7 @@ The vote embargo is the time after contact with a leader during which a voter gr
 
 import pytest
 
-from raftcache.ids import Index, Term
+from raftcache.model.ids import Index, Term
 from raftcache.raft.configuration import ConfigurationChange
 from raftcache.raft.messages import Heartbeat, HeartbeatReply, RequestVote, TimeoutNow, VoteReply
 from raftcache.raft.ready import RaftRole, ReadState

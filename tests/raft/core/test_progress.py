@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftcache.ids import Index
+from raftcache.model.ids import Index
 from raftcache.raft.progress import Inflights, Progress, ProgressState
 
 

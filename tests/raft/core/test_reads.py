@@ -3,7 +3,7 @@
 import pytest
 
 from raftcache.errors import Overloaded, Unavailable
-from raftcache.ids import Index, ReplicaId, Term
+from raftcache.model.ids import Index, ReplicaId, Term
 from raftcache.raft.configuration import ConfigurationChange
 from raftcache.raft.messages import (
     AppendEntriesReply,

@@ -5,7 +5,7 @@ import random
 import pytest
 
 from raftcache.errors import NotLeader
-from raftcache.ids import Index, ReplicaId, Term
+from raftcache.model.ids import Index, ReplicaId, Term
 from raftcache.raft.messages import AppendEntries, AppendEntriesReply, EntryKind, Heartbeat, HeartbeatReply
 from raftcache.raft.progress import ProgressState
 from raftcache.raft.ready import RaftRole

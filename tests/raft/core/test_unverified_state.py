@@ -4,7 +4,7 @@ import pytest
 
 from raftcache.catalog.changes.membership import learner_lag
 from raftcache.errors import Unavailable
-from raftcache.ids import NO_REPLICA, ReplicaId
+from raftcache.model.ids import NO_REPLICA, ReplicaId
 from raftcache.raft.messages import AppendEntriesReply, Message, TimeoutNow, VoteReply
 from raftcache.raft.progress import FollowerHealth
 from raftcache.raft.ready import RaftRole

@@ -3,7 +3,7 @@
 import pytest
 
 from raftcache.errors import Unavailable
-from raftcache.ids import Index, ReplicaId, Term
+from raftcache.model.ids import Index, ReplicaId, Term
 from raftcache.raft.messages import (
     AppendEntries,
     AppendEntriesReply,

@@ -13,7 +13,7 @@ import pytest
 
 from raftcache.catalog.metadata import ClusterMetadata, ShardMetadata
 from raftcache.config.settings import LimitsSection
-from raftcache.ids import ClusterId, Index, ShardId
+from raftcache.model.ids import ClusterId, Index, ShardId
 from raftcache.raft.messages import EntryKind, LogEntry
 from raftcache.server.offline import verified_replay
 from raftcache.server.offline.partial_replay import replay

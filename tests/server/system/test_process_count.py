@@ -12,7 +12,7 @@ from raftcache.config.quantities import GIB, MIB
 from raftcache.config.settings import Config
 from raftcache.config.validation import check
 from raftcache.errors import ConfigError, DataDirectoryInUse
-from raftcache.ids import ClusterId, NodeId
+from raftcache.model.ids import ClusterId, NodeId
 from raftcache.server.system.process_count import plan_host, usable_cores
 from raftcache.storage.data_directory import DataDirectory, lock_host
 from raftcache.storage.fs.disk import OsDisk

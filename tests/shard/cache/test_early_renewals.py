@@ -10,7 +10,7 @@ from msgspec import structs
 
 from raftcache.errors import LeaseExpired, PermissionDenied, SessionExpired
 from raftcache.gateway.lease_access import CheckedLeaseRequest
-from raftcache.ids import NO_USER, UserId
+from raftcache.model.ids import NO_USER, UserId
 from raftcache.shard.cache import early_renewals
 from raftcache.shard.replica.write_gates import PACE_TICKS, PaceGate
 from raftcache.shard.request import Request

@@ -4,7 +4,7 @@ import pytest
 
 from benchmarks.features.hit_ratios import POINTS_MAX, measure
 from raftcache.errors import QuotaExceeded
-from raftcache.feature_level import BASE
+from raftcache.formats.feature_level import BASE
 from raftcache.shard.cache.eviction import evictor, warmup
 from raftcache.shard.cache.read_gossip import KEYS_PER_MESSAGE, MESSAGES_IN_FLIGHT_MAX, SAMPLE_KEYS_PER_TICK
 from raftcache.shard.rpc.messages import EVICTION_ORDER, GOSSIP_READS

@@ -7,7 +7,7 @@ from unittest.mock import patch
 import pytest
 
 from raftcache.catalog.namespaces import NamespaceChange
-from raftcache.feature_level import BASE, NEWEST
+from raftcache.formats.feature_level import BASE, NEWEST
 from raftcache.shard.cache.expiry import REMOVALS_PER_TICK
 from raftcache.shard.cache.removal_pacer import NOTICE_TICKS
 from raftcache.shard.cache.space_limits import PROCESS_BYTES

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftcache.ids import ShardId
+from raftcache.model.ids import ShardId
 from raftcache.shard.cache.space_budgets import SHORTAGE_NS, CacheHolding, DelayedBudget, PageOverhead, divide_budget
 
 

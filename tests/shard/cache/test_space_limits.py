@@ -13,7 +13,7 @@ import redis
 
 from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.errors import QuotaExceeded
-from raftcache.feature_level import BASE, NEWEST
+from raftcache.formats.feature_level import BASE, NEWEST
 from raftcache.shard.cache import space_budgets
 from raftcache.shard.cache.space_limits import PROCESS_BYTES
 from raftcache.shard.settings import MIB, EngineSettings

@@ -3,7 +3,7 @@
 import pytest
 
 from raftcache.errors import QuotaExceeded
-from raftcache.feature_level import BASE
+from raftcache.formats.feature_level import BASE
 from raftcache.statemachine.operations import Append, Delete, GrantLease, Operation, Put
 from tests.framework.eviction.cache import CACHE, Cache, table_of
 from tests.framework.nodes.cluster import InProcessCluster, administer

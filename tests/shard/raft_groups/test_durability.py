@@ -8,7 +8,7 @@ import pytest
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import OutcomeUnknown, StorageFull
-from raftcache.ids import Index, NodeId, ShardId, Term
+from raftcache.model.ids import Index, NodeId, ShardId, Term
 from raftcache.raft.core import Raft
 from raftcache.raft.messages import AppendEntriesReply, VoteReply
 from raftcache.raft.ready import Ready

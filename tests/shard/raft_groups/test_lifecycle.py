@@ -8,7 +8,7 @@ import pytest
 from raftcache.catalog.metadata import ReplicaMetadata
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import Corruption, OutcomeUnknown, UnsupportedVersion
-from raftcache.ids import Index, NodeId, ReplicaId, ShardId
+from raftcache.model.ids import Index, NodeId, ReplicaId, ShardId
 from raftcache.raft.configuration import ConfigurationChange
 from raftcache.raft.core import Raft
 from raftcache.raft.messages import Heartbeat, Message

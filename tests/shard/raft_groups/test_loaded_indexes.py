@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from raftcache.errors import Corruption
-from raftcache.feature_level import BASE, NEWEST
+from raftcache.formats.feature_level import BASE, NEWEST
 from raftcache.shard.rpc.messages import EVICTION_ORDER, USE_SKETCH
 from raftcache.statemachine.indexes.memtable import Memtable
 from raftcache.statemachine.machine import StateMachine

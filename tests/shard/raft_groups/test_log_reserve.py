@@ -4,7 +4,7 @@ import pytest
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import StorageFull
-from raftcache.ids import Index, ReplicaId, Term
+from raftcache.model.ids import Index, ReplicaId, Term
 from raftcache.raft.messages import AppendEntriesReply, EntryKind, LogEntry, RequestVote, VoteReply
 from raftcache.raft.ready import HardState, Ready
 from raftcache.shard.raft_groups.log_reserve import allocate_reserve, partition_ready

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from raftcache.clock import NS_PER_MS
-from raftcache.ids import ShardId
+from raftcache.model.ids import ShardId
 from raftcache.raft.progress import ProgressState
 from raftcache.shard.raft_groups.coalesced_heartbeats import DIGEST_BYTES, QuiescedLeaders
 from raftcache.shard.request import Consistency

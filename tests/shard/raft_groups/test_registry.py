@@ -1,6 +1,6 @@
 """What a node's registry knows of its own replicas, without a pass over all shards of the cluster."""
 
-from raftcache.ids import ShardId
+from raftcache.model.ids import ShardId
 from tests.framework.nodes.cluster import InProcessCluster, InProcessNode, change, join
 
 

@@ -5,7 +5,7 @@ import pytest
 from raftcache.catalog.jobs import DrainSpec
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import OutcomeUnknown
-from raftcache.ids import NodeId, ShardId
+from raftcache.model.ids import NodeId, ShardId
 from raftcache.raft.messages import Message, TimeoutNow
 from raftcache.shard.raft_groups.log_latency import (
     SLOW_NS,

@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 
 from raftcache.errors import RaftCacheError
-from raftcache.ids import ShardId
+from raftcache.model.ids import ShardId
 from raftcache.shard.env import Env
 from raftcache.shard.request import Consistency
 from raftcache.statemachine.operations import GetResult, WriteResult

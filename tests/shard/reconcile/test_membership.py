@@ -14,8 +14,8 @@ from raftcache.catalog.metadata import METADATA_KEY, ClusterMetadata, ReplicaMet
 from raftcache.catalog.shard_change import ReplicaChange
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import OutcomeUnknown, PreconditionFailed, RaftCacheError, Unavailable, UnsupportedVersion
-from raftcache.feature_level import NEWEST
-from raftcache.ids import NodeId, ReplicaId, ShardId
+from raftcache.formats.feature_level import NEWEST
+from raftcache.model.ids import NodeId, ReplicaId, ShardId
 from raftcache.raft.configuration import ConfigurationChange
 from raftcache.raft.core import Raft
 from raftcache.shard.raft_groups.leader_transfer import DRAINS_MAX, LEAD_NS_MIN

@@ -8,7 +8,7 @@ import pytest
 
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.errors import BatchTooLarge, OutcomeUnknown, RaftCacheError
-from raftcache.ids import NodeId
+from raftcache.model.ids import NodeId
 from raftcache.shard.reconcile.replicated_document import PULL_EVERY_TICKS, DocumentKind, ReplicatedDocument
 from raftcache.shard.rpc.declaration import Rpc
 from raftcache.shard.rpc.messages import PULL_METADATA, DocumentChanges, QueuedChange

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from raftcache.errors import InvalidRequest
-from raftcache.ids import Index, ReplicaId, Term
+from raftcache.model.ids import Index, ReplicaId, Term
 from raftcache.shard.repair.consistency_check import (
     COMPARE_EVERY_TICKS,
     state_of_majority,

@@ -5,7 +5,7 @@ from collections.abc import Callable
 import pytest
 
 from raftcache.errors import PreconditionFailed
-from raftcache.ids import Index
+from raftcache.model.ids import Index
 from raftcache.node.admin.model import ClusterInfo
 from raftcache.raft.configuration import ConfigurationChange, is_joint
 from raftcache.server.http.readiness import readiness_checks

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from raftcache.errors import StorageFull
-from raftcache.ids import Index
+from raftcache.model.ids import Index
 from raftcache.shard.repair import record_recomputation
 from raftcache.shard.repair.record_recomputation import Recomputation
 from raftcache.shard.repair.record_repair import LOST_TICKS

@@ -9,8 +9,8 @@ from unittest.mock import Mock, patch
 import pytest
 
 from raftcache.errors import Corruption, KeyLost, RaftCacheError, Unavailable
-from raftcache.feature_level import BASE
-from raftcache.ids import CATALOG_SHARD, Index
+from raftcache.formats.feature_level import BASE
+from raftcache.model.ids import CATALOG_SHARD, Index
 from raftcache.node import engine
 from raftcache.shard.repair.record_repair import LOST_TICKS, RETRY_TICKS, RecordRepair
 from raftcache.shard.replica.replica import Replica

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftcache.ids import ShardId
+from raftcache.model.ids import ShardId
 from raftcache.node import engine
 from raftcache.raft.messages import InstallSnapshot
 from raftcache.shard.replica.reads import READ_BYTES_PER_TURN

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from raftcache.catalog.shard_change import Split
-from raftcache.ids import CATALOG_SHARD
+from raftcache.model.ids import CATALOG_SHARD
 from raftcache.raft.log import DEFERRED_BYTES_MAX, DEFERRED_ENTRIES_MAX
 from raftcache.shard.request import Consistency
 from raftcache.shard.watch.watcher import WatchFilter

@@ -6,7 +6,7 @@ import pytest
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import Unavailable
-from raftcache.ids import Index, ShardId, Term
+from raftcache.model.ids import Index, ShardId, Term
 from raftcache.raft.messages import AppendEntries, Message, ReadIndexReply, ReadIndexRequest, SnapshotMeta
 from raftcache.shard.replica.pending_requests import ReadCounts
 from raftcache.shard.replica.reads import FOLLOWER_LAG_ENTRIES_MAX

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftcache.ids import Index
+from raftcache.model.ids import Index
 from raftcache.statemachine.codec import PutRun, decode_batch
 from raftcache.statemachine.operations import OpenSession, Put, PutMany, SessionResult, SessionStamp
 from tests.framework.nodes.cluster import SHARD, InProcessCluster

@@ -3,7 +3,7 @@
 import pytest
 
 from raftcache.clock import NS_PER_MS
-from raftcache.ids import Index, Term
+from raftcache.model.ids import Index, Term
 from raftcache.shard.replica.staleness import Staleness
 from tests.framework.nodes.cluster import InProcessCluster
 

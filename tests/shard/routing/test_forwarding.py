@@ -13,7 +13,7 @@ from raftcache.errors import (
     Unavailable,
     UnsupportedVersion,
 )
-from raftcache.ids import Index, Revision, ShardId, Slot
+from raftcache.model.ids import Index, Revision, ShardId, Slot
 from raftcache.shard.request import Consistency, Reply, Request
 from raftcache.shard.routing.forwarding import (
     REPLY_BYTES_MAX,

@@ -6,7 +6,7 @@ import pytest
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import Fenced, LeaseExpired, SessionExpired, StorageFull
-from raftcache.ids import UserId
+from raftcache.model.ids import UserId
 from raftcache.statemachine.model.lease_records import LEASES, token_of
 from raftcache.statemachine.operations import (
     GetLease,

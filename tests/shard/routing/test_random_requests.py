@@ -12,7 +12,7 @@ import pytest
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import DeadlineExpired, OutcomeUnknown
-from raftcache.ids import ShardId
+from raftcache.model.ids import ShardId
 from raftcache.shard.request import Consistency
 from raftcache.shard.rpc.messages import FORWARD
 from raftcache.statemachine.operations import Increment, IncrementResult, Scan, WriteResult

@@ -18,7 +18,7 @@ from raftcache.errors import (
     ResponseFull,
     Unavailable,
 )
-from raftcache.ids import CATALOG_SHARD, Index, NodeId, Revision, ShardId, Slot
+from raftcache.model.ids import CATALOG_SHARD, Index, NodeId, Revision, ShardId, Slot
 from raftcache.raft.messages import AppendEntries, Heartbeat, Message, VoteReply
 from raftcache.shard.replica import writes
 from raftcache.shard.replica.reads import READ_BYTES_PER_TURN

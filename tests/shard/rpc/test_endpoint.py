@@ -10,7 +10,7 @@ from msgspec import Struct, msgpack
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import InvalidRequest, OutcomeUnknown, Overloaded, PreconditionFailed, RaftCacheError, Unavailable
-from raftcache.ids import NodeId
+from raftcache.model.ids import NodeId
 from raftcache.shard.rpc.declaration import Rpc
 from raftcache.shard.rpc.endpoint import OnResponse, RpcEndpoint, ignore_response
 from tests.framework.fakes.clock import ManualClock

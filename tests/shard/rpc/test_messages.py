@@ -7,7 +7,7 @@ import pytest
 from msgspec import msgpack
 
 from raftcache.errors import InvalidRequest, RaftCacheError
-from raftcache.ids import NodeId
+from raftcache.model.ids import NodeId
 from raftcache.node.status import NODE_STATUS
 from raftcache.shard.raft_groups.replica_gc import led_groups
 from raftcache.shard.rpc import messages

@@ -7,7 +7,7 @@ import pytest
 
 from raftcache.catalog.jobs import JobState
 from raftcache.catalog.metadata import ClusterMetadata, with_setting
-from raftcache.ids import ShardId
+from raftcache.model.ids import ShardId
 from raftcache.shard.cache.eviction import warmup
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.rpc.messages import FORWARD

@@ -12,7 +12,7 @@ from raftcache.controller.quota_allocator import QuotaAllocator
 from raftcache.errors import Unavailable
 from raftcache.gateway.gateway import Gateway, GatewaySettings
 from raftcache.gateway.grpc.kv.service import KvService
-from raftcache.ids import ShardId
+from raftcache.model.ids import ShardId
 from raftcache.node.admin.namespaces import NamespaceAdmin
 from raftcache.server.listeners import build_routes
 from raftcache.shard.routing.forwarding import decode_requests

@@ -11,7 +11,7 @@ from raftcache.catalog.metadata import with_setting
 from raftcache.catalog.shard_change import ClosedShard, Split
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import OutcomeUnknown, SessionExpired, Unavailable, WrongShard
-from raftcache.ids import ShardId
+from raftcache.model.ids import ShardId
 from raftcache.shard.request import Consistency
 from raftcache.shard.routing.forwarding import decode_requests
 from raftcache.shard.rpc.messages import FETCH_RECORDS, FORWARD, PULL_METADATA, PUSH_METADATA

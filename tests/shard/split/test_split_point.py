@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftcache.errors import RaftCacheError
-from raftcache.ids import ShardId, Slot
+from raftcache.model.ids import ShardId, Slot
 from raftcache.shard.replica.slot_sampler import MEAN_GAP, SlotSampler
 from raftcache.shard.request import Request
 from raftcache.shard.split.split_point import SPLIT_POINTS, SplitPoint, SplitPoints, halve

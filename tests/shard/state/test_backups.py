@@ -9,7 +9,7 @@ from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.catalog.restore import RESTORING_MESSAGE
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import PreconditionFailed, SessionExpired, Unavailable
-from raftcache.ids import ShardId
+from raftcache.model.ids import ShardId
 from raftcache.shard.rpc.messages import MakeBackupCopyRequest, ReleaseBackupCopyRequest
 from raftcache.shard.state import backups
 from raftcache.statemachine.model.restore_revisions import COUNTED_FROM_MS, LOADING_REVISIONS, first_revision

@@ -7,8 +7,8 @@ from unittest.mock import patch
 import pytest
 
 from raftcache.errors import StorageFull, Unavailable
-from raftcache.feature_level import BASE, NEWEST
-from raftcache.ids import ShardId
+from raftcache.formats.feature_level import BASE, NEWEST
+from raftcache.model.ids import ShardId
 from raftcache.shard.raft_groups.peer_health import POLL_EVERY_TICKS
 from raftcache.shard.raft_groups.space_guard import flush_bytes_max, flush_fits
 from raftcache.shard.request import Consistency, Request

@@ -10,7 +10,7 @@ import pytest
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError, StorageFull
-from raftcache.ids import CATALOG_SHARD, Index, NodeId, ReplicaId, ShardId, Term
+from raftcache.model.ids import CATALOG_SHARD, Index, NodeId, ReplicaId, ShardId, Term
 from raftcache.raft.messages import AppendEntriesReply, Configuration, InstallSnapshot, Message, SnapshotMeta
 from raftcache.shard.cache.space_limits import SpaceLimiter
 from raftcache.shard.state import checkpoint_space, checkpoints

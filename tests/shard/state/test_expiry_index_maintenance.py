@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftcache.feature_level import BASE, NEWEST
+from raftcache.formats.feature_level import BASE, NEWEST
 from raftcache.shard.cache.key_memory import KeyMemory
 from raftcache.statemachine.indexes.expiry import BUFFERED_MAX
 from raftcache.statemachine.operations import PutMany

@@ -3,7 +3,7 @@
 import pytest
 
 from raftcache.errors import Corruption
-from raftcache.ids import ShardId
+from raftcache.model.ids import ShardId
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.request import Request
 from raftcache.shard.state.flusher import REMOVED_KEYS_MAX

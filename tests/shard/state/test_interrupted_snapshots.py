@@ -8,8 +8,8 @@ import pytest
 from msgspec.structs import replace
 
 from raftcache.errors import StorageFull, Unavailable
-from raftcache.feature_level import BASE, NEWEST
-from raftcache.ids import CATALOG_SHARD, Index
+from raftcache.formats.feature_level import BASE, NEWEST
+from raftcache.model.ids import CATALOG_SHARD, Index
 from raftcache.raft.messages import SnapshotRequest
 from raftcache.shard.rpc.messages import RECEIVED_BYTES
 from raftcache.shard.state import interrupted_snapshots

@@ -3,7 +3,7 @@
 import pytest
 
 from raftcache.errors import StorageFull
-from raftcache.ids import CATALOG_SHARD, Index, NodeId, ShardId
+from raftcache.model.ids import CATALOG_SHARD, Index, NodeId, ShardId
 from raftcache.raft.messages import AppendEntries, AppendEntriesReply, Message
 from raftcache.statemachine.operations import WriteResult
 from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, Network

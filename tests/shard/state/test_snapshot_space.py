@@ -7,7 +7,7 @@ from itertools import count
 import pytest
 
 from raftcache.errors import StorageFull, Unavailable
-from raftcache.ids import Index, ShardId
+from raftcache.model.ids import Index, ShardId
 from raftcache.raft.messages import InstallSnapshot, SnapshotMeta
 from raftcache.shard.state.snapshots import IncomingSnapshot
 from raftcache.statemachine.operations import Delete

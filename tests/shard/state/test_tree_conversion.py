@@ -5,7 +5,7 @@ from functools import partial
 
 import pytest
 
-from raftcache.feature_level import BASE, NEWEST
+from raftcache.formats.feature_level import BASE, NEWEST
 from raftcache.shard.state.flusher import Flusher
 from raftcache.statemachine.indexes.expiry import BUFFERED_MAX
 from raftcache.statemachine.machine import StateMachine

@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from raftcache.errors import PreconditionFailed
-from raftcache.ids import CATALOG_SHARD, ShardId
+from raftcache.model.ids import CATALOG_SHARD, ShardId
 from raftcache.shard.raft_groups.log_latency import STUCK_NS
 from raftcache.shard.replica.write_gates import PACE_TICKS
 from raftcache.shard.rpc.messages import MakeBackupCopyRequest, ReadBackupCopyRequest

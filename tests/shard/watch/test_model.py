@@ -9,7 +9,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import Bundle, RuleBasedStateMachine, initialize, rule, run_state_machine_as_test
 
-from raftcache.ids import ShardId
+from raftcache.model.ids import ShardId
 from raftcache.statemachine.operations import Delete, Put
 from raftcache.v1.watch_pb2 import EVENT_KIND_DELETE, EVENT_KIND_PUT
 from tests.framework.nodes.cluster import InProcessCluster

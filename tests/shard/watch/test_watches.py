@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from raftcache.flow_control.time_budget import SharedBudget
 from raftcache.gateway.grpc.kv import watch as gateway_watch
 from raftcache.shard.request import Request
 from raftcache.shard.watch import hub
@@ -14,7 +15,6 @@ from raftcache.shard.watch.history_fetch import PUSH_COMMITS_TICKS
 from raftcache.statemachine.model.slots import SLOT_COUNT, slot_of
 from raftcache.statemachine.model.watch_position import WatchPosition
 from raftcache.statemachine.operations import SYSTEM_NAMESPACE, Put, Touch, Transaction
-from raftcache.time_budget import SharedBudget
 from raftcache.v1.watch_pb2 import WatchCreate, WatchResponse
 from tests.framework.nodes.cluster import (
     SHARD,

@@ -4,7 +4,7 @@ that writes without notifying, or that notifies wrongly.
 
 from __future__ import annotations
 
-from raftcache.ids import Index
+from raftcache.model.ids import Index
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.collection_records import GARBAGE, PAGES
 from raftcache.statemachine.model.layout import TABLE_DATA, data_prefix, decode_record, namespace_of, table_end

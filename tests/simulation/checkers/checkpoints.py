@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import Corruption
-from raftcache.ids import ReplicaId
+from raftcache.model.ids import ReplicaId
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.state.headroom import RETAINED_DIVISOR
 from raftcache.statemachine.machine import StateMachine

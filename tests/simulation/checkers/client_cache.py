@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING
 
 from raftcache.client.model.results import Entry
 from raftcache.clock import NS_PER_MS
-from raftcache.ids import CATALOG_SHARD, Index, ReplicaId, Revision, ShardId
+from raftcache.model.ids import CATALOG_SHARD, Index, ReplicaId, Revision, ShardId
 from raftcache.shard.client_cache.recall_gate import RecallGate
 from raftcache.shard.request import Request
 from raftcache.statemachine.machine import StateMachine

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.catalog.shard_change import ClosedShard
-from raftcache.ids import NodeId, ReplicaId, ShardId
+from raftcache.model.ids import NodeId, ReplicaId, ShardId
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import Get, GetResult
 from tests.simulation.workloads.exactly_once.counters import Counter

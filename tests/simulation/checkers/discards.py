@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftcache.ids import Index, ReplicaId, ShardId
+from raftcache.model.ids import Index, ReplicaId, ShardId
 from raftcache.raft.messages import Configuration
 from raftcache.raft.quorum import majority_of
 from raftcache.shard.replica.replica import Replica

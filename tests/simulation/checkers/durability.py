@@ -7,7 +7,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NoReturn
 
 from raftcache.errors import Corruption, UnsupportedVersion
-from raftcache.ids import ClusterId, Index, ReplicaId
+from raftcache.model.ids import ClusterId, Index, ReplicaId
 from raftcache.raft.ready import HardState
 from raftcache.storage.wal.format import position_of
 from raftcache.storage.wal.hard_state import HardStateFiles

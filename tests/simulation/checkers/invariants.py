@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import Corruption, UnsupportedVersion
-from raftcache.ids import Index, ReplicaId, ShardId, Term
+from raftcache.model.ids import Index, ReplicaId, ShardId, Term
 from raftcache.raft.configuration import decode_configuration
 from raftcache.raft.core import Raft
 from raftcache.raft.messages import AppendEntriesReply, Configuration, EntryKind, Message, RequestVote, VoteReply

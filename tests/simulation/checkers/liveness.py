@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import OutcomeUnknown, Overloaded, RaftCacheError
-from raftcache.ids import CATALOG_SHARD, NodeId, ShardId
+from raftcache.model.ids import CATALOG_SHARD, NodeId, ShardId
 from raftcache.raft.log_repair import OPEN_END
 from raftcache.raft.quorum import majority_of
 from raftcache.shard.replica.replica import Replica

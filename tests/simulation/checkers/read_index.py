@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftcache.ids import ReplicaId, ShardId, Term
+from raftcache.model.ids import ReplicaId, ShardId, Term
 from raftcache.raft.messages import HeartbeatReply, Message, ReadIndexReply, ReadIndexRequest
 
 if TYPE_CHECKING:

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING
 
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.catalog.shard_change import ClosedShard, Split
-from raftcache.ids import ShardId
+from raftcache.model.ids import ShardId
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.tables.meta import ShardPhase
 

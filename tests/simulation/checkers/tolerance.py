@@ -12,7 +12,7 @@ import random
 from functools import partial
 from typing import TYPE_CHECKING
 
-from raftcache.ids import CATALOG_SHARD, ShardId
+from raftcache.model.ids import CATALOG_SHARD, ShardId
 from raftcache.shard.replica.replica import Replica
 from tests.framework.nodes.metadata import cluster_info
 from tests.simulation.checkers.convergence import run_until

@@ -27,7 +27,7 @@ from random import Random
 from typing import TYPE_CHECKING
 
 from raftcache.errors import Corruption, UnsupportedVersion
-from raftcache.ids import Index, NodeId, ShardId
+from raftcache.model.ids import Index, NodeId, ShardId
 from raftcache.shard.replica.replica import Replica
 from raftcache.statemachine.idempotency.records import segment_hash
 from raftcache.statemachine.machine import StateMachine

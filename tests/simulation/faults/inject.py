@@ -22,7 +22,7 @@ from raftcache.catalog.changes.job_submit import cancel_job
 from raftcache.catalog.jobs import JobState, SplitSpec
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import PreconditionFailed, RaftCacheError
-from raftcache.ids import NodeId, ShardId
+from raftcache.model.ids import NodeId, ShardId
 from raftcache.node.engine import Engine
 from raftcache.shard.replica.replica import Replica
 from raftcache.storage.wal.format import OFFSET_BITS, SEGMENT_HEADER_BYTES

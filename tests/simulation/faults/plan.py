@@ -20,7 +20,7 @@ from functools import partial
 
 from raftcache.catalog.placement import Locality
 from raftcache.catalog.settings import ClusterSettings
-from raftcache.feature_level import BASE, NEWEST
+from raftcache.formats.feature_level import BASE, NEWEST
 from raftcache.raft.core import CLOCK_DRIFT_PERCENT_MAX
 from raftcache.shard.cache.space_limits import PROCESS_BYTES
 from raftcache.shard.settings import EngineSettings

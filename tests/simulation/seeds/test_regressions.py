@@ -13,7 +13,7 @@ from itertools import permutations
 import pytest
 
 from raftcache.clock import NS_PER_MS
-from raftcache.ids import Index, NodeId, ReplicaId, ShardId
+from raftcache.model.ids import Index, NodeId, ReplicaId, ShardId
 from raftcache.raft.configuration import ConfigurationChange
 from raftcache.shard.rpc.messages import MakeBackupCopyRequest
 from raftcache.shard.settings import EngineSettings

@@ -15,8 +15,8 @@ from functools import partial
 
 from raftcache.catalog.metadata import ClusterMetadata, with_feature_level
 from raftcache.catalog.namespaces import NamespaceChange
-from raftcache.feature_level import NEWEST
-from raftcache.ids import Index
+from raftcache.formats.feature_level import NEWEST
+from raftcache.model.ids import Index
 from raftcache.shard.replica.replica import Replica
 from raftcache.statemachine.indexes.eviction_policy import EvictionPolicy
 from raftcache.statemachine.machine import StateMachine

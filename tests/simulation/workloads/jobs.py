@@ -28,7 +28,7 @@ from raftcache.catalog.metadata import ClusterMetadata, NodeState, ShardMetadata
 from raftcache.clock import NS_PER_MS
 from raftcache.controller.balancer.convert import BY_PLANNER
 from raftcache.errors import RaftCacheError
-from raftcache.ids import CATALOG_SHARD, NodeId, ReplicaId
+from raftcache.model.ids import CATALOG_SHARD, NodeId, ReplicaId
 from raftcache.shard.replica.replica import Replica
 from tests.simulation.workloads.feature import Feature
 from tests.simulation.workloads.operator import VOTERS_MIN, Operator, Transform

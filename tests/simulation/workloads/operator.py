@@ -16,7 +16,7 @@ from raftcache.catalog.metadata import ClusterMetadata, ShardMetadata, with_node
 from raftcache.catalog.shard_change import ReplicaChange
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import PreconditionFailed, RaftCacheError
-from raftcache.ids import NO_REPLICA, NodeId, ShardId
+from raftcache.model.ids import NO_REPLICA, NodeId, ShardId
 from raftcache.shard.reconcile.replicated_document import pack_document
 from raftcache.shard.rpc.bootstrap import JOIN_CLUSTER
 

@@ -12,7 +12,7 @@ from functools import partial
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.errors import NamespaceNotFound, QuotaExceeded
-from raftcache.ids import ShardId
+from raftcache.model.ids import ShardId
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.operations import Put, WriteResult
 from raftcache.statemachine.tables.namespaces import FIRST_ALLOCATION, QuotaAllocation

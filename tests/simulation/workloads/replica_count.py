@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 from raftcache.catalog.jobs import DecommissionSpec, DrainSpec, JobSpec, ReplicaChangeSpec, ReplicaCountSpec
 from raftcache.catalog.metadata import ClusterMetadata
-from raftcache.ids import CATALOG_SHARD, NodeId, ReplicaId
+from raftcache.model.ids import CATALOG_SHARD, NodeId, ReplicaId
 from raftcache.shard.replica.replica import Replica
 from tests.simulation.workloads.jobs import JobWorkload, newest_metadata
 

@@ -16,7 +16,7 @@ from raftcache.catalog.jobs import OPERATOR, JobState, SplitSpec
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.catalog.shard_change import Split
 from raftcache.errors import RaftCacheError
-from raftcache.ids import ShardId, Slot
+from raftcache.model.ids import ShardId, Slot
 from raftcache.shard.request import Request
 from raftcache.statemachine.model.slots import SHARD_WIDE, slot_of
 from raftcache.statemachine.operations import Delete, Operation, Put, Scan, ScanResult, WriteResult

@@ -11,7 +11,7 @@ from functools import partial
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import Compacted, InvalidRequest, RaftCacheError
-from raftcache.ids import ShardId
+from raftcache.model.ids import ShardId
 from raftcache.shard.watch.watcher import Watcher, WatchEvents, WatchFilter
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.model.watch_position import RevisionSpan, WatchPosition

@@ -14,8 +14,8 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from raftcache.errors import Corruption
-from raftcache.feature_level import NEWEST
-from raftcache.ids import ClusterId, NodeId
+from raftcache.formats.feature_level import NEWEST
+from raftcache.model.ids import ClusterId, NodeId
 from raftcache.server.peer_handler import NodePeerHandler
 from raftcache.storage.boot_ids import BootHistory
 from raftcache.storage.data_directory import DataDirectory

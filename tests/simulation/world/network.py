@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import OutcomeUnknown, RaftCacheError, Unavailable
-from raftcache.ids import CATALOG_SHARD, ClusterId, NodeId, ShardId
+from raftcache.model.ids import CATALOG_SHARD, ClusterId, NodeId, ShardId
 from raftcache.raft.messages import (
     AppendEntries,
     AppendEntriesReply,

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, NoReturn
 from raftcache.catalog.metadata import NodeMetadata
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import ConfigError, Corruption, IdentityMismatch, StorageFull, UnsupportedVersion
-from raftcache.ids import NodeId, ShardId
+from raftcache.model.ids import NodeId, ShardId
 from raftcache.node.engine import Engine
 from raftcache.node.node import Node
 from raftcache.server.node_files import DiskNodeFiles

@@ -27,7 +27,7 @@ from raftcache.auth.table import AuthTable
 from raftcache.catalog.metadata import initial_metadata
 from raftcache.clock import NS_PER_MS
 from raftcache.config.settings import RedisSection
-from raftcache.ids import ClusterId, NodeId, ReplicaId, ShardId
+from raftcache.model.ids import ClusterId, NodeId, ReplicaId, ShardId
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.request import ReplySink, Request
 from raftcache.statemachine.model.slots import slot_of

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftcache.errors import InvalidRequest, PreconditionFailed, WrongShard
-from raftcache.ids import ShardId, Slot
+from raftcache.model.ids import ShardId, Slot
 from raftcache.statemachine.collections.nodes import encode_fields
 from raftcache.statemachine.loading import LoadBatch, LoadPlanner, loadable
 from raftcache.statemachine.model.collection_records import GARBAGE, PAGES, ROOT_HEAD, page_prefix, page_record_key

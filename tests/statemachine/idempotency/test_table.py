@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from raftcache.errors import Corruption
-from raftcache.ids import Slot
+from raftcache.model.ids import Slot
 from raftcache.statemachine.codec import PutRun, decode_batch, encode_batch
 from raftcache.statemachine.idempotency.budget import IdempotencyBudget
 from raftcache.statemachine.idempotency.records import IdempotencyToken

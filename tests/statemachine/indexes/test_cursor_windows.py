@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftcache.feature_level import BASE
+from raftcache.formats.feature_level import BASE
 from raftcache.statemachine.indexes import cursor_windows
 from raftcache.statemachine.indexes.cursor_windows import CONTENDED_IDLE_TICKS_MAX, CURSOR_END, cursor_of
 from raftcache.statemachine.model.slots import SHARD_WIDE

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from benchmarks.features.hit_ratios import hits_of
-from raftcache.ids import Revision, Term
+from raftcache.model.ids import Revision, Term
 from raftcache.statemachine.codec import decode_operation, encode_operation
 from raftcache.statemachine.indexes.eviction_order import (
     MAIN,

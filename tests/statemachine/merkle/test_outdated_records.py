@@ -6,7 +6,7 @@ from collections.abc import Callable
 import pytest
 
 from raftcache.errors import Corruption
-from raftcache.ids import Slot
+from raftcache.model.ids import Slot
 from raftcache.statemachine.indexes.split_copy_tracker import SplitCopyTracker
 from raftcache.statemachine.merkle.node import CHECKSUM_BYTES
 from raftcache.statemachine.merkle.tree import BUILT_LEAF_RECORDS

@@ -4,7 +4,7 @@ import pytest
 
 from raftcache.config.settings import KEY_BYTES_CEILING, LimitsSection
 from raftcache.errors import BatchTooLarge, ConfigError, CrossSlot, InvalidRequest, KeyTooLong, ValueTooLarge
-from raftcache.ids import Slot
+from raftcache.model.ids import Slot
 from raftcache.statemachine.model.layout import DEFAULT_PREFIX, RECORD_KEY_BYTES_MAX
 from raftcache.statemachine.model.limits import CEILINGS, check_ranges, session_limits_of
 from raftcache.statemachine.model.long_keys import stored_key

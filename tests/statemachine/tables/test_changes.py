@@ -4,7 +4,7 @@ import pytest
 
 from raftcache.config.settings import TRANSACTION_OPERATIONS_CEILING
 from raftcache.errors import Corruption
-from raftcache.ids import Index
+from raftcache.model.ids import Index
 from raftcache.statemachine.model.layout import DEFAULT_PREFIX
 from raftcache.statemachine.operations import (
     CompareAndSwap,

@@ -6,7 +6,7 @@ import pytest
 
 from raftcache.auth.roles import PREFIX_BYTES_MAX
 from raftcache.config.settings import KEY_BYTES_CEILING
-from raftcache.ids import Revision, Slot
+from raftcache.model.ids import Revision, Slot
 from raftcache.statemachine.model.layout import RECORD_HEAD, data_prefix, decode_record, seal
 from raftcache.statemachine.model.long_keys import FOLDED_KEY_BYTES, PLAIN_KEY_BYTES_MAX, stored_key
 from raftcache.statemachine.model.results import LeaseResult

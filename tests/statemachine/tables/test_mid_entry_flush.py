@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftcache.ids import NO_USER, Index
+from raftcache.model.ids import NO_USER, Index
 from raftcache.statemachine.codec import PutRun, encode_batch, encode_operation
 from raftcache.statemachine.collections.collection import new_collection
 from raftcache.statemachine.collections.field_map import FieldMap

@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from raftcache.config.settings import KEY_BYTES_CEILING, LimitsSection
 from raftcache.errors import Corruption, UnsupportedVersion
-from raftcache.ids import NO_USER, Index, Revision, Slot, UserId
+from raftcache.model.ids import NO_USER, Index, Revision, Slot, UserId
 from raftcache.statemachine import write_back
 from raftcache.statemachine.codec import encode_batch, put_run_of
 from raftcache.statemachine.machine import StateMachine

@@ -1,6 +1,6 @@
 """The count and hash of each slot: how they are stored in pages and compared between replicas."""
 
-from raftcache.ids import Slot
+from raftcache.model.ids import Slot
 from raftcache.statemachine.tables.state_hash import PAGE_SLOTS, StateHash, page_key
 from tests.framework.fakes.records import MemoryRecords
 

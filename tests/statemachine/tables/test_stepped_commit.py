@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftcache.ids import Index
+from raftcache.model.ids import Index
 from raftcache.statemachine.codec import encode_batch, encode_operation
 from raftcache.statemachine.model.collection_records import GARBAGE
 from raftcache.statemachine.model.layout import FIRST_NAMED_NAMESPACE

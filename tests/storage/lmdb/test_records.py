@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import Corruption
-from raftcache.ids import Index, ShardId, Slot, Term
+from raftcache.model.ids import Index, ShardId, Slot, Term
 from raftcache.server.offline.unsafe_recovery import SCRATCH
 from raftcache.statemachine.codec import encode_batch
 from raftcache.statemachine.machine import StateMachine

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from raftcache.errors import Corruption, RaftCacheError, Unavailable, UnsupportedVersion
-from raftcache.ids import Index, Term
+from raftcache.model.ids import Index, Term
 from raftcache.raft.messages import SnapshotMeta
 from raftcache.storage.fs import mirrored
 from raftcache.storage.state.incoming_snapshot import IncomingSnapshotFile

@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftcache.errors import Corruption
-from raftcache.ids import Index, Term
+from raftcache.model.ids import Index, Term
 from raftcache.storage.fs.mirrored import seal
 from raftcache.storage.state.manifest import Checkpoint
 from raftcache.storage.state.snapshot_file import HEADER_BYTES_MAX, HEADER_LENGTH, SnapshotStreamParser

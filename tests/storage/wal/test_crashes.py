@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftcache.errors import Corruption
-from raftcache.ids import Index, ReplicaId, ShardId, Term
+from raftcache.model.ids import Index, ReplicaId, ShardId, Term
 from raftcache.raft.ready import HardState
 from raftcache.storage.wal.segmented_log import LARGE_SYNC_BYTES, WalConfig
 from tests.framework.fakes.disk import SimulatedCrash

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftcache.errors import Corruption, IdentityMismatch, RaftCacheError, UnsupportedVersion
-from raftcache.ids import ClusterId, Index, NodeId, ReplicaId, ShardId, Term
+from raftcache.model.ids import ClusterId, Index, NodeId, ReplicaId, ShardId, Term
 from raftcache.raft.ready import HardState
 from raftcache.storage.fs.disk import OsDisk
 from raftcache.storage.wal.format import (

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftcache.errors import StorageFull
-from raftcache.ids import Index, ReplicaId, ShardId, Term
+from raftcache.model.ids import Index, ReplicaId, ShardId, Term
 from raftcache.raft.ready import HardState
 from raftcache.storage.fs.disk import OsDisk, exit_process
 from raftcache.storage.wal.wal import Wal, WalConfig

@@ -2,7 +2,7 @@
 
 from crc32c import crc32c
 
-from raftcache.ids import Index, ReplicaId, ShardId, Term
+from raftcache.model.ids import Index, ReplicaId, ShardId, Term
 from raftcache.raft.messages import SnapshotMeta
 from raftcache.storage.wal.format import (
     CompactRecord,

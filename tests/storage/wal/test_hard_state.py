@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftcache.errors import Corruption, IdentityMismatch, StorageFull, UnsupportedVersion
-from raftcache.ids import ClusterId, NodeId, ReplicaId, Term
+from raftcache.model.ids import ClusterId, NodeId, ReplicaId, Term
 from raftcache.raft.ready import HardState
 from raftcache.storage.fs.disk import Disk, OsDisk
 from raftcache.storage.wal.format import WalPosition

@@ -4,7 +4,7 @@ from itertools import product
 
 import pytest
 
-from raftcache.ids import Index, Term
+from raftcache.model.ids import Index, Term
 from raftcache.raft.log_repair import OPEN_END
 from raftcache.storage.wal.format import SECTOR_BYTES, WalBatchBuilder, WalPosition, is_damaged_batch, read_batch
 from tests.framework.storage.damaged_logs import (

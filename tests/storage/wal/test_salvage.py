@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from raftcache.errors import Corruption
-from raftcache.ids import Index, ReplicaId, ShardId, Term
+from raftcache.model.ids import Index, ReplicaId, ShardId, Term
 from raftcache.raft.log_repair import OPEN_END
 from raftcache.raft.ready import HardState
 from raftcache.storage.fs.disk import write_file_atomically

@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftcache.errors import Corruption
-from raftcache.ids import ClusterId, Index, ReplicaId, ShardId, Term
+from raftcache.model.ids import ClusterId, Index, ReplicaId, ShardId, Term
 from raftcache.raft.configuration import encode_configuration
 from raftcache.raft.messages import EntryKind, SnapshotMeta
 from raftcache.raft.ready import HardState

@@ -9,7 +9,7 @@ from raftcache.auth.table import AuthTable
 from raftcache.catalog.libraries import SAVED_LIBRARIES
 from raftcache.catalog.restore import RestoreStage
 from raftcache.gateway.grpc.admin.messages import to_message
-from raftcache.ids import NodeId, ShardId
+from raftcache.model.ids import NodeId, ShardId
 from raftcache.node.admin.auth.caller import AdminCaller
 from raftcache.node.admin.cluster import ClusterAdmin
 from raftcache.statemachine.loading import LoadBatch

@@ -9,7 +9,7 @@ from raftcache.gateway.grpc.admin.diagnostics import finding_message
 from raftcache.gateway.grpc.admin.jobs import job_id_of, job_message
 from raftcache.gateway.grpc.admin.messages import to_message
 from raftcache.gateway.grpc.server.parsing import unknown_enum_error
-from raftcache.ids import NodeId, ShardId
+from raftcache.model.ids import NodeId, ShardId
 from raftcache.node.admin.auth.caller import AdminCaller
 from raftcache.node.admin.bootstrap import FirstAdmin
 from raftcache.node.admin.cluster import ClusterAdmin

@@ -6,7 +6,7 @@ from dataclasses import asdict
 from raftcache.admin.v1 import admin_pb2
 from raftcache.errors import RaftCacheError
 from raftcache.gateway.grpc.admin.messages import from_message, to_message
-from raftcache.ids import NodeId
+from raftcache.model.ids import NodeId
 from raftcache.node.admin.cluster import ClusterAdmin
 from raftcache.node.admin.findings import Finding
 from raftcache.telemetry.events import LIMIT_DEFAULT, EventFilter, parse_level, redact_keys

@@ -15,7 +15,7 @@ from raftcache.catalog.restore import RestoreSpec
 from raftcache.errors import InvalidRequest
 from raftcache.gateway.grpc.admin.messages import to_message
 from raftcache.gateway.grpc.server.parsing import unknown_enum_error
-from raftcache.ids import NodeId, ShardId, Slot
+from raftcache.model.ids import NodeId, ShardId, Slot
 from raftcache.node.admin.auth.caller import AdminCaller
 from raftcache.node.admin.cluster import ClusterAdmin
 from raftcache.node.admin.model import SubmitResult

@@ -28,7 +28,7 @@ from raftcache.gateway.grpc.kv.sequencer import SlotSequencer
 from raftcache.gateway.grpc.server.parsing import LazyOperation, parse
 from raftcache.gateway.grpc.server.status import TRANSIENT_REASONS, fill_detail, status_code
 from raftcache.gateway.routes import LeaderHints
-from raftcache.ids import Slot
+from raftcache.model.ids import Slot
 from raftcache.shard.request import Reply, Request, failure_of
 from raftcache.statemachine.operations import Operation, value_bytes
 from raftcache.statemachine.tables.namespaces import DEFAULT_NAME

@@ -22,8 +22,8 @@ from raftcache.gateway.grpc.server.handlers import GrpcCall, StreamSink, stoppin
 from raftcache.gateway.grpc.server.parsing import parse
 from raftcache.gateway.grpc.server.sign_in import RightsSubscription
 from raftcache.gateway.grpc.server.status import error_status_of
-from raftcache.ids import ShardId
-from raftcache.key_range import KeyRange
+from raftcache.model.ids import ShardId
+from raftcache.model.key_range import KeyRange
 from raftcache.net.http2.grpc_wire import CACHE_LIST_KEYS_MAX
 from raftcache.shard.client_cache.delegations import (
     CLIENT_UNSENT_BYTES_MAX,

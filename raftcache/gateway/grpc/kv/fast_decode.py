@@ -10,7 +10,7 @@ Source: https://protobuf.dev/programming-guides/encoding, proto/raftcache/v1/kv.
 
 from typing import Final, NamedTuple
 
-from raftcache.ids import NAMESPACE_NAME_BYTES_MAX, UserId
+from raftcache.model.ids import NAMESPACE_NAME_BYTES_MAX, UserId
 from raftcache.statemachine.model.ttl import TTL_MS_MAX
 from raftcache.statemachine.operations import SessionStamp
 

@@ -11,7 +11,7 @@ from functools import lru_cache
 from typing import Final
 
 from raftcache.gateway.routes import LeaderHint, LeaderHints
-from raftcache.ids import Index, Revision, ShardId
+from raftcache.model.ids import Index, Revision, ShardId
 from raftcache.shard.request import Reply
 from raftcache.statemachine.operations import Get, GetResult, KeyEntry, Operation, Put, WriteResult
 

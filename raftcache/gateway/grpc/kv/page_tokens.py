@@ -8,9 +8,9 @@ from typing import Annotated, Final
 
 from msgspec import Meta
 
-from raftcache.formats import U32, Format, MalformedBytes, Packed, Unsigned
+from raftcache.formats.struct_format import U32, Format, MalformedBytes, Packed, Unsigned
 from raftcache.gateway.routes import SlotRange
-from raftcache.ids import Revision
+from raftcache.model.ids import Revision
 from raftcache.statemachine.model.long_keys import FOLDED_KEY_BYTES
 from raftcache.statemachine.model.slots import SLOT_COUNT
 

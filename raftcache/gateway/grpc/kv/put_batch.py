@@ -39,7 +39,7 @@ from raftcache.gateway.grpc.kv.fast_encode import encode_put_results
 from raftcache.gateway.grpc.kv.sequencer import SlotSequencer
 from raftcache.gateway.grpc.server.handlers import GrpcCall
 from raftcache.gateway.grpc.server.status import fill_detail, status_code
-from raftcache.ids import ShardId, Slot
+from raftcache.model.ids import ShardId, Slot
 from raftcache.shard.request import Reply, Request, failure_of
 from raftcache.statemachine.model.limits import all_fit
 from raftcache.statemachine.model.slots import SHARD_WIDE, slot_in, slots_in

@@ -21,7 +21,7 @@ from random import Random
 from typing import Final
 
 from raftcache.errors import InvalidRequest, RaftCacheError, WrongShard
-from raftcache.formats import MalformedBytes
+from raftcache.formats.struct_format import MalformedBytes
 from raftcache.gateway.fanout import (
     Fanout,
     Rounds,
@@ -39,7 +39,7 @@ from raftcache.gateway.grpc.server.handlers import ErrorStatus, GrpcCall
 from raftcache.gateway.grpc.server.parsing import parse
 from raftcache.gateway.grpc.server.status import error_status_of
 from raftcache.gateway.routes import SlotRange
-from raftcache.ids import Revision, ShardId
+from raftcache.model.ids import Revision, ShardId
 from raftcache.statemachine.operations import (
     DeleteMany,
     DeleteManyResult,

@@ -24,7 +24,7 @@ Rules of this file:
 from typing import Final
 
 from raftcache.errors import InvalidRequest, RaftCacheError, WrongShard
-from raftcache.formats import MalformedBytes
+from raftcache.formats.struct_format import MalformedBytes
 from raftcache.gateway.fanout import (
     Rounds,
     ShardOperations,
@@ -42,8 +42,8 @@ from raftcache.gateway.grpc.kv.response_limit import response_bytes_max
 from raftcache.gateway.grpc.server.handlers import GrpcCall
 from raftcache.gateway.grpc.server.parsing import parse
 from raftcache.gateway.routes import SlotRange
-from raftcache.ids import CATALOG_SHARD, ShardId
-from raftcache.key_range import KeyRange
+from raftcache.model.ids import CATALOG_SHARD, ShardId
+from raftcache.model.key_range import KeyRange
 from raftcache.shard.request import Consistency, Reply
 from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX, scan_order, stored_range
 from raftcache.statemachine.model.slots import SLOT_COUNT

@@ -32,7 +32,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from raftcache.errors import NotLeader, RaftCacheError, Unavailable, WrongShard
-from raftcache.ids import ShardId, Slot
+from raftcache.model.ids import ShardId, Slot
 from raftcache.shard.request import STATE_VERSION_MIN, Consistency, Reply, Request, state_version
 
 _READ: Final = 0

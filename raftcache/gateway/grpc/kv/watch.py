@@ -21,16 +21,16 @@ from functools import partial
 from typing import Final
 
 from raftcache.errors import InvalidRequest, RaftCacheError
+from raftcache.flow_control.shares import NO_OWNER, Share
 from raftcache.gateway.gateway import Gateway, share_of
 from raftcache.gateway.grpc.kv.convert import SERVICE, fill_entry
 from raftcache.gateway.grpc.server.handlers import GrpcCall, StreamSink, stopping_error
 from raftcache.gateway.grpc.server.parsing import parse
 from raftcache.gateway.grpc.server.sign_in import RightsSubscription
 from raftcache.gateway.grpc.server.status import error_status_of, fill_detail
-from raftcache.key_range import prefix_end
+from raftcache.model.key_range import prefix_end
 from raftcache.shard.watch.hub import WatchHub
 from raftcache.shard.watch.watcher import Watcher, WatchEvents, WatchFilter
-from raftcache.shares import NO_OWNER, Share
 from raftcache.statemachine.operations import Scan
 from raftcache.statemachine.tables.changes import ChangeKind
 from raftcache.v1 import watch_pb2

@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Final, assert_never
 from raftcache.auth.login import Login
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND
 from raftcache.errors import OutcomeUnknown, Overloaded, RaftCacheError
+from raftcache.flow_control.time_budget import SharedBudget
 from raftcache.gateway.grpc.server.handlers import STREAMS_MAX, ErrorStatus, stopping_error
 from raftcache.gateway.grpc.server.http2_calls import (
     STREAM_WINDOW,
@@ -57,7 +58,6 @@ from raftcache.net.http2.stream import (
     StreamReset,
     TrailersReceived,
 )
-from raftcache.time_budget import SharedBudget
 
 if TYPE_CHECKING:
     from raftcache.gateway.grpc.server.http2_server import Http2GrpcServer

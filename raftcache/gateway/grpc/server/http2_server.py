@@ -15,6 +15,7 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from raftcache.flow_control.time_budget import ANONYMOUS_BUDGET_NS, SharedBudget
 from raftcache.gateway.grpc.server.call_queue import CallQueue
 from raftcache.gateway.grpc.server.handlers import (
     AwaitedMethod,
@@ -32,7 +33,6 @@ from raftcache.gateway.listener import ClientLimiter, ClientListener
 from raftcache.gateway.reservations import SMALL_CALL_BYTES
 from raftcache.net.http2 import grpc_wire
 from raftcache.net.http2.sender import OUT_BYTES_MAX
-from raftcache.time_budget import ANONYMOUS_BUDGET_NS, SharedBudget
 
 
 @dataclass(frozen=True, slots=True, eq=False)

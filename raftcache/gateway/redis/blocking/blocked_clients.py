@@ -39,7 +39,7 @@ from raftcache.gateway.redis.execution.pacing import Steps
 from raftcache.gateway.redis.protocol.replies import NULL_ARRAY, EncodedReply, encode
 from raftcache.gateway.redis.state.client_state import BlockingCommand, PendingReply
 from raftcache.gateway.redis.state.env import RedisEnv
-from raftcache.ids import ShardId, Slot
+from raftcache.model.ids import ShardId, Slot
 from raftcache.statemachine.model.slots import slot_in, slots_in
 
 FIRST_ANSWER_NS: Final[int] = 500 * NS_PER_MS

@@ -19,7 +19,7 @@ from raftcache.gateway.redis.blocking.messages import (
 )
 from raftcache.gateway.redis.execution.limits import command_memory
 from raftcache.gateway.redis.state.env import RedisEnv
-from raftcache.ids import NodeId, ShardId
+from raftcache.model.ids import NodeId, ShardId
 
 UPDATE_WAITERS_MAX: Final = 512
 UPDATE_BYTES: Final = 64 << 10

@@ -10,7 +10,7 @@ from typing import Final
 from msgspec import Struct
 
 from raftcache.clock import NS_PER_MS
-from raftcache.ids import ShardId
+from raftcache.model.ids import ShardId
 from raftcache.shard.rpc.declaration import Rpc
 
 TICK_NS: Final[int] = 100 * NS_PER_MS

@@ -16,7 +16,7 @@ from typing import Final
 from raftcache.errors import CollectionChanged, InvalidRequest, NotCached, RaftCacheError
 from raftcache.gateway.redis.blocking.messages import KeyWaiter, WaiterUpdate
 from raftcache.gateway.redis.execution.batch import Handoff
-from raftcache.ids import NodeId
+from raftcache.model.ids import NodeId
 from raftcache.node.replica_reader import ReplicaReader
 from raftcache.shard.rpc.endpoint import OnResponse
 from raftcache.statemachine.collections.collection import Collection, decode_collection

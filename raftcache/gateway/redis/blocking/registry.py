@@ -17,7 +17,7 @@ from raftcache.gateway.redis.execution.executor import Waiters
 from raftcache.gateway.redis.execution.leader_call import LeaderCall
 from raftcache.gateway.redis.execution.pacing import Steps
 from raftcache.gateway.redis.state.env import RedisEnv
-from raftcache.ids import NodeId, ShardId
+from raftcache.model.ids import NodeId, ShardId
 from raftcache.node.replica_reader import ReplicaReader
 from raftcache.shard.rpc.endpoint import OnResponse
 from raftcache.statemachine.collections.collection import Collection

@@ -4,7 +4,7 @@ from functools import partial
 from typing import Final
 
 from raftcache.config.settings import LimitsSection
-from raftcache.feature_level import LARGE_BITMAPS
+from raftcache.formats.feature_level import LARGE_BITMAPS
 from raftcache.gateway.redis.commands import fast_paths
 from raftcache.gateway.redis.commands.arguments import (
     GETEX_FLAGS,

@@ -11,7 +11,7 @@ from raftcache.clock import NS_PER_MS, NS_PER_SECOND
 from raftcache.errors import Unavailable
 from raftcache.gateway.redis.dispatch.slot_request import Sender
 from raftcache.gateway.redis.state.env import RedisEnv
-from raftcache.ids import NodeId, ShardId
+from raftcache.model.ids import NodeId, ShardId
 from raftcache.shard.request import Request
 
 CHECK_INTERVAL_NS: Final = 100 * NS_PER_MS

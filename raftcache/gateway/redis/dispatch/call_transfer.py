@@ -11,6 +11,7 @@ from functools import partial
 from typing import Final
 
 from raftcache.errors import BatchTooLarge, MemoryShort, RaftCacheError, Unavailable
+from raftcache.flow_control.shares import Resource, Share
 from raftcache.gateway.redis.execution.leader_call import LeaderCall
 from raftcache.gateway.redis.execution.leader_codec import encode_leader_call
 from raftcache.gateway.redis.protocol.parser import ARGUMENT_OVERHEAD_BYTES, hide_from_collector
@@ -18,9 +19,8 @@ from raftcache.gateway.redis.protocol.replies import keyword
 from raftcache.gateway.redis.protocol.rpcs import FETCH_COMMANDS, LEADER_CALL, CommandsPiece
 from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.gateway.redis.state.script_cache import ScriptCache
-from raftcache.ids import NodeId
+from raftcache.model.ids import NodeId
 from raftcache.shard.rpc.endpoint import OnResponse
-from raftcache.shares import Resource, Share
 
 SHORT_BYTES_MAX: Final = 512
 """A source of up to this size is always sent, which costs no more than looking it up."""

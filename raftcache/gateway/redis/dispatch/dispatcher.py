@@ -38,6 +38,7 @@ from raftcache.errors import (
     Unavailable,
     WrongShard,
 )
+from raftcache.flow_control.time_budget import TimeBudget
 from raftcache.gateway.redis.dispatch.attempts import Attempt, AttemptTracker
 from raftcache.gateway.redis.dispatch.call_transfer import CallTransfer
 from raftcache.gateway.redis.dispatch.local_reads import LocalReads
@@ -57,7 +58,7 @@ from raftcache.gateway.redis.execution.leader_call import LeaderCall
 from raftcache.gateway.redis.protocol.replies import CommandError, encode
 from raftcache.gateway.redis.state.services import RedisServices
 from raftcache.gateway.redis.tracking.tracker import Tracker
-from raftcache.ids import REDIS_SERVER, ShardId
+from raftcache.model.ids import REDIS_SERVER, ShardId
 from raftcache.shard.request import Reply, Request
 from raftcache.statemachine.model.slots import SHARD_WIDE, is_pinned, pinned_slot, slot_in, slots_in
 from raftcache.statemachine.operations import (
@@ -66,7 +67,6 @@ from raftcache.statemachine.operations import (
     SessionResult,
     SessionStamp,
 )
-from raftcache.time_budget import TimeBudget
 
 RETRY_DELAY_SECONDS: Final = 0.02
 """The backoff before a failed request is sent again."""

@@ -18,6 +18,7 @@ from functools import partial
 from typing import Final
 
 from raftcache.errors import MemoryShort, NotCached, NotLeader, RaftCacheError, Unavailable
+from raftcache.flow_control.time_budget import WorkBudget
 from raftcache.gateway.redis.dispatch.senders import LEADER_CALL_SENDER, error_in, fast_path_operation
 from raftcache.gateway.redis.dispatch.slot_request import NO_REPLY_MEMORY, Sender, SenderContext, SlotRequest
 from raftcache.gateway.redis.execution.command_table import CommandTable, RequiredRight, SteppedReply
@@ -32,7 +33,6 @@ from raftcache.node.replica_reader import ReadIndex, ReplicaReader
 from raftcache.shard.request import Consistency, Reply, Request
 from raftcache.statemachine.operations import CheckUnchanged, CheckUnchangedResult
 from raftcache.statemachine.operations.operation import LOOKUPS_AT_ONCE
-from raftcache.time_budget import WorkBudget
 
 STEPS_MAX: Final = 16
 """A command that takes more steps, such as HGETALL of some thousand fields, begins again in the `CallExecutor`."""

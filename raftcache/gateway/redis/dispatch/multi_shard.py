@@ -18,7 +18,7 @@ from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.dispatch.dispatcher import RETRY_DELAY_SECONDS
 from raftcache.gateway.redis.execution.command_table import DeferredReply
 from raftcache.gateway.redis.protocol.replies import CommandError
-from raftcache.ids import ShardId
+from raftcache.model.ids import ShardId
 from raftcache.statemachine.model.slots import is_pinned
 
 FanoutRounds = Rounds[object]

@@ -16,7 +16,7 @@ from raftcache.gateway.redis.execution.limits import RedisReplyLimit, command_me
 from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, Steps, run_at_once
 from raftcache.gateway.redis.protocol.replies import encode, is_error
 from raftcache.gateway.redis.state.client_state import ClientState
-from raftcache.ids import Slot
+from raftcache.model.ids import Slot
 
 SLOT_OVERHEAD_BYTES: Final = 512
 """The memory that is counted for each slot of a multi-slot request."""

@@ -22,7 +22,7 @@ from raftcache.gateway.redis.dispatch.dispatcher import Dispatcher
 from raftcache.gateway.redis.dispatch.senders import LEADER_CALL_SENDER, MergedPuts
 from raftcache.gateway.redis.dispatch.slot_request import RequestOwner, SlotRequest
 from raftcache.gateway.redis.execution.command_table import WHOLE_DATABASE
-from raftcache.ids import Slot
+from raftcache.model.ids import Slot
 
 IN_FLIGHT_MAX: Final = 128
 """The most commands, and slot requests, that a connection has in flight, except light ones (`LIGHT_BYTES_MAX`)."""

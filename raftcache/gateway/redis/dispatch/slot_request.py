@@ -18,7 +18,7 @@ from raftcache.gateway.redis.state.services import RedisServices
 from raftcache.gateway.redis.tracking.client import TrackingClient
 from raftcache.gateway.redis.tracking.tracker import Tracker
 from raftcache.gateway.reservations import SMALL_CALL_BYTES
-from raftcache.ids import ShardId, Slot
+from raftcache.model.ids import ShardId, Slot
 from raftcache.node.replica_reader import ReadIndex
 from raftcache.shard.request import Consistency, Reply, Request
 from raftcache.statemachine.operations import KeyOperation, Put, SessionStamp

@@ -18,7 +18,7 @@ from typing import Final
 
 from raftcache.config.settings import LimitsSection
 from raftcache.gateway.redis.dispatch.slot_request import GatewaySession, SlotRequest
-from raftcache.ids import ShardId
+from raftcache.model.ids import ShardId
 
 SMALL_REPLY_BYTES_MAX: Final = 64
 """A write has a `small_reply` if it can never return more than this many bytes. Any integer fits."""

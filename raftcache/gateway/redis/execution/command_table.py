@@ -34,7 +34,7 @@ from raftcache.gateway.redis.protocol.replies import (
     refusal,
     text,
 )
-from raftcache.ids import Slot
+from raftcache.model.ids import Slot
 from raftcache.statemachine.model.limits import check_key, check_lookup_key
 from raftcache.statemachine.model.results import ValueType
 from raftcache.statemachine.model.slots import SHARD_WIDE, slot_in, slot_of

@@ -54,7 +54,9 @@ from raftcache.errors import (
     Unavailable,
     WrongShard,
 )
-from raftcache.fair_queue import FairQueue
+from raftcache.flow_control.fair_queue import FairQueue
+from raftcache.flow_control.shares import Resource
+from raftcache.flow_control.time_budget import TimeBudget
 from raftcache.gateway.caller import BUG
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.redis.execution.batch import CallBatch
@@ -64,13 +66,12 @@ from raftcache.gateway.redis.execution.lookahead import NOT_RUN, Mispredicted
 from raftcache.gateway.redis.execution.pausing import pause
 from raftcache.gateway.redis.execution.running_call import RESTARTS_MAX, Fetch, RunningCall
 from raftcache.gateway.redis.execution.slot_view import BatchView, SlotView, ViewEntry
-from raftcache.ids import NodeId, ShardId
+from raftcache.model.ids import NodeId, ShardId
 from raftcache.node.node import Node
 from raftcache.node.replica_reader import ReadIndex, ReplicaReader
 from raftcache.shard.request import Latch, Reply, Request, failure_of
 from raftcache.shard.routing.router import RESPONSE_BYTES_WAITING_MAX
 from raftcache.shard.rpc.endpoint import OnResponse
-from raftcache.shares import Resource
 from raftcache.statemachine.collections.collection import Collection
 from raftcache.statemachine.operations import (
     CheckUnchanged,
@@ -80,7 +81,6 @@ from raftcache.statemachine.operations import (
     InternalResult,
     Operation,
 )
-from raftcache.time_budget import TimeBudget
 
 CONFLICTS_MAX: Final = 4
 """A batch of leader calls fails after this many conflicts, so that the slot's next calls can run."""

@@ -6,8 +6,8 @@ a new RPC.
 
 from dataclasses import dataclass
 
-from raftcache.formats import U8, U32, Local
-from raftcache.ids import ShardId, Slot
+from raftcache.formats.struct_format import U8, U32, Local
+from raftcache.model.ids import ShardId, Slot
 from raftcache.statemachine.operations import SessionStamp
 
 

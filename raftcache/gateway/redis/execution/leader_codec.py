@@ -2,9 +2,9 @@
 
 from typing import Final
 
-from raftcache.dataclass_format import DataclassFormat
+from raftcache.formats.dataclass_format import DataclassFormat
 from raftcache.gateway.redis.execution.leader_call import LeaderCall, LeaderResult
-from raftcache.ids import REDIS_SERVER
+from raftcache.model.ids import REDIS_SERVER
 
 _CALL: Final[DataclassFormat[LeaderCall]] = DataclassFormat("a leader call", {1: LeaderCall})
 LEADER_RESULT: Final[DataclassFormat[LeaderResult]] = DataclassFormat("the result of a leader call", {1: LeaderResult})

@@ -11,12 +11,12 @@ from typing import Any, Final
 
 from raftcache.clock import Clock
 from raftcache.errors import RaftCacheError
+from raftcache.flow_control.time_budget import SharedBudget
 from raftcache.gateway.caller import BUG
 from raftcache.gateway.redis.execution.command_table import DeferredReply
 from raftcache.gateway.redis.execution.command_table import Steps as Steps
 from raftcache.gateway.redis.execution.pausing import AT_ONCE_MAX as AT_ONCE_MAX
 from raftcache.gateway.redis.protocol.replies import CommandError, EncodedReply
-from raftcache.time_budget import SharedBudget
 
 LIGHT_AT_ONCE: Final = 8
 """The number of cheap commands between two readings of the clock. A reading adds some percent to such a command."""

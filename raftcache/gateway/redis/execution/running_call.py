@@ -12,6 +12,7 @@ from random import Random
 from typing import Final
 
 from raftcache.errors import NotCached, OutcomeUnknown, RaftCacheError
+from raftcache.flow_control.time_budget import TimeBudget
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.redis.execution.command_table import CommandTable, RequiredRight, SteppedReply
 from raftcache.gateway.redis.execution.leader_call import AbsenceTag, LeaderCall, LeaderResult
@@ -22,7 +23,6 @@ from raftcache.gateway.redis.protocol.replies import CommandError
 from raftcache.node.replica_reader import ReplicaReader
 from raftcache.shard.rpc.endpoint import OnResponse
 from raftcache.statemachine.operations.operation import LOOKUPS_AT_ONCE
-from raftcache.time_budget import TimeBudget
 
 RESTARTS_MAX: Final = 6
 """How often a call begins again. A command on one element of a large collection needs fewer pages in a row."""

@@ -29,7 +29,7 @@ from raftcache.gateway.redis.execution.limits import KEY_BYTES, CostMeter, check
 from raftcache.gateway.redis.execution.lookahead import Lookahead
 from raftcache.gateway.redis.protocol.keyspace_events import encode_event
 from raftcache.gateway.redis.protocol.replies import WRONGTYPE, CommandError
-from raftcache.ids import Slot
+from raftcache.model.ids import Slot
 from raftcache.node.replica_reader import ReplicaReader
 from raftcache.shard.client_cache.written_keys import WrittenKeys, written_by
 from raftcache.statemachine.collections.bitmap import Bitmap

@@ -34,11 +34,11 @@ from typing import Final
 
 from raftcache.clock import NS_PER_MS, Clock
 from raftcache.errors import DeadlineExpired, InvalidRequest, RaftCacheError, ScriptKilled, Unavailable
+from raftcache.flow_control.time_budget import TimeBudget
 from raftcache.gateway.caller import BUG
 from raftcache.gateway.redis.lua.child_process import LuaProcess
 from raftcache.gateway.redis.lua.idle_processes import IdleProcesses
 from raftcache.gateway.redis.protocol.replies import EncodedReply
-from raftcache.time_budget import TimeBudget
 
 SLICE_NS: Final[int] = 2 * NS_PER_MS
 """The longest time that one event-loop iteration spends on scripts, so that the loop's lag stays below 5 ms."""

@@ -8,8 +8,8 @@ from typing import Final
 
 from msgspec import Struct
 
-from raftcache.formats import Format
-from raftcache.ids import NodeId, ShardId
+from raftcache.formats.struct_format import Format
+from raftcache.model.ids import NodeId, ShardId
 from raftcache.shard.rpc.declaration import MessageCodec, Rpc
 
 LEADER_CALL: Final = Rpc(130, bytes, bytes, timeout_ms=1000, request_bytes_max=None)

@@ -17,7 +17,7 @@ from raftcache.errors import RaftCacheError
 from raftcache.gateway.redis.protocol.rpcs import POLL_SENTINEL, SentinelReport
 from raftcache.gateway.redis.sentinel.cut_off import CutOffMonitor
 from raftcache.gateway.redis.state.env import RedisEnv
-from raftcache.ids import NodeId
+from raftcache.model.ids import NodeId
 
 POLL_SECONDS: Final = POLL_SENTINEL.timeout_ms / 1000
 

@@ -28,8 +28,8 @@ from raftcache.gateway.redis.protocol.replies import CommandError, text
 from raftcache.gateway.redis.state.client_socket import ClientSocket
 from raftcache.gateway.redis.state.databases import DATABASE_NAMESPACES, DATABASE_SETTINGS
 from raftcache.gateway.redis.state.env import RedisEnv
-from raftcache.ids import NO_USER
-from raftcache.key_range import prefix_end
+from raftcache.model.ids import NO_USER
+from raftcache.model.key_range import prefix_end
 
 RETRY_SECONDS: Final = 0.1
 """How long a connection waits before it retries a password check that the node was unable to run."""

@@ -14,7 +14,7 @@ from typing import Generic
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError
-from raftcache.ids import NodeId
+from raftcache.model.ids import NodeId
 from raftcache.node.node import Node
 from raftcache.shard.rpc.declaration import RequestT, ResponseT, Rpc
 

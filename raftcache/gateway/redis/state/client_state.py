@@ -5,6 +5,7 @@ from collections.abc import Callable
 from typing import Final
 
 from raftcache.clock import NS_PER_SECOND
+from raftcache.flow_control.shares import Share
 from raftcache.gateway.redis.execution.command_table import CommandCall
 from raftcache.gateway.redis.protocol.replies import is_error
 from raftcache.gateway.redis.state.access import ClientAccess
@@ -14,7 +15,6 @@ from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.gateway.redis.state.multi import MultiState
 from raftcache.gateway.redis.state.slow_log import shortened
 from raftcache.shard.request import Consistency
-from raftcache.shares import Share
 
 HUNG_UP_WAIT_NS: Final[int] = 4 * NS_PER_SECOND
 """How long the commands of a client that has hung up may wait. Some clients hang up right after they have sent their

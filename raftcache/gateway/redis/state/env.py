@@ -10,7 +10,7 @@ from raftcache.gateway.listener import ClientLimiter
 from raftcache.gateway.redis.execution.pacing import Pacer
 from raftcache.gateway.redis.state.slow_log import SlowLog
 from raftcache.gateway.redis.state.stats import RedisStats
-from raftcache.ids import NodeId, ShardId
+from raftcache.model.ids import NodeId, ShardId
 from raftcache.node.node import Node
 from raftcache.shard.rpc.declaration import RequestT, ResponseT, Rpc
 from raftcache.shard.rpc.endpoint import OnResponse

@@ -20,7 +20,7 @@ from raftcache.gateway.redis.state.databases import DATABASE_NAMESPACES
 from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.gateway.redis.state.pubsub.subscriptions import BACKLOG_BYTES_MAX
 from raftcache.gateway.redis.state.slow_log import shortened
-from raftcache.ids import NodeId
+from raftcache.model.ids import NodeId
 
 POLL_SECONDS: Final = 0.05
 RECORDING_NS: Final[int] = 3 * NS_PER_SECOND

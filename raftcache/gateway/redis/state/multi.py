@@ -5,7 +5,7 @@ from raftcache.gateway.redis.execution.command_table import CommandCall, Require
 from raftcache.gateway.redis.execution.limits import check_call_bytes, command_memory
 from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, Steps
 from raftcache.gateway.redis.protocol.replies import CROSSSLOT, CommandError, error_text
-from raftcache.ids import Slot
+from raftcache.model.ids import Slot
 
 
 class MultiState:

@@ -26,12 +26,12 @@ from typing import Final
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError, Unavailable
-from raftcache.fair_queue import FairQueue
-from raftcache.feature_level import KEY_ORDER_SCAN
+from raftcache.flow_control.fair_queue import FairQueue
+from raftcache.formats.feature_level import KEY_ORDER_SCAN
 from raftcache.gateway.redis.protocol.replies import CommandError
 from raftcache.gateway.redis.protocol.rpcs import FIND_CURSOR, CursorReport, ScanPosition
 from raftcache.gateway.redis.state.env import RedisEnv
-from raftcache.ids import NodeId
+from raftcache.model.ids import NodeId
 from raftcache.node.engine import Engine
 from raftcache.statemachine.model.slots import SLOT_COUNT
 

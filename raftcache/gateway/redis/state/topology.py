@@ -24,7 +24,7 @@ from raftcache.gateway.redis.state.broadcast import Broadcast
 from raftcache.gateway.redis.state.databases import Databases, namespace_of_database
 from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.gateway.routes import RoutingTable, ShardRoute
-from raftcache.ids import NodeId, ShardId
+from raftcache.model.ids import NodeId, ShardId
 from raftcache.net.addresses import parse_address
 from raftcache.statemachine.model.slots import SLOT_COUNT, SlotRanges, is_pinned, pinned_slot
 

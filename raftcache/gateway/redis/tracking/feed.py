@@ -18,7 +18,7 @@ from raftcache.errors import NamespaceNotFound, RaftCacheError
 from raftcache.gateway.redis.execution.pacing import Steps
 from raftcache.gateway.redis.state.services import RedisServices
 from raftcache.gateway.redis.tracking.client import TrackingClient
-from raftcache.ids import ShardId
+from raftcache.model.ids import ShardId
 from raftcache.shard.request import CallbackSink, Consistency, Reply, Request, failure_of
 from raftcache.shard.watch.hub import WatchHub
 from raftcache.shard.watch.watcher import WatchCursor, Watcher, WatchEvents, WatchFilter

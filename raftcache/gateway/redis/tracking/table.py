@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftcache.clock import NS_PER_MS
-from raftcache.ids import NO_USER, UserId
+from raftcache.model.ids import NO_USER, UserId
 
 KEY_BYTES: Final = 704
 """The overhead in bytes that a user is charged for each tracked key. It covers a tuple, a set, a dict, an object and

@@ -33,7 +33,7 @@ from raftcache.gateway.redis.state.services import RedisServices
 from raftcache.gateway.redis.tracking.client import TrackingClient, TrackingOptions
 from raftcache.gateway.redis.tracking.feed import BarrierState, DatabaseFeed
 from raftcache.gateway.redis.tracking.table import DatabaseKey, TrackingTable
-from raftcache.ids import ShardId
+from raftcache.model.ids import ShardId
 from raftcache.shard.request import Reply
 from raftcache.statemachine.tables.changes import Change
 

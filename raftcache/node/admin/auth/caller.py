@@ -10,7 +10,7 @@ from raftcache.auth.permissions import Permissions
 from raftcache.auth.roles import Privilege
 from raftcache.catalog.jobs import JobOrigin
 from raftcache.errors import PermissionDenied
-from raftcache.ids import NODE_ADMIN
+from raftcache.model.ids import NODE_ADMIN
 from raftcache.shard.reconcile.change_queue import ADMINISTRATORS, user_author
 from raftcache.shard.rpc.messages import ChangeAuthor
 

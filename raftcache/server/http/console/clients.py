@@ -17,7 +17,7 @@ from raftcache.gateway.listener import ServedConnection
 from raftcache.gateway.redis.connection import RedisConnection
 from raftcache.gateway.redis.protocol.replies import CommandError
 from raftcache.gateway.redis.server import RedisServer
-from raftcache.ids import NO_USER, NODE_ADMIN
+from raftcache.model.ids import NO_USER, NODE_ADMIN
 from raftcache.node.admin.peer_client import PeerClient
 from raftcache.node.node import Node
 from raftcache.server.http.console.cluster import Document

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from raftcache.catalog.jobs import Job
-from raftcache.ids import CATALOG_SHARD, cluster_id_in_realm
+from raftcache.model.ids import CATALOG_SHARD, cluster_id_in_realm
 from raftcache.node.admin.cluster import ClusterAdmin
 from raftcache.node.admin.findings import Finding
 from raftcache.node.admin.model import ClusterInfo, NamespaceInfo, NodeInfo, ShardInfo

@@ -14,8 +14,8 @@ from raftcache.auth.login import Login
 from raftcache.clock import NS_PER_SECOND
 from raftcache.errors import DeadlineExpired, OutcomeUnknown, Unavailable, WrongShard
 from raftcache.gateway.fanout import merge_in_order
-from raftcache.ids import ShardId
-from raftcache.key_range import KeyRange, prefix_end
+from raftcache.model.ids import ShardId
+from raftcache.model.key_range import KeyRange, prefix_end
 from raftcache.node.admin.peer_client import POLL_SECONDS, PeerClient
 from raftcache.node.node import Node
 from raftcache.server.http.console.cluster import Document

@@ -15,7 +15,7 @@ from msgspec import Struct
 
 from raftcache.clock import NS_PER_SECOND
 from raftcache.errors import NotCached, NotLeader, RaftCacheError, Unavailable
-from raftcache.ids import NodeId, ShardId
+from raftcache.model.ids import NodeId, ShardId
 from raftcache.node.node import Node
 from raftcache.node.replica_reader import ReplicaReader
 from raftcache.server.http.console.text import abbreviated, leading_part, printable

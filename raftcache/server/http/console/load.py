@@ -16,7 +16,7 @@ from itertools import accumulate, zip_longest
 from typing import Generic, TypeVar
 
 from raftcache.clock import NS_PER_SECOND
-from raftcache.ids import CATALOG_SHARD, NodeId, ReplicaId
+from raftcache.model.ids import CATALOG_SHARD, NodeId, ReplicaId
 from raftcache.node.admin.model import NODE_LOAD, LoadHistory, NodeLoad
 from raftcache.node.admin.peer_client import PeerClient
 from raftcache.node.node import Node

@@ -19,7 +19,7 @@ from msgspec import Struct
 
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND
 from raftcache.errors import PreconditionFailed, RaftCacheError
-from raftcache.ids import NodeId
+from raftcache.model.ids import NodeId
 from raftcache.node.admin.event_replication import event_peers
 from raftcache.node.admin.model import LoadHistory
 from raftcache.node.node import Node

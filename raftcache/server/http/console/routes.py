@@ -20,7 +20,7 @@ from aiohttp.typedefs import Handler
 
 from raftcache.clock import NS_PER_SECOND, Clock
 from raftcache.errors import InvalidRequest, NamespaceNotFound, RaftCacheError
-from raftcache.ids import cut_name
+from raftcache.model.ids import cut_name
 from raftcache.node.node import Node
 from raftcache.server.http.application import connection_of
 from raftcache.server.http.console import clients, cluster, load

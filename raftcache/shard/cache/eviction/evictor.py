@@ -20,8 +20,8 @@ from functools import partial
 from typing import Final
 
 from raftcache.errors import RaftCacheError
-from raftcache.feature_level import WRITE_LIMITS
-from raftcache.ids import Term
+from raftcache.formats.feature_level import WRITE_LIMITS
+from raftcache.model.ids import Term
 from raftcache.shard.cache.eviction.budget import EvictionBudget
 from raftcache.shard.cache.eviction.sampling import BackgroundSampling
 from raftcache.shard.cache.eviction.warmup import EvictionWarmup

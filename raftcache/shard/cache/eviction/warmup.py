@@ -25,8 +25,8 @@ from typing import Final
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import NotCached, RaftCacheError, RecordLost
-from raftcache.feature_level import USE_SKETCHES
-from raftcache.ids import CATALOG_SHARD, NodeId, ReplicaId
+from raftcache.formats.feature_level import USE_SKETCHES
+from raftcache.model.ids import CATALOG_SHARD, NodeId, ReplicaId
 from raftcache.shard.cache.read_gossip import peers_of
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle

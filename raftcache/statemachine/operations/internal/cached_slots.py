@@ -4,8 +4,8 @@ from dataclasses import dataclass
 
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import InvalidRequest
-from raftcache.formats import U32
-from raftcache.ids import Slot
+from raftcache.formats.struct_format import U32
+from raftcache.model.ids import Slot
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations.internal.system import SystemOperation
 from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES, check_internal

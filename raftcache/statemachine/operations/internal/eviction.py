@@ -8,9 +8,9 @@ the victims. `SetWriteLimit` makes a shard reject the writes that would be evict
 from dataclasses import dataclass
 
 from raftcache.config.settings import LimitsSection
-from raftcache.feature_level import WRITE_LIMITS
-from raftcache.formats import U32, U64
-from raftcache.ids import Revision, Slot, Term
+from raftcache.formats.feature_level import WRITE_LIMITS
+from raftcache.formats.struct_format import U32, U64
+from raftcache.model.ids import Revision, Slot, Term
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations.internal.maintenance import MaintenanceOperation

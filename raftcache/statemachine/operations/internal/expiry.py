@@ -6,8 +6,8 @@ keys in `indexes/expiry.py`.
 
 from dataclasses import dataclass
 
-from raftcache.formats import U32
-from raftcache.ids import Term
+from raftcache.formats.struct_format import U32
+from raftcache.model.ids import Term
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, data_prefix
 from raftcache.statemachine.model.lease_records import LEASE_KEYS_MAX, LEASES, MEMBERS
 from raftcache.statemachine.model.ttl import lifetime_after_use

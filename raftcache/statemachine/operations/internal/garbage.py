@@ -2,8 +2,8 @@
 
 from dataclasses import dataclass
 
-from raftcache.formats import U16, U32
-from raftcache.ids import Term
+from raftcache.formats.struct_format import U16, U32
+from raftcache.model.ids import Term
 from raftcache.statemachine.model.collection_records import GARBAGE
 from raftcache.statemachine.operations.internal.maintenance import MaintenanceOperation
 from raftcache.statemachine.tables.keys import KeyTable

@@ -16,9 +16,9 @@ from typing import Final
 
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import InvalidRequest, PreconditionFailed, WrongShard
-from raftcache.feature_level import RECORD_LOADS
-from raftcache.formats import I64, U32
-from raftcache.ids import Revision, Slot
+from raftcache.formats.feature_level import RECORD_LOADS
+from raftcache.formats.struct_format import I64, U32
+from raftcache.model.ids import Revision, Slot
 from raftcache.statemachine.model.collection_records import (
     GARBAGE,
     PAGES,

@@ -3,8 +3,8 @@
 from collections.abc import Sequence
 
 from raftcache.config.settings import LimitsSection
-from raftcache.formats import U32
-from raftcache.ids import Slot, Term
+from raftcache.formats.struct_format import U32
+from raftcache.model.ids import Slot, Term
 from raftcache.statemachine.model.layout import data_prefix
 from raftcache.statemachine.model.limits import check_key
 from raftcache.statemachine.model.slots import SHARD_WIDE

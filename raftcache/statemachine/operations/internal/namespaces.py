@@ -4,8 +4,8 @@ from dataclasses import dataclass
 
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import InvalidRequest
-from raftcache.formats import U32
-from raftcache.ids import Slot, Term
+from raftcache.formats.struct_format import U32
+from raftcache.model.ids import Slot, Term
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations.internal.maintenance import MaintenanceOperation

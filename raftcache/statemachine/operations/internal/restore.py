@@ -11,8 +11,8 @@ from dataclasses import dataclass
 
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import InvalidRequest
-from raftcache.formats import U32
-from raftcache.ids import Revision, Slot
+from raftcache.formats.struct_format import U32
+from raftcache.model.ids import Revision, Slot
 from raftcache.statemachine.model.collection_records import (
     GARBAGE,
     PAGE_NAMESPACES,

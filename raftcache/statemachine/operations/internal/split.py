@@ -18,7 +18,7 @@ from dataclasses import dataclass, replace
 
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import InvalidRequest, PreconditionFailed
-from raftcache.ids import Index, Revision, ShardId, Slot, Term
+from raftcache.model.ids import Index, Revision, ShardId, Slot, Term
 from raftcache.statemachine.model.layout import TABLE_DATA, TABLE_IDEMPOTENCY, is_sealed
 from raftcache.statemachine.model.limits import check_ranges
 from raftcache.statemachine.model.results import Failure, InternalResult

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 from raftcache.config.settings import LimitsSection
-from raftcache.ids import Slot
+from raftcache.model.ids import Slot
 from raftcache.statemachine.model.limits import check_integer
 from raftcache.statemachine.model.requester import ANONYMOUS, Requester
 from raftcache.statemachine.model.slots import SHARD_WIDE

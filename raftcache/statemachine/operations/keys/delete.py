@@ -3,8 +3,8 @@
 from dataclasses import dataclass
 
 from raftcache.config.settings import LimitsSection
-from raftcache.formats import U32
-from raftcache.ids import Slot
+from raftcache.formats.struct_format import U32
+from raftcache.model.ids import Slot
 from raftcache.statemachine.model.collection_records import require_plain
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 from raftcache.statemachine.model.results import WriteResult

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from raftcache.formats import U32, Local
+from raftcache.formats.struct_format import U32, Local
 from raftcache.statemachine.model.collection_records import require_plain
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 from raftcache.statemachine.model.results import GetResult

@@ -4,8 +4,8 @@ from dataclasses import dataclass
 
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import InvalidRequest
-from raftcache.formats import I64, U32
-from raftcache.ids import Slot
+from raftcache.formats.struct_format import I64, U32
+from raftcache.model.ids import Slot
 from raftcache.statemachine.model.collection_records import require_plain
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 from raftcache.statemachine.model.limits import INTEGER_MAX, INTEGER_MIN, check_integer, describe_key

@@ -6,8 +6,8 @@ from typing import Final
 
 from raftcache.config.settings import KEY_BYTES_CEILING, VALUE_BYTES_CEILING, LimitsSection
 from raftcache.errors import InvalidRequest
-from raftcache.formats import U32
-from raftcache.ids import Slot
+from raftcache.formats.struct_format import U32
+from raftcache.model.ids import Slot
 from raftcache.statemachine.model.collection_records import require_plain
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, FIRST_NAMED_NAMESPACE
 from raftcache.statemachine.model.lease_records import check_lease

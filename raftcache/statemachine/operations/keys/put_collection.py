@@ -4,8 +4,8 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from raftcache.config.settings import LimitsSection
-from raftcache.formats import U32
-from raftcache.ids import Slot
+from raftcache.formats.struct_format import U32
+from raftcache.model.ids import Slot
 from raftcache.statemachine.model.collection_records import PAGES, check_root, id_of_root, page_prefix, page_record_key
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 from raftcache.statemachine.model.results import WriteResult

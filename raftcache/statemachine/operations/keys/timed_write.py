@@ -1,7 +1,7 @@
 """The base class of the writes that can give their key a TTL."""
 
 from raftcache.config.settings import LimitsSection
-from raftcache.ids import Slot
+from raftcache.model.ids import Slot
 from raftcache.statemachine.model.results import KeyEntry
 from raftcache.statemachine.model.ttl import Lifetime, TtlKind, check_ttl
 from raftcache.statemachine.operations.operation import KeyOperation

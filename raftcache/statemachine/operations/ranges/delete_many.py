@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from raftcache.config.settings import LimitsSection
-from raftcache.formats import U32
-from raftcache.ids import Revision, Slot
+from raftcache.formats.struct_format import U32
+from raftcache.model.ids import Revision, Slot
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 from raftcache.statemachine.model.limits import check_lookup_key, check_namespace
 from raftcache.statemachine.model.long_keys import stored_key

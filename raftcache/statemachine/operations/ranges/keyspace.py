@@ -7,8 +7,8 @@ from typing import Final
 
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import NotCached
-from raftcache.formats import U32
-from raftcache.ids import Slot
+from raftcache.formats.struct_format import U32
+from raftcache.model.ids import Slot
 from raftcache.statemachine.indexes.cursor_windows import CURSOR_END, CursorWindow
 from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, DEFAULT_NAMESPACE, data_prefix
 from raftcache.statemachine.model.limits import check_namespace

@@ -5,8 +5,8 @@ from dataclasses import dataclass
 
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import InvalidRequest, KeyTooLong
-from raftcache.formats import U32
-from raftcache.ids import Slot
+from raftcache.formats.struct_format import U32
+from raftcache.model.ids import Slot
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, SYSTEM_NAMESPACE
 from raftcache.statemachine.model.limits import check_namespace, limit_metadata
 from raftcache.statemachine.model.long_keys import FOLDED_KEY_BYTES

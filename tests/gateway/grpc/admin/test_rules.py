@@ -23,7 +23,7 @@ from raftcache.errors import (
 )
 from raftcache.gateway.grpc.admin.rules import RULES
 from raftcache.gateway.grpc.admin.service import CALLS_AT_ONCE_MAX, USER_CALLS_AT_ONCE_MAX, admin_methods
-from raftcache.ids import CATALOG_SHARD
+from raftcache.model.ids import CATALOG_SHARD
 from raftcache.node.admin.model import SubmitResult
 from raftcache.node.admin.peer_client import PeerClient
 from tests.framework.auth import AuthBench, password_of, prefix_role

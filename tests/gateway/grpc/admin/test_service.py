@@ -9,7 +9,7 @@ from raftcache.errors import PreconditionFailed
 from raftcache.gateway.caller import NO_DEADLINE
 from raftcache.gateway.grpc.admin.service import METHODS, admin_methods
 from raftcache.gateway.grpc.server.handlers import ErrorStatus, GrpcCall
-from raftcache.ids import NodeId, ShardId
+from raftcache.model.ids import NodeId, ShardId
 from tests.framework.gateway.memory_node import (
     CLUSTER,
     OTHER_NODE,

@@ -10,14 +10,14 @@ from raftcache.auth.authorizer import TableState
 from raftcache.auth.login import Login
 from raftcache.auth.roles import PREFIX_BYTES_MAX, Access, Role
 from raftcache.catalog.namespaces import NamespaceChange
+from raftcache.flow_control.time_budget import SharedBudget
 from raftcache.gateway.grpc.kv.page_tokens import DELETE_RANGE_TOKEN, SCAN_TOKEN, DeleteRangeToken, ScanToken
 from raftcache.gateway.grpc.server.handlers import ErrorStatus
-from raftcache.ids import Index, Term
+from raftcache.model.ids import Index, Term
 from raftcache.net.http2.grpc_wire import STATUS_NAMES
 from raftcache.statemachine.codec import encode_batch
 from raftcache.statemachine.model.slots import SLOT_COUNT
 from raftcache.statemachine.operations import PutMany, Scan
-from raftcache.time_budget import SharedBudget
 from raftcache.v1 import kv_pb2, lease_pb2, types_pb2
 from tests.framework.auth import ADDRESS, AuthBench, password_of, prefix_role
 from tests.framework.fakes.clock import ManualClock

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftcache.gateway.grpc.kv.fast_decode import fast_decode_get, fast_decode_put, fast_decode_put_batch
-from raftcache.ids import NO_USER
+from raftcache.model.ids import NO_USER
 from raftcache.statemachine.operations import SessionStamp
 from raftcache.v1 import kv_pb2, types_pb2
 

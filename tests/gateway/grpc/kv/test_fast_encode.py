@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from raftcache.gateway.grpc.kv.convert import CONVERTERS, fill_header
 from raftcache.gateway.grpc.kv.fast_encode import encode_put_results, fast_encode_response, varint
 from raftcache.gateway.routes import LeaderHint
-from raftcache.ids import Index, Revision, ShardId
+from raftcache.model.ids import Index, Revision, ShardId
 from raftcache.shard.request import Reply
 from raftcache.statemachine.operations import (
     Delete,

@@ -14,7 +14,7 @@ from raftcache.errors import WrongShard
 from raftcache.gateway.caller import NO_DEADLINE
 from raftcache.gateway.grpc.kv.service import KvService
 from raftcache.gateway.grpc.server.handlers import ErrorStatus, GrpcCall
-from raftcache.ids import REDIS_SERVER, ShardId
+from raftcache.model.ids import REDIS_SERVER, ShardId
 from raftcache.shard.request import Request
 from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT
 from raftcache.statemachine.operations import OpenSession, Operation, Requester, SetNamespaces

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftcache.errors import DeadlineExpired, KeyLost, NotLeader
-from raftcache.ids import ShardId
+from raftcache.model.ids import ShardId
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import Put, PutMany
 from raftcache.v1 import kv_pb2, types_pb2

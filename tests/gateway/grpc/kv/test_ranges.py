@@ -11,7 +11,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition,
 
 from raftcache.errors import OutcomeUnknown
 from raftcache.gateway.grpc.kv.page_tokens import DELETE_RANGE_TOKEN, DeleteRangeToken
-from raftcache.ids import Index, Term
+from raftcache.model.ids import Index, Term
 from raftcache.statemachine import scan
 from raftcache.statemachine.codec import encode_batch
 from raftcache.statemachine.model.slots import SHARD_WIDE

@@ -5,11 +5,11 @@ from dataclasses import replace
 import pytest
 from google.protobuf.message import Message
 
+from raftcache.flow_control.time_budget import SharedBudget
 from raftcache.gateway.caller import NO_DEADLINE
 from raftcache.gateway.grpc.kv.response_limit import RESPONSE_BYTES_DEFAULT, response_bytes_max
 from raftcache.gateway.grpc.kv.service import KvService
 from raftcache.gateway.grpc.server.handlers import GrpcCall
-from raftcache.time_budget import SharedBudget
 from raftcache.v1 import kv_pb2
 from tests.framework.gateway.caller import get_item, put_item
 from tests.framework.gateway.memory_node import CollectingSink, MemoryNode, NobodyPeer

@@ -8,7 +8,7 @@ from raftcache.config.settings import LimitsSection
 from raftcache.errors import Unavailable
 from raftcache.gateway.grpc.kv.page_tokens import SCAN_TOKEN, ScanToken
 from raftcache.gateway.grpc.kv.scan import merge_pages
-from raftcache.ids import Revision
+from raftcache.model.ids import Revision
 from raftcache.statemachine.operations import KeyEntry, Scan, ScanResult
 from raftcache.v1 import kv_pb2, types_pb2
 from tests.framework.gateway.caller import Caller, keys_in, pages_of, put_item

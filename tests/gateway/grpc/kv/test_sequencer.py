@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from raftcache.errors import NotLeader, OutcomeUnknown, Unavailable, WrongShard
 from raftcache.gateway.grpc.kv.sequencer import SlotSequencer
-from raftcache.ids import Index, Revision, ShardId, Slot
+from raftcache.model.ids import Index, Revision, ShardId, Slot
 from raftcache.shard.request import Consistency, Reply, Request
 from raftcache.statemachine.operations import Get, GetResult, Put, WriteResult
 

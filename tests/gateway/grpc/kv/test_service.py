@@ -16,7 +16,7 @@ from raftcache.gateway.grpc.kv.service import READ_RESPONSES_PER_FLUSH, KvServic
 from raftcache.gateway.grpc.server.handlers import ErrorStatus, GrpcCall
 from raftcache.gateway.grpc.server.health import HealthService
 from raftcache.gateway.grpc.services import SERVICES, build_handlers
-from raftcache.ids import ShardId
+from raftcache.model.ids import ShardId
 from raftcache.shard.request import Consistency
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.v1 import kv_pb2, shard_map_pb2, types_pb2

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from raftcache.gateway.gateway import GatewaySettings
-from raftcache.ids import ShardId
+from raftcache.model.ids import ShardId
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.v1 import kv_pb2, types_pb2
 from tests.framework.gateway.caller import Caller, get_item, keys_in, pages_of, put_item

@@ -6,9 +6,9 @@ from dataclasses import replace
 
 import pytest
 
-from raftcache.feature_level import BASE
+from raftcache.formats.feature_level import BASE
 from raftcache.gateway.redis.commands import bitmaps
-from raftcache.ids import ShardId
+from raftcache.model.ids import ShardId
 from raftcache.statemachine import scan
 from raftcache.statemachine.collections.bitmap import CHUNK_BYTES_MAX
 from raftcache.statemachine.model.results import ValueType

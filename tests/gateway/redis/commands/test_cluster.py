@@ -4,7 +4,7 @@ import pytest
 
 from raftcache.config.settings import RedisSection
 from raftcache.gateway.redis.protocol.replies import CROSSSLOT
-from raftcache.ids import ShardId
+from raftcache.model.ids import ShardId
 from raftcache.statemachine.model.slots import pinned_slot
 from tests.framework.gateway.redis_servers import RedisServers, Wire, opened
 

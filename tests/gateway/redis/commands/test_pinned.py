@@ -9,7 +9,7 @@ import pytest
 from raftcache.auth.roles import Privilege, Role
 from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.config.settings import LimitsSection, RedisSection
-from raftcache.feature_level import BASE, NEWEST
+from raftcache.formats.feature_level import BASE, NEWEST
 from raftcache.gateway.redis.commands.listing import in_script, scan, slot_order
 from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
 from raftcache.shard.request import CallbackSink, ReplySink, Request

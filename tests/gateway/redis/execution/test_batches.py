@@ -11,7 +11,7 @@ from raftcache.gateway.redis.execution.batch import BATCH_CALLS_MAX, BATCH_KEYS,
 from raftcache.gateway.redis.execution.leader_call import LeaderCall
 from raftcache.gateway.redis.execution.running_call import RunningCall
 from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
-from raftcache.ids import Slot
+from raftcache.model.ids import Slot
 from raftcache.node.replica_reader import ReplicaReader
 from raftcache.shard.routing.hot_keys import KeySampler
 from raftcache.statemachine.model.layout import data_prefix

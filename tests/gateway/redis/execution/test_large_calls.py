@@ -8,14 +8,14 @@ import pytest
 
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import StorageFull
-from raftcache.feature_level import BASE
+from raftcache.formats.feature_level import BASE
 from raftcache.gateway.redis.blocking.messages import UPDATE_WAITERS
 from raftcache.gateway.redis.blocking.queues import ShardWaiters
 from raftcache.gateway.redis.execution.batch import CallBatch
 from raftcache.gateway.redis.execution.running_call import RunningCall
 from raftcache.gateway.redis.execution.slot_view import BatchView
 from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
-from raftcache.ids import Slot
+from raftcache.model.ids import Slot
 from raftcache.node.replica_reader import ReplicaReader
 from raftcache.shard.request import Consistency
 from raftcache.shard.state.commit_space import CommitSize

@@ -5,7 +5,7 @@ from unittest.mock import Mock
 import pytest
 
 from raftcache.gateway.redis.execution.slot_view import BatchView
-from raftcache.ids import Revision, ShardId
+from raftcache.model.ids import Revision, ShardId
 from raftcache.shard.request import Request
 from raftcache.shard.watch.history import WatchHistory
 from raftcache.statemachine.model.slots import slot_of

@@ -6,7 +6,7 @@ from statistics import median
 import pytest
 
 from raftcache.catalog.namespaces import NamespaceChange
-from raftcache.feature_level import BASE
+from raftcache.formats.feature_level import BASE
 from raftcache.shard.cache.eviction import budget, evictor
 from raftcache.shard.cache.eviction.budget import DIVIDE_EVERY_TICKS
 from raftcache.shard.rpc.messages import EVICTION_ORDER, USE_SKETCH

@@ -12,7 +12,7 @@ from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import RecallPending
-from raftcache.ids import Revision, ShardId
+from raftcache.model.ids import Revision, ShardId
 from raftcache.shard.client_cache.recall_gate import RETRY_EXPECTED_NS
 from raftcache.shard.request import Request
 from raftcache.statemachine.model.limits import CEILINGS

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError, SessionExpired, WrongShard
-from raftcache.ids import ShardId, Slot, UserId
+from raftcache.model.ids import ShardId, Slot, UserId
 from raftcache.shard.request import Reply, Request
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import (

@@ -12,7 +12,7 @@ from functools import partial
 
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import Overloaded
-from raftcache.ids import UserId
+from raftcache.model.ids import UserId
 from raftcache.statemachine.idempotency.records import (
     KEY_HASH_BYTES,
     NO_PREVIOUS,

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError, SessionExpired, SessionWindow, WrongShard
 from raftcache.gateway.grpc.kv.sequencer import SlotSequencer
-from raftcache.ids import ShardId, Slot
+from raftcache.model.ids import ShardId, Slot
 from raftcache.shard.request import CallbackSink, Reply, Request
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import (

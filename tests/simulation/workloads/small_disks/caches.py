@@ -6,7 +6,7 @@ space recovery          a cache whose permanent keys fit does not accept new key
 
 from functools import partial
 
-from raftcache.ids import Index
+from raftcache.model.ids import Index
 from raftcache.shard.cache.space_budgets import CACHE_PARTS
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.footprint import footprint

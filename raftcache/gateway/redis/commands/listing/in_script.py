@@ -18,7 +18,7 @@ from raftcache.gateway.redis.execution.pausing import paced
 from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.protocol.patterns import GlobPattern
 from raftcache.gateway.redis.protocol.replies import SHARDED_HINT, refusal
-from raftcache.key_range import prefix_end
+from raftcache.model.key_range import prefix_end
 from raftcache.statemachine.model.slots import is_pinned
 from raftcache.statemachine.operations import Scan, ScanResult
 from raftcache.statemachine.operations.ranges.keyspace import PAGE_KEY_BYTES_MAX, PAGE_KEYS_MAX

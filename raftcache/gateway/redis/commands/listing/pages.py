@@ -15,8 +15,8 @@ from raftcache.gateway.redis.execution.limits import command_memory
 from raftcache.gateway.redis.execution.syntax import ArgumentReader
 from raftcache.gateway.redis.protocol.patterns import GlobPattern, check_pattern
 from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError
-from raftcache.ids import ShardId
-from raftcache.key_range import KeyRange, prefix_end
+from raftcache.model.ids import ShardId
+from raftcache.model.key_range import KeyRange, prefix_end
 from raftcache.statemachine.model.results import TYPE_NAMES, ValueType
 from raftcache.statemachine.operations import Scan, ScanResult
 from raftcache.statemachine.operations.ranges.keyspace import PAGE_KEY_BYTES_MAX, PAGE_KEYS_MAX

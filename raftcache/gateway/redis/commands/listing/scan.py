@@ -56,8 +56,8 @@ from raftcache.gateway.redis.protocol.patterns import GlobPattern
 from raftcache.gateway.redis.protocol.replies import CommandError
 from raftcache.gateway.redis.protocol.rpcs import ScanPosition
 from raftcache.gateway.redis.state.scan_cursors import ALL_SLOTS, INVALID_CURSOR, ScanCursors
-from raftcache.ids import ShardId
-from raftcache.key_range import KeyRange, prefix_end
+from raftcache.model.ids import ShardId
+from raftcache.model.key_range import KeyRange, prefix_end
 from raftcache.statemachine.indexes.cursor_windows import cursor_of
 from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX, stored_key
 from raftcache.statemachine.model.slots import is_pinned, slot_of

@@ -25,7 +25,7 @@ from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.execution.pausing import paced
 from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.protocol.rpcs import ScanPosition
-from raftcache.ids import ShardId
+from raftcache.model.ids import ShardId
 from raftcache.statemachine.indexes.cursor_windows import CURSOR_END, HASH_BITS, cursor_of
 from raftcache.statemachine.indexes.scored_keys import ScoredKeySet
 from raftcache.statemachine.model.long_keys import stored_key

@@ -58,7 +58,7 @@ from raftcache.gateway.redis.protocol.replies import (
 from raftcache.gateway.redis.protocol.rpcs import RunningScript
 from raftcache.gateway.redis.state.databases import DATABASE_NAMESPACES
 from raftcache.gateway.redis.state.script_cache import sha1_hex
-from raftcache.ids import NodeId
+from raftcache.model.ids import NodeId
 from raftcache.rdb.encoding import LIBRARY_OPCODE, RdbError, encode_string, seal_payload
 
 _RDB_VERSION: Final = 10

@@ -19,7 +19,7 @@ from raftcache.gateway.redis.protocol.rpcs import KILL_SCRIPT, LIST_RUNNING_SCRI
 from raftcache.gateway.redis.state.broadcast import Broadcast
 from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.gateway.redis.state.slow_log import ARGUMENT_SHOWN_BYTES_MAX, ARGUMENTS_SHOWN_MAX
-from raftcache.ids import NodeId
+from raftcache.model.ids import NodeId
 
 BUSY_MS: Final = 200
 """A script is killed only once it has run this long, so that no ordinary one is hit by chance."""

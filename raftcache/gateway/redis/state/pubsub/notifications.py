@@ -18,6 +18,7 @@ from typing import Final
 from raftcache.catalog.metadata import ClusterMetadata, with_setting
 from raftcache.catalog.settings import KEYSPACE_EVENTS, event_flags_of
 from raftcache.errors import RaftCacheError, Unavailable
+from raftcache.flow_control.shares import NO_OWNER
 from raftcache.gateway.redis.execution.pacing import Steps
 from raftcache.gateway.redis.protocol.keyspace_events import EVENT_CLASSES, events_in, note_of
 from raftcache.gateway.redis.protocol.rpcs import ADOPT_EVENT_FLAGS
@@ -25,12 +26,11 @@ from raftcache.gateway.redis.state.client_state import ClientState
 from raftcache.gateway.redis.state.databases import DATABASE_NAMESPACES
 from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.gateway.redis.state.pubsub.subscriptions import PLAIN, PubSub, may_match_events
-from raftcache.ids import NodeId
+from raftcache.model.ids import NodeId
 from raftcache.shard.rpc.endpoint import OnResponse
 from raftcache.shard.rpc.messages import ChangeAuthor
 from raftcache.shard.watch.hub import WatchHub
 from raftcache.shard.watch.watcher import Watcher, WatchEvents, WatchFilter
-from raftcache.shares import NO_OWNER
 from raftcache.statemachine.tables.changes import ChangeKind
 
 CHECK_SECONDS: Final = 0.1

@@ -4,7 +4,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-from raftcache.shares import Resource
+from raftcache.flow_control.shares import Resource
 
 USER_BYTES_DIVISOR: Final = 256
 """A user waits once it has this fraction of the memory for requests in flight, by default 1 MiB. More would delay the

@@ -25,7 +25,7 @@ from raftcache.errors import OutcomeUnknown, Overloaded, RaftCacheError, Unavail
 from raftcache.gateway.redis.protocol.rpcs import ANNOUNCE_SUBSCRIBERS, SUBSCRIBER_LEASE, SubscriberLeaseRequest
 from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.gateway.redis.state.pubsub.send_window import SendWindow
-from raftcache.ids import CATALOG_SHARD, NodeId
+from raftcache.model.ids import CATALOG_SHARD, NodeId
 from raftcache.shard.rpc.declaration import RequestT, ResponseT, Rpc
 from raftcache.shard.rpc.endpoint import OnResponse
 

@@ -18,6 +18,7 @@ from typing import Final, cast
 
 from raftcache.auth.permissions import PrefixSet
 from raftcache.errors import Overloaded, RaftCacheError
+from raftcache.flow_control.shares import Resource, Share
 from raftcache.gateway.redis.execution.key_rights import KEYSPACE_PREFIX
 from raftcache.gateway.redis.execution.limits import command_memory
 from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, Steps
@@ -37,9 +38,8 @@ from raftcache.gateway.redis.state.client_state import ClientState
 from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.gateway.redis.state.pubsub.delivery_queue import DELIVERY_BYTES, DeliveryQueue, count_bytes
 from raftcache.gateway.redis.state.pubsub.subscriber_nodes import SubscriberNodes
-from raftcache.ids import NodeId
+from raftcache.model.ids import NodeId
 from raftcache.shard.rpc.endpoint import OnResponse
-from raftcache.shares import Resource, Share
 
 # The kinds of subscriptions, by the letter with which their commands and replies begin.
 PLAIN: Final = b""

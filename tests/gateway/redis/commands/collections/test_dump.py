@@ -8,7 +8,7 @@ import lzf
 import pytest
 
 from raftcache.config.settings import LimitsSection
-from raftcache.ids import ShardId
+from raftcache.model.ids import ShardId
 from raftcache.rdb import packed
 from raftcache.rdb.encoding import encode_length, encode_string, seal_payload
 from raftcache.rdb.parts import CollectionPart, ConsumerState, GroupState, StreamMetadata

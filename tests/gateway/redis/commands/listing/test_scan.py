@@ -8,7 +8,7 @@ import pytest
 
 from raftcache.auth.roles import Privilege, Role
 from raftcache.errors import Unavailable
-from raftcache.feature_level import BASE, NEWEST
+from raftcache.formats.feature_level import BASE, NEWEST
 from raftcache.gateway.redis.commands.listing import scan as scan_module
 from raftcache.gateway.redis.protocol.rpcs import FIND_CURSOR
 from raftcache.gateway.redis.state import scan_cursors

@@ -8,12 +8,12 @@ import pytest
 from raftcache.clock import NS_PER_SECOND
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import OutcomeUnknown, Overloaded
+from raftcache.flow_control.shares import NO_OWNER, allowance
 from raftcache.gateway.redis.protocol.packing import pack
 from raftcache.gateway.redis.protocol.rpcs import COUNT_SUBSCRIBERS, PUBLISH
 from raftcache.gateway.redis.state.pubsub.send_window import SendWindow
 from raftcache.gateway.redis.state.pubsub.subscriber_nodes import MESSAGES_PER_NODE_MAX
 from raftcache.gateway.redis.state.pubsub.subscriptions import PubSub
-from raftcache.shares import NO_OWNER, allowance
 from tests.framework.gateway.redis_servers import (
     LONG_DEADLINE,
     RedisServers,

@@ -15,7 +15,7 @@ from raftcache.gateway.redis.execution.executor import CallExecutor
 from raftcache.gateway.redis.execution.leader_call import LeaderCall
 from raftcache.gateway.redis.execution.leader_codec import LEADER_RESULT
 from raftcache.gateway.redis.state.env import RedisEnv
-from raftcache.ids import ShardId
+from raftcache.model.ids import ShardId
 from raftcache.node.replica_reader import ReplicaReader
 from raftcache.statemachine.model.slots import slot_in
 from raftcache.statemachine.tables.namespaces import ANY_EPOCH

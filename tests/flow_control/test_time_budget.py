@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 
-from raftcache.time_budget import TURN_BUDGET_NS, SharedBudget, TimeBudget, WorkBudget
+from raftcache.flow_control.time_budget import TURN_BUDGET_NS, SharedBudget, TimeBudget, WorkBudget
 from tests.framework.fakes.clock import ManualClock
 
 

@@ -18,7 +18,7 @@ from collections.abc import Callable
 from functools import partial
 
 from raftcache.clock import NS_PER_MS, Clock
-from raftcache.fair_queue import FairQueue
+from raftcache.flow_control.fair_queue import FairQueue
 
 TURN_BUDGET_NS = 10 * NS_PER_MS
 """The time that one component may use in one event-loop iteration. A node has about five such components, and each may

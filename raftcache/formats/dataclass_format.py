@@ -28,8 +28,8 @@ from typing import Annotated, Any, Final, Generic, TypeVar, Union, get_args, get
 from msgspec import ValidationError, convert, defstruct
 from msgspec.structs import astuple
 
-from raftcache.formats import LOCAL, U16, U32, U64, Format, MalformedBytes, Packed
-from raftcache.ids import ShardId, Slot, UserId
+from raftcache.formats.struct_format import LOCAL, U16, U32, U64, Format, MalformedBytes, Packed
+from raftcache.model.ids import ShardId, Slot, UserId
 
 T = TypeVar("T")
 

@@ -1,6 +1,6 @@
 """`Share`: how a limited resource is divided among its owners."""
 
-from raftcache.shares import NO_OWNER, Resource
+from raftcache.flow_control.shares import NO_OWNER, Resource
 
 LIMIT = 6_400
 

@@ -6,7 +6,7 @@ import pytest
 from msgspec import msgpack
 
 from raftcache.errors import ProtocolError, UnsupportedVersion
-from raftcache.formats import (
+from raftcache.formats.struct_format import (
     I64,
     U8,
     U16,
@@ -20,7 +20,7 @@ from raftcache.formats import (
     Unsigned32,
     VersionedFormat,
 )
-from raftcache.ids import Index, ShardId
+from raftcache.model.ids import Index, ShardId
 
 
 class Tree(Packed):
