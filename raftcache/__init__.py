@@ -10,6 +10,7 @@ The packages, from the top layer down. Imports point only down this list.
 - `server`: the server process, which assembles and runs a node.
 - `gateway`: the gRPC and Redis protocol servers that clients connect to.
 - `client`: the Python client.
+- `redis`: runs Redis commands and Lua scripts at a replica.
 - `node`: one node, with the event loop that drives its replicas, and the administration of the cluster.
 - `controller`: the work of the catalog's leader, such as running jobs and balancing.
 - `shard`: replicas, the routing of requests, and the background work of each shard.

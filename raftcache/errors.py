@@ -11,7 +11,10 @@ Rules of this file:
 A test checks the table in `docs/using/errors.md` against these classes.
 """
 
-from typing import ClassVar, Self
+from typing import ClassVar, Final, Self
+
+BUG: Final = "this node hit a bug (see its log); the request may or may not have taken effect"
+"""The error message that a client gets when the handler of its request raised an exception."""
 
 
 class RaftCacheError(Exception):

@@ -7,7 +7,6 @@ Subpackages, one per protocol. Neither imports the other:
 Modules that both share:
 - `gateway`: `Gateway`, with the node, the limits and the checks that every operation passes.
 - `listener`: the client ports, and the limits on the connections, calls and memory of all clients.
-- `reservations`: makes large calls take turns while memory is short.
 - `caller`: the client that made a call, and the names in its certificate.
 - `traffic`: counts the operations of gRPC clients, and remembers their slow calls.
 - `lease_access`: checks a user's rights on the keys and the lock of a lease.

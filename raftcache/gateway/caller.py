@@ -1,17 +1,14 @@
-"""What the gRPC and Redis servers both know about the client of a call: who it is, and what it is told after a bug."""
+"""What the gRPC and Redis servers both know about the client of a call: who it is, and how long it waits."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Final, Protocol
+from typing import Protocol
 
 from raftcache.auth.login import Login
 
 NO_DEADLINE = (1 << 63) - 1
 """The `deadline_ns` of a call whose client set no deadline. It is later than any clock reading."""
-
-BUG: Final = "this node hit a bug (see its log); the request may or may not have taken effect"
-"""The error message that a client gets when the handler of its request raised an exception."""
 
 
 class Peer(Protocol):

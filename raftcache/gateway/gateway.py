@@ -29,18 +29,11 @@ from raftcache.flow_control.shares import NO_OWNER, Resource, Share
 from raftcache.flow_control.time_budget import SharedBudget
 from raftcache.gateway.caller import NO_DEADLINE, Peer
 from raftcache.gateway.namespace_refresh import NamespaceRefresher
-from raftcache.gateway.reservations import MemoryPool
 from raftcache.gateway.routes import Routes
 from raftcache.model.ids import base_name, cut_name
 from raftcache.shard.request import Consistency, Request, Submitter
 from raftcache.statemachine.model.limits import limit_metadata
-from raftcache.statemachine.operations import (
-    KeyOperation,
-    LeaseScope,
-    Operation,
-    Requester,
-    SessionStamp,
-)
+from raftcache.statemachine.operations import KeyOperation, LeaseScope, Operation, Requester, SessionStamp
 from raftcache.telemetry.metrics import Metrics
 from raftcache.v1 import kv_pb2
 
@@ -106,8 +99,6 @@ class Gateway:
     """Signs clients in and checks their rights. The default allows everything."""
     in_flight: Resource = field(default_factory=Resource)
     """The bytes of the values in incomplete responses, and of Redis commands that run here or wait for delivery."""
-    call_pool: MemoryPool = field(default_factory=MemoryPool)
-    """The memory for the Redis commands that run here, which counts in `in_flight`."""
     batch_requests: Resource = field(default_factory=Resource)
     """The bytes of the batch operations that have no result yet, whether they are parsed or not."""
     tracing: bool = False

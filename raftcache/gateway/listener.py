@@ -24,8 +24,8 @@ from raftcache.clock import NS_PER_MS, Clock
 from raftcache.config.settings import Config
 from raftcache.errors import Overloaded, RaftCacheError, Unavailable
 from raftcache.flow_control.fair_queue import FairQueue
+from raftcache.flow_control.reservations import SMALL_CALL_BYTES, MemoryPool, Reservation
 from raftcache.flow_control.shares import NO_OWNER, Resource, Share
-from raftcache.gateway.reservations import SMALL_CALL_BYTES, MemoryPool, Reservation
 from raftcache.gateway.traffic import SlowCalls
 from raftcache.net.tls import ClientPortTls
 from raftcache.net.tls_server import WAITING_MAX, OnRefused, TlsServer, take_over_sockets

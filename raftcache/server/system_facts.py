@@ -18,9 +18,9 @@ from raftcache.clock import NS_PER_MS, Clock
 from raftcache.config.load import section_fields, section_names
 from raftcache.config.settings import Config, SettingType, setting_of
 from raftcache.errors import Unavailable
-from raftcache.gateway.redis.lua.process import seccomp_problem
 from raftcache.node.admin.model import NodeExamination
 from raftcache.node.node import Node
+from raftcache.redis.lua.process import seccomp_problem
 from raftcache.server.system import open_files
 from raftcache.server.system.memory import MemoryMonitor, memory_reserve
 from raftcache.server.system.process_count import usable_cores

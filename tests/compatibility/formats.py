@@ -19,10 +19,10 @@ from raftcache.errors import RaftCacheError, error_classes
 from raftcache.formats.dataclass_format import DataclassFormat
 from raftcache.formats.feature_level import NEWEST
 from raftcache.formats.struct_format import Format, JsonFormat, VersionedFormat
-from raftcache.gateway.redis.protocol.keyspace_events import encode_event
-from raftcache.gateway.redis.protocol.packing import pack
 from raftcache.raft.configuration import encode_configuration
 from raftcache.raft.messages import Configuration, EntryKind, LogEntry, SnapshotMeta
+from raftcache.redis.protocol.keyspace_events import encode_event
+from raftcache.redis.protocol.packing import pack
 from raftcache.shard.raft_groups.coalesced_heartbeats import QuiescedLeaders
 from raftcache.shard.routing.forwarding import encode_requests
 from raftcache.shard.rpc.declaration import Rpc

@@ -6,7 +6,7 @@ The expected values are those of release 0.5.0. A change that makes a test here 
 from hashlib import sha256
 from itertools import product
 
-from raftcache.gateway.redis.execution.leader_call import AbsenceTag
+from raftcache.redis.runtime.leader_call import AbsenceTag
 from raftcache.statemachine.codec import decode_batch, encode_batch
 from raftcache.statemachine.model.result_codec import encode_cached_result
 from raftcache.statemachine.model.ttl import TtlKind

@@ -18,9 +18,9 @@ import pytest
 from raftcache.config.settings import LimitsSection
 from raftcache.gateway.listener import ClientListener
 from raftcache.gateway.redis.commands import pubsub
-from raftcache.gateway.redis.execution import command_table
-from raftcache.gateway.redis.execution import limits as costs
-from raftcache.gateway.redis.protocol import parser
+from raftcache.redis.protocol import parser
+from raftcache.redis.runtime import command_table
+from raftcache.redis.runtime import limits as costs
 from raftcache.statemachine.model.collection_records import GARBAGE, id_of_root
 from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX
 from raftcache.statemachine.model.slots import slot_in
@@ -86,6 +86,7 @@ SCALED = {
 """Constants of the modules in `PATCHED`, by name."""
 PATCHED = (
     "raftcache.gateway.redis.",
+    "raftcache.redis.",
     "raftcache.shard.cache.expiry",
     "raftcache.shard.cache.page_gc",
     "raftcache.statemachine.tables.",

@@ -8,7 +8,7 @@ with atheris.instrument_imports(
     include=[
         "raftcache.gateway.grpc.server",
         "raftcache.net.http2",
-        "raftcache.gateway.redis.protocol.parser",
+        "raftcache.redis.protocol.parser",
         "raftcache.rdb",
         "raftcache.formats.struct_format",
         "raftcache.formats.dataclass_format",

@@ -21,8 +21,8 @@ from raftcache.errors import UnsupportedVersion
 from raftcache.formats.dataclass_format import DataclassFormat
 from raftcache.formats.struct_format import Format, JsonFormat, MalformedBytes, VersionedFormat
 from raftcache.gateway.grpc.kv.page_tokens import decode_delete_range_token, decode_scan_token
-from raftcache.gateway.redis.execution.key_rights import decode_key_rights
-from raftcache.gateway.redis.execution.leader_codec import decode_leader_call
+from raftcache.redis.runtime.key_rights import decode_key_rights
+from raftcache.redis.runtime.leader_codec import decode_leader_call
 from raftcache.shard.routing.forwarding import decode_requests
 from raftcache.statemachine.codec import decode_batch, decode_operation, decode_outcome, encode_batch
 from raftcache.statemachine.operations import Command, SessionStamp

@@ -11,13 +11,13 @@ from io import BytesIO
 import hiredis
 
 from raftcache.config.settings import LimitsSection
-from raftcache.gateway.redis.protocol.parser import ARGUMENT_OVERHEAD_BYTES, RespParser
-from raftcache.gateway.redis.protocol.replies import CommandError, encode
 from raftcache.rdb.encoding import VALKEY_VERSION, RdbError, RdbReader, open_payload
 from raftcache.rdb.files import read_file
 from raftcache.rdb.parts import CollectionPart
 from raftcache.rdb.stored import fill, fill_hash, parts_of
 from raftcache.rdb.values import dump_collection, read_value
+from raftcache.redis.protocol.parser import ARGUMENT_OVERHEAD_BYTES, RespParser
+from raftcache.redis.protocol.replies import CommandError, encode
 from raftcache.statemachine.collections.hash import Hash
 from raftcache.statemachine.model.results import ValueType
 from tests.framework.statemachine.collections import StoredCollection

@@ -12,7 +12,6 @@ from hpack import HPACKError
 from raftcache.formats import struct_format
 from raftcache.gateway.grpc.server import http2_calls
 from raftcache.gateway.listener import ClientLimiter
-from raftcache.gateway.redis.protocol import parser
 from raftcache.net.http2 import frames, grpc_timeout, grpc_wire, hpack, huffman, sender
 from raftcache.net.http2.client import Http2ClientConnection
 from raftcache.net.http2.errors import HpackError
@@ -20,6 +19,7 @@ from raftcache.net.http2.server import Http2ServerConnection
 from raftcache.net.http2.stream import Http2Stream, StreamRefused
 from raftcache.raft.messages import SECTION
 from raftcache.rdb import streams
+from raftcache.redis.protocol import parser
 from raftcache.transport.codec import encode_head
 from tests.fuzz import corpus
 from tests.fuzz.on_formats import CALLERS, FORMAT_SEEDS, FORMATS, ROOT, is_accepted

@@ -6,7 +6,7 @@ import pytest
 
 from raftcache.config.settings import LimitsSection
 from raftcache.gateway.listener import ClientLimiter, ClientListener
-from raftcache.gateway.redis.execution.limits import CostMeter
+from raftcache.redis.runtime.limits import CostMeter
 from tests.framework.gateway.redis_servers import LONG_DEADLINE, RedisServers, SecuredServers, Wire
 
 VALUE = bytes(50_000)
@@ -29,11 +29,11 @@ def test_calls_that_grow_wait_for_memory_and_take_effect_once(last: str, monkeyp
     wires = [servers.connect(servers.nodes[1]) for _ in range(10)]
     for tag, wire in enumerate(wires):
         wire.pipeline(*[[b"SET", b"{%d}%b" % (tag, key), VALUE] for key in (b"a", b"b", b"c")])
-    gateway, peaks, count_read = wires[0].connection.client.env.gateway, [0], CostMeter.count_read
+    env, peaks, count_read = wires[0].connection.client.env, [0], CostMeter.count_read
 
     def count_and_measure(meter: CostMeter, size: int) -> None:
         count_read(meter, size)
-        peaks.append(gateway.in_flight.total)
+        peaks.append(env.in_flight.total)
 
     monkeypatch.setattr(CostMeter, "count_read", count_and_measure)
     for tag, wire in enumerate(wires):
@@ -41,7 +41,7 @@ def test_calls_that_grow_wait_for_memory_and_take_effect_once(last: str, monkeyp
         wire.send("MULTI", *[each.replace(" ", f" {{{tag}}}", 1) for each in commands], "EXEC")
     assert [1 if last == "INCR n" else len(VALUE)] * 10 == [wire.replies(6)[-1][-1] for wire in wires]
     assert len(VALUE) < max(peaks) <= LIMIT_BYTES
-    assert (0, None) == (gateway.in_flight.total, gateway.call_pool.overdraft)
+    assert (0, None) == (env.in_flight.total, env.call_pool.overdraft)
 
 
 class SlowReader(Wire):

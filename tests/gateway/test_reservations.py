@@ -5,8 +5,8 @@ import random
 import pytest
 
 from raftcache.clock import NS_PER_SECOND
+from raftcache.flow_control.reservations import PROGRESS_BYTES, SMALL_CALL_BYTES, MemoryPool, Reservation
 from raftcache.flow_control.shares import Resource
-from raftcache.gateway.reservations import PROGRESS_BYTES, SMALL_CALL_BYTES, MemoryPool, Reservation
 
 LIMIT = 1 << 20
 

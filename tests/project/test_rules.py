@@ -225,7 +225,9 @@ def undeclared_arguments(module: Module) -> list[str]:
 
 def test_redis_commands_declare_their_arguments(modules: list[Module]) -> None:
     """Their functions get named parameters from the table, also those that tell two commands apart."""
-    commands = [module for module in modules if module.name.startswith("raftcache/gateway/redis/commands/")]
+    commands = [
+        module for module in modules if re.match("raftcache/(gateway/)?redis/(commands|scripting/runner)", module.name)
+    ]
     assert commands
     assert [] == [place for module in commands for place in undeclared_arguments(module)]
     canary = "arguments[1], options.arguments[2:], options.name == 'hset', reader.name.endswith('x'), keys[0]"

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 from pathlib import Path
 
-from raftcache.gateway.redis.commands.unsupported import UNSUPPORTED
+from raftcache.redis.commands.unsupported import UNSUPPORTED
 
 RULES = tomllib.loads(Path(__file__).with_name("left_out.toml").read_text())
 OUTCOMES = ("passed", "repeated", "failed", "left out", "skipped", "offline")

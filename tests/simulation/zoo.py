@@ -42,12 +42,6 @@ from raftcache.gateway import fanout
 from raftcache.gateway.grpc.kv import ranges, scan
 from raftcache.gateway.grpc.kv.sequencer import _ConcurrentReads
 from raftcache.gateway.redis.blocking.feed import WaiterFeed
-from raftcache.gateway.redis.blocking.queues import KeyQueue
-from raftcache.gateway.redis.blocking.registry import WaiterRegistry
-from raftcache.gateway.redis.commands.collections.streams import reads as stream_reads
-from raftcache.gateway.redis.commands.collections.streams.arguments import ReadOptions
-from raftcache.gateway.redis.commands.collections.streams.lookup import GroupMember
-from raftcache.gateway.redis.commands.scripting import bridge
 from raftcache.gateway.redis.commands.transactions import _RunningExec
 from raftcache.gateway.redis.dispatch import local_reads
 from raftcache.gateway.redis.dispatch.call_transfer import CallTransfer
@@ -56,12 +50,6 @@ from raftcache.gateway.redis.dispatch.dispatcher import Dispatcher
 from raftcache.gateway.redis.dispatch.local_reads import LocalReads, _ReadGroup
 from raftcache.gateway.redis.dispatch.slot_queues import SlotQueues, _MergedRequest
 from raftcache.gateway.redis.dispatch.slot_request import MERGED_MAX, SlotRequest
-from raftcache.gateway.redis.execution.batch import CallBatch
-from raftcache.gateway.redis.execution.commit_builder import CommitBuilder
-from raftcache.gateway.redis.execution.executor import CallExecutor
-from raftcache.gateway.redis.execution.leader_call import LeaderCall
-from raftcache.gateway.redis.execution.running_call import RunningCall
-from raftcache.gateway.redis.execution.slot_view import BatchView, SlotView
 from raftcache.gateway.redis.state.client_state import ClientState
 from raftcache.gateway.redis.state.pubsub.subscriber_nodes import SubscriberNodes
 from raftcache.model.ids import NO_REPLICA, Index, NodeId, ReplicaId, Revision, ShardId, Slot, Term
@@ -90,6 +78,18 @@ from raftcache.raft.progress import Progress, ProgressState
 from raftcache.raft.quorum import joint_index, majority_of
 from raftcache.raft.reads import ForwardedReads
 from raftcache.raft.ready import HardState, RaftRole, Ready
+from raftcache.redis.commands.collections.streams import reads as stream_reads
+from raftcache.redis.commands.collections.streams.arguments import ReadOptions
+from raftcache.redis.commands.collections.streams.lookup import GroupMember
+from raftcache.redis.execution.batch import CallBatch
+from raftcache.redis.execution.commit_builder import CommitBuilder
+from raftcache.redis.execution.executor import CallExecutor
+from raftcache.redis.execution.running_call import RunningCall
+from raftcache.redis.runtime.leader_call import LeaderCall
+from raftcache.redis.runtime.slot_view import BatchView, SlotView
+from raftcache.redis.scripting import bridge
+from raftcache.redis.waiters.queues import KeyQueue
+from raftcache.redis.waiters.registry import WaiterRegistry
 from raftcache.shard.cache.clock_sync import ClockPoll, ClockSync
 from raftcache.shard.cache.eviction.evictor import Evictor
 from raftcache.shard.cache.space_limits import SpaceLimiter

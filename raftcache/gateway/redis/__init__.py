@@ -4,19 +4,17 @@
     socket,       checks,   order in       sessions,   └─ a leader call ─► executor at the slot's leader:
     parser        MULTI     each slot      retries                         read, run the commands, commit
 
-The Raft log holds the effects of commands, never a Redis command or a script. `docs/how-it-works/redis.md` follows a
-command, a transaction and a script through this package.
+This package is the part that runs on the client's node. The executor, Lua and the commands on keys run at a replica, and
+are in `raftcache.redis`. `docs/how-it-works/redis.md` follows a command, a transaction and a script through both.
 
 Imports point down this list:
 - `server`: builds the parts below, and drives them from the event loop.
 - `connection`: reads the commands of one connection, and writes its replies.
 - `sentinel`: leads clients away from a node that fails.
-- `commands`: the Redis commands, one module per group.
+- `commands`: the commands that run on the client's node, such as MULTI, SCAN and INFO.
 - `blocking`: makes commands such as BLPOP wait for their keys.
 - `dispatch`: serves a client's reads here and takes its writes to their leaders, in order and at most once.
 - `tracking`: tells clients when the keys change that they have cached.
 - `state`: the state of one client, and what the clients of a node share, such as pub/sub.
-- `lua`: runs scripts in a child process.
-- `execution`: defines what a command is, and runs the commands of one slot atomically at its leader.
-- `protocol`: parses commands and encodes replies.
+- `rpcs`: the RPCs between the Redis servers of different nodes.
 """

@@ -29,18 +29,18 @@ from typing import Any, Final
 from raftcache.auth.authorizer import TableState
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND
 from raftcache.errors import RaftCacheError
+from raftcache.flow_control.reservations import SMALL_CALL_BYTES, Reservation
 from raftcache.flow_control.shares import Share
 from raftcache.flow_control.time_budget import ANONYMOUS_BUDGET_NS, SharedBudget, TimeBudget
 from raftcache.gateway.gateway import share_of
 from raftcache.gateway.listener import KEEPALIVE_TIME_MS, KEEPALIVE_TIMEOUT_MS, ClientListener
 from raftcache.gateway.redis.dispatch.client import PIPELINE_BYTES_MAX, RedisClient
-from raftcache.gateway.redis.execution.pacing import LIGHT_AT_ONCE
-from raftcache.gateway.redis.protocol.parser import RespParser
-from raftcache.gateway.redis.protocol.replies import QUEUED, CommandError, encode
 from raftcache.gateway.redis.state.client_socket import ClientSocket
 from raftcache.gateway.redis.state.env import RedisEnv
-from raftcache.gateway.reservations import SMALL_CALL_BYTES, Reservation
 from raftcache.net.addresses import format_address, host_of
+from raftcache.redis.protocol.parser import RespParser
+from raftcache.redis.protocol.replies import QUEUED, CommandError, encode
+from raftcache.redis.runtime.pacing import LIGHT_AT_ONCE
 
 READ_AHEAD_BYTES_MAX: Final = 256 << 10
 """The maximum bytes that a connection reads ahead while its earlier commands run. Further input waits in the socket."""

@@ -12,53 +12,46 @@ from raftcache.config.settings import RedisSection
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.listener import ClientLimiter, ClientListener
 from raftcache.gateway.redis.blocking.blocked_clients import BlockedClients
-from raftcache.gateway.redis.blocking.messages import UPDATE_WAITERS
-from raftcache.gateway.redis.blocking.registry import WaiterRegistry
-from raftcache.gateway.redis.commands import (
-    bitmaps,
-    cluster,
-    databases,
-    hyperloglog,
-    keys,
-    lcs,
-    pubsub,
-    strings,
-    transactions,
-)
-from raftcache.gateway.redis.commands.collections import dump, lists, sets, sort
-from raftcache.gateway.redis.commands.collections.geo import positions, search
-from raftcache.gateway.redis.commands.collections.hashes import fields, ttls
-from raftcache.gateway.redis.commands.collections.hashes.expirer import FieldExpirer
-from raftcache.gateway.redis.commands.collections.sorted_sets import algebra, members, pops, ranges
-from raftcache.gateway.redis.commands.collections.streams import entries, groups, pending, reads
-from raftcache.gateway.redis.commands.collections.streams import info as stream_info
+from raftcache.gateway.redis.commands import cluster, databases, pubsub, transactions
 from raftcache.gateway.redis.commands.listing import keys as listing_keys
 from raftcache.gateway.redis.commands.listing.scan import scan_command
-from raftcache.gateway.redis.commands.scripting.bridge import ScriptContext
 from raftcache.gateway.redis.commands.scripting.functions import FunctionCommands
 from raftcache.gateway.redis.commands.scripting.running import RunningScripts
 from raftcache.gateway.redis.commands.scripting.scripts import ScriptCommands
 from raftcache.gateway.redis.commands.server import auth, clients, config, general, slowlog, tracking
 from raftcache.gateway.redis.commands.server.info import InfoCommand
-from raftcache.gateway.redis.commands.unsupported import UNSUPPORTED
 from raftcache.gateway.redis.connection import ConnectionScheduler, RedisConnection
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.dispatch.detached import run_detached
 from raftcache.gateway.redis.dispatch.dispatcher import Dispatcher
-from raftcache.gateway.redis.execution.command_table import CommandTable, RedisCommand
-from raftcache.gateway.redis.execution.executor import CallExecutor
-from raftcache.gateway.redis.execution.leader_codec import decode_leader_call
-from raftcache.gateway.redis.lua.interpreter import LuaInterpreter
-from raftcache.gateway.redis.lua.speculation import Speculator
-from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
+from raftcache.gateway.redis.rpcs import LEADER_CALL
 from raftcache.gateway.redis.sentinel.commands import SentinelPort
 from raftcache.gateway.redis.sentinel.cut_off import CutOffMonitor
 from raftcache.gateway.redis.state.client_socket import ClientSocket, NoSocket
-from raftcache.gateway.redis.state.env import CallbackLoop, RedisEnv
+from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.gateway.redis.state.services import RedisServices
 from raftcache.model.ids import NodeId
 from raftcache.node.namespaces import NamespaceUpdater
 from raftcache.node.node import Node
+from raftcache.redis.commands import bitmaps, hyperloglog, keys, lcs, strings
+from raftcache.redis.commands.collections import dump, lists, sets, sort
+from raftcache.redis.commands.collections.geo import positions, search
+from raftcache.redis.commands.collections.hashes import fields, ttls
+from raftcache.redis.commands.collections.sorted_sets import algebra, members, pops, ranges
+from raftcache.redis.commands.collections.streams import entries, groups, pending, reads
+from raftcache.redis.commands.collections.streams import info as stream_info
+from raftcache.redis.commands.unsupported import UNSUPPORTED
+from raftcache.redis.execution.executor import CallExecutor
+from raftcache.redis.execution.field_expirer import FieldExpirer
+from raftcache.redis.lua.interpreter import LuaInterpreter
+from raftcache.redis.lua.speculation import Speculator
+from raftcache.redis.runtime.command_table import CommandTable, RedisCommand
+from raftcache.redis.runtime.env import CallbackLoop
+from raftcache.redis.runtime.leader_codec import decode_leader_call
+from raftcache.redis.scripting.bridge import ScriptContext
+from raftcache.redis.scripting.runner import ScriptRunner
+from raftcache.redis.waiters.messages import UPDATE_WAITERS
+from raftcache.redis.waiters.registry import WaiterRegistry
 from raftcache.shard.rpc.endpoint import OnResponse
 
 
@@ -79,9 +72,7 @@ class RedisServer:
         self.table: CommandTable = CommandTable(UNSUPPORTED)
         """The commands of the standalone port, which are also those that leader calls and scripts can use."""
         self._waiters = WaiterRegistry(env)
-        self._executor = CallExecutor(
-            gateway, node, self.table, env.schedule, loop.call_later, limiter.on_bug, settings, self._waiters
-        )
+        self._executor = CallExecutor(env, self.table, self._waiters)
         self.dispatcher: Dispatcher = Dispatcher(self.services, self.table, self._executor)
         node.env.field_expirers[:] = [FieldExpirer(env, self._executor).on_fields_due]
         self._blocked = BlockedClients(env, self.dispatcher)
@@ -97,7 +88,7 @@ class RedisServer:
         )
         node.env.timers.every(1, self._interpreter.tick)
         self._speculator = Speculator(self._interpreter, env.schedule)
-        self.commands: list[RedisCommand[RedisClient]] = self._standalone_commands()
+        self.commands: list[RedisCommand] = self._standalone_commands()
         self.table.add(self.commands)
         self.table.on_script_command = self.services.monitors.on_script_command
         self._cluster_table = CommandTable(UNSUPPORTED)
@@ -107,7 +98,7 @@ class RedisServer:
         env.rpc.serve_direct(LEADER_CALL, self._on_leader_call)
         env.rpc.serve_deferred(UPDATE_WAITERS, self._waiters.on_update)
 
-    def _standalone_commands(self) -> list[RedisCommand[RedisClient]]:
+    def _standalone_commands(self) -> list[RedisCommand]:
         return [
             *strings.COMMANDS,
             *lcs.COMMANDS,
@@ -148,12 +139,12 @@ class RedisServer:
             *cluster.DISABLED,
         ]
 
-    def _scripting_commands(self) -> list[RedisCommand[RedisClient]]:
+    def _scripting_commands(self) -> list[RedisCommand]:
         env, interpreter, cache = self.env, self._interpreter, self.dispatcher.transfer.scripts
         running = RunningScripts(env, interpreter)
-        context = ScriptContext(self.table, lambda: self._detached_client(Login("")))
+        runner = ScriptRunner(env, cache, interpreter, self._speculator, ScriptContext(self.table, self._script_client))
         return [
-            *ScriptCommands(env, cache, interpreter, self._speculator, context).commands(),
+            *ScriptCommands(env, self.table, cache, interpreter, runner).commands(),
             *FunctionCommands(interpreter, running).commands(),
             *running.commands(),
         ]
@@ -190,6 +181,14 @@ class RedisServer:
     def _detached_client(self, login: Login) -> RedisClient:
         socket = NoSocket(login, self.env.limiter.shares_of(login.permissions))
         return RedisClient(self.services, self.dispatcher, self.table, socket, 0, self._blocked.start)
+
+    def _script_client(self, protocol: int, is_unchecked: bool) -> RedisClient:
+        """Implements `ScriptContext.new_client`."""
+        client = self._detached_client(Login(""))
+        client.protocol = protocol
+        if is_unchecked:
+            client.access.refresh()
+        return client
 
     def _new_client(self, connection: ClientSocket) -> RedisClient:
         """Creates the state of a newly connected Redis client, with the next client id."""

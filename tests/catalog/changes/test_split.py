@@ -32,8 +32,8 @@ from raftcache.catalog.metadata import (
 )
 from raftcache.catalog.shard_change import ClosedShard, Split
 from raftcache.errors import PreconditionFailed
-from raftcache.gateway.redis.state.databases import namespace_of_database
 from raftcache.model.ids import SHARD_ID_MAX, ClusterId, NodeId, ReplicaId, ShardId, Slot
+from raftcache.redis.commands.arguments import namespace_of_database
 from raftcache.statemachine.model.slots import PINNED, pinned_slot
 from raftcache.statemachine.tables.namespaces import Namespace
 from tests.framework.raft.single_replica import Solo

@@ -6,7 +6,7 @@ from socketserver import BaseRequestHandler, TCPServer
 import pytest
 
 from raftcache.cli.toolkit.exits import ExitCode
-from raftcache.gateway.redis.protocol.parser import WRONG_PORT
+from raftcache.redis.protocol.parser import WRONG_PORT
 from tests.framework.cli.shell import Run
 
 

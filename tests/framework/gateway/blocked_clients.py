@@ -1,6 +1,6 @@
 """Blocks simulated Redis clients, and checks what the nodes hold for them."""
 
-from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
+from raftcache.gateway.redis.rpcs import LEADER_CALL
 from tests.framework.gateway.redis_servers import RedisServers, Wire, Words
 from tests.framework.nodes.cluster import RecordedRpc
 

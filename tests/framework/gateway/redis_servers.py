@@ -27,13 +27,13 @@ from raftcache.formats.feature_level import NEWEST
 from raftcache.gateway.gateway import Gateway, GatewaySettings
 from raftcache.gateway.listener import ClientLimiter, ClientListener
 from raftcache.gateway.namespace_refresh import NamespaceRefresher
-from raftcache.gateway.redis.blocking import messages
+from raftcache.gateway.redis import rpcs
 from raftcache.gateway.redis.connection import RedisConnection
-from raftcache.gateway.redis.protocol import rpcs
-from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
+from raftcache.gateway.redis.rpcs import LEADER_CALL
 from raftcache.gateway.redis.server import RedisServer
 from raftcache.model.ids import ShardId
 from raftcache.node.namespaces import NamespaceUpdater
+from raftcache.redis.waiters import messages
 from raftcache.server.listeners import build_routes
 from raftcache.shard.rpc.declaration import Rpc
 from raftcache.shard.rpc.messages import FORWARD

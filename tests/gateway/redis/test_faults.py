@@ -278,7 +278,7 @@ def test_a_transaction_is_repeated_if_a_fast_path_write_gets_in_between() -> Non
     leader = servers.nodes.lead()
     wire, executor = servers.connect(), servers.by_node[leader]._executor
     wire.call("SET n 1")
-    intruders = [Put(b"n", b"10", namespace=executor._gateway.routes.namespace("redis-0"))]
+    intruders = [Put(b"n", b"10", namespace=servers.by_node[leader].env.gateway.routes.namespace("redis-0"))]
 
     def submit(requests: list[Request], sink: object) -> None:
         if intruders and requests[0].operation.writes():
@@ -286,7 +286,7 @@ def test_a_transaction_is_repeated_if_a_fast_path_write_gets_in_between() -> Non
             leader.server.submit([intruder], CallbackSink(lambda _: None))
         leader.server.submit(requests, sink)
 
-    executor._gateway = replace(executor._gateway, node=SimpleNamespace(submit=submit))
+    executor._env.submitter = SimpleNamespace(submit=submit)
     assert [11, 12] == wire.pipeline("MULTI", "INCR n", "INCR n", "EXEC")[-1]
 
 
@@ -435,7 +435,7 @@ def test_any_arguments_to_any_command_get_a_reply(rounds: int) -> None:
     words += [b"", b"a\r\nb", b"9" * 5000, *b"EX PXAT NX GET GT COUNT MATCH TYPE DB AUTH SETNAME ID".split()]
     for command in servers.by_node[servers.nodes[1]].commands * rounds:
         name = command.name.encode().split(b"|")
-        count = abs(command.arity) - len(name) + (rng.randrange(4) if command.arity < 0 else 0)
+        count = abs(command.parser.arity) - len(name) + (rng.randrange(4) if command.parser.arity < 0 else 0)
         arguments, wire = name + rng.choices(words, k=count), servers.connect()
         # Outside a transaction, a blocking command might wait for ever.
         in_multi = command.waits is not None or (b"quit" not in name and rng.randrange(3) == 0)

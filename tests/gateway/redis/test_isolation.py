@@ -7,10 +7,10 @@ import pytest
 
 from raftcache.auth.roles import Access, ChannelGrant, Privilege, Role
 from raftcache.formats.feature_level import BASE, NEWEST
-from raftcache.gateway.redis.execution.pacing import run_at_once
-from raftcache.gateway.redis.protocol.patterns import GlobPattern
 from raftcache.gateway.redis.state.pubsub.subscriptions import BACKLOG_BYTES_MAX, PLAIN
 from raftcache.gateway.redis.state.scan_cursors import MARKER, NODE_BITS, SERIAL_BITS
+from raftcache.redis.protocol.patterns import GlobPattern
+from raftcache.redis.runtime.pacing import run_at_once
 from raftcache.statemachine.indexes.cursor_windows import cursor_of
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations.ranges.keyspace import PAGE_KEYS_MAX

@@ -8,7 +8,7 @@ import socket
 import pytest
 from redis import Redis
 
-from raftcache.gateway.redis.protocol.patterns import GlobPattern
+from raftcache.redis.protocol.patterns import GlobPattern
 from tests.framework.gateway.redis_servers import DEFAULT_KIND, RedisServers, Words, packed
 
 # K: any key; T: one of those that share a slot; V: a value; N: a number; S: a time, long or invalid; O and F: options.

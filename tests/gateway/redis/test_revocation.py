@@ -7,7 +7,7 @@ import pytest
 from raftcache.auth.authorizer import TableState
 from raftcache.clock import NS_PER_SECOND
 from raftcache.gateway.redis.dispatch.slot_queues import IN_FLIGHT_MAX
-from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
+from raftcache.gateway.redis.rpcs import LEADER_CALL
 from raftcache.statemachine.model.slots import slot_of
 from tests.framework.auth import prefix_role
 from tests.framework.gateway.redis_servers import SecuredServers, Wire

@@ -7,9 +7,9 @@ from itertools import product
 import pytest
 
 from raftcache.auth.roles import Access, ChannelGrant, KeyGrant, Privilege, Role
-from raftcache.gateway.redis.execution.command_table import READ, WRITE, RedisCommand, RequiredRight
-from raftcache.gateway.redis.execution.slot_view import SlotView
-from raftcache.gateway.redis.execution.syntax import KEY, NO_ARGUMENTS
+from raftcache.redis.runtime.command_table import READ, WRITE, RedisCommand, RequiredRight
+from raftcache.redis.runtime.slot_view import SlotView
+from raftcache.redis.runtime.syntax import KEY, NO_ARGUMENTS
 from tests.framework.auth import prefix_role
 from tests.framework.gateway.redis_servers import SecuredServers, Wire
 
@@ -177,7 +177,9 @@ def test_every_command_is_in_the_matrix(servers: SecuredServers, cluster_port: b
     """A new command or subcommand fails here until `MATRIX` says who may run it."""
     table = servers.anonymous(cluster_port=cluster_port).connection.client.table
     commands = [each for top in table.commands.values() for each in (top, *top.subcommands.values())]
-    missing = {each.name for each in commands if each.run or each.serve} - {table.find(case).name for case, _ in CASES}
+    missing = {each.name for each in commands if each.run or each.gateway.serve} - {
+        table.find(case).name for case, _ in CASES
+    }
     assert [] == [name for name in missing if not name.endswith("|help")]
 
 
@@ -187,7 +189,7 @@ def test_a_command_that_declares_nothing_gets_the_strictest_right() -> None:
     assert (RequiredRight.ADMIN, RequiredRight.KEYS, [READ | WRITE]) == (
         keyless.needs,
         writing.needs,
-        writing.key_access,
+        writing.access.bits,
     )
 
 
@@ -316,12 +318,12 @@ def test_commands_use_only_the_keys_that_they_declare(servers: SecuredServers, m
         monkeypatch.setattr(SlotView, name, spy)
     for arguments, _ in CASES:
         command = wire.connection.client.table.find(arguments)
-        if command.needs is RequiredRight.KEYS and command.serve is None:
+        if command.needs is RequiredRight.KEYS and command.gateway.serve is None:
             wire.pipeline(["SET", WORDS["K"], "1", "EX", "50"], ["DEL", WORDS["L"]])
             used.clear()
             # Two commands together run on the view, and not on their fast paths.
             wire.pipeline("MULTI", arguments, ["TYPE", WORDS["K"]], "EXEC")
-            declared = dict(zip(command.keys(arguments), command.key_access * 2, strict=False))
+            declared = dict(zip(command.keys(arguments), command.access.bits * 2, strict=False))
             assert used[:-1], arguments
             assert [] == [key for key, wrote in used if key not in declared or (wrote and not declared[key] & WRITE)]
 

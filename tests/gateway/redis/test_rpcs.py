@@ -3,7 +3,7 @@
 from msgspec import msgpack
 
 from raftcache.errors import InvalidRequest, RaftCacheError
-from raftcache.gateway.redis.protocol import rpcs
+from raftcache.gateway.redis import rpcs
 from raftcache.model.ids import NodeId
 from tests.framework.gateway.redis_servers import REDIS_RPCS, RedisServers
 

@@ -7,9 +7,8 @@ from functools import partial
 from typing import Final
 
 from raftcache.auth.login import Login
-from raftcache.errors import RaftCacheError
+from raftcache.errors import BUG, RaftCacheError
 from raftcache.flow_control.time_budget import TimeBudget
-from raftcache.gateway.caller import BUG
 from raftcache.gateway.grpc.server.handlers import CallSink, GrpcCall, Handlers, UnaryService
 from raftcache.gateway.grpc.server.sign_in import SignInGate
 from raftcache.gateway.listener import ClientLimiter

@@ -34,8 +34,8 @@ import grpc
 from raftcache.auth.login import Login
 from raftcache.auth.password_wait import wait_for_password_check
 from raftcache.clock import NS_PER_SECOND
-from raftcache.errors import Overloaded
-from raftcache.gateway.caller import BUG, NO_DEADLINE
+from raftcache.errors import BUG, Overloaded
+from raftcache.gateway.caller import NO_DEADLINE
 from raftcache.gateway.grpc.server.call_queue import CallQueue
 from raftcache.gateway.grpc.server.handlers import (
     STREAMS_MAX,

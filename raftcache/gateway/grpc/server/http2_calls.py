@@ -23,10 +23,11 @@ from typing import TYPE_CHECKING, Final
 from raftcache.auth.login import Login
 from raftcache.auth.password_wait import wait_for_password_check
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND
-from raftcache.gateway.caller import BUG, NO_DEADLINE
+from raftcache.errors import BUG
+from raftcache.flow_control.reservations import Reservation
+from raftcache.gateway.caller import NO_DEADLINE
 from raftcache.gateway.grpc.server.handlers import ErrorStatus, GrpcCall, StreamHandler
 from raftcache.gateway.grpc.server.status import as_indefinite
-from raftcache.gateway.reservations import Reservation
 from raftcache.net.http2 import grpc_wire
 from raftcache.net.http2.frames import PADDING_BYTES_MAX
 from raftcache.net.http2.grpc_timeout import NO_TIMEOUT

@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Final, assert_never
 from raftcache.auth.login import Login
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND
 from raftcache.errors import OutcomeUnknown, Overloaded, RaftCacheError
+from raftcache.flow_control.reservations import Reservation
 from raftcache.flow_control.time_budget import SharedBudget
 from raftcache.gateway.grpc.server.handlers import STREAMS_MAX, ErrorStatus, stopping_error
 from raftcache.gateway.grpc.server.http2_calls import (
@@ -39,7 +40,6 @@ from raftcache.gateway.grpc.server.http2_calls import (
 )
 from raftcache.gateway.grpc.server.sign_in import LoginCache
 from raftcache.gateway.listener import KEEPALIVE_TIME_MS, KEEPALIVE_TIMEOUT_MS, ClientListener
-from raftcache.gateway.reservations import Reservation
 from raftcache.net.addresses import format_address, host_of
 from raftcache.net.http2 import grpc_wire
 from raftcache.net.http2.connection import Http2Limits

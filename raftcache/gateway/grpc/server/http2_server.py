@@ -15,6 +15,7 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from raftcache.flow_control.reservations import SMALL_CALL_BYTES
 from raftcache.flow_control.time_budget import ANONYMOUS_BUDGET_NS, SharedBudget
 from raftcache.gateway.grpc.server.call_queue import CallQueue
 from raftcache.gateway.grpc.server.handlers import (
@@ -30,7 +31,6 @@ from raftcache.gateway.grpc.server.http2_calls import StreamCall, UnaryCall
 from raftcache.gateway.grpc.server.http2_connection import GrpcConnection
 from raftcache.gateway.grpc.server.sign_in import SignInGate
 from raftcache.gateway.listener import ClientLimiter, ClientListener
-from raftcache.gateway.reservations import SMALL_CALL_BYTES
 from raftcache.net.http2 import grpc_wire
 from raftcache.net.http2.sender import OUT_BYTES_MAX
 

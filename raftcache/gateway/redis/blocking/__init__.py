@@ -12,9 +12,6 @@ element. The client's node knows all its waiters, and tells them to each new lea
 
 - `blocked_clients`: runs a blocking command as a series of attempts, and ends it at its timeout.
 - `feed`: keeps one shard's leader informed of this node's waiters, and receives their wake-ups.
-- `registry`: the waiters of all nodes at a leader, which wakes them for the executor.
-- `queues`: the order of the waiters of each key, and the choice of which to wake.
-- `messages`: what a feed and a registry send each other.
 
-Imports point down this list.
+The leader's side is in `raftcache.redis.waiters`.
 """

@@ -29,17 +29,17 @@ from raftcache.errors import (
     Unavailable,
 )
 from raftcache.gateway.redis.blocking.feed import WaiterFeed, WokenWaiters
-from raftcache.gateway.redis.blocking.messages import TICK_NS, WOKEN_ATTEMPTS_MAX, KeyWaiter
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.dispatch.dispatcher import RETRY_DELAY_SECONDS, Dispatcher
 from raftcache.gateway.redis.dispatch.senders import LEADER_CALL_SENDER
 from raftcache.gateway.redis.dispatch.slot_request import RequestOwner, SlotRequest
-from raftcache.gateway.redis.execution.command_table import CommandCall, Wait
-from raftcache.gateway.redis.execution.pacing import Steps
-from raftcache.gateway.redis.protocol.replies import NULL_ARRAY, EncodedReply, encode
 from raftcache.gateway.redis.state.client_state import BlockingCommand, PendingReply
 from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.model.ids import ShardId, Slot
+from raftcache.redis.protocol.replies import NULL_ARRAY, EncodedReply, encode
+from raftcache.redis.runtime.command_table import CommandCall, Wait
+from raftcache.redis.runtime.pacing import Steps
+from raftcache.redis.waiters.messages import TICK_NS, WOKEN_ATTEMPTS_MAX, KeyWaiter
 from raftcache.statemachine.model.slots import slot_in, slots_in
 
 FIRST_ANSWER_NS: Final[int] = 500 * NS_PER_MS

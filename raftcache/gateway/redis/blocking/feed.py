@@ -10,16 +10,10 @@ from itertools import islice
 from typing import Final
 
 from raftcache.errors import RaftCacheError
-from raftcache.gateway.redis.blocking.messages import (
-    HOLD_NS,
-    SILENCE_NS,
-    UPDATE_WAITERS,
-    KeyWaiter,
-    WaiterUpdate,
-)
-from raftcache.gateway.redis.execution.limits import command_memory
 from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.model.ids import NodeId, ShardId
+from raftcache.redis.runtime.limits import command_memory
+from raftcache.redis.waiters.messages import HOLD_NS, SILENCE_NS, UPDATE_WAITERS, KeyWaiter, WaiterUpdate
 
 UPDATE_WAITERS_MAX: Final = 512
 UPDATE_BYTES: Final = 64 << 10

@@ -10,18 +10,14 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
+from raftcache.gateway.redis.commands.definition import gateway_command
 from raftcache.gateway.redis.commands.listing.keys import SLOT_COMMANDS
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.command_table import (
-    CommandCall,
-    DeferredReply,
-    RedisCommand,
-    RequiredRight,
-    slots_of,
-)
-from raftcache.gateway.redis.execution.syntax import NO_ARGUMENTS, STRING, ArgumentReader, fixed, optional, several
-from raftcache.gateway.redis.protocol.replies import CROSSSLOT, SYNTAX_ERROR, CommandError, keyword, refusal, verbatim
 from raftcache.gateway.redis.state.topology import TopologyNode, redis_node_id
+from raftcache.redis.protocol.replies import CROSSSLOT, SYNTAX_ERROR, CommandError, keyword, refusal, verbatim
+from raftcache.redis.runtime.command_table import CommandCall, RedisCommand, RequiredRight, slots_of
+from raftcache.redis.runtime.pacing import DeferredReply
+from raftcache.redis.runtime.syntax import NO_ARGUMENTS, STRING, ArgumentReader, fixed, optional, several
 from raftcache.shard.request import Consistency
 from raftcache.statemachine.model.slots import SLOT_COUNT, slot_in, slot_of
 
@@ -185,34 +181,30 @@ def _disabled(client: RedisClient, ignored: list[bytes]) -> object:
     raise CommandError("ERR This instance has cluster support disabled")
 
 
-def _topology_command(name: str, describe: _Describe, *, lists_slots: bool = True) -> RedisCommand[RedisClient]:
+def _topology_command(name: str, describe: _Describe, *, lists_slots: bool = True) -> RedisCommand:
     syntax = fixed(describe=describe) + fixed(lists_slots=lists_slots)
-    return RedisCommand(name, "stale", syntax, serve=_serve_with_topology, needs=RequiredRight.USER)
+    return gateway_command(name, "stale", syntax, _serve_with_topology, RequiredRight.USER)
 
 
 _FAST: Final = "loading stale fast"
 
-COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
+COMMANDS: Final[list[RedisCommand]] = [
     _topology_command("cluster|slots", _cluster_slots),
     _topology_command("cluster|shards", _cluster_shards),
     _topology_command("cluster|nodes", _cluster_nodes),
     _topology_command("cluster|info", _cluster_info, lists_slots=False),
     _topology_command("cluster|myshardid", _my_shard_id, lists_slots=False),
-    RedisCommand("cluster|myid", "stale", NO_ARGUMENTS, serve=_my_id, needs=RequiredRight.USER),
-    RedisCommand("cluster|keyslot", "stale", STRING, serve=_key_slot, needs=RequiredRight.USER),
-    RedisCommand("readonly", _FAST, optional(keyword), serve=_readonly, needs=RequiredRight.USER),
-    RedisCommand("readwrite", _FAST, NO_ARGUMENTS, serve=_readwrite, needs=RequiredRight.USER),
-    RedisCommand("asking", "fast", NO_ARGUMENTS, serve=lambda client: "OK", needs=RequiredRight.USER),
+    gateway_command("cluster|myid", "stale", NO_ARGUMENTS, _my_id, RequiredRight.USER),
+    gateway_command("cluster|keyslot", "stale", STRING, _key_slot, RequiredRight.USER),
+    gateway_command("readonly", _FAST, optional(keyword), _readonly, RequiredRight.USER),
+    gateway_command("readwrite", _FAST, NO_ARGUMENTS, _readwrite, RequiredRight.USER),
+    gateway_command("asking", "fast", NO_ARGUMENTS, lambda client: "OK", RequiredRight.USER),
     *SLOT_COMMANDS,
 ]
 
-DISABLED: Final[list[RedisCommand[RedisClient]]] = [
-    RedisCommand(
-        each.name,
-        " ".join(each.flags),
-        several(each.parser.count, ArgumentReader.rest),
-        serve=_disabled,
-        needs=RequiredRight.USER,
+DISABLED: Final[list[RedisCommand]] = [
+    gateway_command(
+        each.name, " ".join(each.flags), several(each.parser.count, ArgumentReader.rest), _disabled, RequiredRight.USER
     )
     for each in COMMANDS
 ]

@@ -1,4 +1,4 @@
-"""The commands on whole databases: SELECT, FLUSHDB, FLUSHALL, SWAPDB and DBSIZE.
+"""The commands on whole databases: SELECT, FLUSHDB, FLUSHALL, SWAPDB and DBSIZE. Also COPY, which may name one.
 
 A flush gives the database's namespace a new number, and replies when every shard refuses the old number. A node that
 has not heard of the flush is refused too. It then reads the catalog (`Databases.refresh`) and retries. So the flush
@@ -15,8 +15,7 @@ from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.catalog.namespaces import NamespaceChange, NamespaceList
 from raftcache.errors import DeadlineExpired, OutcomeUnknown, PreconditionFailed, RaftCacheError, Unavailable
 from raftcache.gateway.fanout import ShardOperations, result_as
-from raftcache.gateway.redis.commands.arguments import checked_database, parse_int32
-from raftcache.gateway.redis.commands.listing.in_script import delete_all_keys, run_dbsize
+from raftcache.gateway.redis.commands.definition import gateway_command
 from raftcache.gateway.redis.commands.listing.keys import count_readable_keys
 from raftcache.gateway.redis.commands.listing.pages import readable_keys
 from raftcache.gateway.redis.dispatch.client import RedisClient
@@ -27,11 +26,15 @@ from raftcache.gateway.redis.dispatch.multi_shard import (
     is_transient,
     shards_served,
 )
-from raftcache.gateway.redis.execution.command_table import CommandCall, DeferredReply, RedisCommand, RequiredRight
-from raftcache.gateway.redis.execution.slot_view import SlotView
-from raftcache.gateway.redis.execution.syntax import NO_ARGUMENTS, OPTIONS, STRING, ArgumentReader, fixed
-from raftcache.gateway.redis.protocol.replies import CommandError, refusal
-from raftcache.gateway.redis.state.databases import DATABASE_NAMESPACES, namespace_of_database
+from raftcache.gateway.redis.state.databases import DATABASE_NAMESPACES
+from raftcache.redis.commands.arguments import checked_database, namespace_of_database, parse_int32
+from raftcache.redis.commands.keys import read_copy_options, run_copy
+from raftcache.redis.commands.listing import delete_all_keys, run_dbsize
+from raftcache.redis.protocol.replies import CommandError, refusal
+from raftcache.redis.runtime.command_table import CommandCall, RedisCommand, RequiredRight
+from raftcache.redis.runtime.pacing import DeferredReply
+from raftcache.redis.runtime.slot_view import SlotView
+from raftcache.redis.runtime.syntax import KEY, NO_ARGUMENTS, OPTIONS, STRING, ArgumentReader, fixed
 from raftcache.shard.reconcile.change_queue import user_author
 from raftcache.shard.request import Reply
 from raftcache.shard.rpc.messages import ChangeAuthor, SuspendedPart
@@ -382,43 +385,44 @@ class KeyCounts:
             self.evicted += counts.evictions
 
 
-COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
-    RedisCommand(
+def _check_copy(client: RedisClient, key: bytes, destination: bytes, options: ArgumentReader) -> None:
+    """Refuses a COPY to another database before it is queued."""
+    try:
+        read_copy_options(options, client.transaction.selected or client.namespace)
+    except CommandError:
+        pass  # It is reported when the command runs.
+
+
+COMMANDS: Final[list[RedisCommand]] = [
+    gateway_command("copy", "write denyoom", KEY + KEY + OPTIONS, run=run_copy, access="r rw", on_accepted=_check_copy),
+    gateway_command(
         "select",
         "loading stale fast",
         STRING,
-        _select_in_script,
-        serve=_select,
+        _select,
+        RequiredRight.USER,
+        run=_select_in_script,
         on_accepted=_note_queued_select,
-        needs=RequiredRight.USER,
     ),
-    RedisCommand(
+    gateway_command(
         "flushdb",
         "write",
         OPTIONS + fixed(all_databases=False),
-        _flush_in_script,
-        serve=_flush,
+        _flush,
+        RequiredRight.FLUSH_DATABASE,
+        run=_flush_in_script,
         in_multi="between",
-        needs=RequiredRight.FLUSH_DATABASE,
     ),
-    RedisCommand(
+    gateway_command(
         "flushall",
         "write",
         OPTIONS + fixed(all_databases=True),
-        serve=_flush,
+        _flush,
+        RequiredRight.FLUSH_ALL_DATABASES,
         in_multi="between",
-        needs=RequiredRight.FLUSH_ALL_DATABASES,
     ),
-    RedisCommand(
-        "swapdb", "write", STRING + STRING, serve=_swapdb, in_multi="between", needs=RequiredRight.NAMED_DATABASES
-    ),
-    RedisCommand(
-        "dbsize",
-        "readonly fast",
-        NO_ARGUMENTS,
-        run_dbsize,
-        serve=_dbsize,
-        in_multi="between",
-        needs=RequiredRight.SOME_READ,
+    gateway_command("swapdb", "write", STRING + STRING, _swapdb, RequiredRight.NAMED_DATABASES, in_multi="between"),
+    gateway_command(
+        "dbsize", "readonly fast", NO_ARGUMENTS, _dbsize, RequiredRight.SOME_READ, run=run_dbsize, in_multi="between"
     ),
 ]

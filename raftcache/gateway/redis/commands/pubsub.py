@@ -7,19 +7,20 @@ from typing import Final
 
 from raftcache.config.settings import KEY_BYTES_CEILING, LimitsSection
 from raftcache.errors import RaftCacheError
+from raftcache.gateway.redis.commands.definition import gateway_command
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.command_table import CommandCall, DeferredReply, RedisCommand, RequiredRight
-from raftcache.gateway.redis.execution.key_rights import KEYSPACE_PREFIX
-from raftcache.gateway.redis.execution.limits import WORK_UNIT_BYTES, command_memory
-from raftcache.gateway.redis.execution.pacing import Steps
-from raftcache.gateway.redis.execution.pausing import paced
-from raftcache.gateway.redis.execution.slot_view import SlotView
-from raftcache.gateway.redis.execution.syntax import KEY, KEYS, NO_ARGUMENTS, STRING, STRINGS, VALUE, fixed, optional
-from raftcache.gateway.redis.protocol.packing import pack
-from raftcache.gateway.redis.protocol.replies import CommandError, EncodedReply, refusal, text
-from raftcache.gateway.redis.protocol.rpcs import COUNT_SUBSCRIBERS, SUBSCRIBER_PAGE, SubscriberPages, SubscriberQuery
+from raftcache.gateway.redis.rpcs import COUNT_SUBSCRIBERS, SUBSCRIBER_PAGE, SubscriberPages, SubscriberQuery
 from raftcache.gateway.redis.state.pubsub.subscriptions import PATTERN, PLAIN, SHARDED, encode_push, may_match_events
 from raftcache.gateway.redis.state.services import RedisServices
+from raftcache.redis.protocol.packing import pack
+from raftcache.redis.protocol.replies import CommandError, EncodedReply, refusal, text
+from raftcache.redis.runtime.command_table import CommandCall, RedisCommand, RequiredRight
+from raftcache.redis.runtime.key_rights import KEYSPACE_PREFIX
+from raftcache.redis.runtime.limits import WORK_UNIT_BYTES, command_memory
+from raftcache.redis.runtime.pacing import DeferredReply, Steps
+from raftcache.redis.runtime.pausing import paced
+from raftcache.redis.runtime.slot_view import SlotView
+from raftcache.redis.runtime.syntax import KEY, KEYS, NO_ARGUMENTS, STRING, STRINGS, VALUE, fixed, optional
 
 COUNT_WORK_UNITS: Final = 50
 """The work of counting the receivers of a channel for a script: a round trip of 0.5 ms, which holds up its slot."""
@@ -124,7 +125,7 @@ def _confirmation(client: RedisClient, kind: bytes, verb: bytes, name: bytes | N
 
 def _subscriber_filter(client: RedisClient, call: CommandCall) -> None:
     """Raises `CommandError` for a command that a RESP2 client may not send while it has subscriptions."""
-    if client.is_resp2_subscriber() and not call.command.while_subscribed:
+    if client.is_resp2_subscriber() and not call.command.gateway.while_subscribed:
         raise CommandError(
             f"ERR Can't execute '{call.command.name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET "
             "are allowed in this context"
@@ -146,16 +147,17 @@ class PublishCommands:
     def __init__(self, services: RedisServices) -> None:
         self._services = services
 
-    def commands(self) -> list[RedisCommand[RedisClient]]:
+    def commands(self) -> list[RedisCommand]:
         return [
-            RedisCommand(
+            gateway_command(
                 text(kind) + "publish",
                 "pubsub loading stale fast may_replicate",
-                (KEY if kind == SHARDED else STRING).checked(_check_name) + VALUE + fixed(kind=kind),
-                self._publish_after_commit,
-                find_keys=_no_keys,
-                serve=_publish,
-                needs=RequiredRight.PUBLISH,
+                ((KEY if kind == SHARDED else STRING).checked(_check_name) + VALUE + fixed(kind=kind)).with_keys(
+                    _no_keys
+                ),
+                _publish,
+                RequiredRight.PUBLISH,
+                run=self._publish_after_commit,
             )
             for kind in (PLAIN, SHARDED)
         ]
@@ -253,19 +255,17 @@ def _no_keys(*parameters: object) -> list[bytes]:
     return []
 
 
-def _subscription_commands(kind: bytes) -> list[RedisCommand[RedisClient]]:
+def _subscription_commands(kind: bytes) -> list[RedisCommand]:
     names = KEYS if kind == SHARDED else STRINGS
     return [
-        RedisCommand(
+        gateway_command(
             text(kind) + verb,
             "pubsub noscript loading stale",
-            names.at_least(least) + fixed(kind=kind),
-            find_keys=_no_keys,
-            check=_check_names,
-            serve=serve,
+            (names.at_least(least) + fixed(kind=kind)).with_keys(_no_keys).with_check(_check_names),
+            serve,
+            needs,
             while_subscribed=True,
-            serves_in_steps=True,
-            needs=needs,
+            in_steps=True,
         )
         for verb, least, serve, needs in [
             ("subscribe", 1, _subscribe, RequiredRight.PSUBSCRIBE if kind == PATTERN else RequiredRight.SUBSCRIBE),
@@ -279,27 +279,19 @@ _CHANNELS: Final = STRINGS.at_least(0).checked(_check_name)
 
 _FLAGS: Final = "pubsub loading stale"
 
-COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
+COMMANDS: Final[list[RedisCommand]] = [
     *_subscription_commands(PLAIN),
     *_subscription_commands(PATTERN),
     *_subscription_commands(SHARDED),
-    RedisCommand(
-        "pubsub|channels", _FLAGS, _GLOB + fixed(kind=PLAIN), serve=_pubsub_channels, needs=RequiredRight.USER
-    ),
-    RedisCommand(
-        "pubsub|shardchannels", _FLAGS, _GLOB + fixed(kind=SHARDED), serve=_pubsub_channels, needs=RequiredRight.USER
-    ),
-    RedisCommand(
-        "pubsub|numsub", _FLAGS, _CHANNELS + fixed(kind=PLAIN), serve=_pubsub_numsub, needs=RequiredRight.USER
-    ),
-    RedisCommand(
-        "pubsub|shardnumsub", _FLAGS, _CHANNELS + fixed(kind=SHARDED), serve=_pubsub_numsub, needs=RequiredRight.USER
-    ),
-    RedisCommand(
+    gateway_command("pubsub|channels", _FLAGS, _GLOB + fixed(kind=PLAIN), _pubsub_channels, RequiredRight.USER),
+    gateway_command("pubsub|shardchannels", _FLAGS, _GLOB + fixed(kind=SHARDED), _pubsub_channels, RequiredRight.USER),
+    gateway_command("pubsub|numsub", _FLAGS, _CHANNELS + fixed(kind=PLAIN), _pubsub_numsub, RequiredRight.USER),
+    gateway_command("pubsub|shardnumsub", _FLAGS, _CHANNELS + fixed(kind=SHARDED), _pubsub_numsub, RequiredRight.USER),
+    gateway_command(
         "pubsub|numpat",
         _FLAGS,
         NO_ARGUMENTS,
-        serve=lambda client: _query_subscribers(client, PATTERN, b"*", [], len),
-        needs=RequiredRight.USER,
+        lambda client: _query_subscribers(client, PATTERN, b"*", [], len),
+        RequiredRight.USER,
     ),
 ]

@@ -22,22 +22,11 @@ from functools import partial
 from typing import Final
 
 from raftcache.errors import InvalidRequest, PermissionDenied, Unavailable
+from raftcache.gateway.redis.commands.definition import gateway_command
 from raftcache.gateway.redis.dispatch.client import RedisClient, on_rejected
 from raftcache.gateway.redis.dispatch.multi_slot import MultiSlotRequest
-from raftcache.gateway.redis.execution.command_table import (
-    WHOLE_DATABASE,
-    CommandCall,
-    DeferredReply,
-    RedisCommand,
-    RequiredRight,
-    check_step_arguments,
-)
-from raftcache.gateway.redis.execution.leader_call import AbsenceTag
-from raftcache.gateway.redis.execution.limits import RedisReplyLimit, command_memory
-from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, Steps, array_in_steps, clear_in_steps, run_at_once
-from raftcache.gateway.redis.execution.slot_view import SlotView
-from raftcache.gateway.redis.execution.syntax import KEYS, NO_ARGUMENTS
-from raftcache.gateway.redis.protocol.replies import (
+from raftcache.gateway.redis.state.multi import MultiState, execabort_error
+from raftcache.redis.protocol.replies import (
     CROSSSLOT,
     NULL_ARRAY,
     CommandError,
@@ -47,7 +36,19 @@ from raftcache.gateway.redis.protocol.replies import (
     error_text,
     refusal,
 )
-from raftcache.gateway.redis.state.multi import MultiState, execabort_error
+from raftcache.redis.runtime.command_table import (
+    WHOLE_DATABASE,
+    CommandCall,
+    RedisCommand,
+    RequiredRight,
+    check_step_arguments,
+)
+from raftcache.redis.runtime.leader_call import AbsenceTag
+from raftcache.redis.runtime.limits import RedisReplyLimit, command_memory
+from raftcache.redis.runtime.pacing import DeferredReply, Steps, array_in_steps, clear_in_steps, run_at_once
+from raftcache.redis.runtime.pausing import AT_ONCE_MAX
+from raftcache.redis.runtime.slot_view import SlotView
+from raftcache.redis.runtime.syntax import KEYS, NO_ARGUMENTS
 from raftcache.statemachine.model.slots import slot_in
 
 _OTHER_DATABASE: Final = "ERR the watched keys are in another database"
@@ -143,7 +144,9 @@ class _RunningExec:
         while self._next < len(self._calls):
             call = self._calls[self._next]
             if not self._maybe_refuse(self._next):
-                if call.command.serve is None or (self._lists_at_leader and call.pinned and call.command.lists_keys):
+                if call.command.gateway.serve is None or (
+                    self._lists_at_leader and call.pinned and call.command.lists_keys
+                ):
                     positions.append(self._next)
                 else:
                     self._local_commands.append(self._next)
@@ -315,14 +318,12 @@ def _key_version(view: SlotView, keys: list[bytes]) -> object:
 
 _SLOW: Final = "noscript loading stale"
 _FLAGS: Final = f"{_SLOW} fast"
-_WATCH: Final[RedisCommand[RedisClient]] = RedisCommand(
-    "watch", _FLAGS, KEYS, _key_version, serve=_watch, in_multi="now"
-)
+_WATCH: Final[RedisCommand] = gateway_command("watch", _FLAGS, KEYS, _watch, run=_key_version, in_multi="now")
 
-COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
-    RedisCommand("multi", _FLAGS, NO_ARGUMENTS, serve=_multi, in_multi="now", pipelined=True, needs=RequiredRight.USER),
-    RedisCommand("exec", _SLOW, NO_ARGUMENTS, serve=_exec, in_multi="now", pipelined=True, needs=RequiredRight.USER),
-    RedisCommand("discard", _FLAGS, NO_ARGUMENTS, serve=_discard, in_multi="now", needs=RequiredRight.USER),
-    RedisCommand("unwatch", _FLAGS, NO_ARGUMENTS, serve=_unwatch, needs=RequiredRight.USER),
+COMMANDS: Final[list[RedisCommand]] = [
+    gateway_command("multi", _FLAGS, NO_ARGUMENTS, _multi, RequiredRight.USER, in_multi="now", pipelined=True),
+    gateway_command("exec", _SLOW, NO_ARGUMENTS, _exec, RequiredRight.USER, in_multi="now", pipelined=True),
+    gateway_command("discard", _FLAGS, NO_ARGUMENTS, _discard, RequiredRight.USER, in_multi="now"),
+    gateway_command("unwatch", _FLAGS, NO_ARGUMENTS, _unwatch, RequiredRight.USER),
     _WATCH,
 ]

@@ -12,14 +12,14 @@ from typing import Final
 
 from raftcache.errors import BatchTooLarge, MemoryShort, RaftCacheError, Unavailable
 from raftcache.flow_control.shares import Resource, Share
-from raftcache.gateway.redis.execution.leader_call import LeaderCall
-from raftcache.gateway.redis.execution.leader_codec import encode_leader_call
-from raftcache.gateway.redis.protocol.parser import ARGUMENT_OVERHEAD_BYTES, hide_from_collector
-from raftcache.gateway.redis.protocol.replies import keyword
-from raftcache.gateway.redis.protocol.rpcs import FETCH_COMMANDS, LEADER_CALL, CommandsPiece
+from raftcache.gateway.redis.rpcs import FETCH_COMMANDS, LEADER_CALL, CommandsPiece
 from raftcache.gateway.redis.state.env import RedisEnv
-from raftcache.gateway.redis.state.script_cache import ScriptCache
 from raftcache.model.ids import NodeId
+from raftcache.redis.protocol.parser import ARGUMENT_OVERHEAD_BYTES, hide_from_collector
+from raftcache.redis.protocol.replies import keyword
+from raftcache.redis.runtime.leader_call import LeaderCall
+from raftcache.redis.runtime.leader_codec import encode_leader_call
+from raftcache.redis.scripting.script_cache import ScriptCache
 from raftcache.shard.rpc.endpoint import OnResponse
 
 SHORT_BYTES_MAX: Final = 512

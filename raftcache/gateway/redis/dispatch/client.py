@@ -13,28 +13,23 @@ the database, which it creates if necessary, and later commands wait behind it.
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
-from raftcache.errors import DeadlineExpired, OutcomeUnknown, Overloaded, RaftCacheError, Unavailable
-from raftcache.gateway.caller import BUG
+from raftcache.errors import BUG, DeadlineExpired, OutcomeUnknown, Overloaded, RaftCacheError, Unavailable
 from raftcache.gateway.redis.dispatch.dispatcher import RETRY_DELAY_SECONDS, Dispatcher
 from raftcache.gateway.redis.dispatch.multi_slot import MultiSlotRequest
 from raftcache.gateway.redis.dispatch.senders import LEADER_CALL_SENDER, use_fast_path
 from raftcache.gateway.redis.dispatch.slot_queues import IN_FLIGHT_MAX, SlotQueues
 from raftcache.gateway.redis.dispatch.slot_request import SlotRequest
-from raftcache.gateway.redis.execution.command_table import (
-    CommandCall,
-    CommandTable,
-    DeferredReply,
-    RedisCommand,
-    RequiredRight,
-    Wait,
-    slots_of,
-)
-from raftcache.gateway.redis.execution.limits import check_reply_bytes, command_memory
-from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, Steps, array_in_steps, run_at_once
-from raftcache.gateway.redis.execution.pausing import UNPACED_ARGUMENTS_MAX, pausable_steps
-from raftcache.gateway.redis.protocol.replies import (
+from raftcache.gateway.redis.state.client_socket import ClientSocket
+from raftcache.gateway.redis.state.client_state import ClientState, PendingReply
+from raftcache.gateway.redis.state.multi import MultiState, execabort_error
+from raftcache.gateway.redis.state.services import RedisServices
+from raftcache.gateway.redis.state.slow_log import redacted
+from raftcache.gateway.redis.tracking.client import TrackingClient
+from raftcache.gateway.redis.tracking.tracker import START_POLL_SECONDS, Tracker
+from raftcache.redis.commands.arguments import namespace_of_database
+from raftcache.redis.protocol.replies import (
     CROSSSLOT,
     NULL_ARRAY,
     QUEUED,
@@ -45,14 +40,10 @@ from raftcache.gateway.redis.protocol.replies import (
     keyword,
     refusal,
 )
-from raftcache.gateway.redis.state.client_socket import ClientSocket
-from raftcache.gateway.redis.state.client_state import ClientState, PendingReply
-from raftcache.gateway.redis.state.databases import namespace_of_database
-from raftcache.gateway.redis.state.multi import MultiState, execabort_error
-from raftcache.gateway.redis.state.services import RedisServices
-from raftcache.gateway.redis.state.slow_log import redacted
-from raftcache.gateway.redis.tracking.client import TrackingClient
-from raftcache.gateway.redis.tracking.tracker import START_POLL_SECONDS, Tracker
+from raftcache.redis.runtime.command_table import CommandCall, CommandTable, RedisCommand, RequiredRight, Wait, slots_of
+from raftcache.redis.runtime.limits import check_reply_bytes, command_memory
+from raftcache.redis.runtime.pacing import DeferredReply, Steps, array_in_steps, run_at_once
+from raftcache.redis.runtime.pausing import AT_ONCE_MAX, UNPACED_ARGUMENTS_MAX, pausable_steps
 from raftcache.shard.request import Consistency
 
 PIPELINE_BYTES_MAX: Final = 4 << 20
@@ -279,7 +270,7 @@ class RedisClient(ClientState):
         except (CommandError, RaftCacheError) as error:
             self._on_begun(arguments[0], pending, error)
 
-    def _must_wait_for_earlier(self, command: RedisCommand[Any]) -> bool:
+    def _must_wait_for_earlier(self, command: RedisCommand) -> bool:
         if command.needs is RequiredRight.EVAL and self._publishers:
             return True
         # Checking a script for another database would change the rights with which earlier scripts are sent.
@@ -327,7 +318,7 @@ class RedisClient(ClientState):
         self._start(arguments, pending)
         self.connection.request_turn()
 
-    def _begin_in_steps(self, command: RedisCommand[Any], arguments: list[bytes], pending: PendingReply) -> Steps:
+    def _begin_in_steps(self, command: RedisCommand, arguments: list[bytes], pending: PendingReply) -> Steps:
         """Validates and starts a command with many arguments, and yields after each group of arguments."""
         call = yield from pausable_steps(partial(self._validate, command, arguments))
         assert isinstance(call, CommandCall)
@@ -352,18 +343,18 @@ class RedisClient(ClientState):
             pending.is_light = True
             self._light_count += 1
             self._light_bytes += pending.request_bytes
-        if self.transaction.open and command.in_multi != "now":
+        if self.transaction.open and command.gateway.in_multi != "now":
             return self._queue(call, pending)
         wait = None if command.waits is None else command.parser.call(command.waits, call.arguments)
         if command.needs is RequiredRight.PUBLISH:
             pending.is_publish = True
             self._publishers.add(pending)
             self.after_earlier(pending, partial(self._run_here, call, None, pending))
-        elif command.pipelined and self.transaction.can_pipeline():
+        elif command.gateway.pipelined and self.transaction.can_pipeline():
             if self.transaction.publishes:
                 self._publishers.add(pending)
             self._run_here(call, None, pending)
-        elif command.serve is not None or wait is not None:
+        elif command.gateway.serve is not None or wait is not None:
             self._exclusive, pending.blocks = pending, True
             self.after_earlier(pending, partial(self._run_here, call, wait, pending))
         elif len(call.keys) == 1 and (command.fast_path is not None or command.multi_slot is None):
@@ -382,11 +373,11 @@ class RedisClient(ClientState):
         """Returns a request, not started yet, that runs `calls` for this client in the slots of their keys."""
         return MultiSlotRequest(self, self.slot_queues, self.table, calls, done)
 
-    def _validate(self, command: RedisCommand[Any], arguments: list[bytes]) -> CommandCall:
+    def _validate(self, command: RedisCommand, arguments: list[bytes]) -> CommandCall:
         """Checks a command's arguments, the user's rights and the load. Raises: `CommandError`, `RaftCacheError`."""
-        gateway, on_accepted = self.env.gateway, command.on_accepted
-        if command.rewrite is not None:
-            arguments = command.parser.call(command.rewrite, arguments, self)
+        gateway, on_accepted = self.env.gateway, command.gateway.on_accepted
+        if command.gateway.rewrite is not None:
+            arguments = command.parser.call(command.gateway.rewrite, arguments, self)
             command = self.table.find(arguments)
         call = CommandCall(command, arguments, command.checked_keys(arguments, gateway.limits), self.pinned)
         self.access.require(call, self.transaction.selected or self.namespace)
@@ -396,7 +387,7 @@ class RedisClient(ClientState):
             command_filter(self, call)
         # Only commands on keys are refused. If MULTI or EXEC were, the commands between them would run singly or stay
         # queued.
-        if command.serve is None:
+        if command.gateway.serve is None:
             self.check_load()
         if on_accepted is not None:
             command.parser.call(on_accepted, arguments, self)
@@ -444,14 +435,14 @@ class RedisClient(ClientState):
 
     def serve(self, call: CommandCall, done: Callable[[object], None]) -> None:
         """Runs a command such as PING or SCAN on this node. `done` gets the unencoded reply or error, now or later."""
-        assert call.command.serve is not None, f"{call.command.name} is a command on keys"
+        assert call.command.gateway.serve is not None, f"{call.command.name} is a command on keys"
         try:
             if self.has_given_up():
                 raise DeadlineExpired("the client no longer waits")
             # The client can delay this by not reading. The dispatcher checks the rights on keys again.
             if call.command.needs not in (RequiredRight.NOTHING, RequiredRight.USER, RequiredRight.KEYS):
                 self.access.require_again(call, self.namespace)
-            reply = call.command.parser.call(call.command.serve, call.arguments, self)
+            reply = call.command.parser.call(call.command.gateway.serve, call.arguments, self)
             if isinstance(reply, DeferredReply):
                 # Reply in a later event-loop iteration: such commands are costly, and a pipeline of them would stall
                 # the loop.

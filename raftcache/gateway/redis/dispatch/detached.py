@@ -5,8 +5,8 @@ import asyncio
 from raftcache.catalog.namespaces import check_name
 from raftcache.errors import CrossSlot, InvalidRequest, RaftCacheError
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.command_table import CommandCall, RequiredRight, slots_of
-from raftcache.gateway.redis.protocol.replies import CommandError, encode, keyword
+from raftcache.redis.protocol.replies import CommandError, encode, keyword
+from raftcache.redis.runtime.command_table import CommandCall, RequiredRight, slots_of
 
 
 async def run_detached(client: RedisClient, commands: list[list[bytes]]) -> list[bytes]:

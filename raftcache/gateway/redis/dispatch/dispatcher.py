@@ -52,21 +52,16 @@ from raftcache.gateway.redis.dispatch.slot_request import (
     WriteQueueKey,
 )
 from raftcache.gateway.redis.dispatch.write_queue import WriteQueue
-from raftcache.gateway.redis.execution.command_table import WHOLE_DATABASE, CommandTable
-from raftcache.gateway.redis.execution.executor import CallExecutor
-from raftcache.gateway.redis.execution.leader_call import LeaderCall
-from raftcache.gateway.redis.protocol.replies import CommandError, encode
 from raftcache.gateway.redis.state.services import RedisServices
 from raftcache.gateway.redis.tracking.tracker import Tracker
 from raftcache.model.ids import REDIS_SERVER, ShardId
+from raftcache.redis.execution.executor import CallExecutor
+from raftcache.redis.protocol.replies import CommandError, encode
+from raftcache.redis.runtime.command_table import WHOLE_DATABASE, CommandTable
+from raftcache.redis.runtime.leader_call import LeaderCall
 from raftcache.shard.request import Reply, Request
 from raftcache.statemachine.model.slots import SHARD_WIDE, is_pinned, pinned_slot, slot_in, slots_in
-from raftcache.statemachine.operations import (
-    OpenSession,
-    Requester,
-    SessionResult,
-    SessionStamp,
-)
+from raftcache.statemachine.operations import OpenSession, Requester, SessionResult, SessionStamp
 
 RETRY_DELAY_SECONDS: Final = 0.02
 """The backoff before a failed request is sent again."""

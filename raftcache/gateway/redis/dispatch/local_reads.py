@@ -18,18 +18,19 @@ from functools import partial
 from typing import Final
 
 from raftcache.errors import MemoryShort, NotCached, NotLeader, RaftCacheError, Unavailable
+from raftcache.flow_control.reservations import SMALL_CALL_BYTES
 from raftcache.flow_control.time_budget import WorkBudget
 from raftcache.gateway.redis.dispatch.senders import LEADER_CALL_SENDER, error_in, fast_path_operation
 from raftcache.gateway.redis.dispatch.slot_request import NO_REPLY_MEMORY, Sender, SenderContext, SlotRequest
-from raftcache.gateway.redis.execution.command_table import CommandTable, RequiredRight, SteppedReply
-from raftcache.gateway.redis.execution.executor import TURN_BYTES_MAX, CallExecutor
-from raftcache.gateway.redis.execution.limits import CostMeter
-from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, LIGHT_AT_ONCE
-from raftcache.gateway.redis.execution.running_call import RESTARTS_MAX
-from raftcache.gateway.redis.execution.slot_view import BatchView, SlotView
-from raftcache.gateway.redis.protocol.replies import encode
-from raftcache.gateway.reservations import SMALL_CALL_BYTES
 from raftcache.node.replica_reader import ReadIndex, ReplicaReader
+from raftcache.redis.execution.executor import TURN_BYTES_MAX, CallExecutor
+from raftcache.redis.execution.running_call import RESTARTS_MAX
+from raftcache.redis.protocol.replies import encode
+from raftcache.redis.runtime.command_table import CommandTable, RequiredRight
+from raftcache.redis.runtime.limits import CostMeter
+from raftcache.redis.runtime.pacing import LIGHT_AT_ONCE, SteppedReply
+from raftcache.redis.runtime.pausing import AT_ONCE_MAX
+from raftcache.redis.runtime.slot_view import BatchView, SlotView
 from raftcache.shard.request import Consistency, Reply, Request
 from raftcache.statemachine.operations import CheckUnchanged, CheckUnchangedResult
 from raftcache.statemachine.operations.operation import LOOKUPS_AT_ONCE
@@ -213,7 +214,9 @@ class LocalReads:
         gateway, call = self._env.gateway, LEADER_CALL_SENDER.build_call(self._context, read, 0, None)
         if self._view is not None:
             self._view.meter.close()
-        view = self._view = SlotView(BatchView(reader, [call]), call, CostMeter(gateway, call.user, 0), gateway.limits)
+        view = self._view = SlotView(
+            BatchView(reader, [call]), call, CostMeter(self._env, call.user, 0), gateway.limits
+        )
         return view
 
     def _drop_reader(self) -> None:

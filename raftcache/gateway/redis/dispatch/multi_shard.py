@@ -16,9 +16,9 @@ from raftcache.gateway.fanout import Fanout, Rounds, shards_of_namespace
 from raftcache.gateway.redis.dispatch.attempts import ELECTION_NS
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.dispatch.dispatcher import RETRY_DELAY_SECONDS
-from raftcache.gateway.redis.execution.command_table import DeferredReply
-from raftcache.gateway.redis.protocol.replies import CommandError
 from raftcache.model.ids import ShardId
+from raftcache.redis.protocol.replies import CommandError
+from raftcache.redis.runtime.pacing import DeferredReply
 from raftcache.statemachine.model.slots import is_pinned
 
 FanoutRounds = Rounds[object]

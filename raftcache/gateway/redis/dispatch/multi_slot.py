@@ -5,18 +5,19 @@ one slot, so there all commands are one request.
 """
 
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
 from raftcache.errors import DatabaseKindChanged, OutcomeUnknown, RaftCacheError
 from raftcache.gateway.redis.dispatch.senders import LEADER_CALL_SENDER, LeaderCallSender, use_fast_path
 from raftcache.gateway.redis.dispatch.slot_queues import IN_FLIGHT_MAX, SlotQueues
 from raftcache.gateway.redis.dispatch.slot_request import SlotRequest
-from raftcache.gateway.redis.execution.command_table import CommandCall, CommandTable, MultiSlotRule, RedisCommand
-from raftcache.gateway.redis.execution.limits import RedisReplyLimit, command_memory
-from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, Steps, run_at_once
-from raftcache.gateway.redis.protocol.replies import encode, is_error
 from raftcache.gateway.redis.state.client_state import ClientState
 from raftcache.model.ids import Slot
+from raftcache.redis.protocol.replies import encode, is_error
+from raftcache.redis.runtime.command_table import CommandCall, CommandTable, MultiSlotRule, RedisCommand
+from raftcache.redis.runtime.limits import RedisReplyLimit, command_memory
+from raftcache.redis.runtime.pacing import Steps, run_at_once
+from raftcache.redis.runtime.pausing import AT_ONCE_MAX
 
 SLOT_OVERHEAD_BYTES: Final = 512
 """The memory that is counted for each slot of a multi-slot request."""
@@ -81,7 +82,7 @@ class MultiSlotRequest:
         # A script without keys goes where the first key goes.
         anywhere = next((call.keys[0] for call in self._calls if call.keys), b"")
         for call in self._calls:
-            rule, step = _rule_of(call), call.command.key_positions[2]
+            rule, step = _rule_of(call), call.command.parser.key_positions[2]
             if rule is None:
                 if len(call.keys) <= AT_ONCE_MAX:
                     self._client.before_send(call, len(call.keys))
@@ -118,7 +119,7 @@ class MultiSlotRequest:
         self._client.charge(size)
 
     def _add(
-        self, parts: dict[Slot, _SlotPart], slot: Slot, command: RedisCommand[Any], arguments: list[bytes], size: int
+        self, parts: dict[Slot, _SlotPart], slot: Slot, command: RedisCommand, arguments: list[bytes], size: int
     ) -> None:
         """Appends a command to the part for `slot`, and reserves the position of its reply. `size` is its memory, or 0."""
         part = parts.get(slot)
@@ -207,7 +208,7 @@ def _rule_of(call: CommandCall) -> MultiSlotRule | None:
     So does an MSET that lacks a value, which then fails.
     """
     rule = None if call.pinned and len(call.keys) > IN_FLIGHT_MAX else call.command.multi_slot
-    return None if rule is None or (len(call.arguments) - 1) % call.command.key_positions[2] else rule
+    return None if rule is None or (len(call.arguments) - 1) % call.command.parser.key_positions[2] else rule
 
 
 def _merge_replies(call: CommandCall, pieces: list[bytes], errors: list[bytes]) -> bytes:

@@ -30,10 +30,10 @@ from raftcache.errors import (
 )
 from raftcache.gateway.redis.dispatch.slot_request import NO_REPLY_MEMORY, Sender, SenderContext, SlotRequest
 from raftcache.gateway.redis.dispatch.write_queue import SMALL_REPLY_BYTES_MAX
-from raftcache.gateway.redis.execution.command_table import FastPath
-from raftcache.gateway.redis.execution.leader_call import LeaderCall
-from raftcache.gateway.redis.execution.leader_codec import LEADER_RESULT
-from raftcache.gateway.redis.protocol.replies import OK, CommandError, encode, refusal
+from raftcache.redis.protocol.replies import OK, CommandError, encode, refusal
+from raftcache.redis.runtime.command_table import FastPath
+from raftcache.redis.runtime.leader_call import LeaderCall
+from raftcache.redis.runtime.leader_codec import LEADER_RESULT
 from raftcache.shard.replica.log_share import SHARE_BYTES
 from raftcache.shard.request import Reply, Request, failure_of
 from raftcache.statemachine.model.slots import SHARD_WIDE

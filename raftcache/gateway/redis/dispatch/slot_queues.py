@@ -21,8 +21,8 @@ from raftcache.errors import DeadlineExpired, RaftCacheError, ScriptKilled
 from raftcache.gateway.redis.dispatch.dispatcher import Dispatcher
 from raftcache.gateway.redis.dispatch.senders import LEADER_CALL_SENDER, MergedPuts
 from raftcache.gateway.redis.dispatch.slot_request import RequestOwner, SlotRequest
-from raftcache.gateway.redis.execution.command_table import WHOLE_DATABASE
 from raftcache.model.ids import Slot
+from raftcache.redis.runtime.command_table import WHOLE_DATABASE
 
 IN_FLIGHT_MAX: Final = 128
 """The most commands, and slot requests, that a connection has in flight, except light ones (`LIGHT_BYTES_MAX`)."""

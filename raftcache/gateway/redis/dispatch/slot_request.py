@@ -9,17 +9,17 @@ from typing import Final
 
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import CacheQuotaExceeded, InvalidRequest, NamespaceNotFound, QuotaExceeded, RaftCacheError
-from raftcache.gateway.redis.execution.command_table import FastPath
-from raftcache.gateway.redis.execution.leader_call import LeaderCall
-from raftcache.gateway.redis.execution.limits import commands_memory
+from raftcache.flow_control.reservations import SMALL_CALL_BYTES
 from raftcache.gateway.redis.state.client_state import ClientState
 from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.gateway.redis.state.services import RedisServices
 from raftcache.gateway.redis.tracking.client import TrackingClient
 from raftcache.gateway.redis.tracking.tracker import Tracker
-from raftcache.gateway.reservations import SMALL_CALL_BYTES
 from raftcache.model.ids import ShardId, Slot
 from raftcache.node.replica_reader import ReadIndex
+from raftcache.redis.runtime.command_table import FastPath
+from raftcache.redis.runtime.leader_call import LeaderCall
+from raftcache.redis.runtime.limits import commands_memory
 from raftcache.shard.request import Consistency, Reply, Request
 from raftcache.statemachine.operations import KeyOperation, Put, SessionStamp
 from raftcache.statemachine.tables.namespaces import Eviction

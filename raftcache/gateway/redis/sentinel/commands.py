@@ -6,23 +6,20 @@ The port has no keys, and its channels are apart from those of the Redis port. E
 from collections.abc import Callable
 from typing import Final
 
+from raftcache.gateway.redis.commands.definition import gateway_command
 from raftcache.gateway.redis.commands.server import auth, clients, general
 from raftcache.gateway.redis.commands.server.info import REDIS_VERSION
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.command_table import (
-    CommandTable,
-    DeferredReply,
-    RedisCommand,
-    RequiredRight,
-)
-from raftcache.gateway.redis.execution.syntax import NO_ARGUMENTS, STRING, STRINGS, Syntax, Ts, fixed, optional
-from raftcache.gateway.redis.protocol.patterns import GlobPattern
-from raftcache.gateway.redis.protocol.replies import NULL_ARRAY, CommandError, EncodedReply, verbatim
 from raftcache.gateway.redis.sentinel.cut_off import CutOffMonitor
 from raftcache.gateway.redis.sentinel.master import MasterChooser
 from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.gateway.redis.state.pubsub.subscriptions import PATTERN, PLAIN, encode_push
 from raftcache.net.addresses import host_of, parse_address
+from raftcache.redis.protocol.patterns import GlobPattern
+from raftcache.redis.protocol.replies import NULL_ARRAY, CommandError, EncodedReply, verbatim
+from raftcache.redis.runtime.command_table import CommandTable, RedisCommand, RequiredRight
+from raftcache.redis.runtime.pacing import DeferredReply
+from raftcache.redis.runtime.syntax import NO_ARGUMENTS, STRING, STRINGS, Syntax, Ts, fixed, optional
 
 SWITCH_MASTER: Final = b"+switch-master"
 SUBSCRIPTIONS_MAX: Final = 32
@@ -154,8 +151,8 @@ class SentinelPort:
                 client.push(b"".join([encode_push([*head, SWITCH_MASTER, each], client.protocol) for each in texts]))
 
 
-def _command(name: str, syntax: Syntax[*Ts], serve: Callable[[RedisClient, *Ts], object]) -> RedisCommand[RedisClient]:
-    return RedisCommand(name, "", syntax, serve=serve, needs=RequiredRight.USER)
+def _command(name: str, syntax: Syntax[*Ts], serve: Callable[[RedisClient, *Ts], object]) -> RedisCommand:
+    return gateway_command(name, "", syntax, serve, RequiredRight.USER)
 
 
 def _host_and_port(address: str) -> list[bytes]:

@@ -14,7 +14,7 @@ from typing import Final
 from raftcache.auth.authorizer import TableState
 from raftcache.catalog.metadata import NodeState
 from raftcache.errors import RaftCacheError
-from raftcache.gateway.redis.protocol.rpcs import POLL_SENTINEL, SentinelReport
+from raftcache.gateway.redis.rpcs import POLL_SENTINEL, SentinelReport
 from raftcache.gateway.redis.sentinel.cut_off import CutOffMonitor
 from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.model.ids import NodeId

@@ -13,7 +13,6 @@ Of the node:
 - `pubsub`: subscriptions, messages and keyspace events.
 - `topology`: the cluster in the terms of a Redis Cluster.
 - `scan_cursors`: the positions for which the cursors of SCAN stand.
-- `script_cache`: the sources of each user's Lua scripts.
 - `broadcast`: calls an RPC on all nodes, for settings, the topology and the script cache.
 - `monitors`: records commands for MONITOR, and sends them to its clients.
 - `slow_log`: the latest commands that took long.

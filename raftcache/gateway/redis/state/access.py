@@ -20,24 +20,28 @@ from raftcache.auth.login import Login
 from raftcache.auth.permissions import Permissions
 from raftcache.auth.roles import NAME_LENGTH_MAX, Privilege, Role
 from raftcache.errors import PermissionDenied, RaftCacheError, Unauthenticated, Unavailable
-from raftcache.gateway.redis.execution.command_table import CommandCall, RequiredRight
-from raftcache.gateway.redis.execution.key_rights import KEYSPACE_PREFIX, UNCHECKED, KeyRights
-from raftcache.gateway.redis.execution.pausing import paced
-from raftcache.gateway.redis.protocol.patterns import literal_prefix
-from raftcache.gateway.redis.protocol.replies import CommandError, text
 from raftcache.gateway.redis.state.client_socket import ClientSocket
 from raftcache.gateway.redis.state.databases import DATABASE_NAMESPACES, DATABASE_SETTINGS
 from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.model.ids import NO_USER
 from raftcache.model.key_range import prefix_end
+from raftcache.redis.protocol.patterns import literal_prefix
+from raftcache.redis.protocol.replies import CommandError, text
+from raftcache.redis.runtime.command_table import CommandCall, RequiredRight
+from raftcache.redis.runtime.key_rights import (
+    KEYSPACE_PREFIX,
+    NO_CHANNEL_PERMISSION,
+    NO_COMMAND_PERMISSION,
+    NO_KEY_PERMISSION,
+    UNCHECKED,
+    KeyRights,
+)
+from raftcache.redis.runtime.pausing import paced
 
 RETRY_SECONDS: Final = 0.1
 """How long a connection waits before it retries a password check that the node was unable to run."""
 
 _WRONGPASS: Final = "WRONGPASS invalid username-password pair or user is disabled."
-NO_KEY_PERMISSION: Final = "No permissions to access a key"
-NO_CHANNEL_PERMISSION: Final = "No permissions to access a channel"
-NO_COMMAND_PERMISSION: Final = "User {user} has no permissions to run the '{command}' command"
 _NOBODY: Final[Permissions] = Permissions("", NO_USER, Role())
 
 OnSignedIn = Callable[[CommandError | RaftCacheError | None], None]

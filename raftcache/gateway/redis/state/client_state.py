@@ -6,14 +6,14 @@ from typing import Final
 
 from raftcache.clock import NS_PER_SECOND
 from raftcache.flow_control.shares import Share
-from raftcache.gateway.redis.execution.command_table import CommandCall
-from raftcache.gateway.redis.protocol.replies import is_error
 from raftcache.gateway.redis.state.access import ClientAccess
 from raftcache.gateway.redis.state.client_socket import ClientSocket
-from raftcache.gateway.redis.state.databases import namespace_of_database
 from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.gateway.redis.state.multi import MultiState
 from raftcache.gateway.redis.state.slow_log import shortened
+from raftcache.redis.commands.arguments import namespace_of_database
+from raftcache.redis.protocol.replies import is_error
+from raftcache.redis.runtime.command_table import CommandCall
 from raftcache.shard.request import Consistency
 
 HUNG_UP_WAIT_NS: Final[int] = 4 * NS_PER_SECOND

@@ -13,11 +13,10 @@ from raftcache.catalog.namespaces import NamespaceChange, NamespaceList
 from raftcache.config.settings import RedisSection
 from raftcache.errors import RaftCacheError, Unavailable
 from raftcache.node.namespaces import NamespaceUpdater
+from raftcache.redis.commands.arguments import DATABASES, namespace_of_database
 from raftcache.statemachine.model.slots import is_pinned
 from raftcache.statemachine.tables.namespaces import UNLIMITED, Eviction, Namespace
 
-DATABASES: Final = 16
-"""The number of Redis databases. It is Redis' default, and a quarter of the namespaces that a cluster may have."""
 MAXMEMORY: Final = "maxmemory"
 MAXMEMORY_POLICY: Final = "maxmemory-policy"
 DATABASE_SETTINGS: Final = (MAXMEMORY, MAXMEMORY_POLICY)
@@ -42,10 +41,6 @@ _POLICIES: Final[dict[Eviction, str]] = {
     Eviction.TTL: "volatile-ttl",
 }
 """The closest `maxmemory-policy` for each eviction policy, because tools accept only Redis' own names."""
-
-
-def namespace_of_database(database: int) -> str:
-    return f"redis-{database}"
 
 
 DATABASE_NAMESPACES: Final[list[str]] = [namespace_of_database(number) for number in range(DATABASES)]

@@ -1,33 +1,22 @@
 """`RedisEnv`, which gives the parts of the Redis server access to the rest of the node."""
 
 from collections.abc import Callable
-from typing import Protocol
 
 from raftcache.config.settings import RedisSection
 from raftcache.errors import NotLeader, OutcomeUnknown, RaftCacheError, Unavailable
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.listener import ClientLimiter
-from raftcache.gateway.redis.execution.pacing import Pacer
 from raftcache.gateway.redis.state.slow_log import SlowLog
 from raftcache.gateway.redis.state.stats import RedisStats
 from raftcache.model.ids import NodeId, ShardId
 from raftcache.node.node import Node
+from raftcache.redis.runtime.env import CallbackLoop, ExecutionEnv
 from raftcache.shard.rpc.declaration import RequestT, ResponseT, Rpc
 from raftcache.shard.rpc.endpoint import OnResponse
 
 
-class CallbackLoop(Protocol):
-    """The two methods of an asyncio event loop that the Redis server uses. Tests provide them in simulated time."""
-
-    def call_soon(self, callback: Callable[[], None], /) -> object:
-        """Schedules `callback` for the next event-loop iteration."""
-
-    def call_later(self, seconds: float, callback: Callable[[], None], /) -> object:
-        """Schedules `callback` to be called after `seconds`."""
-
-
-class RedisEnv:
-    """The objects that all parts of a node's Redis server share, such as the gateway, settings and event loop."""
+class RedisEnv(ExecutionEnv):
+    """The objects that all parts of a node's Redis server share, such as the gateway and the statistics."""
 
     def __init__(
         self,
@@ -38,29 +27,23 @@ class RedisEnv:
         loop: CallbackLoop,
         on_turn: Callable[[], None],
     ) -> None:
-        """`on_turn` is the callback that `schedule` puts on the event loop. It does the server's pending work, and must
-        reset `scheduled` to False.
-        """
+        super().__init__(
+            node,
+            gateway.node,
+            gateway.limits,
+            settings,
+            loop,
+            gateway.in_flight,
+            on_turn=on_turn,
+            on_bug=limiter.on_bug,
+        )
         self.gateway: Gateway = gateway
-        self.node = node
         self.node_id: NodeId = node.node
         self.rpc = node.env.rpc
         self.limiter = limiter
-        self.settings = settings
-        self.loop = loop
         self.started_ns = gateway.clock.monotonic_ns()
         self.stats: RedisStats = RedisStats(node.env.activity)
         self.slow_log: SlowLog = SlowLog(node, settings.slowlog_threshold_us)
-        self.pacer: Pacer = Pacer(gateway.clock, loop.call_soon, limiter.on_bug, settings.turn_ns)
-        self.scheduled = False
-        """Whether the Redis server's next turn is already scheduled, so that `schedule` has nothing to do."""
-        self._on_turn = on_turn
-
-    def schedule(self) -> None:
-        """Makes the Redis server do its pending work in the next event-loop iteration. It is idempotent."""
-        if not self.scheduled:
-            self.scheduled = True
-            self.loop.call_soon(self._on_turn)
 
     def leader_of(self, shard: ShardId) -> NodeId | None:
         """Returns the node that is believed to lead the shard. Raises: `Unavailable` outside a cluster."""

@@ -11,9 +11,7 @@ from typing import Final
 from raftcache.auth.roles import Privilege
 from raftcache.clock import NS_PER_SECOND
 from raftcache.errors import Unavailable
-from raftcache.gateway.redis.execution.limits import command_memory
-from raftcache.gateway.redis.execution.slot_view import SlotView
-from raftcache.gateway.redis.protocol.rpcs import POLL_COMMANDS
+from raftcache.gateway.redis.rpcs import POLL_COMMANDS
 from raftcache.gateway.redis.state.broadcast import Broadcast
 from raftcache.gateway.redis.state.client_state import WHOLE_COMMAND_BYTES_MAX, ClientState
 from raftcache.gateway.redis.state.databases import DATABASE_NAMESPACES
@@ -21,6 +19,8 @@ from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.gateway.redis.state.pubsub.subscriptions import BACKLOG_BYTES_MAX
 from raftcache.gateway.redis.state.slow_log import shortened
 from raftcache.model.ids import NodeId
+from raftcache.redis.runtime.limits import command_memory
+from raftcache.redis.runtime.slot_view import SlotView
 
 POLL_SECONDS: Final = 0.05
 RECORDING_NS: Final[int] = 3 * NS_PER_SECOND

@@ -1,11 +1,12 @@
 """The state of a Redis client's transaction before EXEC. The module `commands.transactions` has its rules."""
 
 from raftcache.errors import RaftCacheError
-from raftcache.gateway.redis.execution.command_table import CommandCall, RequiredRight
-from raftcache.gateway.redis.execution.limits import check_call_bytes, command_memory
-from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, Steps
-from raftcache.gateway.redis.protocol.replies import CROSSSLOT, CommandError, error_text
 from raftcache.model.ids import Slot
+from raftcache.redis.protocol.replies import CROSSSLOT, CommandError, error_text
+from raftcache.redis.runtime.command_table import CommandCall, RequiredRight
+from raftcache.redis.runtime.limits import check_call_bytes, command_memory
+from raftcache.redis.runtime.pacing import Steps
+from raftcache.redis.runtime.pausing import AT_ONCE_MAX
 
 
 class MultiState:
@@ -80,15 +81,15 @@ class MultiState:
         self.held_bytes += call.size
         if len(self.queued) - 1 in self.phase_ends:
             self.divider = self.divider or self.queued[-1].command.name
-        if call.command.in_multi == "between" and not (call.pinned and call.command.lists_keys):
+        if call.command.gateway.in_multi == "between" and not (call.pinned and call.command.lists_keys):
             self.phase_ends.add(len(self.queued))
         self.queued.append(call)
         self._steps += 1 + len(call.keys)
         if call.command.needs is RequiredRight.PUBLISH:
             self.publishes = True
-        elif call.command.serve is not None or not call.pinned:
+        elif call.command.gateway.serve is not None or not call.pinned:
             self._steps += AT_ONCE_MAX
-        if call.command.serve is None:
+        if call.command.gateway.serve is None:
             self.has_key_commands = True
             for key in call.keys[:1] if call.pinned else call.keys:
                 self.slots.add(call.slot_of(key))

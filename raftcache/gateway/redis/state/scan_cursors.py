@@ -28,11 +28,11 @@ from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError, Unavailable
 from raftcache.flow_control.fair_queue import FairQueue
 from raftcache.formats.feature_level import KEY_ORDER_SCAN
-from raftcache.gateway.redis.protocol.replies import CommandError
-from raftcache.gateway.redis.protocol.rpcs import FIND_CURSOR, CursorReport, ScanPosition
+from raftcache.gateway.redis.rpcs import FIND_CURSOR, CursorReport, ScanPosition
 from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.model.ids import NodeId
 from raftcache.node.engine import Engine
+from raftcache.redis.protocol.replies import CommandError
 from raftcache.statemachine.model.slots import SLOT_COUNT
 
 ALL_SLOTS: Final[tuple[int, int]] = (0, SLOT_COUNT)

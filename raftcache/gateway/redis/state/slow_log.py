@@ -9,7 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from raftcache.gateway.redis.protocol.rpcs import SET_SLOW_LOG
+from raftcache.gateway.redis.rpcs import SET_SLOW_LOG
 from raftcache.gateway.redis.state.broadcast import Broadcast
 from raftcache.node.node import Node
 

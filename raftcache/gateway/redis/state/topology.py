@@ -19,13 +19,14 @@ from zlib import crc32
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError, Unavailable
-from raftcache.gateway.redis.protocol.rpcs import POLL_TOPOLOGY, TopologyReport
+from raftcache.gateway.redis.rpcs import POLL_TOPOLOGY, TopologyReport
 from raftcache.gateway.redis.state.broadcast import Broadcast
-from raftcache.gateway.redis.state.databases import Databases, namespace_of_database
+from raftcache.gateway.redis.state.databases import Databases
 from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.gateway.routes import RoutingTable, ShardRoute
 from raftcache.model.ids import NodeId, ShardId
 from raftcache.net.addresses import parse_address
+from raftcache.redis.commands.arguments import namespace_of_database
 from raftcache.statemachine.model.slots import SLOT_COUNT, SlotRanges, is_pinned, pinned_slot
 
 POLL_INTERVAL_MS: Final[int] = POLL_TOPOLOGY.timeout_ms

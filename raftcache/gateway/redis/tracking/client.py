@@ -13,11 +13,11 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from raftcache.auth.permissions import PrefixSet
-from raftcache.gateway.redis.protocol.replies import keyword
 from raftcache.gateway.redis.state.access import RETRY_SECONDS
 from raftcache.gateway.redis.state.client_state import ClientState
 from raftcache.gateway.redis.state.pubsub.subscriptions import BACKLOG_BYTES_MAX, encode_push
 from raftcache.gateway.redis.tracking.table import DatabaseKey
+from raftcache.redis.protocol.replies import keyword
 from raftcache.statemachine.model.results import ValueType
 from raftcache.statemachine.tables.changes import Change, ChangeKind
 

@@ -15,10 +15,10 @@ from typing import Final
 
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND
 from raftcache.errors import NamespaceNotFound, RaftCacheError
-from raftcache.gateway.redis.execution.pacing import Steps
 from raftcache.gateway.redis.state.services import RedisServices
 from raftcache.gateway.redis.tracking.client import TrackingClient
 from raftcache.model.ids import ShardId
+from raftcache.redis.runtime.pacing import Steps
 from raftcache.shard.request import CallbackSink, Consistency, Reply, Request, failure_of
 from raftcache.shard.watch.hub import WatchHub
 from raftcache.shard.watch.watcher import WatchCursor, Watcher, WatchEvents, WatchFilter

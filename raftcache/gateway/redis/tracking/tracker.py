@@ -16,24 +16,25 @@ Rules of this file:
 from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import count
-from typing import Any, Final
+from typing import Final
 
 from raftcache.auth.permissions import PrefixSet
-from raftcache.gateway.redis.execution.command_table import (
-    STEP_ARGUMENTS_MAX,
-    CommandCall,
-    CommandTable,
-    RedisCommand,
-    RequiredRight,
-)
-from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, Steps, run_at_once
-from raftcache.gateway.redis.protocol.replies import OK, keyword
 from raftcache.gateway.redis.state.client_state import ClientState
 from raftcache.gateway.redis.state.services import RedisServices
 from raftcache.gateway.redis.tracking.client import TrackingClient, TrackingOptions
 from raftcache.gateway.redis.tracking.feed import BarrierState, DatabaseFeed
 from raftcache.gateway.redis.tracking.table import DatabaseKey, TrackingTable
 from raftcache.model.ids import ShardId
+from raftcache.redis.protocol.replies import OK, keyword
+from raftcache.redis.runtime.command_table import (
+    STEP_ARGUMENTS_MAX,
+    CommandCall,
+    CommandTable,
+    RedisCommand,
+    RequiredRight,
+)
+from raftcache.redis.runtime.pacing import Steps, run_at_once
+from raftcache.redis.runtime.pausing import AT_ONCE_MAX
 from raftcache.shard.request import Reply
 from raftcache.statemachine.tables.changes import Change
 
@@ -124,7 +125,7 @@ class Tracker:
 
     # --- Commands -----------------------------------------------------------------------------------------------------
 
-    def must_wait(self, tracking: TrackingClient, command: RedisCommand[Any]) -> bool:
+    def must_wait(self, tracking: TrackingClient, command: RedisCommand) -> bool:
         """Returns whether `command` is a tracked read that should wait, because its database's feed is starting."""
         client = tracking.client
         namespace = client.transaction.selected or client.namespace
@@ -360,7 +361,7 @@ class Tracker:
         return None
 
 
-def _is_plain_set(command: RedisCommand[Any], arguments: list[bytes]) -> bool:
+def _is_plain_set(command: RedisCommand, arguments: list[bytes]) -> bool:
     """Returns whether the command is a SET with no options except EX or PX. Its sender then knows the new value."""
     return command.name == "set" and (
         len(arguments) == 3 or (len(arguments) == 5 and keyword(arguments[3]) in (b"EX", b"PX"))

@@ -15,11 +15,11 @@ from raftcache.clock import NS_PER_MS
 from raftcache.gateway.grpc.server.http2_connection import GrpcConnection
 from raftcache.gateway.listener import ServedConnection
 from raftcache.gateway.redis.connection import RedisConnection
-from raftcache.gateway.redis.protocol.replies import CommandError
 from raftcache.gateway.redis.server import RedisServer
 from raftcache.model.ids import NO_USER, NODE_ADMIN
 from raftcache.node.admin.peer_client import PeerClient
 from raftcache.node.node import Node
+from raftcache.redis.protocol.replies import CommandError
 from raftcache.server.http.console.cluster import Document
 from raftcache.server.http.console.text import printable
 from raftcache.shard.rpc.declaration import Rpc

@@ -7,8 +7,8 @@ from contextlib import ExitStack
 
 import pytest
 
-from raftcache.gateway.redis.blocking.messages import WOKEN_ATTEMPTS_MAX
-from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
+from raftcache.gateway.redis.rpcs import LEADER_CALL
+from raftcache.redis.waiters.messages import WOKEN_ATTEMPTS_MAX
 from tests.framework.gateway.blocked_clients import assert_nothing_waits, at_once, block, is_pop, pass_ticks
 from tests.framework.gateway.redis_comparison import SEEDS, Comparison
 from tests.framework.gateway.redis_servers import RedisServers, SlowScripts, Wire, packed, script

@@ -6,9 +6,9 @@ import pytest
 
 from raftcache.clock import NS_PER_MS
 from raftcache.gateway.listener import ClientListener
-from raftcache.gateway.redis.blocking.messages import UPDATE_WAITERS
-from raftcache.gateway.redis.blocking.registry import WaiterRegistry
-from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
+from raftcache.gateway.redis.rpcs import LEADER_CALL
+from raftcache.redis.waiters.messages import UPDATE_WAITERS
+from raftcache.redis.waiters.registry import WaiterRegistry
 from tests.framework.gateway.blocked_clients import assert_nothing_waits, at_once, block, is_pop, pass_ticks
 from tests.framework.gateway.redis_comparison import Comparison
 from tests.framework.gateway.redis_servers import RedisServers, Wire, Words, script

@@ -3,8 +3,8 @@
 import pytest
 
 from raftcache.config.settings import RedisSection
-from raftcache.gateway.redis.protocol.replies import CROSSSLOT
 from raftcache.model.ids import ShardId
+from raftcache.redis.protocol.replies import CROSSSLOT
 from raftcache.statemachine.model.slots import pinned_slot
 from tests.framework.gateway.redis_servers import RedisServers, Wire, opened
 

@@ -4,7 +4,7 @@ import socket
 
 from redis import Redis
 
-from raftcache.gateway.redis.commands.unsupported import UNSUPPORTED
+from raftcache.redis.commands.unsupported import UNSUPPORTED
 from tests.framework.gateway.redis_servers import RedisServers
 
 FROM_VALKEY = {"delifeq", "msetex", "hgetdel", "hgetex", "hsetex"}

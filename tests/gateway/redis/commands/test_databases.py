@@ -12,7 +12,7 @@ from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.config.settings import RedisSection
 from raftcache.errors import NamespaceNotFound, OutcomeUnknown
 from raftcache.formats.feature_level import BASE
-from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
+from raftcache.gateway.redis.rpcs import LEADER_CALL
 from raftcache.gateway.redis.state.pubsub.notifications import QUEUED_BYTES_MAX
 from raftcache.model.ids import ShardId
 from raftcache.shard.rpc.messages import FORWARD, NAMESPACE_USAGE, ChangeAuthor

@@ -1,7 +1,6 @@
 """A pinned database behaves like one Redis: any keys go together, a pipeline keeps its order, and scripts list keys."""
 
 from collections.abc import Callable
-from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -10,8 +9,9 @@ from raftcache.auth.roles import Privilege, Role
 from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.config.settings import LimitsSection, RedisSection
 from raftcache.formats.feature_level import BASE, NEWEST
-from raftcache.gateway.redis.commands.listing import in_script, scan, slot_order
-from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
+from raftcache.gateway.redis.commands.listing import scan, slot_order
+from raftcache.gateway.redis.rpcs import LEADER_CALL
+from raftcache.redis.commands import listing
 from raftcache.shard.request import CallbackSink, ReplySink, Request
 from raftcache.statemachine.model.slots import SHARD_WIDE, pinned_slot
 from raftcache.statemachine.operations import Delete, Operation, PutMany
@@ -234,7 +234,7 @@ def test_a_scan_does_work_only_for_the_keys_under_its_prefix(level: int, monkeyp
     """The script deletes and counts as it goes. The work limit is too low to pass over all keys, or over the deleted
     ones for each page.
     """
-    for module in (in_script, scan, slot_order):
+    for module in (listing, scan, slot_order):
         monkeypatch.setattr(module, "PAGE_KEYS_MAX", 4)
     wire = RedisServers(kind="pinned", feature_level=level, limits=LimitsSection(redis_call_work_max=1000)).connect()
     for prefix in b"abcdefghijklmnop":
@@ -269,7 +269,7 @@ def interfere(servers: RedisServers, write: Callable[[int, int], Operation], mos
             leader.server.submit(sent[-1:], CallbackSink(lambda _: None))
         servers.by_node[leader].env.loop.call_later(0, lambda: leader.server.submit(requests, sink))
 
-    executor._gateway = replace(executor._gateway, node=SimpleNamespace(submit=submit))
+    executor._env.submitter = SimpleNamespace(submit=submit)
     return sent
 
 

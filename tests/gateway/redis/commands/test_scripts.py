@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
+from raftcache.gateway.redis.rpcs import LEADER_CALL
 from tests.framework.gateway.redis_servers import COUNT, RedisServers, SecuredServers, packed, script
 
 SCRIPTS = r"""

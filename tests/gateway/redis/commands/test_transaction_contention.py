@@ -1,11 +1,10 @@
 """Transactions against plain writes that never pause."""
 
-from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 
-from raftcache.gateway.redis.execution import executor
+from raftcache.redis.execution import executor
 from raftcache.shard.request import CallbackSink, Latch, ReplySink, Request
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import Append, Increment, KeyOperation, OptimisticCommit, Put, Touch
@@ -23,7 +22,7 @@ def race(operation: type[Increment | Put]) -> tuple[int, object]:
     wire, leader = servers.connect(), servers.nodes.lead()
     wire.call("SET n 0")
     leaders_executor = servers.by_node[leader]._executor
-    namespace = leaders_executor._gateway.routes.namespace("redis-0")
+    namespace = servers.by_node[leader].env.gateway.routes.namespace("redis-0")
     write = Increment(b"n", 1, namespace=namespace) if operation is Increment else Put(b"n", b"5", namespace=namespace)
 
     def submit(requests: list[Request], sink: ReplySink) -> None:
@@ -32,7 +31,7 @@ def race(operation: type[Increment | Put]) -> tuple[int, object]:
             leader.server.submit(sent[-1:], CallbackSink(lambda _: None))
         leader.server.submit(requests, sink)
 
-    leaders_executor._gateway = replace(leaders_executor._gateway, node=SimpleNamespace(submit=submit))
+    leaders_executor._env.submitter = SimpleNamespace(submit=submit)
     assert 2 == len(wire.pipeline("MULTI", "GET n", "INCRBY n 1000", "EXEC")[-1])
     return len(sent), wire.call("GET n")
 

@@ -6,8 +6,8 @@ import pytest
 
 from raftcache.config.settings import LimitsSection
 from raftcache.gateway.redis.dispatch import call_transfer
-from raftcache.gateway.redis.protocol.rpcs import FETCH_COMMANDS, LEADER_CALL
-from raftcache.gateway.redis.state.script_cache import sha1_hex
+from raftcache.gateway.redis.rpcs import FETCH_COMMANDS, LEADER_CALL
+from raftcache.redis.scripting.script_cache import sha1_hex
 from tests.framework.gateway.redis_servers import COUNT, RedisServers, SecuredServers, assert_nothing_is_held, script
 from tests.framework.nodes.cluster import RecordedRpc
 from tests.simulation.zoo import broken

@@ -8,9 +8,9 @@ from dataclasses import replace
 import pytest
 
 from raftcache.config.settings import RedisSection
-from raftcache.gateway.redis.execution.executor import TURN_BYTES_MAX
-from raftcache.gateway.redis.execution.pacing import LIGHT_AT_ONCE
-from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
+from raftcache.gateway.redis.rpcs import LEADER_CALL
+from raftcache.redis.execution.executor import TURN_BYTES_MAX
+from raftcache.redis.runtime.pacing import LIGHT_AT_ONCE
 from raftcache.shard.request import Consistency
 from raftcache.shard.routing.hot_keys import KeySampler
 from raftcache.shard.rpc.messages import FORWARD

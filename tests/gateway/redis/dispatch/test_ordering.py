@@ -3,7 +3,7 @@
 import pytest
 
 from raftcache.config.settings import RedisSection
-from raftcache.gateway.redis.protocol.replies import CROSSSLOT
+from raftcache.redis.protocol.replies import CROSSSLOT
 from tests.framework.gateway.redis_servers import BOTH_KINDS, RedisServers
 
 

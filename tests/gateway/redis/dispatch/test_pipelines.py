@@ -6,7 +6,7 @@ from raftcache.config.settings import LimitsSection, RedisSection
 from raftcache.errors import Overloaded
 from raftcache.gateway.redis.dispatch.client import LIGHT_BYTES_MAX
 from raftcache.gateway.redis.dispatch.slot_queues import IN_FLIGHT_MAX
-from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL, PUBLISH
+from raftcache.gateway.redis.rpcs import LEADER_CALL, PUBLISH
 from raftcache.gateway.redis.state.pubsub.subscriber_nodes import (
     MESSAGES_PER_NODE_MAX,
     PIPELINED_BYTES_MAX,

@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
+from raftcache.gateway.redis.rpcs import LEADER_CALL
 from raftcache.shard.rpc.messages import FORWARD
 from tests.framework.gateway.redis_servers import COUNT, Wire, Words, script
 from tests.framework.gateway.split_servers import SplitServers

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftcache.gateway.redis.dispatch import call_transfer
-from raftcache.gateway.redis.execution.batch import CallBatch
+from raftcache.redis.execution.batch import CallBatch
 from raftcache.shard.reconcile.change_queue import user_author
 from raftcache.shard.replica.log_share import SHARE_BYTES
 from raftcache.shard.replica.postponed_writes import PostponedWrites

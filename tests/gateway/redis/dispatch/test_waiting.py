@@ -5,7 +5,7 @@ import pytest
 from raftcache.config.settings import RedisSection
 from raftcache.errors import OutcomeUnknown
 from raftcache.gateway.redis.connection import LARGE_MULTI_COMMANDS
-from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
+from raftcache.gateway.redis.rpcs import LEADER_CALL
 from tests.framework.gateway.redis_servers import COUNT, RedisServers, SlowScripts, Wire, assert_nothing_is_held, script
 from tests.framework.nodes.cluster import RecordedRpc
 from tests.simulation.zoo import broken

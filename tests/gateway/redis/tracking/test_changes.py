@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from raftcache.gateway.redis.protocol.rpcs import LEADER_CALL
+from raftcache.gateway.redis.rpcs import LEADER_CALL
 from raftcache.statemachine.operations import DeleteMany, Put, Touch
 from tests.framework.gateway.redis_servers import BOTH_KINDS, COUNT, LONG_DEADLINE, RedisServers, opened, script
 from tests.framework.gateway.split_servers import SplitServers

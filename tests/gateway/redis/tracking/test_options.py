@@ -7,11 +7,11 @@ from types import SimpleNamespace
 import pytest
 
 from raftcache.gateway.redis.commands.server.tracking import PREFIXES_MAX, _merge_prefixes
-from raftcache.gateway.redis.execution.command_table import STEP_ARGUMENTS_MAX
-from raftcache.gateway.redis.execution.pacing import run_at_once
 from raftcache.gateway.redis.state.pubsub.subscriptions import BACKLOG_BYTES_MAX
 from raftcache.gateway.redis.tracking.client import MESSAGE_BYTES_MAX
 from raftcache.gateway.redis.tracking.tracker import LONG_KEY_BYTES
+from raftcache.redis.runtime.command_table import STEP_ARGUMENTS_MAX
+from raftcache.redis.runtime.pacing import run_at_once
 from tests.framework.auth import prefix_role
 from tests.framework.gateway.redis_comparison import Comparison
 from tests.framework.gateway.redis_servers import LONG_DEADLINE, RedisServers, SecuredServers, Wire

@@ -8,7 +8,7 @@ from functools import partial
 
 from raftcache.config.settings import RedisSection
 from raftcache.errors import NamespaceNotFound, RaftCacheError
-from raftcache.gateway.redis.state.databases import namespace_of_database
+from raftcache.redis.commands.arguments import namespace_of_database
 from raftcache.statemachine.operations import Get
 from tests.simulation.workloads.all_shards.sequential import SequentialWorkload, Steps
 from tests.simulation.workloads.feature import Outcome

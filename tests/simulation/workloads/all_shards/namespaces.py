@@ -20,10 +20,10 @@ from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.clock import NS_PER_MS
 from raftcache.config.settings import RedisSection
 from raftcache.errors import RaftCacheError
-from raftcache.gateway.redis.state.databases import namespace_of_database
 from raftcache.node.admin.namespaces import NamespaceAdmin, _version
 from raftcache.node.admin.peer_client import PeerClient
 from raftcache.node.node import Node
+from raftcache.redis.commands.arguments import namespace_of_database
 from raftcache.statemachine.model.slots import is_pinned
 from raftcache.statemachine.operations import Put, WriteResult
 from raftcache.statemachine.tables.namespaces import Namespace, NamespaceStats

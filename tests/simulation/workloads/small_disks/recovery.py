@@ -11,7 +11,7 @@ import hiredis
 from faults.scenarios.exchange import STATUS_OF_ERROR, Command
 from raftcache.clock import NS_PER_MS
 from raftcache.config.settings import RedisSection
-from raftcache.gateway.redis.state.databases import namespace_of_database
+from raftcache.redis.commands.arguments import namespace_of_database
 from raftcache.statemachine.model.footprint import footprint
 from tests.simulation.checkers.convergence import run_until
 from tests.simulation.workloads.all_shards.sequential import SequentialWorkload, Steps

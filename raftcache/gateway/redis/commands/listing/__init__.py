@@ -3,6 +3,5 @@
 - `scan`: SCAN, on its own and in a script or transaction.
 - `slot_order`: SCAN as release 0.5.0 has it, until the feature level is raised.
 - `keys`: KEYS, RANDOMKEY, CLUSTER COUNTKEYSINSLOT and CLUSTER GETKEYSINSLOT.
-- `in_script`: KEYS, RANDOMKEY, DBSIZE and FLUSHDB as a part of a script or transaction.
 - `pages`: the options of SCAN, and the reading of pages that these commands share.
 """

@@ -9,11 +9,10 @@ from random import Random
 from typing import Final
 
 from raftcache.gateway.fanout import draw_key
-from raftcache.gateway.redis.commands.listing.in_script import run_keys, run_random_key
+from raftcache.gateway.redis.commands.definition import gateway_command
 from raftcache.gateway.redis.commands.listing.pages import (
     FoundKeys,
     check_pattern_length,
-    key_prefix,
     keys_per_page,
     namespace_of,
     read_in_key_order,
@@ -21,16 +20,12 @@ from raftcache.gateway.redis.commands.listing.pages import (
     readable_parts,
 )
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.dispatch.multi_shard import (
-    FanoutRounds,
-    fan_out,
-    fan_out_with_known_slots,
-    shards_served,
-)
-from raftcache.gateway.redis.execution.command_table import RedisCommand, RequiredRight
-from raftcache.gateway.redis.execution.syntax import INTEGER, NO_ARGUMENTS, STRING
-from raftcache.gateway.redis.protocol.patterns import GlobPattern
-from raftcache.gateway.redis.protocol.replies import CommandError
+from raftcache.gateway.redis.dispatch.multi_shard import FanoutRounds, fan_out, fan_out_with_known_slots, shards_served
+from raftcache.redis.commands.listing import key_prefix, run_keys, run_random_key
+from raftcache.redis.protocol.patterns import GlobPattern
+from raftcache.redis.protocol.replies import CommandError
+from raftcache.redis.runtime.command_table import RedisCommand, RequiredRight
+from raftcache.redis.runtime.syntax import INTEGER, NO_ARGUMENTS, STRING
 from raftcache.statemachine.model.slots import SLOT_COUNT, is_pinned, pinned_slot, slot_of
 from raftcache.statemachine.operations import PickKey, ScanResult
 from raftcache.statemachine.operations.ranges.keyspace import PAGE_KEYS_MAX
@@ -132,42 +127,26 @@ def _slot_keys_rounds(client: RedisClient, slot: int, keys_max: int | None) -> F
 
 _FLAGS: Final = "readonly"
 
-COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
-    RedisCommand(
+COMMANDS: Final[list[RedisCommand]] = [
+    gateway_command(
         "keys",
         _FLAGS,
         STRING.checked(check_pattern_length),
-        run_keys,
-        serve=_keys,
+        _keys,
+        RequiredRight.SOME_READ,
+        run=run_keys,
         in_multi="between",
-        needs=RequiredRight.SOME_READ,
     ),
-    RedisCommand(
-        "randomkey",
-        _FLAGS,
-        NO_ARGUMENTS,
-        run_random_key,
-        serve=_random_key,
-        in_multi="between",
-        needs=RequiredRight.SOME_READ,
+    gateway_command(
+        "randomkey", _FLAGS, NO_ARGUMENTS, _random_key, RequiredRight.SOME_READ, run=run_random_key, in_multi="between"
     ),
 ]
-SLOT_COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
-    RedisCommand(
-        "cluster|countkeysinslot",
-        _FLAGS,
-        INTEGER,
-        serve=_count_in_slot,
-        in_multi="between",
-        needs=RequiredRight.SOME_READ,
+SLOT_COMMANDS: Final[list[RedisCommand]] = [
+    gateway_command(
+        "cluster|countkeysinslot", _FLAGS, INTEGER, _count_in_slot, RequiredRight.SOME_READ, in_multi="between"
     ),
-    RedisCommand(
-        "cluster|getkeysinslot",
-        _FLAGS,
-        INTEGER + INTEGER,
-        serve=_keys_in_slot,
-        in_multi="between",
-        needs=RequiredRight.SOME_READ,
+    gateway_command(
+        "cluster|getkeysinslot", _FLAGS, INTEGER + INTEGER, _keys_in_slot, RequiredRight.SOME_READ, in_multi="between"
     ),
 ]
 """The commands on the keys of one slot, which only the cluster port has."""

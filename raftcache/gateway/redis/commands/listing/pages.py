@@ -5,18 +5,18 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftcache.auth.permissions import PrefixSet
-from raftcache.config.settings import KEY_BYTES_CEILING, LimitsSection
+from raftcache.config.settings import LimitsSection
 from raftcache.errors import BatchTooLarge
 from raftcache.gateway.fanout import Rounds, result_as
-from raftcache.gateway.redis.commands.arguments import NOVALUES_ERROR
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.dispatch.multi_shard import shards_served
-from raftcache.gateway.redis.execution.limits import command_memory
-from raftcache.gateway.redis.execution.syntax import ArgumentReader
-from raftcache.gateway.redis.protocol.patterns import GlobPattern, check_pattern
-from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError
 from raftcache.model.ids import ShardId
 from raftcache.model.key_range import KeyRange, prefix_end
+from raftcache.redis.commands.arguments import NOVALUES_ERROR
+from raftcache.redis.protocol.patterns import GlobPattern, check_pattern
+from raftcache.redis.protocol.replies import SYNTAX_ERROR, CommandError
+from raftcache.redis.runtime.limits import command_memory
+from raftcache.redis.runtime.syntax import ArgumentReader
 from raftcache.statemachine.model.results import TYPE_NAMES, ValueType
 from raftcache.statemachine.operations import Scan, ScanResult
 from raftcache.statemachine.operations.ranges.keyspace import PAGE_KEY_BYTES_MAX, PAGE_KEYS_MAX
@@ -57,11 +57,6 @@ def parse_scan(options: ArgumentReader) -> ScanOptions:
 def check_pattern_length(argument: bytes, limits: LimitsSection) -> None:
     """Raises `InvalidRequest` if any argument is longer than a pattern may be. No other valid one is that long."""
     check_pattern(argument)
-
-
-def key_prefix(pattern: GlobPattern) -> bytes:
-    """Returns the literal prefix of `pattern`, such as `user:` for `user:*`, cut to the maximum key length."""
-    return pattern.prefix[:KEY_BYTES_CEILING]
 
 
 class FoundKeys:

@@ -19,18 +19,10 @@ from msgspec.structs import replace
 
 from raftcache.auth.permissions import PrefixSet
 from raftcache.errors import RaftCacheError
-from raftcache.gateway.fanout import (
-    Rounds,
-    merge_in_order,
-    owned_slots,
-    result_as,
-    shards_in,
-    shards_of_namespace,
-)
+from raftcache.gateway.fanout import Rounds, merge_in_order, owned_slots, result_as, shards_in, shards_of_namespace
 from raftcache.gateway.gateway import Gateway
-from raftcache.gateway.redis.commands.arguments import CURSOR
+from raftcache.gateway.redis.commands.definition import gateway_command
 from raftcache.gateway.redis.commands.listing import slot_order
-from raftcache.gateway.redis.commands.listing.in_script import KeyMatcher
 from raftcache.gateway.redis.commands.listing.pages import (
     SCAN_PAGES_MAX,
     FoundKeys,
@@ -48,16 +40,19 @@ from raftcache.gateway.redis.dispatch.multi_shard import (
     require_known_slots,
     start_fanout,
 )
-from raftcache.gateway.redis.execution.command_table import DeferredReply, RedisCommand, RequiredRight
-from raftcache.gateway.redis.execution.pausing import paced
-from raftcache.gateway.redis.execution.slot_view import SlotView
-from raftcache.gateway.redis.execution.syntax import OPTIONS, ArgumentReader
-from raftcache.gateway.redis.protocol.patterns import GlobPattern
-from raftcache.gateway.redis.protocol.replies import CommandError
-from raftcache.gateway.redis.protocol.rpcs import ScanPosition
+from raftcache.gateway.redis.rpcs import ScanPosition
 from raftcache.gateway.redis.state.scan_cursors import ALL_SLOTS, INVALID_CURSOR, ScanCursors
 from raftcache.model.ids import ShardId
 from raftcache.model.key_range import KeyRange, prefix_end
+from raftcache.redis.commands.arguments import CURSOR
+from raftcache.redis.commands.listing import KeyMatcher
+from raftcache.redis.protocol.patterns import GlobPattern
+from raftcache.redis.protocol.replies import CommandError
+from raftcache.redis.runtime.command_table import RedisCommand, RequiredRight
+from raftcache.redis.runtime.pacing import DeferredReply
+from raftcache.redis.runtime.pausing import paced
+from raftcache.redis.runtime.slot_view import SlotView
+from raftcache.redis.runtime.syntax import OPTIONS, ArgumentReader
 from raftcache.statemachine.indexes.cursor_windows import cursor_of
 from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX, stored_key
 from raftcache.statemachine.model.slots import is_pinned, slot_of
@@ -65,15 +60,15 @@ from raftcache.statemachine.operations import KeyEntry, Scan, ScanResult
 from raftcache.statemachine.operations.ranges.keyspace import PAGE_KEY_BYTES_MAX, PAGE_KEYS_MAX
 
 
-def scan_command(cursors: ScanCursors) -> RedisCommand[RedisClient]:
-    return RedisCommand(
+def scan_command(cursors: ScanCursors) -> RedisCommand:
+    return gateway_command(
         "scan",
         "readonly",
         CURSOR + OPTIONS.checked(check_pattern_length),
-        partial(_scan_in_script, cursors),
-        serve=_scan,
+        _scan,
+        RequiredRight.SOME_READ,
+        run=partial(_scan_in_script, cursors),
         in_multi="between",
-        needs=RequiredRight.SOME_READ,
     )
 
 

@@ -9,12 +9,10 @@ the other keys.
 from typing import Final
 
 from raftcache.gateway.fanout import Rounds, result_as, shards_of_namespace
-from raftcache.gateway.redis.commands.listing.in_script import KeyMatcher
 from raftcache.gateway.redis.commands.listing.pages import (
     SCAN_PAGES_MAX,
     FoundKeys,
     ScanOptions,
-    key_prefix,
     keys_per_page,
     namespace_of,
     read_in_key_order,
@@ -22,10 +20,11 @@ from raftcache.gateway.redis.commands.listing.pages import (
     readable_parts,
 )
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.pausing import paced
-from raftcache.gateway.redis.execution.slot_view import SlotView
-from raftcache.gateway.redis.protocol.rpcs import ScanPosition
+from raftcache.gateway.redis.rpcs import ScanPosition
 from raftcache.model.ids import ShardId
+from raftcache.redis.commands.listing import KeyMatcher, key_prefix
+from raftcache.redis.runtime.pausing import paced
+from raftcache.redis.runtime.slot_view import SlotView
 from raftcache.statemachine.indexes.cursor_windows import CURSOR_END, HASH_BITS, cursor_of
 from raftcache.statemachine.indexes.scored_keys import ScoredKeySet
 from raftcache.statemachine.model.long_keys import stored_key

@@ -3,6 +3,4 @@
 - `scripts`: EVAL, EVALSHA, FCALL and the script cache.
 - `functions`: FUNCTION, which manages the libraries.
 - `running`: SCRIPT KILL and FUNCTION KILL.
-- `bridge`: runs the commands that a script calls.
-- `sources`: finds the code and the flags of a script or function.
 """

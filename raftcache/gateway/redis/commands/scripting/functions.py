@@ -35,17 +35,19 @@ from raftcache.catalog.libraries import (
 )
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.errors import InvalidRequest, PermissionDenied, RaftCacheError
-from raftcache.gateway.redis.commands.collections.dump import parse_payload
 from raftcache.gateway.redis.commands.databases import DatabaseChange
+from raftcache.gateway.redis.commands.definition import gateway_command
 from raftcache.gateway.redis.commands.scripting.running import RunningScripts
-from raftcache.gateway.redis.commands.scripting.sources import FLAGS, SHEBANG_BYTES_MAX, code_of
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.command_table import DeferredReply, Done, RedisCommand, RequiredRight, Steps
-from raftcache.gateway.redis.execution.syntax import NO_ARGUMENTS, OPTIONS, STRING, STRINGS, ArgumentReader
-from raftcache.gateway.redis.lua.interpreter import LuaInterpreter, ScriptRun
-from raftcache.gateway.redis.protocol.packing import unpack
-from raftcache.gateway.redis.protocol.patterns import GlobPattern
-from raftcache.gateway.redis.protocol.replies import (
+from raftcache.gateway.redis.rpcs import RunningScript
+from raftcache.gateway.redis.state.databases import DATABASE_NAMESPACES
+from raftcache.model.ids import NodeId
+from raftcache.rdb.encoding import LIBRARY_OPCODE, RdbError, encode_string, seal_payload
+from raftcache.redis.commands.collections.dump import parse_payload
+from raftcache.redis.lua.interpreter import LuaInterpreter, ScriptRun
+from raftcache.redis.protocol.packing import unpack
+from raftcache.redis.protocol.patterns import GlobPattern
+from raftcache.redis.protocol.replies import (
     CommandError,
     EncodedReply,
     array,
@@ -55,11 +57,11 @@ from raftcache.gateway.redis.protocol.replies import (
     set_reply,
     text,
 )
-from raftcache.gateway.redis.protocol.rpcs import RunningScript
-from raftcache.gateway.redis.state.databases import DATABASE_NAMESPACES
-from raftcache.gateway.redis.state.script_cache import sha1_hex
-from raftcache.model.ids import NodeId
-from raftcache.rdb.encoding import LIBRARY_OPCODE, RdbError, encode_string, seal_payload
+from raftcache.redis.runtime.command_table import RedisCommand, RequiredRight
+from raftcache.redis.runtime.pacing import DeferredReply, Done, Steps
+from raftcache.redis.runtime.syntax import NO_ARGUMENTS, OPTIONS, STRING, STRINGS, ArgumentReader
+from raftcache.redis.scripting.script_cache import sha1_hex
+from raftcache.redis.scripting.sources import FLAGS, SHEBANG_BYTES_MAX, code_of
 
 _RDB_VERSION: Final = 10
 """The version of a dump. It is that of Redis 7.0, so that every release with functions accepts it."""
@@ -190,19 +192,17 @@ class FunctionCommands:
         self._interpreter = interpreter
         self._running = running
 
-    def commands(self) -> list[RedisCommand[RedisClient]]:
+    def commands(self) -> list[RedisCommand]:
         """Returns the definitions of the subcommands for the command table."""
         needs, adds, removes = RequiredRight.SCRIPTS, "write denyoom noscript", "write noscript"
         return [
-            RedisCommand("function|load", adds, STRINGS, serve=self._load, in_multi="between", needs=needs),
-            RedisCommand(
-                "function|restore", adds, STRING + OPTIONS, serve=self._restore, in_multi="between", needs=needs
-            ),
-            RedisCommand("function|delete", removes, STRING, serve=_delete, in_multi="between", needs=needs),
-            RedisCommand("function|flush", removes, OPTIONS, serve=_flush, in_multi="between", needs=needs),
-            RedisCommand("function|list", "noscript", OPTIONS, serve=_list, needs=needs),
-            RedisCommand("function|dump", "noscript", NO_ARGUMENTS, serve=_dump, needs=needs),
-            RedisCommand("function|stats", "noscript allow_busy", NO_ARGUMENTS, serve=self._stats, needs=needs),
+            gateway_command("function|load", adds, STRINGS, self._load, needs, in_multi="between"),
+            gateway_command("function|restore", adds, STRING + OPTIONS, self._restore, needs, in_multi="between"),
+            gateway_command("function|delete", removes, STRING, _delete, needs, in_multi="between"),
+            gateway_command("function|flush", removes, OPTIONS, _flush, needs, in_multi="between"),
+            gateway_command("function|list", "noscript", OPTIONS, _list, needs),
+            gateway_command("function|dump", "noscript", NO_ARGUMENTS, _dump, needs),
+            gateway_command("function|stats", "noscript allow_busy", NO_ARGUMENTS, self._stats, needs),
         ]
 
     def _load(self, client: RedisClient, arguments: list[bytes]) -> object:

@@ -10,16 +10,18 @@ from typing import Final
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError
+from raftcache.gateway.redis.commands.definition import gateway_command
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.command_table import DeferredReply, Done, RedisCommand, RequiredRight
-from raftcache.gateway.redis.execution.syntax import NO_ARGUMENTS
-from raftcache.gateway.redis.lua.interpreter import LuaInterpreter
-from raftcache.gateway.redis.protocol.replies import CommandError
-from raftcache.gateway.redis.protocol.rpcs import KILL_SCRIPT, LIST_RUNNING_SCRIPTS, RunningScript
+from raftcache.gateway.redis.rpcs import KILL_SCRIPT, LIST_RUNNING_SCRIPTS, RunningScript
 from raftcache.gateway.redis.state.broadcast import Broadcast
 from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.gateway.redis.state.slow_log import ARGUMENT_SHOWN_BYTES_MAX, ARGUMENTS_SHOWN_MAX
 from raftcache.model.ids import NodeId
+from raftcache.redis.lua.interpreter import LuaInterpreter
+from raftcache.redis.protocol.replies import CommandError
+from raftcache.redis.runtime.command_table import RedisCommand, RequiredRight
+from raftcache.redis.runtime.pacing import DeferredReply, Done
+from raftcache.redis.runtime.syntax import NO_ARGUMENTS
 
 BUSY_MS: Final = 200
 """A script is killed only once it has run this long, so that no ordinary one is hit by chance."""
@@ -38,10 +40,10 @@ class RunningScripts:
         self._lists = Broadcast(env.node, LIST_RUNNING_SCRIPTS, self._list)
         env.rpc.serve(KILL_SCRIPT, interpreter.kill)
 
-    def commands(self) -> list[RedisCommand[RedisClient]]:
+    def commands(self) -> list[RedisCommand]:
         """Returns the definitions of SCRIPT KILL and FUNCTION KILL, which do the same."""
         return [
-            RedisCommand(name, "noscript allow_busy", NO_ARGUMENTS, serve=self._kill, needs=RequiredRight.SCRIPTS)
+            gateway_command(name, "noscript allow_busy", NO_ARGUMENTS, self._kill, RequiredRight.SCRIPTS)
             for name in ("script|kill", "function|kill")
         ]
 

@@ -5,19 +5,14 @@ from typing import Final
 
 from raftcache.auth.authorizer import DEFAULT_USER
 from raftcache.errors import RaftCacheError
+from raftcache.gateway.redis.commands.definition import gateway_command
 from raftcache.gateway.redis.commands.server.clients import check_name_length, check_printable
 from raftcache.gateway.redis.commands.server.info import REDIS_VERSION
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.command_table import DeferredReply, RedisCommand, RequiredRight
-from raftcache.gateway.redis.execution.syntax import (
-    NO_ARGUMENTS,
-    OPTIONS,
-    STRING,
-    ArgumentReader,
-    optional,
-    parse_integer,
-)
-from raftcache.gateway.redis.protocol.replies import CommandError, text
+from raftcache.redis.protocol.replies import CommandError, text
+from raftcache.redis.runtime.command_table import RedisCommand, RequiredRight
+from raftcache.redis.runtime.pacing import DeferredReply
+from raftcache.redis.runtime.syntax import NO_ARGUMENTS, OPTIONS, STRING, ArgumentReader, optional, parse_integer
 
 _HELLO_NOAUTH: Final = (
     "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> AUTH <user> <pass> "
@@ -86,17 +81,10 @@ def _whoami(client: RedisClient) -> object:
 
 _FLAGS: Final = "noscript loading stale"
 
-COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
-    RedisCommand(
-        "hello",
-        _FLAGS,
-        OPTIONS.checked(check_name_length),
-        serve=_hello,
-        in_multi="between",
-        needs=RequiredRight.NOTHING,
+COMMANDS: Final[list[RedisCommand]] = [
+    gateway_command(
+        "hello", _FLAGS, OPTIONS.checked(check_name_length), _hello, RequiredRight.NOTHING, in_multi="between"
     ),
-    RedisCommand(
-        "auth", _FLAGS, STRING + optional(bytes), serve=_auth, in_multi="between", needs=RequiredRight.NOTHING
-    ),
-    RedisCommand("acl|whoami", _FLAGS, NO_ARGUMENTS, serve=_whoami, needs=RequiredRight.USER),
+    gateway_command("auth", _FLAGS, STRING + optional(bytes), _auth, RequiredRight.NOTHING, in_multi="between"),
+    gateway_command("acl|whoami", _FLAGS, NO_ARGUMENTS, _whoami, RequiredRight.USER),
 ]

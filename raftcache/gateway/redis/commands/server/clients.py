@@ -10,12 +10,17 @@ from raftcache.auth.authorizer import DEFAULT_USER
 from raftcache.auth.roles import Privilege
 from raftcache.clock import NS_PER_SECOND
 from raftcache.config.settings import LimitsSection
-from raftcache.gateway.redis.commands.arguments import parse_at_least
+from raftcache.gateway.redis.commands.definition import gateway_command
 from raftcache.gateway.redis.commands.server.info import visible_clients
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.command_table import RedisCommand, RequiredRight
-from raftcache.gateway.redis.execution.pacing import Steps
-from raftcache.gateway.redis.execution.syntax import (
+from raftcache.gateway.redis.state.client_state import ClientState
+from raftcache.gateway.redis.state.pubsub.subscriptions import PATTERN, PLAIN, SHARDED
+from raftcache.gateway.redis.tracking.client import TrackingClient
+from raftcache.redis.commands.arguments import parse_at_least
+from raftcache.redis.protocol.replies import NULL_ARRAY, SYNTAX_ERROR, CommandError, keyword, refusal, text, verbatim
+from raftcache.redis.runtime.command_table import RedisCommand, RequiredRight
+from raftcache.redis.runtime.pacing import Steps
+from raftcache.redis.runtime.syntax import (
     NO_ARGUMENTS,
     OPTIONS,
     STRING,
@@ -27,18 +32,6 @@ from raftcache.gateway.redis.execution.syntax import (
     parse_integer,
     parse_keyword,
 )
-from raftcache.gateway.redis.protocol.replies import (
-    NULL_ARRAY,
-    SYNTAX_ERROR,
-    CommandError,
-    keyword,
-    refusal,
-    text,
-    verbatim,
-)
-from raftcache.gateway.redis.state.client_state import ClientState
-from raftcache.gateway.redis.state.pubsub.subscriptions import PATTERN, PLAIN, SHARDED
-from raftcache.gateway.redis.tracking.client import TrackingClient
 
 _PRINTABLE: Final = bytes(range(0x21, 0x7F))
 
@@ -281,24 +274,22 @@ _ON: Final = one_of({b"ON": True, b"OFF": False})
 
 _FLAGS: Final = "noscript loading stale"
 
-COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
-    RedisCommand("client|id", _FLAGS, NO_ARGUMENTS, serve=lambda client: client.id, needs=RequiredRight.USER),
-    RedisCommand(
-        "client|getname", _FLAGS, NO_ARGUMENTS, serve=lambda client: client.name or None, needs=RequiredRight.USER
-    ),
-    RedisCommand("client|setname", _FLAGS, _NAME, serve=_set_name, needs=RequiredRight.USER),
-    RedisCommand("client|setinfo", _FLAGS, _NAME + _NAME, serve=_set_info, needs=RequiredRight.USER),
-    RedisCommand("client|no-evict", _FLAGS, _ON + fixed(letter="e"), serve=_set_switch, needs=RequiredRight.USER),
-    RedisCommand("client|no-touch", _FLAGS, _ON + fixed(letter="T"), serve=_set_switch, needs=RequiredRight.USER),
-    RedisCommand(
+COMMANDS: Final[list[RedisCommand]] = [
+    gateway_command("client|id", _FLAGS, NO_ARGUMENTS, lambda client: client.id, RequiredRight.USER),
+    gateway_command("client|getname", _FLAGS, NO_ARGUMENTS, lambda client: client.name or None, RequiredRight.USER),
+    gateway_command("client|setname", _FLAGS, _NAME, _set_name, RequiredRight.USER),
+    gateway_command("client|setinfo", _FLAGS, _NAME + _NAME, _set_info, RequiredRight.USER),
+    gateway_command("client|no-evict", _FLAGS, _ON + fixed(letter="e"), _set_switch, RequiredRight.USER),
+    gateway_command("client|no-touch", _FLAGS, _ON + fixed(letter="T"), _set_switch, RequiredRight.USER),
+    gateway_command(
         "client|info",
         _FLAGS,
         NO_ARGUMENTS,
-        serve=lambda client: verbatim(_describe_client(client, client.tracking), client.protocol),
-        needs=RequiredRight.USER,
+        lambda client: verbatim(_describe_client(client, client.tracking), client.protocol),
+        RequiredRight.USER,
     ),
-    RedisCommand("client|list", _FLAGS, OPTIONS, serve=_client_list, needs=RequiredRight.USER),
-    RedisCommand("client|kill", _FLAGS, OPTIONS.at_least(1), serve=_kill, needs=RequiredRight.USER),
-    RedisCommand("client|unblock", _FLAGS, STRING + optional(keyword), serve=_unblock, needs=RequiredRight.USER),
-    RedisCommand("client|reply", _FLAGS, one(keyword), serve=_reply, in_multi="now", needs=RequiredRight.USER),
+    gateway_command("client|list", _FLAGS, OPTIONS, _client_list, RequiredRight.USER),
+    gateway_command("client|kill", _FLAGS, OPTIONS.at_least(1), _kill, RequiredRight.USER),
+    gateway_command("client|unblock", _FLAGS, STRING + optional(keyword), _unblock, RequiredRight.USER),
+    gateway_command("client|reply", _FLAGS, one(keyword), _reply, RequiredRight.USER, in_multi="now"),
 ]

@@ -16,15 +16,17 @@ from raftcache.catalog.settings import EVENT_FLAGS, KEYSPACE_EVENTS, SETTINGS
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import OutcomeUnknown, RaftCacheError
 from raftcache.gateway.redis.commands.databases import DatabaseChange, change_author, rights_check
+from raftcache.gateway.redis.commands.definition import gateway_command
 from raftcache.gateway.redis.commands.server.info import visible_memory_limit
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.command_table import DeferredReply, Done, RedisCommand, RequiredRight
-from raftcache.gateway.redis.execution.pacing import Steps
-from raftcache.gateway.redis.execution.syntax import STRINGS, parse_integer
-from raftcache.gateway.redis.protocol.patterns import GlobPattern
-from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, refusal, text
-from raftcache.gateway.redis.state.databases import DATABASE_SETTINGS, DATABASES, EVICTIONS, MAXMEMORY, MAXMEMORY_POLICY
+from raftcache.gateway.redis.state.databases import DATABASE_SETTINGS, EVICTIONS, MAXMEMORY, MAXMEMORY_POLICY
 from raftcache.gateway.redis.state.slow_log import SETTING_RANGES
+from raftcache.redis.commands.arguments import DATABASES
+from raftcache.redis.protocol.patterns import GlobPattern
+from raftcache.redis.protocol.replies import SYNTAX_ERROR, CommandError, refusal, text
+from raftcache.redis.runtime.command_table import RedisCommand, RequiredRight
+from raftcache.redis.runtime.pacing import DeferredReply, Done, Steps
+from raftcache.redis.runtime.syntax import STRINGS, parse_integer
 
 SETTING_PATTERN_BYTES_MAX: Final = 128
 """CONFIG GET truncates patterns to this length, which is several times the longest name of a setting."""
@@ -151,14 +153,13 @@ def _invalid(name: str, reason: str) -> CommandError:
 
 _FLAGS: Final = "noscript loading stale"
 
-COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
-    RedisCommand("config|get", _FLAGS, STRINGS, serve=_config_get, needs=RequiredRight.USER),
-    RedisCommand(
+COMMANDS: Final[list[RedisCommand]] = [
+    gateway_command("config|get", _FLAGS, STRINGS, _config_get, RequiredRight.USER),
+    gateway_command(
         "config|set",
         f"admin {_FLAGS}",
-        STRINGS.at_least(2),
-        check=_check_config_set,
-        serve=_config_set,
-        needs=RequiredRight.SETTINGS,
+        STRINGS.at_least(2).with_check(_check_config_set),
+        _config_set,
+        RequiredRight.SETTINGS,
     ),
 ]

@@ -5,10 +5,14 @@ PING, COMMAND and others. INFO is in `info`.
 from functools import partial
 from typing import Final
 
-from raftcache.gateway.redis.commands.arguments import parse_at_least, parse_timeout_ms
+from raftcache.gateway.redis.commands.definition import gateway_command
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.command_table import DeferredReply, RedisCommand, RequiredRight
-from raftcache.gateway.redis.execution.syntax import (
+from raftcache.redis.commands.arguments import parse_at_least, parse_timeout_ms
+from raftcache.redis.protocol.patterns import GlobPattern
+from raftcache.redis.protocol.replies import SYNTAX_ERROR, CommandError, WrongArity, keyword, refusal, set_reply
+from raftcache.redis.runtime.command_table import RedisCommand, RequiredRight
+from raftcache.redis.runtime.pacing import DeferredReply
+from raftcache.redis.runtime.syntax import (
     INTEGER,
     NO_ARGUMENTS,
     OPTIONS,
@@ -19,8 +23,6 @@ from raftcache.gateway.redis.execution.syntax import (
     optional,
     parse_integer,
 )
-from raftcache.gateway.redis.protocol.patterns import GlobPattern
-from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, WrongArity, keyword, refusal, set_reply
 
 # --- The connection ---------------------------------------------------------------------------------------------------
 
@@ -81,15 +83,15 @@ def _monitor(client: RedisClient) -> object:
     return DeferredReply(partial(client.services.monitors.add, client))
 
 
-def _command_row(command: RedisCommand[RedisClient], protocol: int) -> object:
+def _command_row(command: RedisCommand, protocol: int) -> object:
     """Returns the entry for one command in the reply of COMMAND INFO. It has no ACL categories, tips or key specs."""
-    first, last, step = command.key_positions
+    first, last, step = command.parser.key_positions
     flags = set_reply(command.flags, protocol)
     subcommands = [_command_row(each, protocol) for each in command.subcommands.values()]
-    return [command.name.encode(), command.arity, flags, first, last, step, [], [], [], subcommands]
+    return [command.name.encode(), command.parser.arity, flags, first, last, step, [], [], [], subcommands]
 
 
-def _all_commands(client: RedisClient) -> dict[bytes, RedisCommand[RedisClient]]:
+def _all_commands(client: RedisClient) -> dict[bytes, RedisCommand]:
     """Returns the commands and subcommands by their names in lower case."""
     tops = client.table.commands.values()
     return {each.name.encode(): each for top in tops for each in [top, *top.subcommands.values()]}
@@ -126,7 +128,7 @@ def _command_keys(client: RedisClient, arguments: list[bytes]) -> object:
         keys = command.keys(arguments)
     except CommandError:
         keys = []
-    if not keys and not command.has_movable_keys:
+    if not keys and not command.parser.has_movable_keys:
         raise CommandError("ERR The command has no key arguments")
     if not keys and command.needs is RequiredRight.KEYS:
         raise CommandError("ERR Invalid arguments specified for command")
@@ -136,71 +138,60 @@ def _command_keys(client: RedisClient, arguments: list[bytes]) -> object:
 _FLAGS: Final = "loading stale"
 _NOSCRIPT_FLAGS: Final = "noscript loading stale"
 
-COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
-    RedisCommand(
+COMMANDS: Final[list[RedisCommand]] = [
+    gateway_command(
         "ping",
         "fast",
         optional(bytes, arity_error=True),
-        _ping,
-        serve=_ping_client,
-        needs=RequiredRight.USER,
+        _ping_client,
+        RequiredRight.USER,
+        run=_ping,
         while_subscribed=True,
     ),
-    RedisCommand("echo", "fast", STRING, _ping, serve=_ping, needs=RequiredRight.USER),
-    RedisCommand(
+    gateway_command("echo", "fast", STRING, _ping, RequiredRight.USER, run=_ping),
+    gateway_command(
         "quit",
         _NOSCRIPT_FLAGS,
         STRINGS.at_least(0),
-        serve=_quit,
+        _quit,
+        RequiredRight.NOTHING,
         in_multi="now",
-        needs=RequiredRight.NOTHING,
         while_subscribed=True,
     ),
-    RedisCommand(
-        "reset",
-        _NOSCRIPT_FLAGS,
-        NO_ARGUMENTS,
-        serve=_reset,
-        in_multi="now",
-        needs=RequiredRight.NOTHING,
-        while_subscribed=True,
+    gateway_command(
+        "reset", _NOSCRIPT_FLAGS, NO_ARGUMENTS, _reset, RequiredRight.NOTHING, in_multi="now", while_subscribed=True
     ),
-    RedisCommand(
+    gateway_command(
         "time",
         _FLAGS,
         NO_ARGUMENTS,
-        lambda view: _time(view.now_ms),
-        serve=lambda client: _time(client.env.gateway.clock.wall_ms()),
-        needs=RequiredRight.USER,
+        lambda client: _time(client.env.gateway.clock.wall_ms()),
+        RequiredRight.USER,
+        run=lambda view: _time(view.now_ms),
     ),
-    RedisCommand(
-        "role", _NOSCRIPT_FLAGS, NO_ARGUMENTS, serve=lambda client: [b"master", 0, []], needs=RequiredRight.USER
-    ),
+    gateway_command("role", _NOSCRIPT_FLAGS, NO_ARGUMENTS, lambda client: [b"master", 0, []], RequiredRight.USER),
     # No follower has the writes of a script that is still running.
-    RedisCommand(
-        "wait",
-        "",
-        INTEGER + one(parse_timeout_ms),
-        lambda view, replicas, timeout_ms: 0,
-        serve=_wait,
-        needs=RequiredRight.USER,
+    gateway_command(
+        "wait", "", INTEGER + one(parse_timeout_ms), _wait, RequiredRight.USER, run=lambda view, replicas, timeout_ms: 0
     ),
-    RedisCommand(
+    gateway_command(
         "waitaof",
         "",
-        one(_parse_local_count)
-        + one(lambda count: parse_at_least(count, 0, "ERR value is out of range, must be positive"))
-        + one(parse_timeout_ms),
-        lambda view, local, replicas, timeout_ms: [0, 0],  # No disk has the writes of a script that is still running.
-        serve=_waitaof,
-        needs=RequiredRight.USER,
+        (
+            one(_parse_local_count)
+            + one(lambda count: parse_at_least(count, 0, "ERR value is out of range, must be positive"))
+            + one(parse_timeout_ms)
+        ),
+        _waitaof,
+        RequiredRight.USER,
+        run=lambda view, local, replicas, timeout_ms: [0, 0],
     ),
-    RedisCommand("monitor", f"admin {_NOSCRIPT_FLAGS}", NO_ARGUMENTS, serve=_monitor, in_multi="now"),
-    RedisCommand("command", _FLAGS, STRINGS.at_least(0), serve=_command_info, needs=RequiredRight.USER),
-    RedisCommand("command|info", _FLAGS, STRINGS.at_least(0), serve=_command_info, needs=RequiredRight.USER),
-    RedisCommand(
-        "command|count", _FLAGS, NO_ARGUMENTS, serve=lambda client: len(client.table.commands), needs=RequiredRight.USER
+    gateway_command("monitor", f"admin {_NOSCRIPT_FLAGS}", NO_ARGUMENTS, _monitor, in_multi="now"),
+    gateway_command("command", _FLAGS, STRINGS.at_least(0), _command_info, RequiredRight.USER),
+    gateway_command("command|info", _FLAGS, STRINGS.at_least(0), _command_info, RequiredRight.USER),
+    gateway_command(
+        "command|count", _FLAGS, NO_ARGUMENTS, lambda client: len(client.table.commands), RequiredRight.USER
     ),
-    RedisCommand("command|list", _FLAGS, OPTIONS, serve=_command_list, needs=RequiredRight.USER),
-    RedisCommand("command|getkeys", _FLAGS, STRINGS, serve=_command_keys, needs=RequiredRight.USER),
+    gateway_command("command|list", _FLAGS, OPTIONS, _command_list, RequiredRight.USER),
+    gateway_command("command|getkeys", _FLAGS, STRINGS, _command_keys, RequiredRight.USER),
 ]

@@ -17,15 +17,17 @@ from typing import Final
 
 from raftcache.clock import NS_PER_SECOND
 from raftcache.gateway.redis.commands.databases import KeyCounts, count_keys
+from raftcache.gateway.redis.commands.definition import gateway_command
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.dispatch.multi_shard import FanoutRounds, start_fanout
-from raftcache.gateway.redis.execution.command_table import DeferredReply, RedisCommand, RequiredRight
-from raftcache.gateway.redis.execution.syntax import STRINGS
-from raftcache.gateway.redis.protocol.replies import text, verbatim
 from raftcache.gateway.redis.state.client_socket import NoSocket
 from raftcache.gateway.redis.state.client_state import ClientState
-from raftcache.gateway.redis.state.databases import namespace_of_database
 from raftcache.gateway.redis.state.pubsub.subscriptions import PATTERN, PLAIN, SHARDED
+from raftcache.redis.commands.arguments import namespace_of_database
+from raftcache.redis.protocol.replies import text, verbatim
+from raftcache.redis.runtime.command_table import RedisCommand, RequiredRight
+from raftcache.redis.runtime.pacing import DeferredReply
+from raftcache.redis.runtime.syntax import STRINGS
 from raftcache.version import VERSION
 
 REDIS_VERSION: Final = "7.4.0"
@@ -85,8 +87,8 @@ class InfoCommand:
         self._peak_bytes: dict[str, int] = {}
         """The highest `used_memory` that INFO has reported on each kind of port: `standalone` or `cluster`."""
 
-    def command(self) -> RedisCommand[RedisClient]:
-        return RedisCommand("info", "loading stale", STRINGS.at_least(0), serve=self._serve, needs=RequiredRight.USER)
+    def command(self) -> RedisCommand:
+        return gateway_command("info", "loading stale", STRINGS.at_least(0), self._serve, RequiredRight.USER)
 
     def _serve(self, client: RedisClient, sections: list[bytes]) -> object:
         """Returns the reply to INFO. It is deferred if a requested section needs key counts from the shards."""

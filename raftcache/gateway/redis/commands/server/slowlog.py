@@ -5,12 +5,13 @@ A user sees its own commands. With the privilege `monitor` it sees those of all 
 
 from typing import Final
 
-from raftcache.gateway.redis.commands.arguments import parse_at_least
+from raftcache.gateway.redis.commands.definition import gateway_command
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.command_table import RedisCommand, RequiredRight
-from raftcache.gateway.redis.execution.pacing import Steps
-from raftcache.gateway.redis.execution.syntax import NO_ARGUMENTS, optional
 from raftcache.gateway.redis.state.slow_log import SlowCommand
+from raftcache.redis.commands.arguments import parse_at_least
+from raftcache.redis.runtime.command_table import RedisCommand, RequiredRight
+from raftcache.redis.runtime.pacing import Steps
+from raftcache.redis.runtime.syntax import NO_ARGUMENTS, optional
 
 _BAD_COUNT: Final = "ERR count should be greater than or equal to -1"
 _HELP: Final = (
@@ -63,23 +64,13 @@ def _reset(client: RedisClient) -> object:
 
 _FLAGS: Final = "admin loading stale"
 
-COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
-    RedisCommand(
-        "slowlog|get",
-        _FLAGS,
-        optional(lambda count: parse_at_least(count, -1, _BAD_COUNT)),
-        serve=_get,
-        needs=RequiredRight.USER,
+COMMANDS: Final[list[RedisCommand]] = [
+    gateway_command(
+        "slowlog|get", _FLAGS, optional(lambda count: parse_at_least(count, -1, _BAD_COUNT)), _get, RequiredRight.USER
     ),
-    RedisCommand(
-        "slowlog|len",
-        _FLAGS,
-        NO_ARGUMENTS,
-        serve=lambda client: len(_visible_entries(client)),
-        needs=RequiredRight.USER,
+    gateway_command(
+        "slowlog|len", _FLAGS, NO_ARGUMENTS, lambda client: len(_visible_entries(client)), RequiredRight.USER
     ),
-    RedisCommand("slowlog|reset", _FLAGS, NO_ARGUMENTS, serve=_reset, needs=RequiredRight.OPERATE),
-    RedisCommand(
-        "slowlog|help", "loading stale", NO_ARGUMENTS, serve=lambda client: list(_HELP), needs=RequiredRight.USER
-    ),
+    gateway_command("slowlog|reset", _FLAGS, NO_ARGUMENTS, _reset, RequiredRight.OPERATE),
+    gateway_command("slowlog|help", "loading stale", NO_ARGUMENTS, lambda client: list(_HELP), RequiredRight.USER),
 ]

@@ -3,17 +3,13 @@
 from functools import partial
 from typing import Final
 
+from raftcache.gateway.redis.commands.definition import gateway_command
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.command_table import DeferredReply, RedisCommand, RequiredRight
-from raftcache.gateway.redis.execution.syntax import NO_ARGUMENTS, OPTIONS, ArgumentReader, one
-from raftcache.gateway.redis.protocol.replies import (
-    SYNTAX_ERROR,
-    CommandError,
-    keyword,
-    set_reply,
-    text,
-)
 from raftcache.gateway.redis.tracking.client import TrackingOptions, may_redirect
+from raftcache.redis.protocol.replies import SYNTAX_ERROR, CommandError, keyword, set_reply, text
+from raftcache.redis.runtime.command_table import RedisCommand, RequiredRight
+from raftcache.redis.runtime.pacing import DeferredReply
+from raftcache.redis.runtime.syntax import NO_ARGUMENTS, OPTIONS, ArgumentReader, one
 
 PREFIXES_MAX: Final = 128
 """The most key prefixes that one client may track. Each changed key is compared with all of them, in about 1 us."""
@@ -159,11 +155,11 @@ def _tracking_info(client: RedisClient) -> object:
 
 _FLAGS: Final = "noscript loading stale"
 
-COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
-    RedisCommand(
-        "client|tracking", _FLAGS, one(keyword) + OPTIONS, serve=_tracking, in_multi="between", needs=RequiredRight.USER
+COMMANDS: Final[list[RedisCommand]] = [
+    gateway_command(
+        "client|tracking", _FLAGS, one(keyword) + OPTIONS, _tracking, RequiredRight.USER, in_multi="between"
     ),
-    RedisCommand("client|caching", _FLAGS, one(keyword), serve=_caching, in_multi="between", needs=RequiredRight.USER),
-    RedisCommand("client|getredir", _FLAGS, NO_ARGUMENTS, serve=_get_redirect, needs=RequiredRight.USER),
-    RedisCommand("client|trackinginfo", _FLAGS, NO_ARGUMENTS, serve=_tracking_info, needs=RequiredRight.USER),
+    gateway_command("client|caching", _FLAGS, one(keyword), _caching, RequiredRight.USER, in_multi="between"),
+    gateway_command("client|getredir", _FLAGS, NO_ARGUMENTS, _get_redirect, RequiredRight.USER),
+    gateway_command("client|trackinginfo", _FLAGS, NO_ARGUMENTS, _tracking_info, RequiredRight.USER),
 ]

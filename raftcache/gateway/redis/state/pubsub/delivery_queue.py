@@ -5,8 +5,8 @@ from collections.abc import Callable
 from typing import Final
 
 from raftcache.flow_control.shares import NO_OWNER, Share
-from raftcache.gateway.redis.execution.pacing import Steps
 from raftcache.gateway.redis.state.env import RedisEnv
+from raftcache.redis.runtime.pacing import Steps
 
 DELIVERY_BYTES: Final = 1024
 """The memory of one entry in the queue, without its messages."""

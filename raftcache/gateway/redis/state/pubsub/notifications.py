@@ -19,14 +19,14 @@ from raftcache.catalog.metadata import ClusterMetadata, with_setting
 from raftcache.catalog.settings import KEYSPACE_EVENTS, event_flags_of
 from raftcache.errors import RaftCacheError, Unavailable
 from raftcache.flow_control.shares import NO_OWNER
-from raftcache.gateway.redis.execution.pacing import Steps
-from raftcache.gateway.redis.protocol.keyspace_events import EVENT_CLASSES, events_in, note_of
-from raftcache.gateway.redis.protocol.rpcs import ADOPT_EVENT_FLAGS
+from raftcache.gateway.redis.rpcs import ADOPT_EVENT_FLAGS
 from raftcache.gateway.redis.state.client_state import ClientState
 from raftcache.gateway.redis.state.databases import DATABASE_NAMESPACES
 from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.gateway.redis.state.pubsub.subscriptions import PLAIN, PubSub, may_match_events
 from raftcache.model.ids import NodeId
+from raftcache.redis.protocol.keyspace_events import EVENT_CLASSES, events_in, note_of
+from raftcache.redis.runtime.pacing import Steps
 from raftcache.shard.rpc.endpoint import OnResponse
 from raftcache.shard.rpc.messages import ChangeAuthor
 from raftcache.shard.watch.hub import WatchHub

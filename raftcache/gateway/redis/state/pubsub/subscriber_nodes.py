@@ -22,7 +22,7 @@ from typing import Any, Final
 
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND
 from raftcache.errors import OutcomeUnknown, Overloaded, RaftCacheError, Unavailable
-from raftcache.gateway.redis.protocol.rpcs import ANNOUNCE_SUBSCRIBERS, SUBSCRIBER_LEASE, SubscriberLeaseRequest
+from raftcache.gateway.redis.rpcs import ANNOUNCE_SUBSCRIBERS, SUBSCRIBER_LEASE, SubscriberLeaseRequest
 from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.gateway.redis.state.pubsub.send_window import SendWindow
 from raftcache.model.ids import CATALOG_SHARD, NodeId

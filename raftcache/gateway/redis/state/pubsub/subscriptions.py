@@ -19,13 +19,7 @@ from typing import Final, cast
 from raftcache.auth.permissions import PrefixSet
 from raftcache.errors import Overloaded, RaftCacheError
 from raftcache.flow_control.shares import Resource, Share
-from raftcache.gateway.redis.execution.key_rights import KEYSPACE_PREFIX
-from raftcache.gateway.redis.execution.limits import command_memory
-from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, Steps
-from raftcache.gateway.redis.protocol.packing import unpack
-from raftcache.gateway.redis.protocol.patterns import GlobPattern, literal_prefix
-from raftcache.gateway.redis.protocol.replies import encode
-from raftcache.gateway.redis.protocol.rpcs import (
+from raftcache.gateway.redis.rpcs import (
     COUNT_RECEIVERS,
     COUNT_SUBSCRIBERS,
     PUBLISH,
@@ -39,6 +33,13 @@ from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.gateway.redis.state.pubsub.delivery_queue import DELIVERY_BYTES, DeliveryQueue, count_bytes
 from raftcache.gateway.redis.state.pubsub.subscriber_nodes import SubscriberNodes
 from raftcache.model.ids import NodeId
+from raftcache.redis.protocol.packing import unpack
+from raftcache.redis.protocol.patterns import GlobPattern, literal_prefix
+from raftcache.redis.protocol.replies import encode
+from raftcache.redis.runtime.key_rights import KEYSPACE_PREFIX
+from raftcache.redis.runtime.limits import command_memory
+from raftcache.redis.runtime.pacing import Steps
+from raftcache.redis.runtime.pausing import AT_ONCE_MAX
 from raftcache.shard.rpc.endpoint import OnResponse
 
 # The kinds of subscriptions, by the letter with which their commands and replies begin.

@@ -5,7 +5,7 @@ import tracemalloc
 
 import pytest
 
-from raftcache.gateway.redis.protocol.rpcs import ScanPosition
+from raftcache.gateway.redis.rpcs import ScanPosition
 from raftcache.gateway.redis.state import scan_cursors
 from raftcache.gateway.redis.state.scan_cursors import ALL_SLOTS, ENTRY_BYTES, HELD_CURSORS_MAX, CursorTable
 

@@ -10,7 +10,7 @@ from raftcache.auth.roles import Privilege, Role
 from raftcache.errors import Unavailable
 from raftcache.formats.feature_level import BASE, NEWEST
 from raftcache.gateway.redis.commands.listing import scan as scan_module
-from raftcache.gateway.redis.protocol.rpcs import FIND_CURSOR
+from raftcache.gateway.redis.rpcs import FIND_CURSOR
 from raftcache.gateway.redis.state import scan_cursors
 from raftcache.statemachine.indexes import cursor_windows
 from raftcache.statemachine.indexes.cursor_windows import cursor_of

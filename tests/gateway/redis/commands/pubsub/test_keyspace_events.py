@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from raftcache.gateway.redis.protocol.rpcs import ADOPT_EVENT_FLAGS
+from raftcache.gateway.redis.rpcs import ADOPT_EVENT_FLAGS
 from raftcache.model.ids import ShardId
 from tests.framework.auth import prefix_role
 from tests.framework.gateway.redis_comparison import SEEDS, Comparison, SideEffects

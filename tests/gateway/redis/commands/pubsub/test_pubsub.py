@@ -7,10 +7,10 @@ from functools import partial
 import pytest
 
 from raftcache.errors import Compacted
-from raftcache.gateway.redis.protocol.packing import pack
-from raftcache.gateway.redis.protocol.rpcs import COUNT_RECEIVERS, PUBLISH, SUBSCRIBER_LEASE
+from raftcache.gateway.redis.rpcs import COUNT_RECEIVERS, PUBLISH, SUBSCRIBER_LEASE
 from raftcache.gateway.redis.state.pubsub.subscriber_nodes import GRANT_NS, PUBLISHER_NS, TIMEOUT_NS
 from raftcache.gateway.redis.state.pubsub.subscriptions import BACKLOG_BYTES_MAX
+from raftcache.redis.protocol.packing import pack
 from tests.framework.gateway.redis_servers import LONG_DEADLINE, RedisServers, Wire, script
 from tests.framework.nodes.cluster import InProcessNode, RecordedRpc
 from tests.simulation.zoo import broken

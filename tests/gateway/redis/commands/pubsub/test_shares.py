@@ -9,18 +9,12 @@ from raftcache.clock import NS_PER_SECOND
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import OutcomeUnknown, Overloaded
 from raftcache.flow_control.shares import NO_OWNER, allowance
-from raftcache.gateway.redis.protocol.packing import pack
-from raftcache.gateway.redis.protocol.rpcs import COUNT_SUBSCRIBERS, PUBLISH
+from raftcache.gateway.redis.rpcs import COUNT_SUBSCRIBERS, PUBLISH
 from raftcache.gateway.redis.state.pubsub.send_window import SendWindow
 from raftcache.gateway.redis.state.pubsub.subscriber_nodes import MESSAGES_PER_NODE_MAX
 from raftcache.gateway.redis.state.pubsub.subscriptions import PubSub
-from tests.framework.gateway.redis_servers import (
-    LONG_DEADLINE,
-    RedisServers,
-    SecuredServers,
-    Wire,
-    script,
-)
+from raftcache.redis.protocol.packing import pack
+from tests.framework.gateway.redis_servers import LONG_DEADLINE, RedisServers, SecuredServers, Wire, script
 
 HEAVY, QUIET = 1, 2
 MIB = 1 << 20

@@ -10,7 +10,7 @@ from raftcache.auth.password_verifier import ATTEMPTS_WAITING_MAX
 from raftcache.auth.roles import Access, Privilege, Role
 from raftcache.auth.table import AuthTable
 from raftcache.config.settings import RedisSection
-from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX
+from raftcache.redis.runtime.pausing import AT_ONCE_MAX
 from tests.framework.auth import password_of, prefix_role
 from tests.framework.gateway.redis_servers import LONG_DEADLINE, SecuredServers, Wire, packed
 

@@ -1,0 +1,226 @@
+"""The progress of one leader call through its commands.
+
+A call that needs a cold page leaves its batch, and begins again once the page is loaded, so that the slot's other calls
+go on. That takes quadratic time if each run finds just one more page. So after `RESTARTS_MAX` runs its commands are
+*suspended* where the page is missing. The call then has a batch of its own. It holds up its slot only after a conflict.
+"""
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterator
+from itertools import islice
+from random import Random
+from typing import Final
+
+from raftcache.errors import NotCached, OutcomeUnknown, RaftCacheError
+from raftcache.flow_control.time_budget import TimeBudget
+from raftcache.node.replica_reader import ReplicaReader
+from raftcache.redis.protocol.replies import CommandError
+from raftcache.redis.runtime.command_table import CommandTable, RequiredRight
+from raftcache.redis.runtime.env import ExecutionEnv
+from raftcache.redis.runtime.leader_call import AbsenceTag, LeaderCall, LeaderResult
+from raftcache.redis.runtime.leader_codec import LEADER_RESULT
+from raftcache.redis.runtime.limits import CostMeter
+from raftcache.redis.runtime.pacing import SteppedReply
+from raftcache.redis.runtime.slot_view import REMOVED_FIELDS_MAX, BatchView, SlotView
+from raftcache.shard.rpc.endpoint import OnResponse
+from raftcache.statemachine.operations.operation import LOOKUPS_AT_ONCE
+
+RESTARTS_MAX: Final = 6
+"""How often a call begins again. A command on one element of a large collection needs fewer pages in a row."""
+CALL_OVERHEAD_BYTES: Final = 2048
+"""The memory that is counted for a call at the leader in addition to its commands."""
+
+Fetch = Callable[[Callable[[RaftCacheError | None], None]], None]
+"""Gets the commands of a call from its sender, and then calls back, with an error if that has failed."""
+
+
+class RunningCall:
+    """One leader call, from its arrival to `respond`. Its memory counts as in flight during that time.
+
+    A *run* is one execution of its commands, and a call may need several runs.
+    """
+
+    def __init__(self, env: ExecutionEnv, call: LeaderCall, done: OnResponse[bytes]) -> None:
+        self.call = call
+        self.request_bytes = call.size + len(call.rights) + CALL_OVERHEAD_BYTES
+        self.meter = CostMeter(env, call.user, self.request_bytes)
+        self.removed_fields_max = 0 if call.stamp is None else REMOVED_FIELDS_MAX
+        """See `SlotView.removed_fields_max`."""
+        self.alone = call.is_retry or call.stamp is None
+        """Whether the call needs a batch of its own: it is a retry, cannot write, or was in a refused batch."""
+        self.has_begun = False
+        self.is_logged = False
+        """Whether the call has ended, and its session holds `response`."""
+        self.retry: tuple[LeaderCall, OnResponse[bytes], Fetch | None] | None = None
+        """The latest further attempt of the call, which waits for this one."""
+        self.was_held = False
+        """Whether the call has had to wait for a busy key (see `batch`)."""
+        self.forbids_overlap = False
+        """Whether its batch must be the only one of the slot, so that other calls cannot starve it."""
+        self.view: SlotView | None = None
+        """The view on which the commands are running, or None before and after a run."""
+        self.replies: list[bytes] = []
+        """The encoded replies of the commands that have run on `view`."""
+        self.steps: SteppedReply | None = None
+        """The long command that has paused, or None."""
+        self.failure: RaftCacheError | None = None
+        """The error of a command that finished asynchronously, or None. It fails the whole call."""
+        self.response = b""
+        """The encoded result of the last run. It is valid only once the batch is committed or confirmed."""
+        self.restarts = 0
+        """How many runs have ended at a page that was not cached."""
+        self.may_suspend = False
+        """See `SlotView.may_suspend`."""
+        self.has_tried_handoff = False
+        """Whether the call has returned to its slot's queue after a suspended run, to serve blocked clients."""
+        self._unrequested_keys: Iterator[bytes] | None = None
+        self._requested_keys: list[bytes] = []
+        self._untried: list[int] | None = None
+        """The positions of the commands that `try_later_commands` has not found cached yet, in descending order."""
+        self._seed = 0
+        self._env = env
+        self._done = done
+        self._aborted = False
+        """Whether this run has found that a key under WATCH has changed."""
+
+    @property
+    def may_write(self) -> bool:
+        """Whether the call may change keys. Without a stamp it only expires fields, which is safe to repeat."""
+        return self.removed_fields_max > 0
+
+    def allow_expiry(self, removed_fields_max: int = REMOVED_FIELDS_MAX) -> None:
+        """Lets a call that only reads expire the fields of its hashes. It then runs and commits like a write."""
+        self.removed_fields_max, self.alone = removed_fields_max, False
+
+    def join(self, retry: LeaderCall, done: OnResponse[bytes], fetch: Fetch | None) -> None:
+        """Makes another attempt with the same stamp wait for this one, in place of any that waits already."""
+        replaced, self.retry = self.retry, (retry, done, fetch)
+        if replaced is not None:
+            replaced[1](OutcomeUnknown("the call has been sent again"))
+
+    def begin(self, batch: BatchView) -> SlotView:
+        """Starts a run of the commands on top of `batch`, and returns its view."""
+        call = self.call
+        view = self.view = SlotView(batch, call, self.meter, self._env.limits)
+        view.may_suspend, view.removed_fields_max = self.may_suspend, self.removed_fields_max
+        if self.restarts:
+            # A command such as SPOP must choose the elements again whose pages it has requested.
+            self._seed = self._seed or view.random.getrandbits(60)
+            view.random = Random(self._seed)
+        self._aborted = False
+        return view
+
+    def check_keys(self, table: CommandTable, batch: BatchView) -> None:
+        """Raises `KeysBusy` for the first keys that the commands name, which saves a run that would end there."""
+        for key in islice(_keys_of(table, self.call), LOOKUPS_AT_ONCE):
+            batch.check_not_busy(key)
+
+    def request_keys(self, table: CommandTable, reader: ReplicaReader) -> None:
+        """Requests the pages of the next keys that the commands name. Raises: `Unavailable`."""
+        unrequested = self._unrequested_keys = self._unrequested_keys or _keys_of(table, self.call)
+        missing = [key for key in self._requested_keys if not reader.request(key, self.call.namespace)]
+        later = islice(unrequested, 2 * LOOKUPS_AT_ONCE - len(missing))
+        self._requested_keys = missing + [key for key in later if not reader.request(key, self.call.namespace)]
+
+    def try_later_commands(self, table: CommandTable, reader: ReplicaReader, budget: TimeBudget) -> None:
+        """Has the next commands request their first pages of collections, by running one step of each on a view that
+        is then dropped. `reader` must not wait for pages.
+        """
+        call, meter = self.call, CostMeter(self._env, self.call.user, 0)
+        untried = list(range(len(call.commands) - 1, 0, -1)) if self._untried is None else self._untried
+        while untried and untried[-1] <= len(self.replies):
+            untried.pop()
+        missing: list[int] = []
+        for count in range(min(LOOKUPS_AT_ONCE, len(untried))):
+            if count >= LOOKUPS_AT_ONCE // 8 and budget.spent():
+                break
+            position = untried.pop()
+            try:
+                command = table.find(call.commands[position])
+                if command.fast_path is None and command.needs is not RequiredRight.EVAL:
+                    view = SlotView(BatchView(reader, [call]), call, meter, self._env.limits)
+                    reply = table.run(view, call.commands[position])
+                    if isinstance(reply, SteppedReply):
+                        reply.step()
+            except NotCached:
+                missing.append(position)
+            except (CommandError, RaftCacheError):
+                pass  # The real run reports it.
+            finally:
+                meter.restart()
+                meter.close()
+        self._untried = untried + missing[::-1]
+
+    def is_between_parts(self) -> bool:
+        """Returns whether the run has reached the end of the call, or of one of its parts."""
+        starts, done = self.call.part_starts or [], len(self.replies)
+        return done == len(self.call.commands) or bisect_left(starts, done) < bisect_right(starts, done)
+
+    def maybe_cut(self) -> bool:
+        """Discards the run, and drops the call's parts from the running one on. Returns False if that is the first."""
+        call = self.call
+        earlier = [start for start in call.part_starts or [] if start <= len(self.replies)]
+        if earlier:
+            call.commands, call.part_starts = call.commands[: earlier[-1]], earlier[:-1]
+            self._untried = self._unrequested_keys = None
+        self.reset()
+        return bool(earlier)
+
+    def has_next_command(self) -> bool:
+        """Returns whether the run has another command to execute. It has none once a watched key has changed."""
+        return not self._aborted and len(self.replies) < len(self.call.commands)
+
+    def add_reply(self, reply: object) -> None:
+        """Encodes the next command's reply, and appends it to `replies`. Raises: `BatchTooLarge`, `Overloaded`."""
+        data = self.meter.encode(reply, self.call.protocol, kept=True)
+        position, expected = len(self.replies), self.call.watch_versions
+        if position < len(expected):
+            if AbsenceTag.matches(data) and AbsenceTag.matches(expected[position]):
+                data = expected[position]
+            self._aborted = data != expected[position] or (position == len(expected) - 1 and self._has_key_appeared())
+        if not self._aborted:
+            self.replies.append(data)
+
+    def _has_key_appeared(self) -> bool:
+        """Returns whether a key that was absent at WATCH may have existed since."""
+        call, view = self.call, self.view
+        assert view is not None, "the call is not running"
+        tags = {
+            call.commands[at][1]: AbsenceTag.parse(tag)
+            for at, tag in enumerate(call.watch_versions)
+            if AbsenceTag.matches(tag)
+        }
+        return bool(tags) and not view.have_stayed_absent(tags)
+
+    def end(self, view: SlotView) -> None:
+        """Finishes a run: merges the changes of `view` into the batch, and encodes `response`."""
+        view.merge()
+        result = LeaderResult(self.replies, view.messages, b"", view.hits, view.misses, view.forbidden, view.wait_hint)
+        result.ttl_ms, result.flushed_ms = min(view.ttl_ms, 0xFFFF_FFFF), view.flushed_ms
+        self.response = LEADER_RESULT.encode(result)
+        self.view, self.replies = None, []
+
+    def reset(self) -> None:
+        """Discards the last run, so that the commands can run again."""
+        self.view, self.replies, self.steps, self.failure, self.response = None, [], None, None, b""
+        self.meter.restart()
+
+    def respond(self, outcome: bytes | RaftCacheError, *, keeps_memory: bool = False) -> None:
+        """Sends the encoded result or the error to the node that sent the call, and stops counting its memory."""
+        if not keeps_memory:
+            self.meter.close()
+        if isinstance(outcome, RaftCacheError):
+            # An error outlives the call, and its traceback holds whatever the command had in memory.
+            self.view, self.replies, self.steps, self.failure = None, [], None, None
+            outcome = outcome.with_traceback(None)
+        self._done(outcome)
+
+
+def _keys_of(table: CommandTable, call: LeaderCall) -> Iterator[bytes]:
+    """Yields the keys that the valid commands of `call` name."""
+    for arguments in call.commands:
+        try:
+            keys = table.find(arguments).keys(arguments)
+        except CommandError:
+            keys = []
+        yield from keys

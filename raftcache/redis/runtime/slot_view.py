@@ -1,0 +1,677 @@
+"""The keys of one slot as Redis commands see them, in three layers.
+
+    `SlotView`       the writes of the call that is running
+    `BatchView`      the writes of the batch's earlier calls, and the keys that they have read
+    `ReplicaReader`  the replica's state machine
+
+Rules of this file:
+- A key is read from the state machine when a command first looks at it. A large call keeps its value or collection only
+  if a command needs that, and reads the key again if a later one does.
+- A call changes the `BatchView` only when it has ended well. So a call that is refused or stopped leaves nothing there.
+- A key becomes a condition of the commit only if a command has looked at its stored state.
+- The call's `CostMeter` counts every read and write, also of a key that an earlier call has read. It raises a
+  `RaftCacheError` beyond a limit.
+- A call works on its own fork of each collection, which shares the unchanged nodes of its trees with the batch.
+- Each method that changes a key records its keyspace events, which are committed with the change.
+- Time stands still for the whole batch, as in a Redis script.
+"""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Final
+
+from raftcache.catalog.metadata import ClusterMetadata
+from raftcache.config.settings import LimitsSection
+from raftcache.errors import CollectionChanged, KeysBusy, Unavailable
+from raftcache.model.ids import Slot
+from raftcache.node.replica_reader import ReplicaReader
+from raftcache.redis.protocol.keyspace_events import encode_event
+from raftcache.redis.protocol.replies import WRONGTYPE, CommandError
+from raftcache.redis.runtime.collection_pages import CollectionPages
+from raftcache.redis.runtime.leader_call import AbsenceTag, LeaderCall
+from raftcache.redis.runtime.limits import KEY_BYTES, CostMeter, check_string_read
+from raftcache.redis.runtime.lookahead import Lookahead
+from raftcache.shard.client_cache.written_keys import WrittenKeys, written_by
+from raftcache.statemachine.collections.bitmap import Bitmap
+from raftcache.statemachine.collections.collection import Collection, decode_collection, new_collection
+from raftcache.statemachine.collections.hash import Hash, update_field_times
+from raftcache.statemachine.model.limits import check_key, check_value
+from raftcache.statemachine.model.results import ListKeysResult, ValueType
+from raftcache.statemachine.model.ttl import TIME_OF_DAY_MS_MAX, TIME_OF_DAY_MS_MIN, TTL_MS_MAX, TtlKind, needs_renewal
+from raftcache.statemachine.operations import KeyEntry, ListKeys, Operation, OptimisticCommit, PickKey, Scan, ScanResult
+from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES
+from raftcache.statemachine.operations.optimistic_commit import version_tag_of
+from raftcache.statemachine.tables.keys import RECORD_WORK_BYTES
+from raftcache.statemachine.tables.namespace_table import CREATIONS_TAG_BYTES
+
+PEEKED_KEYS_MAX: Final = 256
+"""The most keys that a batch caches from `SlotView.peek`. No other limit counts their memory."""
+REMOVED_FIELDS_MAX: Final = 8
+"""How many expired fields a client's write removes from a hash. So few need no pause."""
+EVENTS_COUNTED_AT_ONCE: Final = 1024
+EVENT_BYTES: Final = 16
+"""The memory of a keyspace event in a call, its batch and its commit."""
+
+
+@dataclass(slots=True)
+class KeyExpiry:
+    """When a key expires. `kind` and `ttl_ms` have the form that the state machine's writes take."""
+
+    kind: TtlKind
+    ttl_ms: int = 0
+    left_ms: int = 0
+    """The time until the key expires. It is 0 if the key never expires, and negative if it has expired."""
+
+
+DEFAULT_EXPIRY: Final = KeyExpiry(TtlKind.FIXED)
+"""The expiry of a write that states none: the namespace's default TTL if it has one, and otherwise no TTL."""
+NO_EXPIRY: Final = KeyExpiry(TtlKind.FOREVER)
+
+
+def expiry_in(left_ms: int) -> KeyExpiry:
+    """Returns the expiry `left_ms` from now, capped at the longest TTL. 0 or less means already expired."""
+    left_ms = min(left_ms, TTL_MS_MAX)
+    return KeyExpiry(TtlKind.FIXED, left_ms, left_ms or -1)
+
+
+def expiry_at(time_ms: int, *, now_ms: int) -> KeyExpiry:
+    """Returns the expiry at a Unix time, or as a duration from `now_ms` if that has passed or cannot be stored."""
+    if time_ms > now_ms and TIME_OF_DAY_MS_MIN <= time_ms <= TIME_OF_DAY_MS_MAX:
+        return KeyExpiry(TtlKind.UNTIL, time_ms, time_ms - now_ms)
+    return expiry_in(time_ms - now_ms)
+
+
+@dataclass(slots=True)
+class ViewEntry:
+    """The value and expiry of an existing key, as Redis commands see it. Its fields are never assigned again."""
+
+    value: bytes
+    """The key's plain value (a string, in Redis' words). It is empty if the key holds a collection."""
+    expiry: KeyExpiry
+    value_type: ValueType = ValueType.STRING
+    collection: Collection | None = None
+    """The hash, list or other collection that the key holds. `SlotView.peek` may leave it out."""
+    lacks_content: bool = False
+    """Whether the value and the collection are left out, because only `SlotView.find` has looked at the key."""
+
+
+def _view_entry_of(entry: KeyEntry | None) -> ViewEntry | None:
+    """Converts a stored key to the form that commands see. If this read will renew the key's sliding TTL, the result
+    already shows the renewed TTL.
+    """
+    if entry is None:
+        return None
+    left_ms = entry.sliding_ms if entry.sliding_ms and needs_renewal(entry) else entry.ttl_ms
+    return ViewEntry(entry.value, KeyExpiry(TtlKind.KEEP, 0, left_ms), entry.value_type, None, not entry.key)
+
+
+class BatchView:
+    """The keys of one slot with a batch's changes so far."""
+
+    def __init__(self, reader: ReplicaReader, calls: list[LeaderCall]) -> None:
+        self.reader = reader
+        self.slot: Slot = calls[0].slot
+        self.namespace = calls[0].namespace
+        self.lookahead = Lookahead(calls)
+        self.peeked: dict[bytes, KeyEntry | None] = {}
+        """The keys that `SlotView.peek` has read from the shard, each until its first regular read."""
+        self.stored: dict[bytes, KeyEntry | None] = {}
+        """The keys whose stored state a call has looked at; None stands for an absent key. An entry whose
+        content was left out has an empty `key`.
+        """
+        self.stored_bytes = 0
+        """The total size of the values that were read from the shard, whether they were kept or not."""
+        self.ttl_ms = 0
+        """The shortest `SlotView.ttl_ms` of the calls."""
+        self.changed: dict[bytes, ViewEntry | None] = {}
+        """The new state of each key that a call has changed; None stands for a deleted key."""
+        self.written: dict[bytes, int] = {}
+        """The changed keys that got a new value, and not just a new TTL, with their sizes."""
+        self.events: dict[bytes, bytearray] = {}
+        """The encoded keyspace events of the changed keys."""
+        self.event_count = 0
+        self.key_set = b""
+        """Makes the commit fail if the keys that a call has listed or counted have changed; b"" if there was no such
+        call.
+
+        It holds the namespace's key set tag, which changes when a key is created or removed. If the calls have only
+        listed keys, it holds just the part of the tag that detects created keys.
+        """
+        self._whole_key_set = b""
+        self.watched_absent: list[bytes] = []
+        """The absent keys that the calls watch. A commit would not notice that one is created and deleted again."""
+        self.receivers: dict[tuple[bytes, bytes], int] = {}
+        """The receivers that scripts have counted, by kind and channel. Each count was taken after all calls arrived."""
+        self.busy_keys: list[set[bytes]] = []
+        """The keys of each earlier batch that was committing when this one began."""
+        self.awaited_keys: set[bytes] | None = None
+        """The item of `busy_keys` that has last raised `KeysBusy`, or None if that was a promised key."""
+        self.filled_keys: list[bytes] = []
+        """The keys of the collections that the calls have changed in a way that may wake a blocked client."""
+        self.promised_keys: set[bytes] = set()
+        """The keys that the batch's woken clients will change (see `batch`). The set is replaced, and never changed."""
+        self.grows = False
+        """Whether the batch may add data. If not, it can commit on a full disk. `CommitBuilder` may still set it."""
+
+    def check_not_busy(self, key: bytes | None) -> None:
+        """Raises `KeysBusy` if an earlier batch may change `key`, or with None, any key."""
+        for keys in reversed(self.busy_keys):
+            if key is None or key in keys:
+                self.awaited_keys = keys
+                raise KeysBusy("the command reads a key that an earlier commit is changing")
+
+    def require_key_set(self, *, with_count: bool) -> int:
+        """Makes the commit fail if a key is created in the pinned namespace meanwhile. With `with_count`, a removed key
+        makes it fail too. Returns the namespace's number of stored keys, as of the first call of this method.
+        """
+        self.check_not_busy(None)
+        tag = self._whole_key_set = self._whole_key_set or self.reader.key_set_tag(self.namespace)
+        self.key_set = tag if with_count else self.key_set or tag[:CREATIONS_TAG_BYTES]
+        return int.from_bytes(tag[CREATIONS_TAG_BYTES:], "big")
+
+    def watches_hold(self, unapplied: list[Operation]) -> bool:
+        """Returns whether no key of `watched_absent` was written since the batch began, and none may be by the
+        `unapplied` writes. Only a leader that has stayed in its term knows all of those.
+        """
+        since = dict.fromkeys(self.watched_absent, self.reader.revision)
+        if not since:
+            return True
+        try:
+            self.reader.check_replica()
+        except Unavailable:
+            return False
+        for operation in unapplied:
+            if isinstance(operation, OptimisticCommit) and operation.part_count:
+                if operation.slot == self.slot and operation.namespace == self.namespace:
+                    return False
+            elif isinstance(written := written_by(operation), WrittenKeys):
+                if written.namespace == self.namespace and any(key in since for key in written.keys):
+                    return False
+        return not self.reader.may_have_put(self.namespace, since)
+
+    def keys_to_renew(self) -> Iterator[bytes]:
+        """Yields the keys that the calls have only read, and whose sliding TTL that renews."""
+        for key, entry in self.stored.items():
+            if entry is not None and entry.sliding_ms and needs_renewal(entry) and key not in self.changed:
+                yield key
+
+
+class SlotView:
+    """The keys of one slot as one leader call sees them. Its own writes stay private until `merge`.
+
+    Every method that looks at a key may raise a `RaftCacheError` if the call exceeds a limit on keys or memory, or if
+    this node no longer serves the slot. The error must end the call without effect.
+    """
+
+    def __init__(self, batch: BatchView, call: LeaderCall, meter: CostMeter, limits: LimitsSection) -> None:
+        self.limits = limits
+        self.meter = meter
+        self.call = call
+        self.position = 0
+        """The position in `call` of the command that is running."""
+        self.protocol = call.protocol
+        """The RESP version of the running command's reply. Inside a script it is the script's, not the client's."""
+        self.random = batch.reader.random
+        self.lookahead = batch.lookahead
+        self.slot = batch.slot
+        self.messages: list[bytes] = []
+        """The pub/sub messages to publish after the commit, in the format of `PubSub.publish`."""
+        self.receivers = batch.receivers
+        self.is_posted = False
+        """Whether a script has called the running command, and ignores its reply unless that is an error."""
+        self.hits = 0
+        """The number of calls of `look_up` that found their key. `misses` counts the others."""
+        self.misses = 0
+        self.ttl_ms = 0
+        """The shortest TTL of the keys that the commands have looked at, or 0 if none has one."""
+        self.forbidden = ""
+        """The right that the last denied command of a script has lacked, if any."""
+        self.flushed_ms = 0
+        """See `LeaderResult.flushed_ms`."""
+        self.first_script_ns = 0
+        """The monotonic time at which the first script began, or 0."""
+        self.may_add = False
+        """Whether the running command may add data, as its flag `denyoom` says."""
+        self._has_added = False
+        """Whether a command that may add data (`may_add`) has changed a collection. The batch then counts as adding
+        data, even if the command only overwrote an element.
+        """
+        self.wait_hint: list[bytes] = []
+        """See `LeaderResult.wait_hint`."""
+        self.filled_keys: list[bytes] = []
+        """The keys that the commands have filled since the executor last took them."""
+        self.promised_keys = batch.promised_keys
+        """`BatchView.promised_keys`, with those of the call's earlier parts."""
+        self.may_suspend = False
+        """Whether a command waits for a page that is not cached, rather than raise `NotCached` (`running_call`)."""
+        self.is_suspended = False
+        """Whether the running command waits for the disk or for other nodes, so that its next step would achieve nothing."""
+        self.removed_fields_max = 0
+        """How many expired fields the call removes from each hash that it opens. It is 0 if the call cannot write."""
+        self._batch = batch
+        self._stored: dict[bytes, KeyEntry | None] = {}
+        """What this call adds to `BatchView.stored`."""
+        self._before: dict[bytes, ViewEntry | None] = {}
+        """The keys that the commands have looked at, as they were when the commands began."""
+        self._changed: dict[bytes, ViewEntry | None] = {}
+        """The new state of each key that the commands have changed; None stands for a deleted key."""
+        self._written: dict[bytes, int] = {}
+        """The changed keys that got a new value and not just a new TTL, each with the bytes counted for it."""
+        self._events: dict[bytes, bytearray] = {}
+        self._event_count = 0
+        self._created: list[bytes] = []
+        """The keys whose first change was a write, in order. They include all that the commands have created."""
+        self._key_count: int | None = None
+        """The result of `key_count`, which is kept up to date once a command has asked for it."""
+        self.last_scan: object = None
+        """What the last SCAN has found out for the next one (see `listing.scan`)."""
+
+    @property
+    def now_ms(self) -> int:
+        """The Unix time, which stands still while the commands run. Raises: `Unavailable` at a follower."""
+        return self._batch.reader.time_of_day_ms()
+
+    def day_offset_ms(self) -> int:
+        """Returns `now_ms` minus the shard time, and raises as that does."""
+        return self.now_ms - self._batch.reader.shard_time_ms
+
+    def metadata(self) -> ClusterMetadata:
+        """Returns the cluster metadata, which stands still too. Raises: `Unavailable` if the shard or the client's node
+        knows a newer list of namespaces.
+        """
+        return self._batch.reader.metadata(self.call.namespaces_epoch)
+
+    def watch_version(self, key: bytes) -> bytes | str:
+        """Returns the version tag of `key` that WATCH records and EXEC compares. That of an absent key is a text, which
+        only `have_stayed_absent` can check. If an earlier call of the batch has changed the key, it returns b"", which
+        matches no recorded tag.
+        """
+        reader, namespace = self._batch.reader, self._batch.namespace
+        if key in self._batch.changed:
+            return b""
+        if self.find(key) is None:
+            reader.follow(key)
+            return AbsenceTag(reader.revision, namespace, self.call.namespaces_epoch).text()
+        # After SWAPDB the name may lead to another shard, where the same revision means something else.
+        return version_tag_of(self._stored_entry(key)) + b"%d %d" % (namespace, reader.renamed_epoch(namespace))
+
+    def have_stayed_absent(self, tags: dict[bytes, AbsenceTag]) -> bool:
+        """Returns whether the absent keys in `tags` have certainly not existed since `watch_version` returned their tags.
+        If so, that becomes a condition of the batch.
+        """
+        reader, call = self._batch.reader, self.call
+        for tag in tags.values():
+            # One flush leaves the database in this shard. Several changes may have taken it anywhere.
+            may_have_left = tag.namespace != call.namespace and call.namespaces_epoch != tag.namespaces_epoch + 1
+            if may_have_left or reader.renamed_epoch(call.namespace) > tag.namespaces_epoch:
+                return False
+        since = {key: tag.revision for key, tag in tags.items()}
+        namespaces = {call.namespace, *[tag.namespace for tag in tags.values()]}
+        if any(reader.may_have_put(each, since) for each in namespaces):
+            return False
+        self._batch.watched_absent.extend(tags)
+        return True
+
+    def get(self, key: bytes) -> ViewEntry | None:
+        """Returns the key's value and expiry after the commands so far, or None if the key is absent."""
+        item = self._entry(key, needs_content=True)
+        if item is not None and item.lacks_content:
+            item = (self._changed if key in self._changed else self._before)[key] = self._own_entry(key, item)
+        return item
+
+    def find(self, key: bytes, *, counted: bool = False) -> ViewEntry | None:
+        """Is `get` for a command that needs only the key's type and expiry. No limit counts the size of its content.
+        With `counted`, it counts a keyspace hit or miss.
+        """
+        item = self._entry(key, needs_content=False)
+        return self._count_lookup(item) if counted else item
+
+    def _entry(self, key: bytes, *, needs_content: bool) -> ViewEntry | None:
+        if key in self._changed:
+            return self._changed[key]
+        if key in self._before:
+            return self._before[key]
+        self.meter.count_read(KEY_BYTES + len(key))
+        batch = self._batch
+        item = batch.changed[key] if key in batch.changed else _view_entry_of(self._stored_entry(key, needs_content))
+        if item is not None and not item.lacks_content:
+            item = self._own_entry(key, item)
+        if item is not None and item.expiry.left_ms > 0:
+            self.ttl_ms = min(self.ttl_ms or item.expiry.left_ms, item.expiry.left_ms)
+        self._before[key] = item
+        return item
+
+    def _own_entry(self, key: bytes, item: ViewEntry) -> ViewEntry:
+        """Counts the content of `item`, and returns it with this call's private version of its collection.
+
+        Raises: `CollectionChanged` if the content was left out, and the key has changed since.
+        """
+        if item.lacks_content:
+            stored, batch = self._stored_entry(key), self._batch
+            assert stored is not None, "an absent key lacks its content"
+            if not stored.key:
+                again = batch.reader.get(key, batch.namespace, batch.slot)
+                if again is None or again.mod_revision != stored.mod_revision:
+                    raise CollectionChanged("another client has changed a key that the command reads")
+                stored.key, stored.value, stored.root = again.key, again.value, again.root
+            item = ViewEntry(stored.value, item.expiry, item.value_type)
+        if item.value_type is ValueType.STRING:
+            self.meter.count_read(len(item.value))
+            return item
+        return ViewEntry(b"", item.expiry, item.value_type, self._own_collection(key, item.collection))
+
+    def _own_collection(self, key: bytes, changed: Collection | None) -> Collection:
+        """Returns this call's private version of a collection, from the batch's `changed` one or the stored one."""
+        if changed is not None:
+            earlier = changed.pager.source
+            assert isinstance(earlier, CollectionPages), type(earlier)
+            return changed.fork(self._pages_of(earlier.stored))
+        stored = self._stored_entry(key)
+        assert stored is not None, "a collection is neither stored nor changed"
+        collection = decode_collection(stored.root, self._pages_of(stored), self.limits.collection_page_bytes)
+        self.meter.count_kept_page(len(stored.root), min(collection.length(), len(stored.root) // 8))
+        return collection
+
+    def _pages_of(self, stored: KeyEntry | None) -> CollectionPages:
+        return CollectionPages(self._batch.reader, self.call, self.meter, stored)
+
+    def check_not_promised(self, key: bytes) -> None:
+        """Raises `KeysBusy` if the command must let a woken client go first."""
+        if key in self.promised_keys and not self.call.waiter:
+            self._batch.awaited_keys = None
+            raise KeysBusy("the command uses a key for which a blocked client has been woken")
+
+    def stored_keys(self) -> set[bytes]:
+        """Returns the keys that these commands or the earlier ones of their batch have read from the shard."""
+        return {*self._batch.stored, *self._stored}
+
+    def _stored_entry(self, key: bytes, needs_content: bool = False) -> KeyEntry | None:
+        """Returns the key's stored entry, or None if it is absent. The commit will fail if the key changes meanwhile."""
+        batch = self._batch
+        if key in batch.stored:
+            return batch.stored[key]
+        if key in self._stored:
+            return self._stored[key]
+        batch.check_not_busy(key)
+        entry = batch.peeked.pop(key) if key in batch.peeked else batch.reader.get(key, batch.namespace, batch.slot)
+        size = 0 if entry is None else len(entry.value) + len(entry.root)
+        if entry is not None and not (needs_content or self.meter.is_small_with(size)):
+            entry.key = entry.value = entry.root = b""
+        self._stored[key] = entry
+        batch.stored_bytes += size
+        self.meter.pace(RECORD_WORK_BYTES + len(key) + size)
+        return entry
+
+    def peek(self, key: bytes, kept_bytes_max: int) -> ViewEntry | None:
+        """Like `get`, but the commit does not check that the key is unchanged, so no reply may depend on the result.
+        The key's memory is not counted. A value of up to `kept_bytes_max` bytes is kept for a later `get`.
+        """
+        batch = self._batch
+        if key in self._changed:
+            return self._changed[key]
+        if key in batch.changed:
+            return batch.changed[key]
+        if key in batch.stored or key in self._stored:
+            return _view_entry_of(self._stored_entry(key))
+        if key in batch.peeked:
+            return _view_entry_of(batch.peeked[key])
+        entry = batch.reader.get(key, batch.namespace, batch.slot)
+        if len(batch.peeked) < PEEKED_KEYS_MAX and (entry is None or len(entry.value) <= kept_bytes_max):
+            batch.peeked[key] = entry
+        return _view_entry_of(entry)
+
+    def list_keys(self, operation: Scan | ListKeys) -> ScanResult | ListKeysResult:
+        """Lists the next keys of a pinned namespace.
+
+        The batch's commit will fail if a key is created meanwhile. The list ignores uncommitted writes, so only `find`
+        tells whether a listed key still exists.
+        """
+        self._batch.require_key_set(with_count=False)
+        page, work_bytes = self._batch.reader.list_keys(operation)
+        self.meter.count_page_read(work_bytes)
+        return page
+
+    def random_start(self, lo: bytes, hi: bytes | None) -> bytes:
+        """Returns a `Scan.start` at a random stored key in `[lo, hi)`."""
+        return self._batch.reader.pick_key(PickKey(self.random.getrandbits(64), self.call.namespace, lo, hi))
+
+    def created_keys(self, start: int) -> list[bytes]:
+        """Returns the keys that the batch may have created so far, except the first `start`, which it returned before."""
+        earlier = self._batch.written
+        return self._created[start - len(earlier) :] if start else [*earlier, *self._created]
+
+    def key_count(self) -> int:
+        """Returns the number of keys in a pinned namespace, including the effect of the commands so far. As in DBSIZE,
+        expired keys count until they are removed. The batch's commit will fail if another writer creates or removes a
+        key meanwhile.
+        """
+        if self._key_count is None:
+            count = self._batch.require_key_set(with_count=True)
+            for key, item in self._batch.changed.items():
+                count += int(item is not None) - int(self._is_stored(key))
+            for key, item in self._changed.items():
+                count += int(item is not None) - int(self._counted_before(key))
+            self._key_count = count
+        return self._key_count
+
+    def _counted_before(self, key: bytes) -> bool:
+        """Returns whether `key` counted in `key_count` when this call began."""
+        earlier = self._batch.changed
+        return earlier[key] is not None if key in earlier else self._is_stored(key)
+
+    def _is_stored(self, key: bytes) -> bool:
+        self.meter.count_page_read(0)
+        return self._batch.reader.is_stored(key, self._batch.namespace)
+
+    def look_up(self, key: bytes) -> ViewEntry | None:
+        """Returns the key's value and expiry, or None if it is absent, and counts a keyspace hit or miss for INFO."""
+        return self._count_lookup(self.get(key))
+
+    def _count_lookup(self, item: ViewEntry | None) -> ViewEntry | None:
+        if item is None:
+            self.misses += 1
+        else:
+            self.hits += 1
+        return item
+
+    def value(self, key: bytes, *, counted: bool = False) -> bytes | None:
+        """Returns the value of `key`, or None if the key is absent. With `counted`, it counts a keyspace hit or miss.
+        Raises: `CommandError` (WRONGTYPE) if the key holds no string.
+        """
+        item = self.look_up(key) if counted else self.get(key)
+        value = self.string_of(item)
+        if value is None and item is not None:
+            raise CommandError(WRONGTYPE)
+        return value
+
+    def string_of(self, item: ViewEntry | None) -> bytes | None:
+        """Returns the whole string that `item` holds, or None if it is None or of another type."""
+        if item is None or item.collection is None:
+            return None if item is None else item.value
+        if item.value_type is not ValueType.BITMAP:
+            return None
+        bitmap = Bitmap(item.collection)
+        check_string_read(bitmap.length)
+        self.meter.count_read(bitmap.length)
+        return bitmap.read(0, bitmap.length)
+
+    def collection(self, key: bytes, value_type: ValueType, *, counted: bool = False) -> Collection:
+        """Returns the collection under `key`, or a new one if the key is absent. With `counted`, it counts a keyspace
+        hit or miss.
+
+        A command may change the collection, and must then call `save` before it ends. It must raise no `CommandError`
+        in between.
+
+        Raises: `CommandError` (WRONGTYPE) if the key holds anything but a collection of `value_type`.
+        """
+        item = self.look_up(key) if counted else self.get(key)
+        if item is None:
+            return self.new_collection(value_type)
+        if item.collection is None or item.value_type is not value_type:
+            raise CommandError(WRONGTYPE)
+        return item.collection
+
+    def hash(self, key: bytes, *, counted: bool = False) -> Hash:
+        """Like `collection`, but returns a hash that hides its expired fields. A call that can write moves its horizon,
+        and removes some of them. In any other call the hash may raise `FieldsDue`, unless the read may be stale.
+        """
+        collection, reader = self.collection(key, ValueType.HASH, counted=counted), self._batch.reader
+        times, now_ms = collection.field_times, reader.shard_time_ms
+        if times is None:
+            return Hash(collection, now_ms)
+        left_ms = times.shard_time_of(times.first_ms) - now_ms
+        self.ttl_ms = max(1, min(self.ttl_ms or left_ms, left_ms))
+        if not self.removed_fields_max:
+            return Hash(collection, now_ms, is_strict=not reader.allows_stale)
+        if left_ms <= 0 and (key not in self._changed or times.shard_time_of(times.horizon_ms) < now_ms):
+            Hash(collection, now_ms).remove_expired(self.removed_fields_max)
+            self.save(key, collection, b"hexpired")
+        return Hash(collection, now_ms)
+
+    def new_hash(self) -> Hash:
+        """Returns an empty hash that belongs to no key until it is passed to `save`."""
+        return Hash(self.new_collection(ValueType.HASH), self._batch.reader.shard_time_ms)
+
+    def feature_level(self) -> int:
+        return self._batch.reader.feature_level()
+
+    def has_space(self, size: int) -> bool:
+        """Returns whether the database and the disks have space for `size` more bytes. Only the commit decides."""
+        return self._batch.reader.has_space(self._batch.namespace, size)
+
+    def namespace_name(self) -> str:
+        """Returns the name of the call's namespace, such as `redis-0`, or "" if it was flushed."""
+        return self._batch.reader.namespace_name(self._batch.namespace)
+
+    def new_collection(self, value_type: ValueType) -> Collection:
+        """Returns an empty collection of `value_type` that belongs to no key until it is passed to `save`."""
+        collection_id = self._batch.reader.new_collection_id()
+        return new_collection(value_type, collection_id, self._pages_of(None), self.limits.collection_page_bytes)
+
+    def save(self, key: bytes, collection: Collection, event: bytes, expiry: KeyExpiry | None = None) -> None:
+        """Makes `key` hold `collection`. An empty collection deletes the key instead, unless it is a stream or a bitmap.
+        `event` is as for `notify`. A change without one wakes no blocked client. No other key may hold the collection
+        when the command ends.
+
+        Without `expiry`, the key keeps its TTL if it holds this collection already, and otherwise gets the namespace's
+        default TTL.
+        """
+        item = self.find(key)
+        if collection.field_times is not None:
+            update_field_times(collection)
+        if not collection.length() and collection.value_type not in (ValueType.STREAM, ValueType.BITMAP):
+            if item is not None and item.collection is collection:
+                self.notify(key, event)
+            self.delete(key)
+            return
+        if expiry is None:
+            expiry = item.expiry if item is not None and item.collection is collection else DEFAULT_EXPIRY
+        # An overwrite fills the log as an insertion does, and must leave a full disk's reserve to the deletes.
+        self._has_added = self._has_added or self.may_add
+        if event:
+            self.filled_keys.append(key)
+        self._write(key, ViewEntry(b"", self._resolved(expiry), collection.value_type, collection), event)
+
+    def put(self, key: bytes, value: bytes, expiry: KeyExpiry | None = None, event: bytes = b"set") -> None:
+        """Sets the key's value in this view. Without `expiry`, the key keeps its TTL. `event` is as for `notify`, and
+        `expire` follows a `set` with a new TTL.
+
+        Raises: `InvalidRequest` for a key or value that cannot be stored; `BatchTooLarge` or `Overloaded` beyond a
+        limit.
+        """
+        check_value(value, self.limits)
+        if expiry is None:
+            item = self.find(key)
+            self._write(key, ViewEntry(value, self._resolved(DEFAULT_EXPIRY) if item is None else item.expiry), event)
+            return
+        expiry = self._resolved(expiry)
+        if expiry.left_ms and event == b"set":
+            self.notify(key, event)
+            event = b"expire"
+        self._write(key, ViewEntry(value, expiry), event)
+
+    def notify(self, key: bytes, event: bytes) -> None:
+        """Records a keyspace event, such as `hset`, for a key that the command changes. b"" stands for no event."""
+        if not event:
+            return
+        events = self._events.get(key)
+        if events is None:
+            events = self._events[key] = bytearray()
+        events.extend(encode_event(self._batch.event_count + self._event_count, event))
+        self._event_count += 1
+        if not self._event_count % EVENTS_COUNTED_AT_ONCE:
+            self.meter.count_write(EVENTS_COUNTED_AT_ONCE * EVENT_BYTES, replaced=0)
+
+    def _resolved(self, expiry: KeyExpiry) -> KeyExpiry:
+        """Returns `expiry`, with `DEFAULT_EXPIRY` replaced by the namespace's default TTL if it has one."""
+        if expiry is DEFAULT_EXPIRY and (ttl_ms := self._batch.reader.default_ttl_ms(self._batch.namespace)):
+            return KeyExpiry(TtlKind.FIXED, 0, ttl_ms)
+        return expiry
+
+    def _write(self, key: bytes, item: ViewEntry, event: bytes) -> None:
+        """Sets `key` to `item`, or deletes the key if `item` has expired. Raises: `InvalidRequest`."""
+        check_key(key, self.limits)
+        size = KEY_BYTES + len(key) + len(item.value)
+        self.meter.count_write(size, replaced=self._written.get(key, 0))
+        self._written[key] = size
+        if key not in self._changed:
+            self._created.append(key)
+        self._change(key, None if item.expiry.left_ms < 0 else item)
+        self.notify(key, event)
+        if item.expiry.left_ms < 0:
+            self.notify(key, b"expired")
+
+    def _change(self, key: bytes, item: ViewEntry | None) -> None:
+        if self._key_count is not None:
+            counted = self._changed[key] is not None if key in self._changed else self._counted_before(key)
+            self._key_count += int(item is not None) - int(counted)
+        self._changed[key] = item
+
+    def set_expiry(self, key: bytes, expiry: KeyExpiry) -> None:
+        """Changes the key's expiry in this view, if the key exists. An expiry in the past deletes the key."""
+        item = self.find(key)
+        if item is not None and (expiry.left_ms or item.expiry.left_ms):
+            changed = ViewEntry(item.value, expiry, item.value_type, item.collection, item.lacks_content)
+            self._change(key, None if expiry.left_ms < 0 else changed)
+            self.notify(key, b"del" if expiry.left_ms < 0 else b"expire" if expiry.left_ms else b"persist")
+
+    def delete(self, key: bytes, event: bytes = b"del") -> bool:
+        """Deletes the key in this view, and returns whether it existed. Only then does it record `event`."""
+        if self.find(key) is None:
+            return False
+        self.meter.count_write(0, replaced=self._written.pop(key, 0))
+        self._change(key, None)
+        self.notify(key, event)
+        return True
+
+    def publish(self, message: bytes) -> None:
+        """Keeps a script's pub/sub message until after the commit. Raises: `BatchTooLarge`, `Overloaded`."""
+        self.meter.count_write(len(message) + REQUEST_OVERHEAD_BYTES, replaced=0)
+        self.messages.append(message)
+
+    def wait_for_writes(self, last_arguments: list[bytes]) -> None:
+        """Notes that a blocking read such as XREAD has found nothing. The command is repeated once one of its keys is
+        written after the revision of this view, with its last arguments replaced by `last_arguments`. In a transaction
+        or a script this has no effect.
+        """
+        if self.call.stamp is None:
+            self.wait_hint = [b"%d" % self._batch.reader.revision, *last_arguments]
+
+    def merge(self) -> None:
+        """Adds the call's reads and writes to its batch, for the later calls and the commit."""
+        batch = self._batch
+        batch.grows, batch.promised_keys = batch.grows or self._has_added, self.promised_keys
+        batch.ttl_ms = min(batch.ttl_ms or self.ttl_ms, self.ttl_ms or batch.ttl_ms)
+        batch.event_count += self._event_count
+        if batch.events:
+            for key, events in self._events.items():
+                if batch.events.setdefault(key, events) is not events:
+                    batch.events[key].extend(events)
+        else:
+            batch.events = self._events
+        if batch.stored or batch.changed:
+            batch.stored.update(self._stored)
+            batch.changed.update(self._changed)
+            batch.written.update(self._written)
+        else:  # Copying 200,000 keys would take 100 ms.
+            batch.stored, batch.changed, batch.written = self._stored, self._changed, self._written
