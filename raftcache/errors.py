@@ -480,10 +480,16 @@ class CollectionChanged(Overloaded):
     case = "COLLECTION_CHANGED"
 
 
-class KeysBusy(Overloaded):
-    """Redis commands read a key that a commit in flight changes. The leader runs them again after it."""
+class KeyInFlight(Overloaded):
+    """A Redis command reads a key that an unfinished commit changes. The leader runs it again after that commit."""
 
-    case = "KEYS_BUSY"
+    case = "KEY_IN_FLIGHT"
+
+
+class KeyClaimed(Overloaded):
+    """A Redis command uses a key for which a blocked client has been woken. The leader runs it again after that client."""
+
+    case = "KEY_CLAIMED"
 
 
 class FieldsDue(Unavailable):

@@ -85,9 +85,12 @@ from raftcache.redis.execution.batch import CallBatch
 from raftcache.redis.execution.commit_builder import CommitBuilder
 from raftcache.redis.execution.executor import CallExecutor
 from raftcache.redis.execution.running_call import RunningCall
+from raftcache.redis.execution.scheduler import BatchScheduler
+from raftcache.redis.runtime.batch_view import BatchView
 from raftcache.redis.runtime.leader_call import LeaderCall
-from raftcache.redis.runtime.slot_view import BatchView, SlotView
+from raftcache.redis.runtime.slot_view import SlotView
 from raftcache.redis.scripting import bridge
+from raftcache.redis.waiters.handoff import Handoff
 from raftcache.redis.waiters.queues import KeyQueue
 from raftcache.redis.waiters.registry import WaiterRegistry
 from raftcache.shard.cache.clock_sync import ClockPoll, ClockSync
@@ -1354,7 +1357,7 @@ def publishers_forgotten(patch: Patches) -> None:
 
 
 @_bug("a script goes on after a call whose reply it does not use has failed", "MongoDB: unacknowledged writes", "tests")
-def posted_error_ignored(patch: Patches) -> None:
+def one_way_error_ignored(patch: Patches) -> None:
     patch.set(bridge, "is_error", lambda reply: False)
 
 
@@ -1383,7 +1386,7 @@ def commit_parts_unchecked(patch: Patches) -> None:
 def move_in_two_commits(patch: Patches) -> None:
     second_halves: dict[CallBatch, Operation] = {}
 
-    def request(self: CallExecutor, batch: CallBatch, operation: Operation) -> None:
+    def request(self: BatchScheduler, batch: CallBatch, operation: Operation) -> None:
         second_halves.pop(batch, None)
         if isinstance(operation, OptimisticCommit) and len(operation.changes) == 2:
             second_halves[batch] = replace(operation, seen=[], changes=operation.changes[1:], replies=[])
@@ -1394,10 +1397,10 @@ def move_in_two_commits(patch: Patches) -> None:
         second, result = second_halves.pop(batch, None), reply.result
         if second is None or not isinstance(result, CommitResult) or not result.succeeded or result.cached_reply:
             return original_on_reply(self, batch, reply)
-        original_request(self, batch, second)
+        original_request(self._scheduler, batch, second)
         return False
 
-    original_request = patch.set(CallExecutor, "_request", request)
+    original_request = patch.set(BatchScheduler, "request", request)
     original_on_reply = patch.set(CallExecutor, "_on_reply", on_reply)
 
 
@@ -1457,7 +1460,7 @@ def one_group_woken(patch: Patches) -> None:
     def wake_all(self: WaiterRegistry, shard: Any, queues: Iterable[KeyQueue]) -> Any:
         return original(self, shard, [*queues][:1])
 
-    def hand_off(self: WaiterRegistry, batch: CallBatch, key: bytes, collection: Collection) -> None:
+    def hand_off(self: WaiterRegistry, handoff: Handoff, key: bytes, collection: Collection) -> None:
         pass
 
     original = patch.set(WaiterRegistry, "_wake_all", wake_all)
@@ -1596,13 +1599,13 @@ def database_kind_checked_once(patch: Patches) -> None:
 def overlapping_batches_unchecked(patch: Patches) -> None:
     def operations(self: CommitBuilder, replies: list[tuple[SessionStamp, bytes]]) -> Iterator[Operation | None]:
         view = self._view
-        view.stored = {
-            key: each for key, each in view.stored.items() if not any(key in keys for keys in view.busy_keys)
+        view.keys.stored = {
+            key: each for key, each in view.keys.stored.items() if not any(key in keys for keys in view.in_flight_keys)
         }
         return original(self, replies)
 
     original = patch.set(CommitBuilder, "operations", operations)
-    patch.set(BatchView, "check_not_busy", lambda self, key: None)
+    patch.set(BatchView, "check_not_in_flight", lambda self, key: None)
 
 
 @_bug("a pipelined EXEC is queued in steps, and later commands overtake it", "the order of a pipeline", "hash")

@@ -10,7 +10,7 @@ from functools import lru_cache
 from typing import Final
 
 from raftcache.redis.protocol.replies import SYNTAX_ERROR, CommandError
-from raftcache.redis.runtime.slot_view import DEFAULT_EXPIRY, NO_EXPIRY, KeyExpiry, expiry_at, expiry_in
+from raftcache.redis.runtime.read_write_set import DEFAULT_EXPIRY, NO_EXPIRY, KeyExpiry, expiry_at, expiry_in
 from raftcache.redis.runtime.syntax import ArgumentReader, one, parse_integer
 from raftcache.statemachine.model.limits import INTEGER_MAX, INTEGER_MIN
 

@@ -22,7 +22,8 @@ from raftcache.redis.commands.collections.unordered import are_integers, encodin
 from raftcache.redis.protocol.replies import OTHER_DATABASE_HINT, SYNTAX_ERROR, CommandError, refusal, text
 from raftcache.redis.runtime.command_table import CommandAccess, MultiSlotRule, RedisCommand
 from raftcache.redis.runtime.pausing import paced
-from raftcache.redis.runtime.slot_view import NO_EXPIRY, KeyExpiry, SlotView, ViewEntry, expiry_at
+from raftcache.redis.runtime.read_write_set import NO_EXPIRY, KeyExpiry, ViewEntry, expiry_at
+from raftcache.redis.runtime.slot_view import SlotView
 from raftcache.redis.runtime.syntax import KEY, KEYS, OPTIONS, STRING, ArgumentReader, fixed, parse_integer
 from raftcache.statemachine.collections.element_list import ElementList
 from raftcache.statemachine.collections.field_map import SMALL_LENGTH_MAX, FieldMap

@@ -21,7 +21,8 @@ from raftcache.redis.protocol.replies import OK, WRONGTYPE, CommandError, array,
 from raftcache.redis.runtime.command_table import CommandAccess, MultiSlotRule, RedisCommand, RequiredRight
 from raftcache.redis.runtime.limits import check_string_read
 from raftcache.redis.runtime.pausing import paced, pausable_steps
-from raftcache.redis.runtime.slot_view import DEFAULT_EXPIRY, SlotView, ViewEntry
+from raftcache.redis.runtime.read_write_set import DEFAULT_EXPIRY, ViewEntry
+from raftcache.redis.runtime.slot_view import SlotView
 from raftcache.redis.runtime.syntax import (
     INTEGER,
     KEY,

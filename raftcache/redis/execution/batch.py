@@ -1,38 +1,37 @@
-"""Decides which leader calls commit together, and whether they must be committed or only confirmed.
+"""`CallBatch`: the leader calls that commit together, and the operations that make their responses valid.
 
-Rules of this file:
-- A batch takes the calls that wait when it begins. No timer holds it back, and no later call joins it: the time and the
-  read index of a batch must be later than the arrival of each of its calls.
-- Its calls run one after the other, and each sees the writes of those before it. So no response is valid before the
-  whole batch is committed or confirmed.
-- A batch is bounded by its calls, its memory and its time. The calls that do not fit return to the head of the queue.
-- A batch may run while earlier ones of its slot commit. Their keys are *busy* for the whole run. A call that reads a
-  busy key is held back until that commit has ended. After a second time, its batch overlaps no other.
-- A call that fills a key wakes its blocked clients at once. Their attempts are the exception to the first rule, because
-  their commands arrived earlier: the batch waits for them and runs them last, so that push and pop commit together.
-  That is a *handoff*. Until then the key is *promised*, and a call that does more than push to it is held back.
-- A retried call is alone in its batch and always commits, because only the log knows whether an earlier attempt did,
-  and with which replies.
+A batch takes the calls that wait when it begins. No timer holds it back, so a lone call is never delayed, and batches
+grow by themselves under load. No later call joins it, because the time and the read index of a batch must be later than
+the arrival of each of its calls. The exception is a woken client (see `handoffs`), whose command has arrived earlier.
+
+The calls run one after the other, and each sees the writes of those before it. So no response is valid before the whole
+batch has been committed, or its reads have been confirmed. To keep that wait short, a batch is bounded by its calls,
+its memory and its time.
+
+A retried call is alone in its batch, and commits even if it changes nothing. Only the log knows whether an earlier
+attempt has taken effect, and with which replies.
 """
 
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Final
 
 from raftcache.clock import NS_PER_MS
 from raftcache.config.settings import LimitsSection
-from raftcache.errors import KeysBusy, RaftCacheError
+from raftcache.errors import RaftCacheError
 from raftcache.node.replica_reader import ReadIndex, ReplicaReader
 from raftcache.redis.execution.commit_builder import CommitBuilder
+from raftcache.redis.execution.overlap import Overlap
 from raftcache.redis.execution.running_call import RunningCall
 from raftcache.redis.protocol.replies import error_text
+from raftcache.redis.runtime.batch_view import BatchView
 from raftcache.redis.runtime.leader_call import LeaderCall, LeaderResult
 from raftcache.redis.runtime.leader_codec import LEADER_RESULT
-from raftcache.redis.runtime.slot_view import BatchView
+from raftcache.redis.waiters.handoff import Handoff, WaiterId
 from raftcache.shard.request import Latch, Reply
 from raftcache.statemachine.model.limits import COMMAND_VALUE_BYTES_CEILING
 from raftcache.statemachine.operations import CheckUnchanged, DeleteOnlyCommit, Operation, SessionStamp
-from raftcache.statemachine.operations.operation import LOOKUPS_AT_ONCE, REQUEST_OVERHEAD_BYTES
+from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES
 from raftcache.statemachine.operations.optimistic_commit import version_tag_of
 
 BATCH_CALLS_MAX: Final = 256
@@ -51,78 +50,66 @@ them. The batch's first call is exempt.
 """
 _LACKS_REPLIES: Final = LEADER_RESULT.encode(LeaderResult([], [], lacks_replies=True))
 
-WaiterId = tuple[int, int]
-"""Identifies a blocked client by its node and its `KeyWaiter.id`."""
+
+class LeaderCallQueue:
+    """The calls that wait for one slot of one namespace, and the batches of that slot that are in progress."""
+
+    def __init__(self, call: LeaderCall) -> None:
+        self.shard = call.shard
+        self.slot = call.slot
+        self.namespace = call.namespace
+        self.calls: deque[RunningCall] = deque()
+        """The calls that are in no batch yet, oldest first."""
+        self.batches: list[CallBatch] = []
+        """Oldest first. Only the last may be running; the others wait for their commits."""
 
 
-class Handoff:
-    """The woken clients of one batch. The batch waits first for their attempts, and then for the pages that those need."""
+class BatchClock:
+    """The time as of which a batch runs. Normally that is the moment at which the run begins.
+
+    If a run reads so many keys with a TTL that one of them expires before each commit, it would never succeed. After
+    such a conflict the batch therefore runs as of a later time, and holds its commit back until that time has come.
+    """
 
     def __init__(self) -> None:
-        self.woken: dict[WaiterId, bool] = {}
-        """The clients that are not served yet, oldest first, each with whether its attempt is still awaited."""
-        self.woken_count = 0
-        """The number of clients that the batch has ever woken."""
-        self.keys: dict[bytes, list[bytes]] = {}
-        """The keys for which the batch has ever woken a client, each with the keys to which those clients move elements."""
-        self.on_attempts: Callable[[], None] | None = None
-        """Continues the batch while it waits for attempts, and is otherwise None."""
-        self.on_pages: Callable[[], None] | None = None
-        """Continues the batch while it waits for pages, and is otherwise None."""
-        self.has_waited = False
-        self.is_late = False
-        """Whether the time for which the batch may wait is over."""
+        self.begun_ns = 0
+        """The monotonic time at which the last run began."""
+        self.ahead_ns = 0
+        """How far the time of a run lies ahead of its beginning. Keys that expire by then count as absent."""
+        self._run_ns = 0
+        """How long the last run has taken until its last operation was ready, or 0."""
 
-    def add(self, waiter: WaiterId, key: bytes, destinations: list[bytes], *, is_awaited: bool) -> None:
-        """Notes that a client has been woken for `key`. Unless `is_awaited`, the batch does not wait for its attempt."""
-        self.woken[waiter] = is_awaited
-        self.woken_count += 1
-        self.keys.setdefault(key, []).extend(destinations)
+    def start_run(self, now_ns: int) -> None:
+        self.begun_ns, self._run_ns = now_ns, 0
 
-    def stop_waiting_for(self, waiter: WaiterId) -> None:
-        """Notes that the attempt of a woken client is in the queue, or will not come. Continues the batch if it now
-        awaits no other attempt.
-        """
-        if waiter in self.woken:
-            self.woken[waiter] = False
-            resume = self.on_attempts
-            if resume is not None and not any(self.woken.values()):
-                self.on_attempts = None
-                resume()
+    def time_left_ns(self, now_ns: int) -> int:
+        """Returns how long the last operation, which is ready now, must wait for the time of its run."""
+        self._run_ns = self._run_ns or now_ns - self.begun_ns
+        return self.begun_ns + self.ahead_ns - now_ns
 
-    def stop_waiting_for_pages(self) -> None:
-        """Continues the batch if it waits for pages."""
-        resume, self.on_pages = self.on_pages, None
-        if resume is not None:
-            resume()
+    def on_conflict(self, ttl_ms: int, now_ns: int) -> None:
+        """Leaves the next run twice the time of the last, if the shortest TTL that this has seen, `ttl_ms`, is over."""
+        has_expired = 0 < ttl_ms * NS_PER_MS <= now_ns - self.begun_ns
+        self.ahead_ns = 2 * self._run_ns if has_expired else 0
 
 
 class CallBatch:
     """Leader calls on one slot and namespace that commit together. A call that cannot write is a batch by itself."""
 
-    def __init__(self, first: LeaderCall, queue: deque[RunningCall], *, holds_slot: bool = True) -> None:
-        """Creates an empty batch, which takes its calls from `queue` when it begins. `first` is one of them."""
-        self.shard = first.shard
-        self.slot = first.slot
-        self.namespace = first.namespace
-        self.group = f"{first.namespace} {first.user}"
-        """The batches of different groups take turns."""
-        self.holds_slot = holds_slot
-        """Whether the other calls of the slot wait for this batch. It is False for a read-only or suspended call,
-        unless a conflict or a handoff has sent it to the slot's queue.
-        """
+    def __init__(self, queue: LeaderCallQueue, *, holds_slot: bool = True) -> None:
+        """Creates an empty batch, which takes its calls from `queue` when it begins. `queue` must not be empty."""
         self.queue = queue
-        """The calls that wait for a later batch of the slot, oldest first."""
-        self.earlier: list[CallBatch] = []
-        """The batches of the slot that were committing when this one began, for as long as it runs."""
-        self.busy_keys: set[bytes] | None = None
-        """The keys that later batches must not read, or None while no later one may begin."""
-        self.held: deque[RunningCall] = deque()
-        """The calls that wait for this batch to end."""
-        self.held_scripts: set[bytes] = set()
-        """The sources of the scripts that have met one of `busy_keys` while they ran."""
-        self.handoff = Handoff()
-        self.has_ended = False
+        self.holds_slot = holds_slot
+        """Whether the other calls of the slot wait for this batch. It is False for a read-only or suspended call, which
+        runs *beside* the slot's batches and has a `queue` of its own.
+        """
+        self.group = f"{queue.namespace} {queue.calls[0].call.user}"
+        """The batches of different groups take turns."""
+        self.overlap = Overlap()
+        self.handoff = Handoff(queue.shard, queue.namespace)
+        self.clock = BatchClock()
+
+        # The run:
         self.unfinished: deque[RunningCall] = deque()
         """The calls of this batch that have not run to their end. Only the first may be running."""
         self.finished: list[RunningCall] = []
@@ -138,124 +125,73 @@ class CallBatch:
         read-only run without a read index does not count, since it may just have read stale data.
         """
         self.latch: Latch | None = None
-        self.reply: Reply | None = None
-        """The reply to the operation that was last submitted for the batch, until the executor has handled it."""
+        """Delays the writes that could cause another conflict. The batch takes it after the first."""
+
+        # The commit:
+        self.operations: Iterator[Operation | None] | None = None
+        """What is left of `final_operations`, or None unless the commit is being built."""
+        self.commit_id = b""
+        """The batch's item of `Env.open_commits` if it commits in parts, or b""."""
         self.is_committing = False
         """Whether the operation last submitted for the batch writes to the log, as opposed to only reading."""
         self.is_refusing = False
         """Whether the operation last submitted for the batch is a `refusal_commit`, which only records an error."""
-        self._held_bytes = 0
-        self._changed_pages = 0
-        self._begun_ns = 0
-        self._run_ns = 0
-        """How long the last run has taken until its last operation was ready, or 0."""
-        self.ahead_ns = 0
-        """How far the time of a run lies ahead of its beginning. Keys that expire by then count as absent."""
-        self.operations: Iterator[Operation | None] | None = None
-        """What is left of `CommitBuilder.operations`, or None unless the commit is being built."""
-        self.commit_id = b""
-        """The batch's item of `Env.open_commits`, or b""."""
+        self.reply: Reply | None = None
+        """The reply to that operation, until the executor has handled it."""
 
     def take_calls(self) -> None:
         """Moves the oldest calls of the queue into the batch, as many as may commit together."""
-        queue, calls = self.queue, self.unfinished
+        queue, calls = self.queue.calls, self.unfinished
         calls.append(queue.popleft())
         if not calls[0].alone:
             while queue and not queue[0].alone and len(calls) < BATCH_CALLS_MAX:
-                if self.earlier and queue[0].forbids_overlap:
+                if self.overlap.earlier and queue[0].forbids_overlap:
                     break
                 calls.append(queue.popleft())
+
+    def take_attempts(self) -> None:
+        """Moves the attempts of the woken clients from the queue into the batch, the oldest client's first."""
+        queue = self.queue.calls
+        attempts: dict[WaiterId, RunningCall] = {}
+        for _ in range(len(queue)):
+            run = queue.popleft()
+            waiter = run.call.from_node, run.call.waiter
+            if waiter in self.handoff.woken and waiter not in attempts and not run.alone:
+                attempts[waiter] = run
+            else:
+                queue.append(run)
+        self.unfinished.extend([attempts[each] for each in self.handoff.woken if each in attempts])
+        self.handoff.woken = {}
 
     def begin(self, reader: ReplicaReader, now_ns: int) -> BatchView:
         """Starts a run of the batch's calls. Returns a new view for them, which reads keys through `reader`."""
         view = self.view = BatchView(reader, [run.call for run in self.unfinished])
-        view.busy_keys = [each.busy_keys for each in self.earlier if each.busy_keys]
-        self._held_bytes, self._changed_pages, self._begun_ns, self._run_ns = 0, 0, now_ns, 0
+        view.in_flight_keys = [each.keys for each in self.overlap.earlier if each.keys]
+        self.clock.start_run(now_ns)
         return view
-
-    def time_left_ns(self, now_ns: int) -> int:
-        """Returns how long the last operation, which is ready now, must wait for the time of its run."""
-        self._run_ns = self._run_ns or now_ns - self._begun_ns
-        return self._begun_ns + self.ahead_ns - now_ns
-
-    def plan_for_expiry(self, view: BatchView, now_ns: int) -> None:
-        """Sets `ahead_ns` after a conflict. If keys keep expiring, it leaves the next run twice the time of the last."""
-        has_expired = 0 < view.ttl_ms * NS_PER_MS <= now_ns - self._begun_ns
-        self.ahead_ns = 2 * self._run_ns if has_expired else 0
-
-    def check_scripts(self, view: BatchView, call: LeaderCall) -> None:
-        """Raises `KeysBusy` if a script of `call` has met a busy key in another call, as it probably would again."""
-        for batch in reversed(self.earlier):
-            scripts = batch.held_scripts
-            if scripts and any(len(each) > 2 and each[1] in scripts for each in call.commands[:LOOKUPS_AT_ONCE]):
-                view.awaited_keys = batch.busy_keys
-                raise KeysBusy("the script has read a key that an earlier commit is changing")
 
     def namespaces_epoch(self) -> int:
         """Returns the oldest namespace epoch of the batch's calls."""
         return min([run.call.namespaces_epoch for run in self.calls()])
 
-    def may_hand_off(self) -> bool:
-        """Returns whether the attempts of blocked clients may join this run of the batch."""
-        first = self.finished[0] if self.finished else self.unfinished[0] if self.unfinished else None
-        return (
-            self.holds_slot
-            and self.latch is None
-            and not self.handoff.is_late
-            and first is not None
-            and not first.alone
-        )
-
-    def take_attempts(self) -> None:
-        """Moves the attempts of the woken clients from the queue into the batch, the oldest client's first."""
-        attempts: dict[WaiterId, RunningCall] = {}
-        for _ in range(len(self.queue)):
-            run = self.queue.popleft()
-            waiter = run.call.from_node, run.call.waiter
-            if waiter in self.handoff.woken and waiter not in attempts and not run.alone:
-                attempts[waiter] = run
-            else:
-                self.queue.append(run)
-        self.unfinished.extend([attempts[each] for each in self.handoff.woken if each in attempts])
-        self.handoff.woken = {}
-
-    def hold_call(self, view: BatchView) -> None:
-        """Makes the running call begin again when the batch whose keys it needs has ended. At a promised key, a pipeline
-        begins again at once instead, and ends before the part that needs the key.
-        """
-        if view.awaited_keys is None:
-            if not self.unfinished[0].maybe_cut():
-                self.held.append(self.unfinished.popleft())
-            return
-        run = self.unfinished.popleft()
-        awaited = next(each for each in self.earlier if each.busy_keys is view.awaited_keys)
-        if run.failure is not None:  # Only a script reports a busy key in this way.
-            awaited.held_scripts.add(run.call.commands[len(run.replies)][1])
-        run.reset()
-        run.forbids_overlap, run.was_held = run.was_held, True
-        (self.queue if awaited.has_ended else awaited.held).append(run)
-
     def is_full(self, view: BatchView, now_ns: int) -> bool:
         """Returns whether the batch has reached a limit. Its first call always runs, so that it makes progress."""
         return bool(self.finished) and (
-            self._held_bytes >= BATCH_BYTES
-            or len(view.stored) + len(view.changed) + self._changed_pages >= BATCH_KEYS
-            or now_ns >= self._begun_ns + BATCH_NS
+            view.held_bytes >= BATCH_BYTES
+            or len(view.keys.stored) + len(view.keys.changed) + view.changed_pages >= BATCH_KEYS
+            or now_ns >= self.clock.begun_ns + BATCH_NS
         )
 
     def finish_call(self) -> None:
         """Moves the running call, which has ended without an error, from `unfinished` to `finished`."""
-        run = self.unfinished.popleft()
-        self.finished.append(run)
-        self._held_bytes += run.meter.held_bytes
-        self._changed_pages += run.meter.changed_pages
+        self.finished.append(self.unfinished.popleft())
 
     def postpone_unfinished(self) -> None:
         """Returns the unfinished calls to the head of the queue, in order. One that has begun will begin again."""
         while self.unfinished:
             run = self.unfinished.pop()
             run.reset()
-            self.queue.appendleft(run)
+            self.queue.calls.appendleft(run)
 
     def discard_run(self) -> None:
         """Discards the batch's uncommitted writes and its responses, so that all its calls run again."""
@@ -274,14 +210,14 @@ class CallBatch:
         Otherwise a linearizable read checks that their keys are unchanged. No check is needed if the calls have read no
         key, or have read all keys from a single state that is known to be fresh.
         """
-        needs_stamps = bool(view.changed) or self.finished[0].call.is_retry
+        needs_stamps = bool(view.keys.changed) or self.finished[0].call.is_retry
         if not needs_stamps and self.latch is None:
-            if not (view.stored or view.key_set) or (self.is_fresh and view.reader.is_snapshot):
+            if not (view.keys.stored or view.key_set) or (self.is_fresh and view.reader.is_snapshot):
                 return iter(())
-            is_small = len(view.stored) <= COMPARED_STEPS_MAX * limits.step_records
-            if is_small and view.stored_bytes <= COMMAND_VALUE_BYTES_CEILING and not any(view.keys_to_renew()):
-                seen = [(key, version_tag_of(entry)) for key, entry in view.stored.items()]
-                return iter([CheckUnchanged(seen, self.namespace, key_set=view.key_set)])
+            is_small = len(view.keys.stored) <= COMPARED_STEPS_MAX * limits.step_records
+            if is_small and view.stored_bytes <= COMMAND_VALUE_BYTES_CEILING and not any(view.keys.keys_to_renew()):
+                seen = [(key, version_tag_of(entry)) for key, entry in view.keys.stored.items()]
+                return iter([CheckUnchanged(seen, self.queue.namespace, key_set=view.key_set)])
         return CommitBuilder(view, limits).operations(self._replies(limits) if needs_stamps else [])
 
     def _replies(self, limits: LimitsSection) -> list[tuple[SessionStamp, bytes]]:
@@ -297,7 +233,7 @@ class CallBatch:
 
     def empty_commit(self, replies: list[tuple[SessionStamp, bytes]]) -> DeleteOnlyCommit:
         """Returns a commit that checks and changes no key."""
-        return DeleteOnlyCommit(self.slot, [], [], replies, self.namespace)
+        return DeleteOnlyCommit(self.queue.slot, [], [], replies, self.queue.namespace)
 
     def refusal_commit(self, refusal: RaftCacheError, limits: LimitsSection) -> DeleteOnlyCommit:
         """Returns a commit that changes no key, and records `refusal` as the response of the batch's only call."""

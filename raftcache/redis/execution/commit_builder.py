@@ -4,7 +4,8 @@ from collections.abc import Iterator
 from typing import Final
 
 from raftcache.config.settings import LimitsSection
-from raftcache.redis.runtime.slot_view import BatchView, ViewEntry
+from raftcache.redis.runtime.batch_view import BatchView
+from raftcache.redis.runtime.read_write_set import ViewEntry
 from raftcache.shard.state.commit_space import CommitSize
 from raftcache.statemachine.codec import encode_operation
 from raftcache.statemachine.model.ttl import TtlKind
@@ -53,40 +54,41 @@ class CommitBuilder:
         """
         view = self._view
         # If the values do not fit on the disk, already the first part must be rejected.
-        for count, key in enumerate(view.written, 1):
-            if (item := view.changed[key]) is not None and item.collection is None:
-                view.grows = True
-                self._parts_size.pending_bytes += len(key) + len(item.value)
+        for count, key in enumerate(view.keys.written, 1):
+            self._count_pending(key, view.keys.changed[key])
             if not count % KEYS_AT_ONCE:
                 yield None
-        for key, entry in view.stored.items():
+        for key, entry in view.keys.stored.items():
             if self._needs_part(CONDITION_OVERHEAD_BYTES + len(key)):
                 yield self._take_part()
             self._commit.seen.append((key, version_tag_of(entry)))
-        for key, item in view.changed.items():
-            if item is not None and item.collection is not None and key in view.written:
+        for key, item in view.keys.changed.items():
+            if item is not None and item.collection is not None and key in view.keys.written:
                 for page in item.collection.encode_pages():
                     if self._needs_part(PAGE_OVERHEAD_BYTES + len(page[2])):
                         yield self._take_part()
                     self._commit.pages.append(page)
                     if not self._records % PAGES_AT_ONCE:
                         yield None
-            change, note = self._change_of(key, item, only_expires=not replies), bytes(view.events.get(key, b""))
+            change, note = self._change_of(key, item, only_expires=not replies), bytes(view.keys.events.get(key, b""))
             if self._needs_part(change.request_bytes() + len(note)):
                 yield self._take_part()
             self._commit.changes.append(change)
             self._commit.notes.append(note)
-        for key in view.keys_to_renew():
+        for key in view.keys.keys_to_renew():
             if self._needs_part(REQUEST_OVERHEAD_BYTES + len(key)):
                 yield self._take_part()
             self._commit.changes.append(Touch(key, 0, TtlKind.KEEP, namespace=view.namespace))
             self._commit.notes.append(b"")
-        reply_bytes = 0
-        for _, reply in replies:
-            reply_bytes += KEY_OVERHEAD_BYTES + len(reply)
-        if self._records and self._size + reply_bytes > self._limits.transaction_bytes_max:
+        if self._records and self._size + _size_of(replies) > self._limits.transaction_bytes_max:
             yield self._take_part()
         yield self._last_operation(replies)
+
+    def _count_pending(self, key: bytes, item: ViewEntry | None) -> None:
+        """Counts a plain value that a later part will add to the disk."""
+        if item is not None and item.collection is None:
+            self._view.keys.grows = True
+            self._parts_size.pending_bytes += len(key) + len(item.value)
 
     def _change_of(self, key: bytes, item: ViewEntry | None, *, only_expires: bool) -> KeyOperation:
         """Returns the operation that gives `key` the state `item`. The pages of a collection must be encoded.
@@ -95,16 +97,16 @@ class CommitBuilder:
         view = self._view
         if item is None:
             return Delete(key, namespace=view.namespace)
-        expiry, stored = item.expiry, view.stored.get(key)
+        expiry, stored = item.expiry, view.keys.stored.get(key)
         if expiry.left_ms and stored is not None and not stored.expiry_ms:
             self._parts_size.new_ttls += 1
-            view.grows = view.grows or view.reader.refuses_new_ttls()
-        if key not in view.written:
+            view.keys.grows = view.keys.grows or view.reader.refuses_new_ttls()
+        if key not in view.keys.written:
             return Touch(key, expiry.ttl_ms, expiry.kind, namespace=view.namespace)
         if item.collection is None:
             return Put(key, item.value, ttl_ms=expiry.ttl_ms, ttl_kind=expiry.kind, namespace=view.namespace)
         encoded = item.collection.encode_root()
-        view.grows = view.grows or encoded.footprint > item.collection.stored_footprint
+        view.keys.grows = view.keys.grows or encoded.footprint > item.collection.stored_footprint
         return PutCollection(key, encoded.root, encoded.freed, expiry.ttl_ms, expiry.kind, view.namespace, only_expires)
 
     def _needs_part(self, size: int) -> bool:
@@ -132,12 +134,12 @@ class CommitBuilder:
         self._parts_size.encoded_bytes += len(data)
         self._parts_size.pending_bytes = max(0, self._parts_size.pending_bytes - len(data))
         self._parts_size.changed_records += len(part.pages) + len(part.changes)
-        view.reader.reserve_space(commit_id, self._parts_size, grows=view.grows)
-        return (CommitPart if view.grows else DeleteOnlyPart)(view.slot, commit_id, number, data)
+        view.reader.reserve_space(commit_id, self._parts_size, grows=view.keys.grows)
+        return (CommitPart if view.keys.grows else DeleteOnlyPart)(view.slot, commit_id, number, data)
 
     def _last_operation(self, replies: list[tuple[SessionStamp, bytes]]) -> OptimisticCommit:
         commit = self._commit
-        if not self._view.grows:
+        if not self._view.keys.grows:
             commit = DeleteOnlyCommit(
                 commit.slot,
                 commit.seen,
@@ -153,3 +155,7 @@ class CommitBuilder:
         commit.replies = replies
         commit.check(self._limits)
         return commit
+
+
+def _size_of(replies: list[tuple[SessionStamp, bytes]]) -> int:
+    return sum([KEY_OVERHEAD_BYTES + len(reply) for _, reply in replies])

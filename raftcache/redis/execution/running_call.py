@@ -1,32 +1,20 @@
-"""The progress of one leader call through its commands.
-
-A call that needs a cold page leaves its batch, and begins again once the page is loaded, so that the slot's other calls
-go on. That takes quadratic time if each run finds just one more page. So after `RESTARTS_MAX` runs its commands are
-*suspended* where the page is missing. The call then has a batch of its own. It holds up its slot only after a conflict.
-"""
+"""The progress of one leader call through its commands."""
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterator
-from itertools import islice
-from random import Random
+from collections.abc import Callable
 from typing import Final
 
-from raftcache.errors import NotCached, OutcomeUnknown, RaftCacheError
-from raftcache.flow_control.time_budget import TimeBudget
-from raftcache.node.replica_reader import ReplicaReader
-from raftcache.redis.protocol.replies import CommandError
-from raftcache.redis.runtime.command_table import CommandTable, RequiredRight
+from raftcache.errors import OutcomeUnknown, RaftCacheError
+from raftcache.redis.execution.read_ahead import ReadAhead
+from raftcache.redis.runtime.batch_view import BatchView
 from raftcache.redis.runtime.env import ExecutionEnv
-from raftcache.redis.runtime.leader_call import AbsenceTag, LeaderCall, LeaderResult
+from raftcache.redis.runtime.leader_call import AbsenceTag, LeaderCall
 from raftcache.redis.runtime.leader_codec import LEADER_RESULT
 from raftcache.redis.runtime.limits import CostMeter
 from raftcache.redis.runtime.pacing import SteppedReply
-from raftcache.redis.runtime.slot_view import REMOVED_FIELDS_MAX, BatchView, SlotView
+from raftcache.redis.runtime.slot_view import REMOVED_FIELDS_MAX, SlotView
 from raftcache.shard.rpc.endpoint import OnResponse
-from raftcache.statemachine.operations.operation import LOOKUPS_AT_ONCE
 
-RESTARTS_MAX: Final = 6
-"""How often a call begins again. A command on one element of a large collection needs fewer pages in a row."""
 CALL_OVERHEAD_BYTES: Final = 2048
 """The memory that is counted for a call at the leader in addition to its commands."""
 
@@ -37,13 +25,13 @@ Fetch = Callable[[Callable[[RaftCacheError | None], None]], None]
 class RunningCall:
     """One leader call, from its arrival to `respond`. Its memory counts as in flight during that time.
 
-    A *run* is one execution of its commands, and a call may need several runs.
+    A *run* is one execution of its commands, and a call may need several runs (see `reruns`). The *parts* of a call are
+    the commands and transactions of a pipeline that have travelled together.
     """
 
     def __init__(self, env: ExecutionEnv, call: LeaderCall, done: OnResponse[bytes]) -> None:
         self.call = call
-        self.request_bytes = call.size + len(call.rights) + CALL_OVERHEAD_BYTES
-        self.meter = CostMeter(env, call.user, self.request_bytes)
+        self.meter = CostMeter(env, call.user, call.size + len(call.rights) + CALL_OVERHEAD_BYTES)
         self.removed_fields_max = 0 if call.stamp is None else REMOVED_FIELDS_MAX
         """See `SlotView.removed_fields_max`."""
         self.alone = call.is_retry or call.stamp is None
@@ -53,8 +41,8 @@ class RunningCall:
         """Whether the call has ended, and its session holds `response`."""
         self.retry: tuple[LeaderCall, OnResponse[bytes], Fetch | None] | None = None
         """The latest further attempt of the call, which waits for this one."""
-        self.was_held = False
-        """Whether the call has had to wait for a busy key (see `batch`)."""
+        self.has_waited = False
+        """Whether the call has had to wait for a key that an earlier batch was committing."""
         self.forbids_overlap = False
         """Whether its batch must be the only one of the slot, so that other calls cannot starve it."""
         self.view: SlotView | None = None
@@ -67,18 +55,11 @@ class RunningCall:
         """The error of a command that finished asynchronously, or None. It fails the whole call."""
         self.response = b""
         """The encoded result of the last run. It is valid only once the batch is committed or confirmed."""
-        self.restarts = 0
-        """How many runs have ended at a page that was not cached."""
+        self.read_ahead = ReadAhead(env, call)
         self.may_suspend = False
         """See `SlotView.may_suspend`."""
         self.has_tried_handoff = False
         """Whether the call has returned to its slot's queue after a suspended run, to serve blocked clients."""
-        self._unrequested_keys: Iterator[bytes] | None = None
-        self._requested_keys: list[bytes] = []
-        self._untried: list[int] | None = None
-        """The positions of the commands that `try_later_commands` has not found cached yet, in descending order."""
-        self._seed = 0
-        self._env = env
         self._done = done
         self._aborted = False
         """Whether this run has found that a key under WATCH has changed."""
@@ -100,56 +81,12 @@ class RunningCall:
 
     def begin(self, batch: BatchView) -> SlotView:
         """Starts a run of the commands on top of `batch`, and returns its view."""
-        call = self.call
-        view = self.view = SlotView(batch, call, self.meter, self._env.limits)
+        view = self.view = SlotView(batch, self.call, self.meter)
         view.may_suspend, view.removed_fields_max = self.may_suspend, self.removed_fields_max
-        if self.restarts:
-            # A command such as SPOP must choose the elements again whose pages it has requested.
-            self._seed = self._seed or view.random.getrandbits(60)
-            view.random = Random(self._seed)
+        if self.read_ahead.restarts:
+            view.random = self.read_ahead.repeatable_random(view.random)
         self._aborted = False
         return view
-
-    def check_keys(self, table: CommandTable, batch: BatchView) -> None:
-        """Raises `KeysBusy` for the first keys that the commands name, which saves a run that would end there."""
-        for key in islice(_keys_of(table, self.call), LOOKUPS_AT_ONCE):
-            batch.check_not_busy(key)
-
-    def request_keys(self, table: CommandTable, reader: ReplicaReader) -> None:
-        """Requests the pages of the next keys that the commands name. Raises: `Unavailable`."""
-        unrequested = self._unrequested_keys = self._unrequested_keys or _keys_of(table, self.call)
-        missing = [key for key in self._requested_keys if not reader.request(key, self.call.namespace)]
-        later = islice(unrequested, 2 * LOOKUPS_AT_ONCE - len(missing))
-        self._requested_keys = missing + [key for key in later if not reader.request(key, self.call.namespace)]
-
-    def try_later_commands(self, table: CommandTable, reader: ReplicaReader, budget: TimeBudget) -> None:
-        """Has the next commands request their first pages of collections, by running one step of each on a view that
-        is then dropped. `reader` must not wait for pages.
-        """
-        call, meter = self.call, CostMeter(self._env, self.call.user, 0)
-        untried = list(range(len(call.commands) - 1, 0, -1)) if self._untried is None else self._untried
-        while untried and untried[-1] <= len(self.replies):
-            untried.pop()
-        missing: list[int] = []
-        for count in range(min(LOOKUPS_AT_ONCE, len(untried))):
-            if count >= LOOKUPS_AT_ONCE // 8 and budget.spent():
-                break
-            position = untried.pop()
-            try:
-                command = table.find(call.commands[position])
-                if command.fast_path is None and command.needs is not RequiredRight.EVAL:
-                    view = SlotView(BatchView(reader, [call]), call, meter, self._env.limits)
-                    reply = table.run(view, call.commands[position])
-                    if isinstance(reply, SteppedReply):
-                        reply.step()
-            except NotCached:
-                missing.append(position)
-            except (CommandError, RaftCacheError):
-                pass  # The real run reports it.
-            finally:
-                meter.restart()
-                meter.close()
-        self._untried = untried + missing[::-1]
 
     def is_between_parts(self) -> bool:
         """Returns whether the run has reached the end of the call, or of one of its parts."""
@@ -162,7 +99,7 @@ class RunningCall:
         earlier = [start for start in call.part_starts or [] if start <= len(self.replies)]
         if earlier:
             call.commands, call.part_starts = call.commands[: earlier[-1]], earlier[:-1]
-            self._untried = self._unrequested_keys = None
+            self.read_ahead.on_commands_changed()
         self.reset()
         return bool(earlier)
 
@@ -195,9 +132,8 @@ class RunningCall:
     def end(self, view: SlotView) -> None:
         """Finishes a run: merges the changes of `view` into the batch, and encodes `response`."""
         view.merge()
-        result = LeaderResult(self.replies, view.messages, b"", view.hits, view.misses, view.forbidden, view.wait_hint)
-        result.ttl_ms, result.flushed_ms = min(view.ttl_ms, 0xFFFF_FFFF), view.flushed_ms
-        self.response = LEADER_RESULT.encode(result)
+        view.result.replies, view.result.ttl_ms = self.replies, min(view.keys.ttl_ms, 0xFFFF_FFFF)
+        self.response = LEADER_RESULT.encode(view.result)
         self.view, self.replies = None, []
 
     def reset(self) -> None:
@@ -214,13 +150,3 @@ class RunningCall:
             self.view, self.replies, self.steps, self.failure = None, [], None, None
             outcome = outcome.with_traceback(None)
         self._done(outcome)
-
-
-def _keys_of(table: CommandTable, call: LeaderCall) -> Iterator[bytes]:
-    """Yields the keys that the valid commands of `call` name."""
-    for arguments in call.commands:
-        try:
-            keys = table.find(arguments).keys(arguments)
-        except CommandError:
-            keys = []
-        yield from keys

@@ -11,7 +11,7 @@
 -- On request it also marks the calls of `redis.call` that are statements, and whose replies are therefore unused:
 --
 --     redis.call("DEL", key)
---     do end __posting(redis.call)("DEL", key)
+--     do end __one_way(redis.call)("DEL", key)
 --
 -- `do end` compiles only where a statement begins, so Lua itself confirms each mark.
 
@@ -121,7 +121,7 @@ local function marked(text)
     local token = text:match("^redis%.call%f[^%w_]", at) or text:sub(at, token_end(text, at) - 1)
     out[#out + 1], at = token, at + #token
     if not (token:find("^%s") or token:find("^%-%-")) then
-      if called and not token:find("^[.:[({'\"]") then out[called] = "do end __posting(" .. out[called] .. ")" end
+      if called and not token:find("^[.:[({'\"]") then out[called] = "do end __one_way(" .. out[called] .. ")" end
       if token == "(" then open[#open + 1] = callee end
       called = token == ")" and table.remove(open)
       callee, previous = callees[token] and not CONTINUED[previous] and #out or false, token
@@ -142,7 +142,7 @@ end
 
 return function(text, name, marks_calls)
   local chunk, problem = compile(text, name)
-  if chunk and marks_calls and #text <= MARKED_BYTES_MAX and not text:find("__posting", 1, true) then
+  if chunk and marks_calls and #text <= MARKED_BYTES_MAX and not text:find("__one_way", 1, true) then
     chunk = compile(marked(text), name) or chunk
   end
   return chunk, problem

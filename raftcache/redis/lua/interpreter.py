@@ -6,7 +6,7 @@ The price is a round trip for each command whose reply a script uses, which `spe
 
     node ── "", `named`, SHA-1, protocol, number of keys, keys, arguments ──► process
          ◄── a request: `source`, `call`, `check`, `sha1`, `name` or `missing`; its response ──►  (an empty one: abort)
-         ◄── `post`, line, arguments: a call whose reply is unused and whose error would end the script
+         ◄── `one-way`, line, arguments: a call whose reply is unused and whose error would end the script
          ◄── `reply`
 
 The process asks for the `source` unless it has compiled that script before. The node may instead send the source in
@@ -244,7 +244,7 @@ class LuaInterpreter:
                 return EncodedReply(message[1])
             response = script.respond(message)
             script.deadline_ns, scripts.request = now_ns + self._stuck_ns, message if response is None else None
-            if response is not None and message[0] != b"post":
+            if response is not None and message[0] != b"one-way":
                 process.send(response)
         elif now_ns >= script.deadline_ns:
             raise DeadlineExpired("the process that runs scripts did not respond")

@@ -26,13 +26,13 @@ local C_STACK_SLOTS = 8000 -- They hold the arguments and the results of a C fun
 local SPECULATIVE_INSTRUCTIONS_MAX = 20000 -- About 0.2 ms. Beside a longer run, the round trips of an ordinary one matter little.
 local TRANSCRIPT_BYTES_MAX = 4096 -- The node checks a transcript in one step, and does not count its memory.
 local PART_BYTES = 32 -- What each part of a transcript counts for besides its own bytes.
-local POSTED_MAX = 256 -- After so many posted calls in a row, one waits, so that a script learns that it must abort.
+local UNCONFIRMED_MAX = 256 -- After so many one-way calls in a row, one waits, so that a script learns that it must abort.
 local EARNED_US_MAX = 120e6 -- The most CPU time that a script gets beyond `redis.script_cpu_ms`.
 local CALL_US, PART_US, BYTE_US = 100, 4, 1 -- The time earned, with room for a slow machine, and for `cjson` on each byte.
 local GRANT_US = 10000 -- Earned time is granted in amounts of at least this, because that takes system calls.
 
 local globals, protocol, seeded -- The state of the running script.
-local posted -- The number of calls that it has posted since the node's last response, or nil if it may post none.
+local unconfirmed -- The number of one-way calls since the node's last response, or nil if the script may make none.
 local entries -- During speculative runs, the keys that `predict` knows; otherwise nil.
 local transcript, transcript_bytes -- The parts of the speculative run's transcript so far, or nil once it is given up, and their size.
 
@@ -149,7 +149,7 @@ local function ask(parts)
     transcribe(reply)
     return transcript and reply or error("this run is void")
   end
-  posted = posted and 0
+  unconfirmed = unconfirmed and 0
   local response = or_exit(pcall(exchange, parts))
   if response then return response end
   earned_us = -math.huge -- A script that catches this error earns no more time.
@@ -197,12 +197,12 @@ function redis.call(...)
 end
 
 -- Does what `redis.call` does, without waiting for the reply. If that is an error, the node ends the script.
-local function post(...)
-  if posted and posted < POSTED_MAX then
-    local parts = { "post", word(getinfo(2, "l").currentline % 2 ^ 32), ... }
+local function call_one_way(...)
+  if unconfirmed and unconfirmed < UNCONFIRMED_MAX then
+    local parts = { "one-way", word(getinfo(2, "l").currentline % 2 ^ 32), ... }
     local problem = convert_arguments(parts, select("#", ...))
     if problem then error(problem) end
-    posted = posted + 1
+    unconfirmed = unconfirmed + 1
     or_exit(pcall(send, parts))
   else
     redis.call(...)
@@ -210,14 +210,14 @@ local function post(...)
 end
 
 -- `compiler.lua` wraps this around the function of each call that it marks.
-local function posting(callee)
-  return callee == redis.call and post or callee
+local function as_one_way(callee)
+  return callee == redis.call and call_one_way or callee
 end
 
--- Waits for the posted calls, and makes all later calls wait, because the script may now catch their errors.
-local function stop_posting()
-  if posted and posted > 0 then ask({ "name" }) end -- Any request will do: the node handles messages in order.
-  posted = nil
+-- Waits for the one-way calls, and makes all later calls wait, because the script may now catch their errors.
+local function stop_one_way_calls()
+  if unconfirmed and unconfirmed > 0 then ask({ "name" }) end -- Any request will do: the node handles messages in order.
+  unconfirmed = nil
 end
 
 function redis.sha1hex(...)
@@ -390,7 +390,7 @@ local CATCHES_ERRORS = { pcall = true, xpcall = true, coroutine = true }
 local on_first_use = {
   __index = function(used, name)
     local value = shared[name]
-    if CATCHES_ERRORS[name] then stop_posting() end
+    if CATCHES_ERRORS[name] then stop_one_way_calls() end
     if value == nil then missing_global(used, name, 3) end
     errors.line = getinfo(2, "l").currentline
     used[name] = type(value) == "table" and read_only(IN_LUA[name] and noting_lines(value) or value, value) or value
@@ -420,7 +420,7 @@ local register = library("registration", redis, read_only, missing_global)
 -- Runs a script, or the function `function_name` of a library. The library's top level runs each time, so that no call leaves
 -- anything for the next: a run may be void, and the next may be at another node.
 local function run(script, function_name, keys, arguments)
-  local chunk, used = script.chunk, { __posting = posting }
+  local chunk, used = script.chunk, { __one_way = as_one_way }
   globals = read_only(used, shared)
   local main = setfenv(chunk, globals)
   if function_name then
@@ -443,7 +443,7 @@ local function run(script, function_name, keys, arguments)
   return { err = result.text .. " script: " .. name .. ", on " .. errors.source .. ":" .. (result.line or script.default_line) .. "." }
 end
 
-local by_source, by_name = {}, {} -- The compiled scripts. Only those in `by_name` post calls.
+local by_source, by_name = {}, {} -- The compiled scripts. Only those in `by_name` make one-way calls.
 
 -- Runs the script whose request is the parts `first` to `last` of `request`, and returns its encoded reply. The first part is its key
 -- in `compiled`, unless it names a function.
@@ -453,7 +453,7 @@ local function evaluate(request, first, last, compiled)
     key, function_name, client_protocol, compiled = key:sub(1, 40), key:sub(41), client_protocol:sub(1, 1), by_name
   end
   local script, is_named, result = compiled[key], compiled == by_name, nil
-  protocol, seeded, posted = 2, nil, is_named and not entries and 0 or nil
+  protocol, seeded, unconfirmed = 2, nil, is_named and not entries and 0 or nil
   errors.source, errors.line = function_name and "@user_function" or "@user_script", 1
   if not script then
     local text, chunk = is_named and ask({ "source" }) or key, nil

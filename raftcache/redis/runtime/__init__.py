@@ -8,7 +8,9 @@ The definition of a command:
 A running command:
 - `leader_call`: the commands that a client's node sends to a leader, and their result.
 - `leader_codec`: their encoding.
-- `slot_view`: the keys of a slot, overlaid with the uncommitted writes of a batch and of one call.
+- `slot_view`: the keys of a slot as a command sees them. Start here.
+- `batch_view`: the state that the calls of a batch share.
+- `read_write_set`: what a call or a batch has read and changed, and the state of one key.
 - `collection_pages`: reads the pages of hashes, lists and other collections for a call.
 - `lookahead`: the commands of a batch that are still to run, for speculative runs of scripts.
 - `limits`: the limits on the memory and work of a call.

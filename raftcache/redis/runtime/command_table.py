@@ -9,13 +9,14 @@ in its `SlotView`, its collections and its `ReplyBuilder`, and in loops over `pa
 A `serve` that takes longer returns `Pacer.deferred_reply`.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from enum import Enum
 from functools import partial
 from typing import Any, Final, Generic, cast
 
 from raftcache.config.settings import LimitsSection
+from raftcache.errors import KeyClaimed
 from raftcache.model.ids import Slot
 from raftcache.redis.protocol.replies import (
     SHARDED_HINT,
@@ -26,6 +27,7 @@ from raftcache.redis.protocol.replies import (
     refusal,
     text,
 )
+from raftcache.redis.runtime.leader_call import LeaderCall
 from raftcache.redis.runtime.pacing import SteppedReply, Steps
 from raftcache.redis.runtime.pausing import AT_ONCE_MAX, UNPACED_ARGUMENTS_MAX, paced, run_steps, start_pausable
 from raftcache.redis.runtime.slot_view import REMOVED_FIELDS_MAX, SlotView
@@ -357,6 +359,15 @@ class CommandTable:
             raise wrong_arity(command.name)
         return command
 
+    def keys_of(self, call: LeaderCall) -> Iterator[bytes]:
+        """Yields the keys that the valid commands of `call` name."""
+        for arguments in call.commands:
+            try:
+                keys = self.find(arguments).keys(arguments)
+            except CommandError:
+                keys = []
+            yield from keys
+
     def _hint(self, name: str) -> str:
         """Returns what follows Redis' error for the unknown command `name`, which may be nothing."""
         if name in self._unsupported:
@@ -391,12 +402,12 @@ def _run(command: RedisCommand, view: SlotView, arguments: list[bytes]) -> objec
     assert command.run is not None
     if command.needs is not RequiredRight.EVAL:  # The client's node has checked a script's keys, and it may use others.
         for key in paced(command.checked_keys(arguments, view.limits)):
-            if slot_in(view.call.namespace, key) != view.slot:
+            if slot_in(view.call.namespace, key) != view.batch.slot:
                 raise refusal(
                     f"CROSSSLOT The script uses '{text(key)}', which is not in the slot of its KEYS. {SHARDED_HINT}"
                 )
-            if view.promised_keys and not command.only_pushes:
-                view.check_not_promised(key)
+            if view.claimed_keys and key in view.claimed_keys and not (command.only_pushes or view.call.waiter):
+                raise KeyClaimed("the command uses a key for which a blocked client has been woken")
     view.may_add = command.creates_keys
     return command.parser.call(command.run, arguments, view)
 

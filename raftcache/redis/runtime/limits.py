@@ -10,7 +10,7 @@ The limits of a call count keys and bytes, never time. So every leader refuses t
 from io import BytesIO
 from typing import Final
 
-from raftcache.config.settings import VALUE_BYTES_CEILING
+from raftcache.config.settings import VALUE_BYTES_CEILING, LimitsSection
 from raftcache.errors import BatchTooLarge, MemoryShort, OutcomeUnknown
 from raftcache.flow_control.reservations import Reservation
 from raftcache.redis.protocol.replies import EncodedReply, encode, encoded_bytes, refusal
@@ -40,8 +40,11 @@ class CostMeter:
     """
 
     def __init__(self, env: ExecutionEnv, user: int, request_bytes: int) -> None:
-        self._env = env
-        self._request_bytes = request_bytes
+        self.limits: LimitsSection = env.limits
+        self.request_bytes = request_bytes
+        """The memory of the call before any command has run."""
+        self.first_script_ns = 0
+        """The monotonic time at which the call's first script began, or 0."""
         self._read_bytes = 0
         self._written_bytes = 0
         self._reply_bytes = 0
@@ -62,20 +65,20 @@ class CostMeter:
     def count_read(self, size: int) -> None:
         """Counts `size` bytes that were read from the shard. Call it before keeping them."""
         self._read_bytes += size
-        check_call_bytes("reads", self._read_bytes, self._env.limits.redis_call_bytes_max)
+        check_call_bytes("reads", self._read_bytes, self.limits.redis_call_bytes_max)
         self._reserve_memory()
 
     def count_write(self, size: int, *, replaced: int) -> None:
         """Counts a write of `size` bytes. `replaced` is the size of this call's earlier write that it overwrites."""
         self._written_bytes += size - replaced
-        check_call_bytes("changes", self._written_bytes, self._env.limits.redis_call_bytes_max)
+        check_call_bytes("changes", self._written_bytes, self.limits.redis_call_bytes_max)
         self._reserve_memory()
         self.count_scan(size)
 
     def count_scan(self, size: int) -> None:
         """Counts work that takes as long as processing `size` bytes of a value, such as counting their bits."""
         self._work_bytes += size
-        work_max = self._env.limits.redis_call_work_max
+        work_max = self.limits.redis_call_work_max
         if self._work_bytes > work_max * WORK_UNIT_BYTES:
             what = f"the command, transaction or script does more than {work_max} units of work"
             raise BatchTooLarge.beyond("limits.redis_call_work_max", what, limit=work_max, actual=work_max + 1)
@@ -90,11 +93,11 @@ class CostMeter:
 
     def is_small_with(self, size: int) -> bool:
         """Returns whether the call has read so little that it may as well keep `size` bytes more."""
-        return self._read_bytes + size <= self._env.limits.step_bytes
+        return self._read_bytes + size <= self.limits.step_bytes
 
     def read_bytes_left(self) -> int:
         """Returns how many more bytes `count_read` accepts."""
-        return self._env.limits.redis_call_bytes_max - self._read_bytes
+        return self.limits.redis_call_bytes_max - self._read_bytes
 
     def release_read(self, size: int) -> None:
         """Stops counting `size` bytes that `count_read` has counted, because they are no longer kept."""
@@ -114,7 +117,7 @@ class CostMeter:
         data.write(b"*%d\r\n" % len(replies))
         for at in range(0, len(replies), AT_ONCE_MAX):
             part = replies[at : at + AT_ONCE_MAX]
-            check_reply_bytes(data.tell() + encoded_bytes(part), self._env.limits.batch_reply_bytes_max)
+            check_reply_bytes(data.tell() + encoded_bytes(part), self.limits.batch_reply_bytes_max)
             data.writelines([encode(each, protocol) for each in part])
             pause()
         return EncodedReply(data.getvalue())
@@ -124,7 +127,7 @@ class CostMeter:
         a script instead of the client. Such a reply does not count as memory in flight.
         """
         size = encoded_bytes(reply)
-        check_reply_bytes(size + (self._reply_bytes if kept else 0), self._env.limits.batch_reply_bytes_max)
+        check_reply_bytes(size + (self._reply_bytes if kept else 0), self.limits.batch_reply_bytes_max)
         self.count_scan(size)
         if kept:
             self._reply_bytes += size
@@ -134,7 +137,8 @@ class CostMeter:
     def restart(self) -> None:
         """Resets the counts because the commands will run again."""
         self._read_bytes = self._written_bytes = self._reply_bytes = self._work_bytes = self.changed_pages = 0
-        self.held_bytes = self._request_bytes
+        self.first_script_ns = 0
+        self.held_bytes = self.request_bytes
 
     def close(self) -> None:
         """Stops counting the call's memory as in flight."""
@@ -142,7 +146,7 @@ class CostMeter:
 
     def _reserve_memory(self) -> None:
         """Reserves the memory that the call now holds. Raises: `MemoryShort`."""
-        self.held_bytes = self._request_bytes + self._read_bytes + self._written_bytes + self._reply_bytes
+        self.held_bytes = self.request_bytes + self._read_bytes + self._written_bytes + self._reply_bytes
         if not self.reservation.try_grow(self.held_bytes):
             raise MemoryShort("other calls hold the memory for requests at the replica")
 

@@ -1,48 +1,67 @@
-"""The keys of one slot as Redis commands see them, in three layers.
+"""`SlotView`: the keys of one slot as a running Redis command sees them.
 
-    `SlotView`       the writes of the call that is running
-    `BatchView`      the writes of the batch's earlier calls, and the keys that they have read
+**The problem.** A Redis command is easiest to write as Redis has it: read a key, decide, and change it. But the state
+machine may change only through the Raft log, and a transaction or script must take effect completely or not at all. A
+command may also turn out to be too large, or to need the disk, when it is half done.
+
+**The design.** Commands work on an overlay in memory, which has three layers:
+
+    `SlotView`       the changes of the call that is running
+    `BatchView`      the changes of the batch's earlier calls, and the keys that they have read
     `ReplicaReader`  the replica's state machine
 
-Rules of this file:
-- A key is read from the state machine when a command first looks at it. A large call keeps its value or collection only
-  if a command needs that, and reads the key again if a later one does.
-- A call changes the `BatchView` only when it has ended well. So a call that is refused or stopped leaves nothing there.
-- A key becomes a condition of the commit only if a command has looked at its stored state.
-- The call's `CostMeter` counts every read and write, also of a key that an earlier call has read. It raises a
-  `RaftCacheError` beyond a limit.
-- A call works on its own fork of each collection, which shares the unchanged nodes of its trees with the batch.
-- Each method that changes a key records its keyspace events, which are committed with the change.
-- Time stands still for the whole batch, as in a Redis script.
+A read looks at the layers from the top down, and a write goes to the top layer. When a call ends without an error,
+`merge` adds its `ReadWriteSet` to that of the batch. A call that fails or must start again simply loses its view, so
+nothing ever has to be undone. In the end the batch's changes become one commit, on the condition that the stored keys
+which it has read are unchanged.
+
+The rest follows from that:
+
+- A key becomes a condition of the commit only if a command has looked at its stored state. So a plain SET conflicts
+  with nothing.
+- A call works on its own fork of each collection, which shares all unchanged nodes of the tree with the batch. A copy
+  would make HSET as slow as the hash is large.
+- A large call keeps a key's content only if a command needs it (`get`, and not `find`), and reads the key again if a
+  later command does. Otherwise a DEL of many large values would hold them all in memory.
+- The call's `CostMeter` counts every read and write, also of a key that an earlier call has read. Whether a call
+  exceeds a limit therefore does not depend on the other calls of its batch.
+- Each method that changes a key records its keyspace events, so that they are committed with the change.
+- Time stands still for the whole batch, as in a Redis script. A key cannot expire between two commands.
+
+**Why not log the commands, and run them on every replica?** Scripts would still need this overlay, because replicas
+must not run Lua. And each command would become a frozen format: even a bug fix would make replicas of two releases
+differ during a rolling upgrade.
+
+**Example.** The stored value of `n` is 5. A batch has the calls `INCR n` and `MULTI; INCR n; GET n; EXEC`.
+
+1. The first INCR finds `n` in neither overlay, and reads 5 from the replica. Its view records `n` as read, and 6 as the
+   new value. The call ends, and both facts move to the batch.
+2. The second INCR finds 6 in the batch, and writes 7 to its own view, where GET finds it.
+3. The batch proposes one change: set `n` to 7, provided that it still has the version that the first INCR has read.
 """
 
-from collections.abc import Iterator
-from dataclasses import dataclass
 from typing import Final
 
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.config.settings import LimitsSection
-from raftcache.errors import CollectionChanged, KeysBusy, Unavailable
-from raftcache.model.ids import Slot
-from raftcache.node.replica_reader import ReplicaReader
+from raftcache.errors import CollectionChanged
 from raftcache.redis.protocol.keyspace_events import encode_event
 from raftcache.redis.protocol.replies import WRONGTYPE, CommandError
+from raftcache.redis.runtime.batch_view import BatchView
 from raftcache.redis.runtime.collection_pages import CollectionPages
-from raftcache.redis.runtime.leader_call import AbsenceTag, LeaderCall
+from raftcache.redis.runtime.leader_call import AbsenceTag, LeaderCall, LeaderResult
 from raftcache.redis.runtime.limits import KEY_BYTES, CostMeter, check_string_read
-from raftcache.redis.runtime.lookahead import Lookahead
-from raftcache.shard.client_cache.written_keys import WrittenKeys, written_by
+from raftcache.redis.runtime.read_write_set import DEFAULT_EXPIRY, KeyExpiry, ReadWriteSet, ViewEntry
 from raftcache.statemachine.collections.bitmap import Bitmap
 from raftcache.statemachine.collections.collection import Collection, decode_collection, new_collection
 from raftcache.statemachine.collections.hash import Hash, update_field_times
 from raftcache.statemachine.model.limits import check_key, check_value
 from raftcache.statemachine.model.results import ListKeysResult, ValueType
-from raftcache.statemachine.model.ttl import TIME_OF_DAY_MS_MAX, TIME_OF_DAY_MS_MIN, TTL_MS_MAX, TtlKind, needs_renewal
-from raftcache.statemachine.operations import KeyEntry, ListKeys, Operation, OptimisticCommit, PickKey, Scan, ScanResult
+from raftcache.statemachine.model.ttl import TtlKind, needs_renewal
+from raftcache.statemachine.operations import KeyEntry, ListKeys, PickKey, Scan, ScanResult
 from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES
 from raftcache.statemachine.operations.optimistic_commit import version_tag_of
 from raftcache.statemachine.tables.keys import RECORD_WORK_BYTES
-from raftcache.statemachine.tables.namespace_table import CREATIONS_TAG_BYTES
 
 PEEKED_KEYS_MAX: Final = 256
 """The most keys that a batch caches from `SlotView.peek`. No other limit counts their memory."""
@@ -51,48 +70,6 @@ REMOVED_FIELDS_MAX: Final = 8
 EVENTS_COUNTED_AT_ONCE: Final = 1024
 EVENT_BYTES: Final = 16
 """The memory of a keyspace event in a call, its batch and its commit."""
-
-
-@dataclass(slots=True)
-class KeyExpiry:
-    """When a key expires. `kind` and `ttl_ms` have the form that the state machine's writes take."""
-
-    kind: TtlKind
-    ttl_ms: int = 0
-    left_ms: int = 0
-    """The time until the key expires. It is 0 if the key never expires, and negative if it has expired."""
-
-
-DEFAULT_EXPIRY: Final = KeyExpiry(TtlKind.FIXED)
-"""The expiry of a write that states none: the namespace's default TTL if it has one, and otherwise no TTL."""
-NO_EXPIRY: Final = KeyExpiry(TtlKind.FOREVER)
-
-
-def expiry_in(left_ms: int) -> KeyExpiry:
-    """Returns the expiry `left_ms` from now, capped at the longest TTL. 0 or less means already expired."""
-    left_ms = min(left_ms, TTL_MS_MAX)
-    return KeyExpiry(TtlKind.FIXED, left_ms, left_ms or -1)
-
-
-def expiry_at(time_ms: int, *, now_ms: int) -> KeyExpiry:
-    """Returns the expiry at a Unix time, or as a duration from `now_ms` if that has passed or cannot be stored."""
-    if time_ms > now_ms and TIME_OF_DAY_MS_MIN <= time_ms <= TIME_OF_DAY_MS_MAX:
-        return KeyExpiry(TtlKind.UNTIL, time_ms, time_ms - now_ms)
-    return expiry_in(time_ms - now_ms)
-
-
-@dataclass(slots=True)
-class ViewEntry:
-    """The value and expiry of an existing key, as Redis commands see it. Its fields are never assigned again."""
-
-    value: bytes
-    """The key's plain value (a string, in Redis' words). It is empty if the key holds a collection."""
-    expiry: KeyExpiry
-    value_type: ValueType = ValueType.STRING
-    collection: Collection | None = None
-    """The hash, list or other collection that the key holds. `SlotView.peek` may leave it out."""
-    lacks_content: bool = False
-    """Whether the value and the collection are left out, because only `SlotView.find` has looked at the key."""
 
 
 def _view_entry_of(entry: KeyEntry | None) -> ViewEntry | None:
@@ -105,97 +82,6 @@ def _view_entry_of(entry: KeyEntry | None) -> ViewEntry | None:
     return ViewEntry(entry.value, KeyExpiry(TtlKind.KEEP, 0, left_ms), entry.value_type, None, not entry.key)
 
 
-class BatchView:
-    """The keys of one slot with a batch's changes so far."""
-
-    def __init__(self, reader: ReplicaReader, calls: list[LeaderCall]) -> None:
-        self.reader = reader
-        self.slot: Slot = calls[0].slot
-        self.namespace = calls[0].namespace
-        self.lookahead = Lookahead(calls)
-        self.peeked: dict[bytes, KeyEntry | None] = {}
-        """The keys that `SlotView.peek` has read from the shard, each until its first regular read."""
-        self.stored: dict[bytes, KeyEntry | None] = {}
-        """The keys whose stored state a call has looked at; None stands for an absent key. An entry whose
-        content was left out has an empty `key`.
-        """
-        self.stored_bytes = 0
-        """The total size of the values that were read from the shard, whether they were kept or not."""
-        self.ttl_ms = 0
-        """The shortest `SlotView.ttl_ms` of the calls."""
-        self.changed: dict[bytes, ViewEntry | None] = {}
-        """The new state of each key that a call has changed; None stands for a deleted key."""
-        self.written: dict[bytes, int] = {}
-        """The changed keys that got a new value, and not just a new TTL, with their sizes."""
-        self.events: dict[bytes, bytearray] = {}
-        """The encoded keyspace events of the changed keys."""
-        self.event_count = 0
-        self.key_set = b""
-        """Makes the commit fail if the keys that a call has listed or counted have changed; b"" if there was no such
-        call.
-
-        It holds the namespace's key set tag, which changes when a key is created or removed. If the calls have only
-        listed keys, it holds just the part of the tag that detects created keys.
-        """
-        self._whole_key_set = b""
-        self.watched_absent: list[bytes] = []
-        """The absent keys that the calls watch. A commit would not notice that one is created and deleted again."""
-        self.receivers: dict[tuple[bytes, bytes], int] = {}
-        """The receivers that scripts have counted, by kind and channel. Each count was taken after all calls arrived."""
-        self.busy_keys: list[set[bytes]] = []
-        """The keys of each earlier batch that was committing when this one began."""
-        self.awaited_keys: set[bytes] | None = None
-        """The item of `busy_keys` that has last raised `KeysBusy`, or None if that was a promised key."""
-        self.filled_keys: list[bytes] = []
-        """The keys of the collections that the calls have changed in a way that may wake a blocked client."""
-        self.promised_keys: set[bytes] = set()
-        """The keys that the batch's woken clients will change (see `batch`). The set is replaced, and never changed."""
-        self.grows = False
-        """Whether the batch may add data. If not, it can commit on a full disk. `CommitBuilder` may still set it."""
-
-    def check_not_busy(self, key: bytes | None) -> None:
-        """Raises `KeysBusy` if an earlier batch may change `key`, or with None, any key."""
-        for keys in reversed(self.busy_keys):
-            if key is None or key in keys:
-                self.awaited_keys = keys
-                raise KeysBusy("the command reads a key that an earlier commit is changing")
-
-    def require_key_set(self, *, with_count: bool) -> int:
-        """Makes the commit fail if a key is created in the pinned namespace meanwhile. With `with_count`, a removed key
-        makes it fail too. Returns the namespace's number of stored keys, as of the first call of this method.
-        """
-        self.check_not_busy(None)
-        tag = self._whole_key_set = self._whole_key_set or self.reader.key_set_tag(self.namespace)
-        self.key_set = tag if with_count else self.key_set or tag[:CREATIONS_TAG_BYTES]
-        return int.from_bytes(tag[CREATIONS_TAG_BYTES:], "big")
-
-    def watches_hold(self, unapplied: list[Operation]) -> bool:
-        """Returns whether no key of `watched_absent` was written since the batch began, and none may be by the
-        `unapplied` writes. Only a leader that has stayed in its term knows all of those.
-        """
-        since = dict.fromkeys(self.watched_absent, self.reader.revision)
-        if not since:
-            return True
-        try:
-            self.reader.check_replica()
-        except Unavailable:
-            return False
-        for operation in unapplied:
-            if isinstance(operation, OptimisticCommit) and operation.part_count:
-                if operation.slot == self.slot and operation.namespace == self.namespace:
-                    return False
-            elif isinstance(written := written_by(operation), WrittenKeys):
-                if written.namespace == self.namespace and any(key in since for key in written.keys):
-                    return False
-        return not self.reader.may_have_put(self.namespace, since)
-
-    def keys_to_renew(self) -> Iterator[bytes]:
-        """Yields the keys that the calls have only read, and whose sliding TTL that renews."""
-        for key, entry in self.stored.items():
-            if entry is not None and entry.sliding_ms and needs_renewal(entry) and key not in self.changed:
-                yield key
-
-
 class SlotView:
     """The keys of one slot as one leader call sees them. Its own writes stay private until `merge`.
 
@@ -203,91 +89,73 @@ class SlotView:
     this node no longer serves the slot. The error must end the call without effect.
     """
 
-    def __init__(self, batch: BatchView, call: LeaderCall, meter: CostMeter, limits: LimitsSection) -> None:
-        self.limits = limits
-        self.meter = meter
+    def __init__(self, batch: BatchView, call: LeaderCall, meter: CostMeter) -> None:
+        self.batch = batch
         self.call = call
-        self.position = 0
-        """The position in `call` of the command that is running."""
-        self.protocol = call.protocol
-        """The RESP version of the running command's reply. Inside a script it is the script's, not the client's."""
+        self.meter = meter
+        self.keys = ReadWriteSet()
+        """What this call has read and changed, beyond what the batch has."""
+        self.result = LeaderResult([], [], wait_hint=[])
+        """What the commands report to the client's node besides their replies, such as their pub/sub messages."""
         self.random = batch.reader.random
-        self.lookahead = batch.lookahead
-        self.slot = batch.slot
-        self.messages: list[bytes] = []
-        """The pub/sub messages to publish after the commit, in the format of `PubSub.publish`."""
-        self.receivers = batch.receivers
-        self.is_posted = False
-        """Whether a script has called the running command, and ignores its reply unless that is an error."""
-        self.hits = 0
-        """The number of calls of `look_up` that found their key. `misses` counts the others."""
-        self.misses = 0
-        self.ttl_ms = 0
-        """The shortest TTL of the keys that the commands have looked at, or 0 if none has one."""
-        self.forbidden = ""
-        """The right that the last denied command of a script has lacked, if any."""
-        self.flushed_ms = 0
-        """See `LeaderResult.flushed_ms`."""
-        self.first_script_ns = 0
-        """The monotonic time at which the first script began, or 0."""
+
+        # The running command:
+        self.position = 0
+        """Its position in `call`."""
+        self.protocol = call.protocol
+        """The RESP version of its reply. Inside a script it is the script's, not the client's."""
+        self.is_one_way = False
+        """Whether a script has called it, and ignores its reply unless that is an error."""
         self.may_add = False
-        """Whether the running command may add data, as its flag `denyoom` says."""
-        self._has_added = False
-        """Whether a command that may add data (`may_add`) has changed a collection. The batch then counts as adding
-        data, even if the command only overwrote an element.
-        """
-        self.wait_hint: list[bytes] = []
-        """See `LeaderResult.wait_hint`."""
+        """Whether it may add data, as its flag `denyoom` says."""
+        self.is_suspended = False
+        """Whether it waits for the disk or for other nodes, so that its next step would achieve nothing."""
+
+        # Shared with the executor:
         self.filled_keys: list[bytes] = []
         """The keys that the commands have filled since the executor last took them."""
-        self.promised_keys = batch.promised_keys
-        """`BatchView.promised_keys`, with those of the call's earlier parts."""
+        self.claimed_keys = batch.claimed_keys
+        """`BatchView.claimed_keys`, with those of the call's earlier parts."""
         self.may_suspend = False
-        """Whether a command waits for a page that is not cached, rather than raise `NotCached` (`running_call`)."""
-        self.is_suspended = False
-        """Whether the running command waits for the disk or for other nodes, so that its next step would achieve nothing."""
+        """Whether a command waits for a page that is not cached, rather than raise `NotCached`."""
         self.removed_fields_max = 0
         """How many expired fields the call removes from each hash that it opens. It is 0 if the call cannot write."""
-        self._batch = batch
-        self._stored: dict[bytes, KeyEntry | None] = {}
-        """What this call adds to `BatchView.stored`."""
+
         self._before: dict[bytes, ViewEntry | None] = {}
         """The keys that the commands have looked at, as they were when the commands began."""
-        self._changed: dict[bytes, ViewEntry | None] = {}
-        """The new state of each key that the commands have changed; None stands for a deleted key."""
-        self._written: dict[bytes, int] = {}
-        """The changed keys that got a new value and not just a new TTL, each with the bytes counted for it."""
-        self._events: dict[bytes, bytearray] = {}
-        self._event_count = 0
         self._created: list[bytes] = []
         """The keys whose first change was a write, in order. They include all that the commands have created."""
         self._key_count: int | None = None
         """The result of `key_count`, which is kept up to date once a command has asked for it."""
         self.last_scan: object = None
-        """What the last SCAN has found out for the next one (see `listing.scan`)."""
+        """What the last SCAN has found out for the next one."""
+
+    @property
+    def limits(self) -> LimitsSection:
+        return self.meter.limits
 
     @property
     def now_ms(self) -> int:
         """The Unix time, which stands still while the commands run. Raises: `Unavailable` at a follower."""
-        return self._batch.reader.time_of_day_ms()
+        return self.batch.reader.time_of_day_ms()
 
     def day_offset_ms(self) -> int:
         """Returns `now_ms` minus the shard time, and raises as that does."""
-        return self.now_ms - self._batch.reader.shard_time_ms
+        return self.now_ms - self.batch.reader.shard_time_ms
 
     def metadata(self) -> ClusterMetadata:
         """Returns the cluster metadata, which stands still too. Raises: `Unavailable` if the shard or the client's node
         knows a newer list of namespaces.
         """
-        return self._batch.reader.metadata(self.call.namespaces_epoch)
+        return self.batch.reader.metadata(self.call.namespaces_epoch)
 
     def watch_version(self, key: bytes) -> bytes | str:
         """Returns the version tag of `key` that WATCH records and EXEC compares. That of an absent key is a text, which
         only `have_stayed_absent` can check. If an earlier call of the batch has changed the key, it returns b"", which
         matches no recorded tag.
         """
-        reader, namespace = self._batch.reader, self._batch.namespace
-        if key in self._batch.changed:
+        reader, namespace = self.batch.reader, self.batch.namespace
+        if key in self.batch.keys.changed:
             return b""
         if self.find(key) is None:
             reader.follow(key)
@@ -299,7 +167,7 @@ class SlotView:
         """Returns whether the absent keys in `tags` have certainly not existed since `watch_version` returned their tags.
         If so, that becomes a condition of the batch.
         """
-        reader, call = self._batch.reader, self.call
+        reader, call = self.batch.reader, self.call
         for tag in tags.values():
             # One flush leaves the database in this shard. Several changes may have taken it anywhere.
             may_have_left = tag.namespace != call.namespace and call.namespaces_epoch != tag.namespaces_epoch + 1
@@ -309,14 +177,14 @@ class SlotView:
         namespaces = {call.namespace, *[tag.namespace for tag in tags.values()]}
         if any(reader.may_have_put(each, since) for each in namespaces):
             return False
-        self._batch.watched_absent.extend(tags)
+        self.batch.watched_absent.extend(tags)
         return True
 
     def get(self, key: bytes) -> ViewEntry | None:
         """Returns the key's value and expiry after the commands so far, or None if the key is absent."""
         item = self._entry(key, needs_content=True)
         if item is not None and item.lacks_content:
-            item = (self._changed if key in self._changed else self._before)[key] = self._own_entry(key, item)
+            item = (self.keys.changed if key in self.keys.changed else self._before)[key] = self._own_entry(key, item)
         return item
 
     def find(self, key: bytes, *, counted: bool = False) -> ViewEntry | None:
@@ -327,17 +195,21 @@ class SlotView:
         return self._count_lookup(item) if counted else item
 
     def _entry(self, key: bytes, *, needs_content: bool) -> ViewEntry | None:
-        if key in self._changed:
-            return self._changed[key]
+        if key in self.keys.changed:
+            return self.keys.changed[key]
         if key in self._before:
             return self._before[key]
         self.meter.count_read(KEY_BYTES + len(key))
-        batch = self._batch
-        item = batch.changed[key] if key in batch.changed else _view_entry_of(self._stored_entry(key, needs_content))
+        batch = self.batch
+        item = (
+            batch.keys.changed[key]
+            if key in batch.keys.changed
+            else _view_entry_of(self._stored_entry(key, needs_content))
+        )
         if item is not None and not item.lacks_content:
             item = self._own_entry(key, item)
-        if item is not None and item.expiry.left_ms > 0:
-            self.ttl_ms = min(self.ttl_ms or item.expiry.left_ms, item.expiry.left_ms)
+        if item is not None:
+            self.keys.note_ttl(item.expiry.left_ms)
         self._before[key] = item
         return item
 
@@ -347,7 +219,7 @@ class SlotView:
         Raises: `CollectionChanged` if the content was left out, and the key has changed since.
         """
         if item.lacks_content:
-            stored, batch = self._stored_entry(key), self._batch
+            stored, batch = self._stored_entry(key), self.batch
             assert stored is not None, "an absent key lacks its content"
             if not stored.key:
                 again = batch.reader.get(key, batch.namespace, batch.slot)
@@ -373,31 +245,25 @@ class SlotView:
         return collection
 
     def _pages_of(self, stored: KeyEntry | None) -> CollectionPages:
-        return CollectionPages(self._batch.reader, self.call, self.meter, stored)
-
-    def check_not_promised(self, key: bytes) -> None:
-        """Raises `KeysBusy` if the command must let a woken client go first."""
-        if key in self.promised_keys and not self.call.waiter:
-            self._batch.awaited_keys = None
-            raise KeysBusy("the command uses a key for which a blocked client has been woken")
+        return CollectionPages(self.batch.reader, self.call, self.meter, stored)
 
     def stored_keys(self) -> set[bytes]:
         """Returns the keys that these commands or the earlier ones of their batch have read from the shard."""
-        return {*self._batch.stored, *self._stored}
+        return {*self.batch.keys.stored, *self.keys.stored}
 
     def _stored_entry(self, key: bytes, needs_content: bool = False) -> KeyEntry | None:
         """Returns the key's stored entry, or None if it is absent. The commit will fail if the key changes meanwhile."""
-        batch = self._batch
-        if key in batch.stored:
-            return batch.stored[key]
-        if key in self._stored:
-            return self._stored[key]
-        batch.check_not_busy(key)
+        batch = self.batch
+        if key in batch.keys.stored:
+            return batch.keys.stored[key]
+        if key in self.keys.stored:
+            return self.keys.stored[key]
+        batch.check_not_in_flight(key)
         entry = batch.peeked.pop(key) if key in batch.peeked else batch.reader.get(key, batch.namespace, batch.slot)
         size = 0 if entry is None else len(entry.value) + len(entry.root)
         if entry is not None and not (needs_content or self.meter.is_small_with(size)):
             entry.key = entry.value = entry.root = b""
-        self._stored[key] = entry
+        self.keys.stored[key] = entry
         batch.stored_bytes += size
         self.meter.pace(RECORD_WORK_BYTES + len(key) + size)
         return entry
@@ -406,12 +272,12 @@ class SlotView:
         """Like `get`, but the commit does not check that the key is unchanged, so no reply may depend on the result.
         The key's memory is not counted. A value of up to `kept_bytes_max` bytes is kept for a later `get`.
         """
-        batch = self._batch
-        if key in self._changed:
-            return self._changed[key]
-        if key in batch.changed:
-            return batch.changed[key]
-        if key in batch.stored or key in self._stored:
+        batch = self.batch
+        if key in self.keys.changed:
+            return self.keys.changed[key]
+        if key in batch.keys.changed:
+            return batch.keys.changed[key]
+        if key in batch.keys.stored or key in self.keys.stored:
             return _view_entry_of(self._stored_entry(key))
         if key in batch.peeked:
             return _view_entry_of(batch.peeked[key])
@@ -426,18 +292,18 @@ class SlotView:
         The batch's commit will fail if a key is created meanwhile. The list ignores uncommitted writes, so only `find`
         tells whether a listed key still exists.
         """
-        self._batch.require_key_set(with_count=False)
-        page, work_bytes = self._batch.reader.list_keys(operation)
+        self.batch.require_key_set(with_count=False)
+        page, work_bytes = self.batch.reader.list_keys(operation)
         self.meter.count_page_read(work_bytes)
         return page
 
     def random_start(self, lo: bytes, hi: bytes | None) -> bytes:
         """Returns a `Scan.start` at a random stored key in `[lo, hi)`."""
-        return self._batch.reader.pick_key(PickKey(self.random.getrandbits(64), self.call.namespace, lo, hi))
+        return self.batch.reader.pick_key(PickKey(self.random.getrandbits(64), self.call.namespace, lo, hi))
 
     def created_keys(self, start: int) -> list[bytes]:
         """Returns the keys that the batch may have created so far, except the first `start`, which it returned before."""
-        earlier = self._batch.written
+        earlier = self.batch.keys.written
         return self._created[start - len(earlier) :] if start else [*earlier, *self._created]
 
     def key_count(self) -> int:
@@ -446,22 +312,22 @@ class SlotView:
         key meanwhile.
         """
         if self._key_count is None:
-            count = self._batch.require_key_set(with_count=True)
-            for key, item in self._batch.changed.items():
+            count = self.batch.require_key_set(with_count=True)
+            for key, item in self.batch.keys.changed.items():
                 count += int(item is not None) - int(self._is_stored(key))
-            for key, item in self._changed.items():
+            for key, item in self.keys.changed.items():
                 count += int(item is not None) - int(self._counted_before(key))
             self._key_count = count
         return self._key_count
 
     def _counted_before(self, key: bytes) -> bool:
         """Returns whether `key` counted in `key_count` when this call began."""
-        earlier = self._batch.changed
+        earlier = self.batch.keys.changed
         return earlier[key] is not None if key in earlier else self._is_stored(key)
 
     def _is_stored(self, key: bytes) -> bool:
         self.meter.count_page_read(0)
-        return self._batch.reader.is_stored(key, self._batch.namespace)
+        return self.batch.reader.is_stored(key, self.batch.namespace)
 
     def look_up(self, key: bytes) -> ViewEntry | None:
         """Returns the key's value and expiry, or None if it is absent, and counts a keyspace hit or miss for INFO."""
@@ -469,9 +335,9 @@ class SlotView:
 
     def _count_lookup(self, item: ViewEntry | None) -> ViewEntry | None:
         if item is None:
-            self.misses += 1
+            self.result.misses += 1
         else:
-            self.hits += 1
+            self.result.hits += 1
         return item
 
     def value(self, key: bytes, *, counted: bool = False) -> bytes | None:
@@ -515,37 +381,37 @@ class SlotView:
         """Like `collection`, but returns a hash that hides its expired fields. A call that can write moves its horizon,
         and removes some of them. In any other call the hash may raise `FieldsDue`, unless the read may be stale.
         """
-        collection, reader = self.collection(key, ValueType.HASH, counted=counted), self._batch.reader
+        collection, reader = self.collection(key, ValueType.HASH, counted=counted), self.batch.reader
         times, now_ms = collection.field_times, reader.shard_time_ms
         if times is None:
             return Hash(collection, now_ms)
         left_ms = times.shard_time_of(times.first_ms) - now_ms
-        self.ttl_ms = max(1, min(self.ttl_ms or left_ms, left_ms))
+        self.keys.note_ttl(max(1, left_ms))
         if not self.removed_fields_max:
             return Hash(collection, now_ms, is_strict=not reader.allows_stale)
-        if left_ms <= 0 and (key not in self._changed or times.shard_time_of(times.horizon_ms) < now_ms):
+        if left_ms <= 0 and (key not in self.keys.changed or times.shard_time_of(times.horizon_ms) < now_ms):
             Hash(collection, now_ms).remove_expired(self.removed_fields_max)
             self.save(key, collection, b"hexpired")
         return Hash(collection, now_ms)
 
     def new_hash(self) -> Hash:
         """Returns an empty hash that belongs to no key until it is passed to `save`."""
-        return Hash(self.new_collection(ValueType.HASH), self._batch.reader.shard_time_ms)
+        return Hash(self.new_collection(ValueType.HASH), self.batch.reader.shard_time_ms)
 
     def feature_level(self) -> int:
-        return self._batch.reader.feature_level()
+        return self.batch.reader.feature_level()
 
     def has_space(self, size: int) -> bool:
         """Returns whether the database and the disks have space for `size` more bytes. Only the commit decides."""
-        return self._batch.reader.has_space(self._batch.namespace, size)
+        return self.batch.reader.has_space(self.batch.namespace, size)
 
     def namespace_name(self) -> str:
         """Returns the name of the call's namespace, such as `redis-0`, or "" if it was flushed."""
-        return self._batch.reader.namespace_name(self._batch.namespace)
+        return self.batch.reader.namespace_name(self.batch.namespace)
 
     def new_collection(self, value_type: ValueType) -> Collection:
         """Returns an empty collection of `value_type` that belongs to no key until it is passed to `save`."""
-        collection_id = self._batch.reader.new_collection_id()
+        collection_id = self.batch.reader.new_collection_id()
         return new_collection(value_type, collection_id, self._pages_of(None), self.limits.collection_page_bytes)
 
     def save(self, key: bytes, collection: Collection, event: bytes, expiry: KeyExpiry | None = None) -> None:
@@ -567,7 +433,7 @@ class SlotView:
         if expiry is None:
             expiry = item.expiry if item is not None and item.collection is collection else DEFAULT_EXPIRY
         # An overwrite fills the log as an insertion does, and must leave a full disk's reserve to the deletes.
-        self._has_added = self._has_added or self.may_add
+        self.keys.grows = self.keys.grows or self.may_add
         if event:
             self.filled_keys.append(key)
         self._write(key, ViewEntry(b"", self._resolved(expiry), collection.value_type, collection), event)
@@ -594,17 +460,17 @@ class SlotView:
         """Records a keyspace event, such as `hset`, for a key that the command changes. b"" stands for no event."""
         if not event:
             return
-        events = self._events.get(key)
+        events = self.keys.events.get(key)
         if events is None:
-            events = self._events[key] = bytearray()
-        events.extend(encode_event(self._batch.event_count + self._event_count, event))
-        self._event_count += 1
-        if not self._event_count % EVENTS_COUNTED_AT_ONCE:
+            events = self.keys.events[key] = bytearray()
+        events.extend(encode_event(self.batch.keys.event_count + self.keys.event_count, event))
+        self.keys.event_count += 1
+        if not self.keys.event_count % EVENTS_COUNTED_AT_ONCE:
             self.meter.count_write(EVENTS_COUNTED_AT_ONCE * EVENT_BYTES, replaced=0)
 
     def _resolved(self, expiry: KeyExpiry) -> KeyExpiry:
         """Returns `expiry`, with `DEFAULT_EXPIRY` replaced by the namespace's default TTL if it has one."""
-        if expiry is DEFAULT_EXPIRY and (ttl_ms := self._batch.reader.default_ttl_ms(self._batch.namespace)):
+        if expiry is DEFAULT_EXPIRY and (ttl_ms := self.batch.reader.default_ttl_ms(self.batch.namespace)):
             return KeyExpiry(TtlKind.FIXED, 0, ttl_ms)
         return expiry
 
@@ -612,9 +478,9 @@ class SlotView:
         """Sets `key` to `item`, or deletes the key if `item` has expired. Raises: `InvalidRequest`."""
         check_key(key, self.limits)
         size = KEY_BYTES + len(key) + len(item.value)
-        self.meter.count_write(size, replaced=self._written.get(key, 0))
-        self._written[key] = size
-        if key not in self._changed:
+        self.meter.count_write(size, replaced=self.keys.written.get(key, 0))
+        self.keys.written[key] = size
+        if key not in self.keys.changed:
             self._created.append(key)
         self._change(key, None if item.expiry.left_ms < 0 else item)
         self.notify(key, event)
@@ -623,9 +489,9 @@ class SlotView:
 
     def _change(self, key: bytes, item: ViewEntry | None) -> None:
         if self._key_count is not None:
-            counted = self._changed[key] is not None if key in self._changed else self._counted_before(key)
+            counted = self.keys.changed[key] is not None if key in self.keys.changed else self._counted_before(key)
             self._key_count += int(item is not None) - int(counted)
-        self._changed[key] = item
+        self.keys.changed[key] = item
 
     def set_expiry(self, key: bytes, expiry: KeyExpiry) -> None:
         """Changes the key's expiry in this view, if the key exists. An expiry in the past deletes the key."""
@@ -639,7 +505,7 @@ class SlotView:
         """Deletes the key in this view, and returns whether it existed. Only then does it record `event`."""
         if self.find(key) is None:
             return False
-        self.meter.count_write(0, replaced=self._written.pop(key, 0))
+        self.meter.count_write(0, replaced=self.keys.written.pop(key, 0))
         self._change(key, None)
         self.notify(key, event)
         return True
@@ -647,7 +513,7 @@ class SlotView:
     def publish(self, message: bytes) -> None:
         """Keeps a script's pub/sub message until after the commit. Raises: `BatchTooLarge`, `Overloaded`."""
         self.meter.count_write(len(message) + REQUEST_OVERHEAD_BYTES, replaced=0)
-        self.messages.append(message)
+        self.result.messages.append(message)
 
     def wait_for_writes(self, last_arguments: list[bytes]) -> None:
         """Notes that a blocking read such as XREAD has found nothing. The command is repeated once one of its keys is
@@ -655,23 +521,12 @@ class SlotView:
         or a script this has no effect.
         """
         if self.call.stamp is None:
-            self.wait_hint = [b"%d" % self._batch.reader.revision, *last_arguments]
+            self.result.wait_hint = [b"%d" % self.batch.reader.revision, *last_arguments]
 
     def merge(self) -> None:
         """Adds the call's reads and writes to its batch, for the later calls and the commit."""
-        batch = self._batch
-        batch.grows, batch.promised_keys = batch.grows or self._has_added, self.promised_keys
-        batch.ttl_ms = min(batch.ttl_ms or self.ttl_ms, self.ttl_ms or batch.ttl_ms)
-        batch.event_count += self._event_count
-        if batch.events:
-            for key, events in self._events.items():
-                if batch.events.setdefault(key, events) is not events:
-                    batch.events[key].extend(events)
-        else:
-            batch.events = self._events
-        if batch.stored or batch.changed:
-            batch.stored.update(self._stored)
-            batch.changed.update(self._changed)
-            batch.written.update(self._written)
-        else:  # Copying 200,000 keys would take 100 ms.
-            batch.stored, batch.changed, batch.written = self._stored, self._changed, self._written
+        batch = self.batch
+        batch.keys.add(self.keys)
+        batch.claimed_keys = self.claimed_keys
+        batch.held_bytes += self.meter.held_bytes
+        batch.changed_pages += self.meter.changed_pages

@@ -76,7 +76,7 @@ class ScriptBridge:
         self._rights = rights
         self._writes = writes
         self._outcome: EncodedReply | RaftCacheError | None = None
-        """The refusal, or the error of a posted call, that has ended the script. Whatever it does later is ignored."""
+        """The refusal, or the error of a one-way call, that has ended the script. Whatever it does later is ignored."""
         self._steps: SteppedReply | None = None
         """The long command that the script has called and that has paused, or None."""
 
@@ -107,7 +107,7 @@ class ScriptBridge:
                 return [digest] if isinstance(digest, bytes) else None
             if kind == b"check":
                 return [encode(self._may_call(request[2:]), 2)]
-            self._view.is_posted = kind == b"post"
+            self._view.is_one_way = kind == b"one-way"
             protocol = 3 if request[1] == b"3" else 2
             reply = self._call(request[2:], protocol) if self._steps is None else self._step(self._steps)
             if self._steps is not None:
@@ -117,7 +117,7 @@ class ScriptBridge:
             # The traceback would keep the command's memory in a reference cycle.
             self._outcome = refused.with_traceback(None)
             return []
-        if kind == b"post" and is_error(data):
+        if kind == b"one-way" and is_error(data):
             line = int.from_bytes(request[1][:4], "little")
             chunk = b"function" if self._script.function else b"script"
             self._outcome = EncodedReply(b"%b script: %b, on @user_%b:%d.\r\n" % (data[:-2], self._name, chunk, line))
@@ -196,7 +196,7 @@ class ScriptBridge:
             raise CommandError("ERR Write commands are not allowed from read-only scripts.")
         rights = self._rights
         if rights is not None and command.run is not None and (forbidden := _forbidden(rights, command, arguments)):
-            self._view.forbidden = forbidden
+            self._view.result.forbidden = forbidden
             words = NO_COMMAND_PERMISSION.format(user=rights.user, command=command.name)
             if command.needs is RequiredRight.KEYS or command.needs is RequiredRight.PUBLISH:
                 words = NO_KEY_PERMISSION if command.needs is RequiredRight.KEYS else NO_CHANNEL_PERMISSION

@@ -99,8 +99,8 @@ class ScriptRunner:
         Raises: `Mispredicted` if the transcript has a wrong prediction; `InvalidRequest`.
         """
         now_ns, ms_max = self._clock.monotonic_ns(), self._scripts_ms_max
-        view.first_script_ns = view.first_script_ns or now_ns
-        if now_ns - view.first_script_ns > ms_max * NS_PER_MS:
+        view.meter.first_script_ns = view.meter.first_script_ns or now_ns
+        if now_ns - view.meter.first_script_ns > ms_max * NS_PER_MS:
             raise refusal(
                 f"ERR the scripts of the MULTI took over {ms_max} ms, and had no effect (redis.script_cpu_ms)"
             )
@@ -108,7 +108,7 @@ class ScriptRunner:
         is_read_only = flags is not None and b"no-writes" in flags
         if not (may_write or flags is None or is_read_only):
             raise CommandError("ERR Can not execute a script with write flag using *_ro command.")
-        lookahead = view.lookahead
+        lookahead = view.batch.lookahead
         transcript: Transcript | None = None
         if view.may_suspend:
             lookahead.transcripts.clear()  # Only an ordinary run can wait.
@@ -160,8 +160,8 @@ class ScriptRunner:
             return None
         group = ScriptGroup(view.call.owner(), view.call.deadline_ns)
         scripts: list[list[bytes]] = []
-        most = max(1, SCRIPTS_MAX >> min(view.lookahead.given_up, 16))
-        for arguments, protocol in view.lookahead.commands_from(view.call, view.position, most):
+        most = max(1, SCRIPTS_MAX >> min(view.batch.lookahead.given_up, 16))
+        for arguments, protocol in view.batch.lookahead.commands_from(view.call, view.position, most):
             try:
                 if group.size >= MESSAGE_BYTES or not self._add_to_group(group, view, arguments, protocol):
                     break
@@ -170,7 +170,7 @@ class ScriptRunner:
                     raise
                 break
             scripts.append(arguments)
-        return DeferredReply(partial(self._start_group, group, view.lookahead, scripts)) if scripts else None
+        return DeferredReply(partial(self._start_group, group, view.batch.lookahead, scripts)) if scripts else None
 
     def _add_to_group(self, group: ScriptGroup, view: SlotView, arguments: list[bytes], protocol: int) -> bool:
         """Adds a command and its keys' values to `group` if it can run speculatively, and returns whether it can."""

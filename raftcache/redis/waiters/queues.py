@@ -16,7 +16,7 @@ from typing import Final
 from raftcache.errors import CollectionChanged, InvalidRequest, NotCached, RaftCacheError
 from raftcache.model.ids import NodeId
 from raftcache.node.replica_reader import ReplicaReader
-from raftcache.redis.execution.batch import Handoff
+from raftcache.redis.waiters.handoff import Handoff
 from raftcache.redis.waiters.messages import KeyWaiter, WaiterUpdate
 from raftcache.shard.rpc.endpoint import OnResponse
 from raftcache.statemachine.collections.collection import Collection, decode_collection

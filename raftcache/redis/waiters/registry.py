@@ -12,11 +12,10 @@ from raftcache.clock import NS_PER_SECOND
 from raftcache.errors import NotCached, RaftCacheError, Unavailable
 from raftcache.model.ids import NodeId, ShardId
 from raftcache.node.replica_reader import ReplicaReader
-from raftcache.redis.execution.batch import CallBatch
-from raftcache.redis.execution.executor import Waiters
 from raftcache.redis.runtime.env import ExecutionEnv
 from raftcache.redis.runtime.leader_call import LeaderCall
 from raftcache.redis.runtime.pacing import Steps
+from raftcache.redis.waiters.handoff import Handoff
 from raftcache.redis.waiters.messages import HOLD_NS, SILENCE_NS, TICK_NS, WOKEN_ATTEMPTS_MAX, WaiterUpdate
 from raftcache.redis.waiters.queues import KeyQueue, NodeWaiters, ShardWaiters, release_claim
 from raftcache.shard.rpc.endpoint import OnResponse
@@ -26,7 +25,7 @@ HANDOFF_QUEUES_MAX: Final = 16
 """The most consumer groups of a stream for which a batch wakes clients, because it looks at each for every XADD."""
 
 
-class WaiterRegistry(Waiters):
+class WaiterRegistry:
     """The blocked clients (waiters) of all nodes that wait for keys of the shards that this node leads."""
 
     def __init__(self, env: ExecutionEnv) -> None:
@@ -57,18 +56,20 @@ class WaiterRegistry(Waiters):
             node.answer(now_ns)
         shard.send_wake_ups(now_ns)
 
-    def waited_keys(self, batch: CallBatch, keys: list[bytes]) -> list[bytes]:
-        shard = self._shards.get(batch.shard)
+    def waited_keys(self, handoff: Handoff, keys: list[bytes]) -> list[bytes]:
+        """Returns those of `keys` for which a client waits in the namespace of `handoff`, without duplicates."""
+        shard = self._shards.get(handoff.shard)
         if shard is None:
             return []
-        return list({key: None for key in keys if (batch.namespace, key) in shard.queues})
+        return list({key: None for key in keys if (handoff.namespace, key) in shard.queues})
 
-    def hand_off(self, batch: CallBatch, key: bytes, collection: Collection) -> None:
-        shard = self._shards.get(batch.shard)
-        queues = None if shard is None else shard.queues.get((batch.namespace, key))
+    def hand_off(self, handoff: Handoff, key: bytes, collection: Collection) -> None:
+        """Wakes the clients that will take elements of the uncommitted `collection`, and adds them to `handoff`."""
+        shard = self._shards.get(handoff.shard)
+        queues = None if shard is None else shard.queues.get((handoff.namespace, key))
         if shard is None or queues is None:
             return
-        handoff, now_ns = batch.handoff, self._env.clock.monotonic_ns()
+        now_ns = self._env.clock.monotonic_ns()
         for queue in islice(queues.values(), HANDOFF_QUEUES_MAX):
             try:
                 available = queue.available(collection) if queue.takes else 0
@@ -82,20 +83,23 @@ class WaiterRegistry(Waiters):
         shard.send_wake_ups(now_ns)
 
     def on_attempt(self, call: LeaderCall) -> None:
+        """Notes that the attempt of a woken client has run."""
         shard = self._shards.get(call.shard)
         node = None if shard is None else shard.nodes.get(NodeId(call.from_node))
         if node is not None and call.waiter in node.waiters:
             release_claim(node.waiters[call.waiter])
 
-    def on_late(self, batch: CallBatch) -> None:
-        shard = self._shards.get(batch.shard)
-        for waiter, is_awaited in list(batch.handoff.woken.items()):
+    def on_late(self, handoff: Handoff, *, has_batch_ended: bool) -> None:
+        """Makes `handoff` stop waiting. If it has waited in vain, no batch waits for those nodes for a while."""
+        shard = self._shards.get(handoff.shard)
+        for waiter, is_awaited in list(handoff.woken.items()):
             node = None if shard is None else shard.nodes.get(NodeId(waiter[0]))
-            if is_awaited and node is not None and not batch.has_ended:
+            if is_awaited and node is not None and not has_batch_ended:
                 node.late_until_ns = self._env.clock.monotonic_ns() + SILENCE_NS
-            batch.handoff.stop_waiting_for(waiter)
+            handoff.stop_waiting_for(waiter)
 
     def on_written(self, shard_id: ShardId, namespace: int, keys: list[bytes]) -> None:
+        """Wakes the clients that wait for `keys`, which a commit has filled."""
         shard = self._shards.get(shard_id)
         if shard is not None:
             waited = {key: shard.queues[namespace, key] for key in keys if (namespace, key) in shard.queues}

@@ -167,12 +167,12 @@ def test_reads_of_a_slot_in_several_turns_see_one_snapshot() -> None:
     node = servers.nodes.lead()
     wire, executor = servers.connect(node), servers.by_node[node]._executor
     wire.send("MGET {t}0 {t}1")
-    while not any(batch.view for batch in executor._due):
+    while not any(batch.view for batch in executor._scheduler.due):
         assert node.scheduler.step()
-    paused = executor._due.pop()
+    paused = executor._scheduler.due.pop()
     assert 1 == len(paused.unfinished[0].replies)
     servers.connect(node).call("MSET {t}0 new {t}1 new")
-    executor._make_due(paused)
+    executor._scheduler.make_due(paused)
     assert [[b"new", b"new"]] == wire.replies(1)
 
 

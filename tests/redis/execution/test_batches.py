@@ -1,7 +1,6 @@
 """The scripts and transactions that wait for a slot commit together, and each still behaves as if it were alone."""
 
 import random
-from collections import deque
 from dataclasses import replace
 
 import pytest
@@ -10,7 +9,7 @@ from raftcache.config.settings import LimitsSection, RedisSection
 from raftcache.gateway.redis.rpcs import LEADER_CALL
 from raftcache.model.ids import Slot
 from raftcache.node.replica_reader import ReplicaReader
-from raftcache.redis.execution.batch import BATCH_CALLS_MAX, BATCH_KEYS, BATCH_NS, CallBatch
+from raftcache.redis.execution.batch import BATCH_CALLS_MAX, BATCH_KEYS, BATCH_NS, CallBatch, LeaderCallQueue
 from raftcache.redis.execution.running_call import RunningCall
 from raftcache.redis.runtime.leader_call import LeaderCall
 from raftcache.shard.routing.hot_keys import KeySampler
@@ -270,14 +269,15 @@ def batch_of(servers: RedisServers, *retries: bool) -> CallBatch:
     """Returns an empty batch whose queue has one call for each of `retries`, which says whether that call is a retry."""
     env = servers.by_node[servers.nodes.lead()].env
     call = LeaderCall(SHARD, Slot(0), 0, 0, 2, False, SessionStamp(1, 1, 1), [], [], 0)
-    runs = [RunningCall(env, replace(call, is_retry=each), lambda _: None) for each in retries]
-    return CallBatch(call, deque(runs))
+    queue = LeaderCallQueue(call)
+    queue.calls.extend(RunningCall(env, replace(call, is_retry=each), lambda _: None) for each in retries)
+    return CallBatch(queue)
 
 
 def test_a_retry_shares_its_batch_with_no_call_before_or_behind_it(servers: RedisServers) -> None:
     """Only the log knows whether its earlier attempt has committed, so no other call may see its writes."""
     batch, sizes = batch_of(servers, False, False, True, False), []
-    while batch.queue:
+    while batch.queue.calls:
         batch.take_calls()
         sizes.append(len(batch.unfinished))
         batch.unfinished.clear()
@@ -287,20 +287,20 @@ def test_a_retry_shares_its_batch_with_no_call_before_or_behind_it(servers: Redi
 def test_the_retry_of_a_woken_client_stays_out_of_the_batch_that_woke_it(servers: RedisServers) -> None:
     """Its earlier attempt may have popped an element already."""
     batch = batch_of(servers, True, False)
-    retry, fresh = batch.queue
+    retry, fresh = batch.queue.calls
     retry.call.waiter, fresh.call.waiter = 1, 2
     batch.handoff.woken = {(0, 1): False, (0, 2): False}
     batch.take_attempts()
-    assert ([fresh], [retry]) == (list(batch.unfinished), list(batch.queue))
+    assert ([fresh], [retry]) == (list(batch.unfinished), list(batch.queue.calls))
 
 
 def test_postponed_calls_keep_their_order(servers: RedisServers) -> None:
     """They return to the queue before the calls that the batch has not taken."""
     batch = batch_of(servers, False, False, True)
-    arrived = list(batch.queue)
+    arrived = list(batch.queue.calls)
     batch.take_calls()
     batch.postpone_unfinished()
-    assert arrived == list(batch.queue)
+    assert arrived == list(batch.queue.calls)
 
 
 @pytest.mark.slow

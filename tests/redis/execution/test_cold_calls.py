@@ -7,7 +7,8 @@ from unittest.mock import patch
 import pytest
 
 from raftcache.config.settings import LimitsSection, RedisSection
-from raftcache.redis.execution.running_call import RESTARTS_MAX, RunningCall
+from raftcache.redis.execution.reruns import RESTARTS_MAX
+from raftcache.redis.execution.running_call import RunningCall
 from raftcache.redis.runtime.pausing import _CommandStack
 from raftcache.redis.waiters.registry import WaiterRegistry
 from raftcache.statemachine.model.collection_records import GARBAGE
@@ -276,7 +277,7 @@ def test_each_blocked_client_is_woken_as_soon_as_its_key_is_loaded() -> None:
         blocked.send("BLPOP jobs 0")
     make_cold(servers.nodes)
     server = servers.by_node[node]
-    server._executor._waiters = WaiterRegistry(server.env)  # The test reports the writes itself.
+    server._executor._handoffs.waiters = WaiterRegistry(server.env)  # The test reports the writes itself.
     (shard_id, shard), *_ = server._waiters._shards.items()
     (namespace, key), *_ = shard.queues
     for blocked in clients:
@@ -339,7 +340,7 @@ def test_a_pipeline_that_is_cut_at_a_handoff_requests_no_pages_for_its_rest() ->
     def cut_and_drop_pages(run: RunningCall) -> bool:
         cache.prefetcher._recent.clear()
         cache.drop()
-        cuts.append((run, run.restarts))
+        cuts.append((run, run.read_ahead.restarts))
         return maybe_cut(run)
 
     make_cold(servers.nodes)
@@ -347,7 +348,7 @@ def test_a_pipeline_that_is_cut_at_a_handoff_requests_no_pages_for_its_rest() ->
         replies = wire.pipeline("HLEN hash", "RPUSH jobs a", "LPOP jobs", "LINDEX list 99", "ZSCORE ranks k9")
     assert ([150, 1, None, b"1", b"1"], [[b"jobs", b"a"]]) == (replies, blocked.replies(1))
     ((run, restarts_before_cut),) = cuts
-    assert 0 < restarts_before_cut < run.restarts
+    assert 0 < restarts_before_cut < run.read_ahead.restarts
 
 
 @pytest.mark.parametrize(
@@ -443,9 +444,9 @@ def test_a_push_whose_pages_do_not_fit_into_memory_holds_up_no_other_write() -> 
     make_cold(servers.nodes)
     node.page_cache.drop(pages_max=20)
     wire.send("MULTI", "LREM list 0 absent", "RPUSH jobs a", "EXEC")
-    batches = servers.by_node[node]._executor._batches
+    batches = servers.by_node[node]._executor._scheduler.queues
     while node.scheduler.step():
-        running = [run.view for each in batches.values() for batch in each for run in batch.unfinished]
+        running = [run.view for each in batches.values() for batch in each.batches for run in batch.unfinished]
         assert not any(view.is_suspended for view in running if view is not None)
     assert ([0, 1], [[b"jobs", b"a"]]) == (wire.replies(4)[-1], blocked.replies(1))
 

@@ -14,7 +14,7 @@ from raftcache.model.ids import Slot
 from raftcache.node.replica_reader import ReplicaReader
 from raftcache.redis.execution.batch import CallBatch
 from raftcache.redis.execution.running_call import RunningCall
-from raftcache.redis.runtime.slot_view import BatchView
+from raftcache.redis.runtime.batch_view import BatchView
 from raftcache.redis.waiters.messages import UPDATE_WAITERS
 from raftcache.redis.waiters.queues import ShardWaiters
 from raftcache.shard.request import Consistency

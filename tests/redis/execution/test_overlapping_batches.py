@@ -3,7 +3,7 @@
 import pytest
 
 from raftcache.config.settings import RedisSection
-from raftcache.redis.execution.executor import BATCHES_PER_SLOT_MAX
+from raftcache.redis.execution.scheduler import BATCHES_PER_SLOT_MAX
 from raftcache.redis.lua.child_process import LuaProcess
 from raftcache.statemachine.operations import OptimisticCommit
 from tests.framework.gateway.redis_servers import RedisServers, Wire, Words, script
@@ -33,7 +33,7 @@ class SlowLinks:
 
     def logged(self) -> int:
         """Returns the number of commands in the log, which includes commits that have had a conflict."""
-        assert not self.servers.by_node[self.leader]._executor._batches
+        assert not self.servers.by_node[self.leader]._executor._scheduler.queues
         return self.leader.replica().commands_applied - self._applied
 
 
@@ -111,12 +111,12 @@ def test_a_call_does_not_wait_for_a_commit_that_has_ended_meanwhile() -> None:
     """A long script reaches the busy key only after that commit."""
     links = SlowLinks(settings=RedisSection(turn_us=0))
     nodes, first = links.servers.nodes, links.send("RPUSH l x")
-    (batches,) = links.servers.by_node[links.leader]._executor._batches.values()
-    with paused(links.leader, lambda: len(batches) == 2 and batches[1].view is not None):
+    (queue,) = links.servers.by_node[links.leader]._executor._scheduler.queues.values()
+    with paused(links.leader, lambda: len(queue.batches) == 2 and queue.batches[1].view is not None):
         second = links.send(
             script("for i = 1, 30 do redis.pcall('get', 'k') end return redis.call('rpush', 'l', 'x')", "k")
         )
         nodes.run()
-        assert [{b"l"}] == batches[1].view.busy_keys
+        assert [{b"l"}] == queue.batches[1].view.in_flight_keys
     nodes.run()
     assert [1, 2] == first._replies + second._replies

@@ -15,7 +15,8 @@ from raftcache.config.settings import LimitsSection, RedisSection
 from raftcache.gateway.redis.rpcs import LEADER_CALL
 from raftcache.redis.execution.batch import CallBatch
 from raftcache.redis.execution.running_call import RunningCall
-from raftcache.redis.runtime.slot_view import BatchView, SlotView
+from raftcache.redis.runtime.batch_view import BatchView
+from raftcache.redis.runtime.slot_view import SlotView
 from raftcache.statemachine.applier import EntryApplier
 from raftcache.statemachine.operations import CheckUnchanged, OptimisticCommit
 from tests.framework.gateway.redis_servers import RedisServers, Words
@@ -164,9 +165,9 @@ def refused_call_leaves_its_writes(patch: pytest.MonkeyPatch) -> None:
 
     def respond(self: RunningCall, outcome: object, **options: bool) -> None:
         if self.view is not None and self.call.stamp is not None:
-            self.view._batch.stored.update(self.view._stored)
-            self.view._batch.changed.update(self.view._changed)
-            self.view._batch.written.update(self.view._written)
+            self.view.batch.keys.stored.update(self.view.keys.stored)
+            self.view.batch.keys.changed.update(self.view.keys.changed)
+            self.view.batch.keys.written.update(self.view.keys.written)
         original(self, outcome, **options)
 
     original = RunningCall.respond
@@ -177,8 +178,8 @@ def watch_ignores_the_batch(patch: pytest.MonkeyPatch) -> None:
     """EXEC compares a watched key as the shard stores it."""
 
     def watch_version(self: SlotView, key: bytes) -> object:
-        changed, self._batch.changed = self._batch.changed, {}
-        version, self._batch.changed = original(self, key), changed
+        changed, self.batch.keys.changed = self.batch.keys.changed, {}
+        version, self.batch.keys.changed = original(self, key), changed
         self._before.clear()
         return version
 

@@ -5,7 +5,7 @@ from unittest.mock import Mock
 import pytest
 
 from raftcache.model.ids import Revision, ShardId
-from raftcache.redis.runtime.slot_view import BatchView
+from raftcache.redis.runtime.batch_view import BatchView
 from raftcache.shard.request import Request
 from raftcache.shard.watch.history import WatchHistory
 from raftcache.statemachine.model.slots import slot_of

@@ -319,7 +319,7 @@ def _flush_in_script(view: SlotView, options: ArgumentReader, all_databases: boo
     options.accept_any((b"SYNC", b"ASYNC"))
     options.finish()
     delete_all_keys(view)
-    view.flushed_ms = view.now_ms
+    view.result.flushed_ms = view.now_ms
     return "OK"
 
 

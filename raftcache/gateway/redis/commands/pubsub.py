@@ -165,7 +165,7 @@ class PublishCommands:
     def _publish_after_commit(self, view: SlotView, channel: bytes, message: bytes, kind: bytes) -> object:
         """Runs the command in a script. The message waits for the commit, so the reply counts the present receivers."""
         view.publish(pack([kind, channel, message]))
-        count = 0 if view.is_posted else view.receivers.get((kind, channel))
+        count = 0 if view.is_one_way else view.batch.receivers.get((kind, channel))
         return self._count_receivers(view, kind, channel) if count is None else count
 
     def _count_receivers(self, view: SlotView, kind: bytes, channel: bytes) -> Steps:
@@ -186,7 +186,7 @@ class PublishCommands:
         if isinstance(count, RaftCacheError):
             raise count
         assert isinstance(count, int), type(count)
-        view.receivers[kind, channel] = count
+        view.batch.receivers[kind, channel] = count
         return count
 
 

@@ -23,14 +23,16 @@ from raftcache.flow_control.time_budget import WorkBudget
 from raftcache.gateway.redis.dispatch.senders import LEADER_CALL_SENDER, error_in, fast_path_operation
 from raftcache.gateway.redis.dispatch.slot_request import NO_REPLY_MEMORY, Sender, SenderContext, SlotRequest
 from raftcache.node.replica_reader import ReadIndex, ReplicaReader
-from raftcache.redis.execution.executor import TURN_BYTES_MAX, CallExecutor
-from raftcache.redis.execution.running_call import RESTARTS_MAX
+from raftcache.redis.execution.executor import CallExecutor
+from raftcache.redis.execution.reruns import RESTARTS_MAX
+from raftcache.redis.execution.scheduler import TURN_BYTES_MAX
 from raftcache.redis.protocol.replies import encode
+from raftcache.redis.runtime.batch_view import BatchView
 from raftcache.redis.runtime.command_table import CommandTable, RequiredRight
 from raftcache.redis.runtime.limits import CostMeter
 from raftcache.redis.runtime.pacing import LIGHT_AT_ONCE, SteppedReply
 from raftcache.redis.runtime.pausing import AT_ONCE_MAX
-from raftcache.redis.runtime.slot_view import BatchView, SlotView
+from raftcache.redis.runtime.slot_view import SlotView
 from raftcache.shard.request import Consistency, Reply, Request
 from raftcache.statemachine.operations import CheckUnchanged, CheckUnchangedResult
 from raftcache.statemachine.operations.operation import LOOKUPS_AT_ONCE
@@ -182,11 +184,16 @@ class LocalReads:
         else:
             view = self._view
             # A view reports the TTL of a key only to its first reader.
-            if view is None or view.slot != read.routed_slot or is_tracking:
+            if view is None or view.batch.slot != read.routed_slot or is_tracking:
                 view = self._new_view(reader, read)
-            view.call.commands, view.protocol, view.hits, view.misses = part.commands, client.protocol, 0, 0
+            view.call.commands, view.protocol, view.result.hits, view.result.misses = (
+                part.commands,
+                client.protocol,
+                0,
+                0,
+            )
             replies = [self._run_command(view, position) for position in range(len(part.commands))]
-            hits, misses, ttl_ms = view.hits, view.misses, view.ttl_ms
+            hits, misses, ttl_ms = view.result.hits, view.result.misses, view.keys.ttl_ms
         if not reader.is_snapshot:
             raise Unavailable("the read must wait for a log entry")
         self._env.stats.count_lookups(read.namespace, hits=hits, misses=misses)
@@ -211,12 +218,10 @@ class LocalReads:
         return data
 
     def _new_view(self, reader: ReplicaReader, read: SlotRequest) -> SlotView:
-        gateway, call = self._env.gateway, LEADER_CALL_SENDER.build_call(self._context, read, 0, None)
+        call = LEADER_CALL_SENDER.build_call(self._context, read, 0, None)
         if self._view is not None:
             self._view.meter.close()
-        view = self._view = SlotView(
-            BatchView(reader, [call]), call, CostMeter(self._env, call.user, 0), gateway.limits
-        )
+        view = self._view = SlotView(BatchView(reader, [call]), call, CostMeter(self._env, call.user, 0))
         return view
 
     def _drop_reader(self) -> None:

@@ -1,6 +1,7 @@
 """Declares and parses the arguments that the commands of several types of collections share."""
 
 import math
+from collections.abc import Iterator
 from typing import Final
 
 from raftcache.redis.commands.arguments import parse_at_least, parse_decimal
@@ -8,6 +9,8 @@ from raftcache.redis.protocol.replies import SYNTAX_ERROR, CommandError
 from raftcache.redis.runtime.pausing import paced
 from raftcache.redis.runtime.slot_view import SlotView
 from raftcache.redis.runtime.syntax import ArgumentReader, counted_keys, one, parse_integer, several
+from raftcache.statemachine.collections.field_map import FieldMap
+from raftcache.statemachine.collections.sorted_set import SortedSet
 from raftcache.statemachine.model.limits import INTEGER_MAX
 
 
@@ -69,3 +72,10 @@ def first_existing(view: SlotView, keys: list[bytes]) -> bytes | None:
         if view.find(key) is not None:
             return key
     return None
+
+
+def preloaded(elements: FieldMap | SortedSet, names: list[bytes]) -> Iterator[bytes]:
+    """Yields `names` for a loop that looks each up in `elements`. It pauses between them, and requests their pages ahead."""
+    for at, name in enumerate(paced(names)):
+        elements.preload(names, at)
+        yield name

@@ -13,7 +13,8 @@ from raftcache.redis.protocol.parser import ARGUMENT_BYTES_MAX, ARGUMENT_OVERHEA
 from raftcache.redis.protocol.replies import SYNTAX_ERROR, CommandError
 from raftcache.redis.runtime.command_table import RedisCommand
 from raftcache.redis.runtime.limits import ELEMENT_WORK_BYTES, CostMeter
-from raftcache.redis.runtime.slot_view import DEFAULT_EXPIRY, SlotView, expiry_at, expiry_in
+from raftcache.redis.runtime.read_write_set import DEFAULT_EXPIRY, expiry_at, expiry_in
+from raftcache.redis.runtime.slot_view import SlotView
 from raftcache.redis.runtime.syntax import KEY, OPTIONS, STRING, ArgumentReader, parse_integer
 from raftcache.statemachine.collections.collection import Collection
 from raftcache.statemachine.model.results import ValueType

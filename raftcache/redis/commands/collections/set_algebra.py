@@ -12,8 +12,8 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Final
 
+from raftcache.redis.commands.collections.arguments import preloaded
 from raftcache.redis.runtime.limits import ELEMENT_WORK_BYTES, CostMeter
-from raftcache.redis.runtime.pausing import paced
 from raftcache.statemachine.collections.field_map import FieldMap
 
 MEMBER_OVERHEAD_BYTES: Final = 80
@@ -90,8 +90,7 @@ def _take_common(block: dict[bytes, None], other: FieldMap, meter: CostMeter) ->
     found: dict[bytes, None] = {}
     if len(block) * LOOKUP_COST_MEMBERS < other.length():
         asked = list(block)
-        for at, member in enumerate(paced(asked)):
-            other.preload(asked, at)
+        for member in preloaded(other, asked):
             if other.get(member) is not None:
                 found[member] = block.pop(member)
         return found

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from raftcache.redis.commands.arguments import CURSOR, parse_at_least
-from raftcache.redis.commands.collections.arguments import parse_negatable, parse_pop_count, read_keys
+from raftcache.redis.commands.collections.arguments import parse_negatable, parse_pop_count, preloaded, read_keys
 from raftcache.redis.commands.collections.replies import ARRAY, SET, ReplyBuilder
 from raftcache.redis.commands.collections.set_algebra import difference, intersection, union
 from raftcache.redis.commands.collections.unordered import (
@@ -83,8 +83,7 @@ def _sadd(view: SlotView, key: bytes, added: list[bytes]) -> object:
     """Runs SADD, which adds members. Returns the number of those that are new."""
     members = _set_to_write(view, key)
     before = members.length()
-    for at, member in enumerate(paced(added)):
-        members.preload(added, at)
+    for member in preloaded(members, added):
         members.put(member, b"")
     if members.length() > before:
         view.save(key, members.collection, b"sadd")

@@ -115,13 +115,7 @@ def _sort(view: SlotView, key: bytes, reader: ArgumentReader, may_store: bool) -
     source = view.new_collection(ValueType.LIST) if item is None else item.collection
     if source is None or source.value_type not in (ValueType.LIST, ValueType.SET, ValueType.ZSET):
         raise CommandError(WRONGTYPE)
-    in_script = view.call.commands[view.position] is not reader.arguments
-    if not options.sorts and source.value_type is ValueType.SET and (options.store is not None or in_script):
-        # Redis sorts here too, because what is stored must not depend on the arbitrary order of a set.
-        options.sorts, options.alpha, options.by = True, True, None
-    lo = min(options.offset, source.length())
-    hi = source.length() if options.count < 0 else min(source.length(), lo + options.count)
-    parts = _sorted(view, source, options, lo, hi) if options.sorts else _chunks(source, lo, hi, options.descending)
+    parts = _selected(view, source, options, in_script=view.call.commands[view.position] is not reader.arguments)
     reply, stored = ReplyBuilder(view), ElementList(view.new_collection(ValueType.LIST))
     for elements in parts:
         for element in elements:
@@ -135,6 +129,16 @@ def _sort(view: SlotView, key: bytes, reader: ArgumentReader, may_store: bool) -
         return reply.finish()
     view.save(options.store, stored.collection, b"sortstore")
     return stored.length()
+
+
+def _selected(view: SlotView, source: Collection, options: _SortOptions, *, in_script: bool) -> Iterator[list[bytes]]:
+    """Returns the elements that LIMIT selects, in the order of the result, a few at a time."""
+    if not options.sorts and source.value_type is ValueType.SET and (options.store is not None or in_script):
+        # Redis sorts here too, because what is stored must not depend on the arbitrary order of a set.
+        options.sorts, options.alpha, options.by = True, True, None
+    lo = min(options.offset, source.length())
+    hi = source.length() if options.count < 0 else min(source.length(), lo + options.count)
+    return _sorted(view, source, options, lo, hi) if options.sorts else _chunks(source, lo, hi, options.descending)
 
 
 def _chunks(source: Collection, lo: int, hi: int, descending: bool) -> Iterator[list[bytes]]:

@@ -7,7 +7,7 @@ from random import Random
 from typing import Any, Final
 
 from raftcache.redis.commands.arguments import NOVALUES_ERROR
-from raftcache.redis.commands.collections.arguments import parse_negatable
+from raftcache.redis.commands.collections.arguments import parse_negatable, preloaded
 from raftcache.redis.commands.collections.replies import ReplyBuilder
 from raftcache.redis.protocol.patterns import STEP_BYTES, GlobPattern
 from raftcache.redis.protocol.replies import SYNTAX_ERROR, CommandError
@@ -53,8 +53,7 @@ def remove_named(
 ) -> object:
     """Runs HDEL, SREM or ZREM on `elements`, the collection under `key`. Returns how many it has removed."""
     before = elements.length()
-    for at, name in enumerate(paced(names)):
-        elements.preload(names, at)
+    for name in preloaded(elements, names):
         elements.remove(name)
     removed = before - elements.length()
     if removed:

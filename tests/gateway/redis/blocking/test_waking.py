@@ -53,7 +53,9 @@ def test_a_write_wakes_a_client_without_any_time_passing(kind: str) -> None:
 def test_a_write_that_nobody_reports_wakes_a_client_soon() -> None:
     """A commit that is applied after its deadline is such a write."""
     servers = RedisServers(1)
-    servers.by_node[servers.nodes[1]]._executor._waiters = WaiterRegistry(servers.by_node[servers.nodes[1]].env)
+    servers.by_node[servers.nodes[1]]._executor._handoffs.waiters = WaiterRegistry(
+        servers.by_node[servers.nodes[1]].env
+    )
     waiter = block(servers.connect(servers.nodes[1]), "BLPOP q 0")
     servers.connect(servers.nodes[1]).call("RPUSH q a")
     assert not waiter.received

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftcache.redis.execution import executor
+from raftcache.redis.execution import reruns
 from raftcache.shard.request import CallbackSink, Latch, ReplySink, Request
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import Append, Increment, KeyOperation, OptimisticCommit, Put, Touch
@@ -49,7 +49,7 @@ def test_a_transaction_commits_despite_constant_writes(operation: type[Increment
 @pytest.mark.interpreted
 def test_without_latches_a_transaction_starves(monkeypatch: pytest.MonkeyPatch) -> None:
     """This is the canary: without latches, the transaction loses the race."""
-    monkeypatch.setattr(executor, "Latch", lambda *_: None)
+    monkeypatch.setattr(reruns, "Latch", lambda *_: None)
     assert WRITES_MAX == race(Increment)[0]
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from raftcache.config.settings import RedisSection
 from raftcache.gateway.redis.rpcs import LEADER_CALL
-from raftcache.redis.execution.executor import TURN_BYTES_MAX
+from raftcache.redis.execution.scheduler import TURN_BYTES_MAX
 from raftcache.redis.runtime.pacing import LIGHT_AT_ONCE
 from raftcache.shard.request import Consistency
 from raftcache.shard.routing.hot_keys import KeySampler

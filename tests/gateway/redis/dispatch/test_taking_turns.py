@@ -67,10 +67,10 @@ def pause_read(servers: RedisServers, *, is_latched: bool) -> CallBatch:
     executor = servers.by_node[node]._executor
     while not any(
         batch.view and is_latched == bool(batch.latch) and (is_latched or len(batch.unfinished[0].replies) > 9)
-        for batch in executor._due
+        for batch in executor._scheduler.due
     ):
         assert node.scheduler.step()
-    return executor._due.pop()
+    return executor._scheduler.due.pop()
 
 
 def latched_read(servers: RedisServers, commands: list[str], write: Words) -> CallBatch:
@@ -79,7 +79,7 @@ def latched_read(servers: RedisServers, commands: list[str], write: Words) -> Ca
     reader.send(*commands)
     paused = pause_read(servers, is_latched=False)
     assert b"OK" == writer.call(write)
-    servers.by_node[servers.nodes[1]]._executor._make_due(paused)
+    servers.by_node[servers.nodes[1]]._executor._scheduler.make_due(paused)
     return pause_read(servers, is_latched=True)
 
 
@@ -186,8 +186,8 @@ def test_databases_take_turns_at_the_executor() -> None:
     for wire in heavy:
         wire.send(*LONG_READ)
     servers.nodes.run()
-    assert ([], 11) == (replies_at_once(quiet, "HINCRBY h f 1"), len(executor._due))
-    (write,) = [batch for batch in executor._due if batch.holds_slot]
+    assert ([], 11) == (replies_at_once(quiet, "HINCRBY h f 1"), len(executor._scheduler.due))
+    (write,) = [batch for batch in executor._scheduler.due if batch.holds_slot]
     del executor.turn
     executor.turn()
     executor.turn()
@@ -203,11 +203,11 @@ def test_a_long_read_holds_up_only_the_writes_of_its_keys() -> None:
     reader.send(*LONG_READ)
     paused = pause_read(servers, is_latched=False)
     assert [1] == replies_at_once(plain, "INCR n")
-    executor._make_due(paused)
+    executor._scheduler.make_due(paused)
     paused = pause_read(servers, is_latched=True)
     assert [] == replies_at_once(same, "HINCRBY h f 1") + replies_at_once(plain, "INCR n")
     assert [1, b"OK"] == replies_at_once(other, "HSET another f 1") + replies_at_once(other, "SET k 1")
-    executor._make_due(paused)
+    executor._scheduler.make_due(paused)
     assert ([b"1", b"0"], [1], [2]) == (reader.replies(len(LONG_READ))[-1][:2], same.replies(1), plain.replies(1))
 
 
@@ -235,7 +235,7 @@ def test_a_read_begins_again_if_content_that_it_left_out_has_changed() -> None:
     reader.send("MULTI", "TYPE k", *LONG_READ[1:20], "LLEN k", "EXEC")
     paused = pause_read(servers, is_latched=False)
     writer.call("SET k text")
-    servers.by_node[servers.nodes[1]]._executor._make_due(paused)
+    servers.by_node[servers.nodes[1]]._executor._scheduler.make_due(paused)
     first, *_, last = reader.replies(23)[-1]
     assert (b"string", "WRONGTYPE") == (first, last.split()[0])
 
@@ -248,7 +248,7 @@ def test_a_read_gives_up_its_latch_to_wait_for_memory() -> None:
     paused = latched_read(servers, [*LONG_READ[:9], "GET big", *LONG_READ[9:]], [b"SET", b"big", value])
     writer.send([b"HSET", b"h", b"g", value])
     servers.nodes.run()
-    servers.by_node[servers.nodes[1]]._executor._make_due(paused)
+    servers.by_node[servers.nodes[1]]._executor._scheduler.make_due(paused)
     assert [1] == writer.replies(1)
     servers.until(lambda: not servers.by_node[servers.nodes[1]].env.gateway.in_flight.total)
 
@@ -262,9 +262,9 @@ def test_a_write_may_meet_the_keys_of_a_read_that_has_lost_its_latch() -> None:
     writer.send("MULTI", *[f"INCR other{number}" for number in range(100)], "HSET h g 1", "EXEC")
     write = pause_read(servers, is_latched=False)
     servers.tick()
-    executor._make_due(read)
-    servers.until(lambda: read.has_ended)
-    executor._make_due(write)
+    executor._scheduler.make_due(read)
+    servers.until(lambda: read.overlap.has_ended)
+    executor._scheduler.make_due(write)
     assert [1] * 101 == writer.replies(103)[-1]
 
 
@@ -276,10 +276,10 @@ def test_long_command_continues_in_short_turns() -> None:
     executor, budgets = servers.by_node[node]._executor, []
     wire.send([b"SADD", b"members", *[b"%d" % number for number in range(5_000)]])
     while node.scheduler.step():
-        budgets.append(executor._budget)
+        budgets.append(executor._budget.time)
     assert [5_000] == wire.replies(1)
-    assert budgets.count(executor._short_budget) > len(budgets) // 4
-    assert (b"PONG", executor._whole_budget) == (wire.call("PING"), executor._budget)
+    assert budgets.count(executor._budget.short) > len(budgets) // 4
+    assert (b"PONG", executor._budget.whole) == (wire.call("PING"), executor._budget.time)
 
 
 def test_a_flush_passes_the_queued_flushes_of_another_user() -> None:

@@ -229,7 +229,7 @@ def test_a_write_that_has_seen_a_field_alive_does_not_revive_it() -> None:
     writer, reader, executor = servers.connect(leader), servers.connect(), servers.by_node[leader]._executor
     writer.pipeline("HSETEX h PX 50 FIELDS 1 f v", "HSET h kept 1")
     writer.send("HPERSIST h FIELDS 1 f")
-    while not executor._batches:
+    while not executor._scheduler.queues:
         leader.scheduler.step()
     servers.nodes.isolate(leader)
     servers.nodes.run()

@@ -2,7 +2,6 @@
 HGETEX, HSETEX and HGETDEL, which follow Valkey 9.
 """
 
-from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final
 
@@ -15,10 +14,10 @@ from raftcache.redis.commands.arguments import (
     TimeUnit,
     parse_at_least,
 )
+from raftcache.redis.commands.collections.arguments import preloaded
 from raftcache.redis.commands.collections.replies import ReplyBuilder
 from raftcache.redis.protocol.replies import SYNTAX_ERROR, CommandError
 from raftcache.redis.runtime.command_table import RedisCommand
-from raftcache.redis.runtime.pausing import paced
 from raftcache.redis.runtime.slot_view import SlotView
 from raftcache.redis.runtime.syntax import KEY, OPTIONS, ArgumentReader, fixed, parse_integer
 from raftcache.statemachine.collections.hash import Hash
@@ -57,13 +56,6 @@ def _expiry_of(view: SlotView, time: int, unit: TimeUnit, name: str, unix_ms_max
     return _FieldExpiry(unix_ms - view.now_ms, unix_ms)
 
 
-def _preloaded(fields: Hash, names: list[bytes]) -> Iterator[bytes]:
-    """Yields `names` with pauses, and requests their pages ahead."""
-    for at, name in enumerate(paced(names)):
-        fields.preload(names, at)
-        yield name
-
-
 def _set_expiry(fields: Hash, name: bytes, expiry: _FieldExpiry) -> None:
     """Gives an existing field this expiry, or removes the field if that has passed."""
     if expiry.left_ms > 0:
@@ -92,7 +84,7 @@ def _hexpire(view: SlotView, key: bytes, options: ArgumentReader, unit: TimeUnit
     expiry = _expiry_of(view, time, unit, options.name, FIELD_EXPIRY_MS_MAX)
     condition = options.accept_any((b"NX", b"XX", b"GT", b"LT"))
     replies: list[int] = []
-    for name in _preloaded(fields, _named_fields(options, "ERR Parameter `numFields` should be greater than 0")):
+    for name in preloaded(fields, _named_fields(options, "ERR Parameter `numFields` should be greater than 0")):
         if fields.get(name) is None:
             replies.append(_NO_FIELD)
         elif condition and not _allows(condition, fields.ttl(name, view.day_offset_ms()), expiry, unit):
@@ -117,7 +109,7 @@ def _httl(view: SlotView, key: bytes, options: ArgumentReader, unit: TimeUnit) -
     """Runs HTTL, HEXPIRETIME or a variant. Returns for each field its time rounded up, `_NO_TTL` or `_NO_FIELD`."""
     fields = view.hash(key, counted=True)
     replies: list[int] = []
-    for name in _preloaded(fields, _named_fields(options, _NOT_POSITIVE)):
+    for name in preloaded(fields, _named_fields(options, _NOT_POSITIVE)):
         if fields.get(name) is None:
             replies.append(_NO_FIELD)
         elif (ttl := fields.ttl(name, view.day_offset_ms() if unit.absolute else None)) is None:
@@ -132,7 +124,7 @@ def _hpersist(view: SlotView, key: bytes, options: ArgumentReader) -> object:
     fields = view.hash(key)
     replies = [
         _NO_FIELD if fields.get(name) is None else 1 if fields.persist(name) else _NO_TTL
-        for name in _preloaded(fields, _named_fields(options, _NOT_POSITIVE))
+        for name in preloaded(fields, _named_fields(options, _NOT_POSITIVE))
     ]
     if 1 in replies:
         view.save(key, fields.collection, b"hpersist")
@@ -188,7 +180,7 @@ def _hgetex(view: SlotView, key: bytes, options: ArgumentReader) -> object:
     chosen, names = _options_and_fields(options, _HGETEX_OPTIONS, 1)
     fields, reply, event = view.hash(key, counted=True), ReplyBuilder(view), b""
     expiry = _chosen_expiry(view, chosen, options.name)
-    for name in _preloaded(fields, names):
+    for name in preloaded(fields, names):
         value = fields.get(name)
         reply.add([value])
         if value is not None and expiry is not None:
@@ -209,10 +201,10 @@ def _hsetex(view: SlotView, key: bytes, options: ArgumentReader) -> object:
         return 0
     expiry = _chosen_expiry(view, chosen, options.name)
     if b"FNX" in chosen or b"FXX" in chosen:
-        for name in _preloaded(fields, names):
+        for name in preloaded(fields, names):
             if (b"FXX" if fields.get(name) is None else b"FNX") in chosen:
                 return 0
-    for at, name in enumerate(_preloaded(fields, names)):
+    for at, name in enumerate(preloaded(fields, names)):
         if expiry is not None or b"KEEPTTL" in chosen:
             fields.put_keeping_ttl(name, pairs[2 * at + 1])
         else:
@@ -222,7 +214,7 @@ def _hsetex(view: SlotView, key: bytes, options: ArgumentReader) -> object:
         fields = view.hash(key)
         if expiry.left_ms <= 0:
             view.save(key, fields.collection, b"hexpire")
-        for name in _preloaded(fields, names):
+        for name in preloaded(fields, names):
             _set_expiry(fields, name, expiry)
         view.save(key, fields.collection, b"hexpire" if expiry.left_ms > 0 else b"hexpired")
     return 1
@@ -235,7 +227,7 @@ def _hgetdel(view: SlotView, key: bytes, options: ArgumentReader) -> object:
     names = _counted_arguments(options, 1)
     fields, reply = view.hash(key, counted=True), ReplyBuilder(view)
     before = fields.stored_length()
-    for name in _preloaded(fields, names):
+    for name in preloaded(fields, names):
         reply.add([fields.remove(name)])
     if fields.stored_length() < before:
         view.save(key, fields.collection, b"hdel")

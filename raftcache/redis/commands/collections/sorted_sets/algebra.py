@@ -13,6 +13,7 @@ from heapq import heappop, heappush
 from typing import Final
 
 from raftcache.redis.commands.arguments import parse_at_least
+from raftcache.redis.commands.collections.arguments import preloaded
 from raftcache.redis.commands.collections.set_algebra import paced_length
 from raftcache.redis.commands.collections.sorted_sets.ranges import reply_of_members, store_members
 from raftcache.redis.commands.collections.sorted_sets.scores import parse_score
@@ -213,8 +214,7 @@ class _SortedSetCombination:
             return
         self._view.meter.count_scan(LOOKUP_COST_BYTES * len(scores) + self._held_bytes)
         names = list(scores)
-        for at, name in enumerate(paced(names)):
-            other.preload(names, at)
+        for name in preloaded(other, names):
             if (value := other.get(name)) is not None:
                 yield name, value
 

@@ -53,11 +53,11 @@ def command(source: str) -> list[bytes]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("source", SOURCES)
-def test_a_script_does_the_same_as_without_posting(wire: Wire, source: str) -> None:
+def test_a_script_does_the_same_as_without_one_way_calls(wire: Wire, source: str) -> None:
     """The compiler leaves a script alone that contains the name of its mark."""
     expected, found = (
         re.sub(r"script: \w{40}", "", str([wire.call(each) for each in ("DEL k", command(text), "LRANGE k 0 -1")][1:]))
-        for text in (source + " -- __posting", source)
+        for text in (source + " -- __one_way", source)
     )
     assert "compiling" not in expected
     assert expected == found
@@ -66,8 +66,8 @@ def test_a_script_does_the_same_as_without_posting(wire: Wire, source: str) -> N
 @pytest.mark.interpreted
 def test_an_ignored_error_is_caught(wire: Wire) -> None:
     """The test above fails for a build that lets the script go on."""
-    with broken("posted_error_ignored"), pytest.raises(AssertionError):
-        test_a_script_does_the_same_as_without_posting(wire, "PUSH FAIL PUSH")
+    with broken("one_way_error_ignored"), pytest.raises(AssertionError):
+        test_a_script_does_the_same_as_without_one_way_calls(wire, "PUSH FAIL PUSH")
 
 
 def test_the_process_gets_no_unused_reply_and_no_known_source(wire: Wire, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -80,7 +80,7 @@ def test_the_process_gets_no_unused_reply_and_no_known_source(wire: Wire, monkey
 
 
 @pytest.mark.interpreted
-def test_calls_in_expressions_keep_no_other_from_being_posted(wire: Wire, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_calls_in_expressions_keep_no_other_from_being_one_way(wire: Wire, monkeypatch: pytest.MonkeyPatch) -> None:
     """One mark in an expression is a syntax error, after which the script is compiled without any."""
     operators = ["+", "-", "*", "/", "%", "^", "..", "<", ">", "==", "and", "or", ", not", ", #", ","]
     expressions = "local t = PUSH " + " ".join(f"{each} PUSH" for each in operators) + ", {PUSH}, KEYS[PUSH], (PUSH)"
