@@ -232,6 +232,11 @@ class Job:
         """Whether the job has not ended yet."""
         return self.state in (JobState.QUEUED, JobState.RUNNING, JobState.CANCELLING)
 
+    @property
+    def is_active(self) -> bool:
+        """Whether the job is open, and is not being cancelled."""
+        return self.state in (JobState.QUEUED, JobState.RUNNING)
+
     def is_stalled(self, now_ms: int) -> bool:
         return self.is_open and now_ms - (self.progressed_ms or self.submitted_ms) >= STALLED_MS
 

@@ -17,6 +17,7 @@ msgspec tells the members of a union apart by their tags.
 Caveat: the whole document is one value in the catalog, of about 250 bytes per shard, and about as many per user.
 """
 
+from collections import Counter
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from itertools import pairwise
@@ -124,6 +125,9 @@ class ShardMetadata:
     def voters(self) -> tuple[ReplicaMetadata, ...]:
         return tuple(replica for replica in self.replicas if replica.membership == "voter")
 
+    def voter_nodes(self) -> tuple[NodeId, ...]:
+        return tuple([replica.node for replica in self.replicas if replica.membership == "voter"])
+
     def receiving_nodes(self) -> tuple[NodeId, ...]:
         """Returns the nodes on which the shard's running membership change is adding replicas."""
         change = self.change
@@ -184,6 +188,10 @@ class ClusterMetadata:
         """Returns the jobs that have not ended yet, oldest first."""
         return sorted([job for job in self.jobs.values() if job.is_open], key=lambda job: job.id)
 
+    def active_jobs(self) -> list[Job]:
+        """Returns the open jobs that are not being cancelled, oldest first."""
+        return [job for job in self.open_jobs() if job.is_active]
+
     def with_job(self, job: Job) -> "ClusterMetadata":
         """Returns the metadata with this job added, or put in place of the job with the same id.
 
@@ -200,6 +208,22 @@ class ClusterMetadata:
     def shards_on(self, nodes: tuple[NodeId, ...]) -> list[ShardMetadata]:
         return [shard for shard in self.shards.values() if any(placed.node in nodes for placed in shard.replicas)]
 
+    def replica_counts(self) -> Counter[NodeId]:
+        """Returns the number of replicas on each node."""
+        return Counter([placed.node for shard in self.shards.values() for placed in shard.replicas])
+
+    def require_shard(self, shard: ShardId) -> ShardMetadata:
+        """Returns the entry of a shard that an operator has named. Raises: `InvalidRequest` if there is none."""
+        if shard not in self.shards:
+            raise InvalidRequest(f"there is no shard {shard}; `raftcache shard list` names them")
+        return self.shards[shard]
+
+    def require_node(self, node: NodeId) -> NodeMetadata:
+        """Returns the entry of a node that an operator has named. Raises: `InvalidRequest` if there is none."""
+        if node not in self.nodes:
+            raise InvalidRequest(f"node {node} is not in the cluster; `raftcache node list` names its nodes")
+        return self.nodes[node]
+
     def is_active(self, node: NodeId) -> bool:
         """Returns whether the node is in the cluster and is neither drained nor leaving."""
         return node in self.nodes and self.nodes[node].state is NodeState.ACTIVE
@@ -208,6 +232,10 @@ class ClusterMetadata:
         """Returns the other nodes on the host of `node`, or none if it is not in the cluster."""
         host = self.nodes[node].host_key if node in self.nodes else None
         return [other for other, listed in self.nodes.items() if other != node and listed.host_key == host]
+
+    def localities(self) -> dict[NodeId, Locality]:
+        """Returns the zone, rack and host labels of each node."""
+        return {node: listed.locality for node, listed in self.nodes.items()}
 
     def remaining_localities(self) -> dict[NodeId, Locality]:
         """Returns the zone, rack and host labels of each node that is not being removed from the cluster."""

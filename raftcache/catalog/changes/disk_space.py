@@ -11,7 +11,7 @@ from collections.abc import Generator, Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
-from raftcache.catalog.jobs import DecommissionSpec, DrainSpec, Job, JobState, ReplaceSpec, ReplicaChangeSpec
+from raftcache.catalog.jobs import DecommissionSpec, DrainSpec, Job, ReplaceSpec, ReplicaChangeSpec
 from raftcache.catalog.metadata import ClusterMetadata, ShardMetadata, format_shards
 from raftcache.catalog.placement import choose_node
 from raftcache.catalog.shard_change import ClosedShard
@@ -88,9 +88,7 @@ def check_in_steps(*, before: ClusterMetadata, after: ClusterMetadata, space: Sp
     # The changes that the new jobs have begun are yet to be checked, so they must not count as reserved.
     waiting = ClusterMetadata(after.cluster, after.epoch, after.nodes, before.shards)
     budget = DiskBudget(waiting, space)
-    for job in after.open_jobs():
-        if job.state is JobState.CANCELLING:
-            continue
+    for job in after.active_jobs():
         lack = (
             _drain_refusal(waiting, job.spec, space)
             if isinstance(job.spec, DrainSpec)
@@ -104,7 +102,7 @@ def _reserve_for_job(
     metadata: ClusterMetadata, job: Job, budget: DiskBudget, space: SpaceUsage
 ) -> Generator[None, None, str]:
     """Reserves space for the job's future replicas. Returns a message about those that do not fit, or ""."""
-    localities = {node: listed.locality for node, listed in metadata.nodes.items()}
+    localities = metadata.localities()
     active = [node for node in metadata.nodes if metadata.is_active(node)]
     placed: dict[ShardId, list[NodeId]] = {}
     unplaced: list[ShardId] = []
@@ -164,10 +162,8 @@ def _drain_refusal(metadata: ClusterMetadata, spec: DrainSpec, space: SpaceUsage
     stuck = [
         shard.shard
         for shard in metadata.shards_on(spec.nodes)
-        if shard.voters()
-        and not any(
-            metadata.is_active(voter.node) and space.free_bytes.get(voter.node, 1) > 0 for voter in shard.voters()
-        )
+        if (voters := shard.voter_nodes())
+        and not any(metadata.is_active(node) and space.free_bytes.get(node, 1) > 0 for node in voters)
     ]
     if not stuck:
         return ""

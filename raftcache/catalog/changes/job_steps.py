@@ -122,7 +122,7 @@ class NodeConditions:
     def voters_down(self, shard: ShardMetadata) -> set[NodeId]:
         """Returns the nodes of the shard's voters that are down, or that the shard's leader cannot rely on."""
         failing = self.failing_voters.get(shard.shard, set())
-        return {voter.node for voter in shard.voters() if voter.node not in self.live or voter.node in failing}
+        return {node for node in shard.voter_nodes() if node not in self.live or node in failing}
 
     def give_up_reason(self, shard: ShardId, receiver: NodeMetadata) -> str:
         """Returns the reason to give up copying a replica of `shard` to `receiver`, or "" if the copy should go on."""
@@ -214,14 +214,14 @@ def _awaited_voters(
     not remove a live voter while it keeps one that is down.
     """
     down = conditions.voters_down(shard)
-    if all(voter.node in down for voter in shard.voters() if voter.node not in staying):
+    if set(shard.voter_nodes()).difference(staying) <= down:
         return ()
     return tuple(node for node in staying if node in down)
 
 
 def has_majority(shard: ShardMetadata, live: set[NodeId], *, without: NodeId | None = None) -> bool:
     """Returns whether a majority of the shard's voters, not counting the one on `without`, is on `live` nodes."""
-    voters = {voter.node for voter in shard.voters() if voter.node != without}
+    voters = set(shard.voter_nodes()) - {without}
     return 2 * len(voters & live) > len(voters)
 
 
@@ -235,7 +235,7 @@ class JobStepper:
         self._moves_left = metadata.settings.jobs_moves_max
         self._healing_slot_free = self._moves_left > 0
         """Whether one replica may still move off a dead node beyond the limit on concurrent moves."""
-        self._localities = {node.node: node.locality for node in metadata.nodes.values()}
+        self._localities = metadata.localities()
         self._eligible_nodes = [
             node for node in conditions.live - conditions.full - conditions.stuck if metadata.is_active(node)
         ]
@@ -302,17 +302,19 @@ class JobStepper:
     def _obstacle(self, shard: ShardMetadata, receiver: NodeId | None) -> str:
         """Returns what a membership change of the shard would have to wait for, as text for operators, or ""."""
         if not has_majority(shard, self._conditions.live):
-            down = tuple(voter.node for voter in shard.voters() if voter.node not in self._conditions.live)
+            down = tuple(set(shard.voter_nodes()) - self._conditions.live)
             return (
                 f"a majority of shard {shard.shard} to respond (down: {format_nodes(down, self.metadata.short_name)})"
             )
-        if receiver is not None and receiver not in self._conditions.live:
+        if receiver is None:
+            return ""
+        if receiver not in self._conditions.live:
             return f"node {self.metadata.short_name(receiver)} to respond"
-        if receiver is not None and receiver in self._conditions.full:
+        if receiver in self._conditions.full:
             return f"node {self.metadata.short_name(receiver)} to have free space"
-        if receiver is not None and receiver in self._conditions.stuck:
+        if receiver in self._conditions.stuck:
             return f"the disk of node {self.metadata.short_name(receiver)} to respond"
-        return "" if receiver is None else self._conditions.blocked.get(shard.shard, {}).get(receiver, "")
+        return self._conditions.blocked.get(shard.shard, {}).get(receiver, "")
 
     def _change_obstacle(self, shard: ShardMetadata) -> str:
         """Returns what the shard's membership change in progress has to wait for, as text for operators, or ""."""

@@ -68,7 +68,7 @@ def submit_job(metadata: ClusterMetadata, spec: JobSpec, origin: JobOrigin, now_
 def find_job(metadata: ClusterMetadata, spec: JobSpec, key: str = "") -> Job | None:
     """Returns the job with the idempotency key `key`, or else an open job for `spec` that is not being cancelled."""
     keyed = [job for job in metadata.jobs.values() if key and job.origin.key == key]
-    found = keyed or [job for job in metadata.open_jobs() if job.spec == spec and job.state is not JobState.CANCELLING]
+    found = keyed or [job for job in metadata.active_jobs() if job.spec == spec]
     return found[0] if found else None
 
 
@@ -192,7 +192,7 @@ def _admit_drain(metadata: ClusterMetadata, job: Job, spec: DrainSpec) -> Cluste
     leaderless = [
         shard.shard
         for shard in metadata.shards_on(spec.nodes)
-        if shard.voters() and not any(metadata.is_active(voter.node) for voter in shard.voters())
+        if shard.voters() and not any(map(metadata.is_active, shard.voter_nodes()))
     ]
     if leaderless:
         raise PreconditionFailed(f"no active node would be left to lead {format_shards(leaderless)}")
@@ -235,17 +235,15 @@ def _check_members(metadata: ClusterMetadata, nodes: tuple[NodeId, ...]) -> None
     if not nodes:
         raise InvalidRequest("name at least one node", metadata={"field": "nodes"})
     for node in nodes:
-        if node not in metadata.nodes:
-            raise InvalidRequest(f"node {node} is not in the cluster; `raftcache node list` names its nodes")
+        metadata.require_node(node)
 
 
 def _check_not_leaving(metadata: ClusterMetadata, nodes: tuple[NodeId, ...]) -> None:
     """Raises `PreconditionFailed` if one of the nodes is leaving, and `InvalidRequest` if one is not a member."""
     _check_members(metadata, nodes)
-    for job in metadata.open_jobs():
-        spec = job.spec
-        if isinstance(spec, (DecommissionSpec, ReplaceSpec)) and job.state is not JobState.CANCELLING:
-            for node in spec.nodes:
+    for job in metadata.active_jobs():
+        if isinstance(job.spec, (DecommissionSpec, ReplaceSpec)):
+            for node in job.spec.nodes:
                 if node in nodes:
                     raise PreconditionFailed(f"node {metadata.short_name(node)} is leaving: {_describe_conflict(job)}")
 

@@ -15,7 +15,7 @@ from dataclasses import replace
 from itertools import cycle
 
 from raftcache.catalog.changes.job_submit import cancel_job, find_job, receiver_refusal, submit_job
-from raftcache.catalog.jobs import Job, JobOrigin, JobState, ReplaceSpec
+from raftcache.catalog.jobs import Job, JobOrigin, ReplaceSpec
 from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, format_shards, with_node
 from raftcache.catalog.node_identity import NodeIdentity
 from raftcache.errors import InvalidRequest, PreconditionFailed
@@ -91,9 +91,7 @@ def replace_node(
         return metadata
     if find_job(metadata, spec, origin.key):
         return submit_job(metadata, spec, origin, now_ms)
-    listed = metadata.nodes.get(old)
-    if listed is None:
-        raise InvalidRequest(f"node {old} is not in the cluster; `raftcache node list` names its nodes")
+    listed = metadata.require_node(old)
     new.check_can_join(metadata)
     if listed.name == entry.name:
         metadata = with_node(metadata, replace(listed, name=f"{listed.name}.{old}"))
@@ -130,11 +128,7 @@ def _check_successor(metadata: ClusterMetadata, spec: ReplaceSpec) -> None:
 
 
 def _open_replacements(metadata: ClusterMetadata) -> list[tuple[Job, ReplaceSpec]]:
-    return [
-        (job, job.spec)
-        for job in metadata.open_jobs()
-        if isinstance(job.spec, ReplaceSpec) and job.state is not JobState.CANCELLING
-    ]
+    return [(job, job.spec) for job in metadata.active_jobs() if isinstance(job.spec, ReplaceSpec)]
 
 
 def is_expected_successor(metadata: ClusterMetadata, successor: NodeId) -> bool:

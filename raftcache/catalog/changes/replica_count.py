@@ -85,7 +85,7 @@ def choose_staying(
     down, nodes that are leaving the cluster, a change of the leader, and nodes with many replicas. A node is lost if it
     is in `gone`, or is both down and leaving the cluster.
     """
-    voters = [placed.node for placed in shard.voters()]
+    voters = shard.voter_nodes()
     leaving = {node for node in voters if metadata.nodes[node].state is NodeState.LEAVING}
     lost = gone | (leaving & down)
 

@@ -39,11 +39,9 @@ def slots_to_split(metadata: ClusterMetadata, shard_id: ShardId) -> tuple[int, i
     Raises: `InvalidRequest` for the catalog or an unknown shard; `PreconditionFailed` if the shard has no slots, or
     only one.
     """
-    shard = metadata.shards.get(shard_id)
     if shard_id == CATALOG_SHARD:
         raise InvalidRequest("shard 0 holds the cluster metadata and no keys, so it cannot be split")
-    if shard is None:
-        raise InvalidRequest(f"there is no shard {shard_id}; `raftcache shard list` names them")
+    shard = metadata.require_shard(shard_id)
     if not shard.ranges:
         assert shard.change is not None, f"shard {shard_id} has neither slots nor a part in a split"
         raise PreconditionFailed(f"shard {shard_id} has no slots ({shard.change.describe()})")

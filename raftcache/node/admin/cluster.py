@@ -30,7 +30,6 @@ from raftcache.catalog.settings import parse_replica_count, value_as_text
 from raftcache.catalog.shard_change import ReplicaChange, ShardChange
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import (
-    InvalidRequest,
     OutcomeUnknown,
     PreconditionFailed,
     RaftCacheError,
@@ -383,9 +382,7 @@ class ClusterAdmin:
         leader refuses; `OutcomeUnknown` after a timeout.
         """
         engine = self._node.require_engine()
-        found = engine.metadata.shards.get(shard)
-        if found is None:
-            raise InvalidRequest(f"there is no shard {shard}; `raftcache shard list` names them")
+        engine.metadata.require_shard(shard)
         listed = _shard_info(await self.cluster(), shard)
         if listed.leader == NO_REPLICA:
             raise Unavailable(f"shard {shard} has no leader, so its leadership cannot be transferred")

@@ -31,7 +31,7 @@ def spread_findings(metadata: ClusterMetadata) -> Iterator[Finding]:
     widest level that endangers it.
     """
     exposed: dict[str, list[ShardId]] = {}
-    localities = {node: listed.locality for node, listed in metadata.nodes.items()}
+    localities = metadata.localities()
     levels = [
         {node: f"zone {locality.zone}" for node, locality in localities.items() if locality.zone},
         {node: _rack_name(locality) for node, locality in localities.items() if locality.rack},
@@ -39,7 +39,7 @@ def spread_findings(metadata: ClusterMetadata) -> Iterator[Finding]:
     ]
     levels = [domains for domains in levels if len(set(domains.values())) > 1]
     for shard in metadata.shards.values():
-        voters = [placed.node for placed in shard.voters()]
+        voters = shard.voter_nodes()
         for domains in levels:
             used = [domains[node] for node in voters if node in domains]
             # The failure of a domain with one voter is that of a node, which the failure tolerance describes.

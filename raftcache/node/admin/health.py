@@ -4,7 +4,7 @@ status reports.
 The times come from `telemetry.problem_times` on each node.
 """
 
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Container, Iterator
 from dataclasses import dataclass
 from typing import Final
@@ -158,7 +158,7 @@ def _absent_node_findings(
     everybody = list(statuses.values())
     refused = {other: why for status in everybody for other, why in status.refused_peers.items()}
     displaced = {node for status in everybody for node in status.displaced_peers}
-    held = Counter([placed.node for shard in metadata.shards.values() for placed in shard.replicas])
+    held = metadata.replica_counts()
     for node in metadata.nodes:
         if node not in statuses:
             code, text = _describe_silent_node(
@@ -178,12 +178,8 @@ def _describe_silent_node(
     """
     listed = metadata.nodes[node]
     text = f"node {metadata.display_name(node)} does not respond"
-    for job in metadata.open_jobs():
-        if (
-            isinstance(job.spec, (DecommissionSpec, ReplaceSpec))
-            and node in job.spec.nodes
-            and job.state is not JobState.CANCELLING
-        ):
+    for job in metadata.active_jobs():
+        if isinstance(job.spec, (DecommissionSpec, ReplaceSpec)) and node in job.spec.nodes:
             return "lost_node_leaving", f"{text}; job {job.id} ({job.what}) has {held} of its replicas left to rebuild"
     if restart is not None:
         limit = format_duration(restart.limit_ms, unit="ms")
@@ -410,7 +406,7 @@ def _job_findings(metadata: ClusterMetadata, statuses: NodeStatuses) -> Iterator
     for job in metadata.open_jobs():
         if job.id in stalled:
             text = f"job {job.id} ({job.what}) makes no progress" + (
-                f": it waits for {job.note}" if job.note and job.state is not JobState.CANCELLING else ""
+                f": it waits for {job.note}" if job.note and job.is_active else ""
             )
             yield Finding("job_stalled", text, since_ms=job.progressed_ms or job.submitted_ms)
     for listed in metadata.nodes.values():

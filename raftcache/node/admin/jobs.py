@@ -127,9 +127,7 @@ class JobAdmin:
         """
         metadata = await self._peers.read_metadata()
         for job in metadata.jobs.values():
-            is_meant = (
-                job.origin.key == origin.key if origin.key else job.is_open and job.state is not JobState.CANCELLING
-            )
+            is_meant = job.origin.key == origin.key if origin.key else job.is_active
             if is_meant and isinstance(job.spec, SplitSpec) and job.spec.shard == shard and at in (None, job.spec.at):
                 return job.spec.at, submit_result(job, metadata, dry_run=dry_run)
         lo, hi = slots_to_split(metadata, shard)

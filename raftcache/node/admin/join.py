@@ -2,11 +2,9 @@
 pure.
 """
 
-from collections import Counter
-
 from raftcache.catalog.changes.node_replacement import is_automatic_successor, replace_node, replacements_by
 from raftcache.catalog.changes.replica_count import shards_to_resize
-from raftcache.catalog.jobs import OPERATOR, JobOrigin, JobState
+from raftcache.catalog.jobs import OPERATOR, JobOrigin
 from raftcache.catalog.metadata import RENAME_ADVICE, ClusterMetadata, NodeMetadata, NodeState, with_node
 from raftcache.catalog.node_identity import NodeIdentity
 from raftcache.catalog.placement import missing_label, shards_to_cover
@@ -57,7 +55,7 @@ def _describe_replicas(found: NodeIdentity, listed: NodeMetadata, metadata: Clus
     if listed.state is not NodeState.ACTIVE:
         return f"it is still {listed.state.value} and gets no replicas"
     for job, _ in replacements_by(metadata, [found]):
-        if job.state in (JobState.QUEUED, JobState.RUNNING):
+        if job.is_active:
             return f"it is being filled by job {job.id} ({job.what})"
     if held := metadata.shards_on((listed.node,)):
         return f"it holds {len(held)} replicas"
@@ -90,7 +88,7 @@ def _balance_obstacle(found: NodeIdentity, listed: NodeMetadata, metadata: Clust
         and len({(localities[node].zone, localities[node].rack) for node in localities if node not in lacking}) > 1
     ):
         return f"other nodes have a {label} and it has none: `raftcache node label {listed.name} --{label} {label.upper()}`"
-    held = Counter([placed.node for shard in metadata.shards.values() for placed in shard.replicas])
+    held = metadata.replica_counts()
     data = [shard for shard in metadata.shards.values() if shard.shard != CATALOG_SHARD]
     if not any(held[placed.node] > 1 for shard in data for placed in shard.replicas):
         return "no node has more than one; it is a spare for healing"
