@@ -263,12 +263,10 @@ class JobStepper:
     def _step(self, job: Job) -> Job:
         """Takes the job's next step, and returns the updated job."""
         match spec := job.spec:
+            case ReplicaChangeSpec() if job.state is JobState.QUEUED:
+                return self._begin_replica_change(job, spec)
             case ReplicaChangeSpec():
-                return (
-                    self._begin_replica_change(job, spec)
-                    if job.state is JobState.QUEUED
-                    else self._follow_replica_change(job, spec)
-                )
+                return self._follow_replica_change(job, spec)
             case SplitSpec():
                 return self._begin_split(job, spec) if job.state is JobState.QUEUED else self._follow_split(job, spec)
             case ReplicaCountSpec():
@@ -299,13 +297,16 @@ class JobStepper:
         self._budget.reserve(shard, node)
         self._emptiest_node = self._budget.emptiest(self._eligible_nodes)
 
+    def _receivers(self, shard: ShardId) -> list[NodeId]:
+        """Returns the eligible nodes that the shard's leader can reach, and that have space for a replica of it."""
+        blocked = self._conditions.blocked.get(shard, {})
+        return [node for node in self._eligible_nodes if node not in blocked and self._budget.fits(shard, node)]
+
     def _obstacle(self, shard: ShardMetadata, receiver: NodeId | None) -> str:
         """Returns what a membership change of the shard would have to wait for, as text for operators, or ""."""
         if not has_majority(shard, self._conditions.live):
-            down = tuple(set(shard.voter_nodes()) - self._conditions.live)
-            return (
-                f"a majority of shard {shard.shard} to respond (down: {format_nodes(down, self.metadata.short_name)})"
-            )
+            down = format_nodes(tuple(set(shard.voter_nodes()) - self._conditions.live), self.metadata.short_name)
+            return f"a majority of shard {shard.shard} to respond (down: {down})"
         if receiver is None:
             return ""
         if receiver not in self._conditions.live:
@@ -340,23 +341,22 @@ class JobStepper:
 
     def _begin_replica_change(self, job: Job, spec: ReplicaChangeSpec) -> Job:
         """Begins a queued job's change unless it must wait. It is checked again, as the cluster may have changed."""
+        now_ms = self._conditions.now_ms
         shard, conditions, receiver = self.metadata.shards.get(spec.shard), self._conditions, spec.receiver
         if shard is None or isinstance(shard.change, ClosedShard):
-            return job.with_end(JobState.CANCELLED, conditions.now_ms, f"a split has ended shard {spec.shard}")
+            return job.with_end(JobState.CANCELLED, now_ms, f"a split has ended shard {spec.shard}")
         if shard.change is not None:
             return replace(job, note=f"job {shard.change.id} to finish with shard {shard.shard}")
         try:
             begun = begin_replica_change(self.metadata, spec, job.id)
         except (InvalidRequest, PreconditionFailed) as refusal:
-            return job.with_end(JobState.FAILED, conditions.now_ms, refusal.message)
+            return job.with_end(JobState.FAILED, now_ms, refusal.message)
         if begun is self.metadata:
-            return job.with_end(JobState.DONE, conditions.now_ms)
+            return job.with_end(JobState.DONE, now_ms)
         if receiver is not None and receiver in conditions.gone:
-            return job.with_end(
-                JobState.FAILED, conditions.now_ms, f"node {begun.short_name(receiver)} is down, full or stuck"
-            )
+            return job.with_end(JobState.FAILED, now_ms, f"node {begun.short_name(receiver)} is down, full or stuck")
         if receiver is not None and (link := conditions.blocked.get(shard.shard, {}).get(receiver)):
-            return job.with_end(JobState.FAILED, conditions.now_ms, f"it lacks {link}")
+            return job.with_end(JobState.FAILED, now_ms, f"it lacks {link}")
         if obstacle := self._obstacle(shard, receiver):
             return replace(job, note=obstacle)
         if receiver is not None:
@@ -365,9 +365,7 @@ class JobStepper:
             self._count_move(spec.node)
             self._add_replica(shard.shard, receiver)
         elif not has_majority(shard, conditions.live, without=spec.node):
-            return job.with_end(
-                JobState.FAILED, conditions.now_ms, f"shard {shard.shard} would be left without a quorum"
-            )
+            return job.with_end(JobState.FAILED, now_ms, f"shard {shard.shard} would be left without a quorum")
         self.metadata = begun
         return self._follow_replica_change(job, spec)
 
@@ -376,10 +374,9 @@ class JobStepper:
         if job.state is JobState.CANCELLING:
             return job
         shard = self.metadata.shards[spec.shard]
-        if spec.action == "rebuild" and (
-            why := self._conditions.give_up_reason(spec.shard, self.metadata.nodes[spec.node])
-        ):
-            if (other := self._choose_target(shard, spec.node, successor=None)) is not None:
+        if spec.action == "rebuild":
+            why = self._conditions.give_up_reason(spec.shard, self.metadata.nodes[spec.node])
+            if why and (other := self._choose_target(shard, spec.node, successor=None)) is not None:
                 return self._rebuild_elsewhere(job, ReplicaChangeSpec(spec.shard, "add", other), why)
         obstacle = self._obstacle(shard, spec.receiver)
         waits_for = obstacle or self._with_cause(f"shard {spec.shard} to change its members", [spec.shard])
@@ -410,10 +407,7 @@ class JobStepper:
         parent = metadata.shards[spec.shard]
         if obstacle := self._split_obstacle(parent):
             return replace(job, note=obstacle)
-        blocked = self._conditions.blocked.get(spec.shard, {})
-        eligible = [
-            node for node in self._eligible_nodes if node not in blocked and self._budget.fits(spec.shard, node)
-        ]
+        eligible = self._receivers(spec.shard)
         preferred = [node for node in eligible if node not in self._conditions.last_resorts]
         placement = place_children(metadata, parent, preferred) or place_children(metadata, parent, eligible)
         if placement is None:
@@ -523,12 +517,7 @@ class JobStepper:
             self.metadata = with_voters_removed(self.metadata, shard, staying, job.id)
             held.subtract(node for node in holders if node not in staying)
             return ""
-        blocked = conditions.blocked.get(shard.shard, {})
-        able = {
-            node: held[node]
-            for node in self._eligible_nodes
-            if node not in blocked and self._budget.fits(shard.shard, node)
-        }
+        able = {node: held[node] for node in self._receivers(shard.shard)}
         preferred = {node: count for node, count in able.items() if node not in conditions.last_resorts}
         cluster = self.metadata.remaining_localities().values()
         choose = partial(choose_more_nodes, self._localities, beside=holders, voters=voters, cluster=cluster)
@@ -597,18 +586,10 @@ class JobStepper:
             return WAITS_FOR_MOVE_SLOT
         spec = ReplicaChangeSpec(shard.shard, "remove", source.node)
         if source.membership == "voter":
-            spec = ReplicaChangeSpec(
-                shard.shard, "move", source.node, self._choose_target(shard, source.node, successor=successor)
-            )
-            if spec.target is None:
-                blocked = self._conditions.blocked.get(shard.shard, {})
-                if links := [
-                    blocked[node]
-                    for node in sorted(blocked)
-                    if node in self._eligible_nodes and not shard.on_node(node)
-                ]:
-                    return links[0]
-                return f"an active node with free space, on a host without a replica of shard {shard.shard}"
+            target = self._choose_target(shard, source.node, successor=successor)
+            if target is None:
+                return self._awaited_target(shard)
+            spec = ReplicaChangeSpec(shard.shard, "move", source.node, target)
         if obstacle := self._obstacle(shard, spec.target):
             return obstacle
         self.metadata = begin_replica_change(self.metadata, spec, job.id)
@@ -616,6 +597,13 @@ class JobStepper:
         if spec.target is not None:
             self._add_replica(shard.shard, spec.target)
         return ""
+
+    def _awaited_target(self, shard: ShardMetadata) -> str:
+        """Returns what a move waits for while no node can take a replica of the shard, as text for operators."""
+        for node, link in sorted(self._conditions.blocked.get(shard.shard, {}).items()):
+            if node in self._eligible_nodes and not shard.on_node(node):
+                return link
+        return f"an active node with free space, on a host without a replica of shard {shard.shard}"
 
     def _choose_target(self, shard: ShardMetadata, source: NodeId, *, successor: NodeId | None) -> NodeId | None:
         """Returns the node to move the replica on `source` to, preferably `successor`, or None if none can take it."""
@@ -628,9 +616,7 @@ class JobStepper:
             return None
         if self._eligible_hosts <= staying:
             return None
-        blocked = self._conditions.blocked.get(shard.shard, {})
-        able = [node for node in self._eligible_nodes if node != source and node not in blocked]
-        replicas = {node: len(self._shards_by_node[node]) for node in able if self._budget.fits(shard.shard, node)}
+        replicas = {node: len(self._shards_by_node[node]) for node in self._receivers(shard.shard) if node != source}
         preferred = {node: count for node, count in replicas.items() if node not in self._conditions.last_resorts}
         beside = [r.node for r in shard.replicas if r.node != source]
         target = choose_node(self._localities, preferred, beside=beside)

@@ -292,28 +292,9 @@ def cancel_job(metadata: ClusterMetadata, job_id: int, now_ms: int, why: str | N
         raise InvalidRequest(f"there is no job {job_id}; `raftcache jobs list` names the open ones")
     if job.state in (JobState.CANCELLING, JobState.CANCELLED):
         return metadata
-    if not job.is_open:
-        raise PreconditionFailed(f"job {job.id} ({job.what}) has ended already: {job.state.value}")
+    if refusal := _cancel_refusal(metadata, job, by_operator=why is None):
+        raise PreconditionFailed(f"job {job.id} ({job.what}) {refusal}")
     spec = job.spec
-    if spec == ReplicaCountSpec(metadata.settings.replicas):
-        raise PreconditionFailed(
-            f"job {job.id} ({job.what}) follows the setting: change that with `raftcache cluster set replicas`, "
-            "or pause the job with `raftcache cluster set jobs.moves-max 0`"
-        )
-    # It is too late if the shard's leader may have proposed the removal, or if shards may have finished their restore.
-    removing = isinstance(spec, ReplicaChangeSpec) and spec.receiver is None and job.state is JobState.RUNNING
-    if removing or (isinstance(spec, RestoreSpec) and spec.stage > RestoreStage.LOADING):
-        raise PreconditionFailed(f"job {job.id} ({job.what}) is in its last step, which cannot be taken back")
-    if (
-        isinstance(spec, ReplicaChangeSpec)
-        and spec.action == "rebuild"
-        and job.state is JobState.RUNNING
-        and why is None
-    ):
-        raise PreconditionFailed(
-            f"job {job.id} ({job.what}) has given the stopped replica up, so a cancel would leave the shard a voter short. "
-            "If it is stuck, add a node: the replica is then rebuilt there"
-        )
     if why is None:
         job, why = replace(job, cancelled_by_operator=True), "cancelled by an operator"
     if isinstance(spec, DrainSpec):
@@ -325,11 +306,37 @@ def cancel_job(metadata: ClusterMetadata, job_id: int, now_ms: int, why: str | N
         change = shard.change
         if isinstance(change, ReplicaCountChange) or (isinstance(change, ReplicaChange) and change.incoming):
             metadata = with_change_cancelled(metadata, shard)
-        elif isinstance(shard.change, Split):
+        elif isinstance(change, Split):
             metadata = with_split_cancelled(metadata, shard)
     if changing:
         return metadata.with_job(replace(job, state=JobState.CANCELLING, note=why))
     return metadata.with_job(job.with_end(JobState.CANCELLED, now_ms, why))
+
+
+def _cancel_refusal(metadata: ClusterMetadata, job: Job, *, by_operator: bool) -> str:
+    """Returns why the job cannot be cancelled, as the end of a sentence that begins with its name, or "" if it can."""
+    spec = job.spec
+    if not job.is_open:
+        return f"has ended already: {job.state.value}"
+    if spec == ReplicaCountSpec(metadata.settings.replicas):
+        return (
+            "follows the setting: change that with `raftcache cluster set replicas`, "
+            "or pause the job with `raftcache cluster set jobs.moves-max 0`"
+        )
+    too_late = "is in its last step, which cannot be taken back"
+    if isinstance(spec, RestoreSpec) and spec.stage > RestoreStage.LOADING:
+        # Shards may have finished their restore.
+        return too_late
+    if isinstance(spec, ReplicaChangeSpec) and job.state is JobState.RUNNING:
+        if spec.receiver is None:
+            # The shard's leader may have proposed the removal.
+            return too_late
+        if spec.action == "rebuild" and by_operator:
+            return (
+                "has given the stopped replica up, so a cancel would leave the shard a voter short. "
+                "If it is stuck, add a node: the replica is then rebuilt there"
+            )
+    return ""
 
 
 def still_drained(metadata: ClusterMetadata, spec: DrainSpec) -> tuple[NodeId, ...]:

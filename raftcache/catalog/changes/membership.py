@@ -31,7 +31,7 @@ from raftcache.catalog.changes.steps import (
 )
 from raftcache.catalog.jobs import JobState, ReplicaChangeSpec
 from raftcache.catalog.metadata import VOTERS_MAX, ClusterMetadata, ReplicaMetadata, ShardMetadata, with_change
-from raftcache.catalog.shard_change import ClosedShard, ReplicaChange, ReplicaCountChange
+from raftcache.catalog.shard_change import ClosedShard, ReplicaChange, ReplicaCountChange, ShardChange
 from raftcache.errors import InvalidRequest, PreconditionFailed
 from raftcache.model.ids import NO_REPLICA, NodeId, ReplicaId, ShardId
 from raftcache.raft.configuration import ConfigurationChange
@@ -60,37 +60,44 @@ def with_replica_change(
     Raises: `InvalidRequest` for an unknown shard, node or action; `PreconditionFailed` if another change is in
     progress, or if the shard's replicas do not allow this one.
     """
-    shard = metadata.shards.get(shard_id)
-    if shard is None:
-        raise InvalidRequest(f"there is no shard {shard_id}; `raftcache shard list` names them")
-    for named in (node, target):
-        if named is not None and named not in metadata.nodes:
-            raise InvalidRequest(f"node {named} is not in the cluster; `raftcache node list` names its nodes")
+    shard = metadata.require_shard(shard_id)
+    metadata.require_node(node)
+    if target is not None:
+        metadata.require_node(target)
     if action == "rebuild":
         return _with_rebuild(metadata, shard, node, job_id)
     receiver, leaving = _receiver_and_outgoing(metadata, shard, action, node, target)
     if receiver is None and leaving is None:
         return metadata
     outgoing = leaving.replica if leaving is not None else NO_REPLICA
-    under_way = shard.change
-    if isinstance(under_way, ReplicaChange) and action == "remove" and outgoing == under_way.incoming:
-        # To remove the replica that a change adds is to cancel the change.
-        return with_change_cancelled(metadata, shard)
     arriving = shard.on_node(receiver) if receiver is not None else None
-    if receiver is not None and arriving is None and under_way is None:
+    if receiver is not None and arriving is None and shard.change is None:
         arriving = ReplicaMetadata(ReplicaId(metadata.next_replica), receiver, "joining")
         metadata = replace(metadata, next_replica=metadata.next_replica + 1)
         shard = replace(shard, replicas=(*shard.replicas, arriving))
     wanted = ReplicaChange(action, arriving.replica if arriving is not None else NO_REPLICA, outgoing, job_id)
-    if under_way is None:
+    if shard.change is None:
         return with_change(metadata, shard, wanted)
+    return _with_overlapping_change(metadata, shard, under_way=shard.change, wanted=wanted)
+
+
+def _with_overlapping_change(
+    metadata: ClusterMetadata, shard: ShardMetadata, *, under_way: ShardChange, wanted: ReplicaChange
+) -> ClusterMetadata:
+    """Handles a request for the change `wanted` while the shard has the change `under_way`.
+
+    Raises: `PreconditionFailed` unless the request repeats or cancels that change.
+    """
+    if isinstance(under_way, ReplicaChange) and wanted.action == "remove" and wanted.outgoing == under_way.incoming:
+        # To remove the replica that a change adds is to cancel the change.
+        return with_change_cancelled(metadata, shard)
     if under_way == structs.replace(wanted, id=under_way.id):
         return metadata
     if isinstance(under_way, ClosedShard):
-        raise PreconditionFailed(f"shard {shard_id} {under_way.describe()}: change the replicas of those instead")
+        raise PreconditionFailed(f"shard {shard.shard} {under_way.describe()}: change the replicas of those instead")
     way_out = ", or `remove` the new replica, which cancels it" if isinstance(under_way, ReplicaChange) else ""
     raise PreconditionFailed(
-        f"shard {shard_id} has a change in progress ({under_way.describe()}); wait for it (`raftcache shard list` "
+        f"shard {shard.shard} has a change in progress ({under_way.describe()}); wait for it (`raftcache shard list` "
         f"shows what it waits for){way_out}"
     )
 
@@ -141,15 +148,13 @@ def _receiver_and_outgoing(
                 raise PreconditionFailed(
                     f"node {metadata.display_name(node)} has no replica of shard {shard.shard} to promote; add one"
                 )
-            if here is not None and here.membership == "voter" and shard.change is None:
+            if node in shard.voter_nodes() and shard.change is None:
                 return None, None
             if len(shard.voters()) >= VOTERS_MAX:
                 raise PreconditionFailed(f"shard {shard.shard} has {VOTERS_MAX} voters, the most it may have")
             return node, None
         case "remove":
-            if here is None:
-                return None, None
-            if len(shard.voters()) == 1 and here.membership == "voter":
+            if here is not None and shard.voters() == (here,):
                 raise PreconditionFailed(
                     f"replica {here.replica} is the only voter of shard {shard.shard}; add one first"
                 )
@@ -157,21 +162,27 @@ def _receiver_and_outgoing(
         case "move":
             if target is None or target == node:
                 raise InvalidRequest("a move needs a target node other than the source")
-            there = shard.on_node(target)
-            if here is None:
-                if there is not None and there.membership == "voter":
-                    return None, None
-                raise PreconditionFailed(
-                    f"node {metadata.display_name(node)} has no replica of shard {shard.shard} to move"
-                )
-            if there is not None and shard.change is None:
-                raise PreconditionFailed(
-                    f"node {metadata.display_name(target)} already has a replica of shard {shard.shard}: move to a node without one, or only remove "
-                    f"the one on node {metadata.display_name(node)}"
-                )
-            return target, here
+            return (target, here) if _is_move_needed(metadata, shard, source=node, target=target) else (None, None)
         case _:
             raise InvalidRequest(f"unknown action {action!r}: add, remove, move or promote")
+
+
+def _is_move_needed(metadata: ClusterMetadata, shard: ShardMetadata, *, source: NodeId, target: NodeId) -> bool:
+    """Returns whether the replica on `source` has yet to move to `target`. It has not if only `target` has a voter.
+
+    Raises: `PreconditionFailed` if there is no replica to move, or `target` has one already.
+    """
+    name = metadata.display_name
+    if shard.on_node(source) is None:
+        if target in shard.voter_nodes():
+            return False
+        raise PreconditionFailed(f"node {name(source)} has no replica of shard {shard.shard} to move")
+    if shard.on_node(target) is not None and shard.change is None:
+        raise PreconditionFailed(
+            f"node {name(target)} already has a replica of shard {shard.shard}: move to a node without one, "
+            f"or only remove the one on node {name(source)}"
+        )
+    return True
 
 
 def with_change_finished(
@@ -259,33 +270,45 @@ def next_step(
     recorded = partial(with_change_finished, shard_id=shard, change=change, members=raft.configuration, now_ms=now_ms)
     done = UpdateMetadataStep(recorded, "the cluster metadata to be updated")
     if change.action == "cancel" and incoming not in voters:
-        return _removal_step(incoming, raft) if incoming in learners else done
+        return _removal_step(incoming, raft, own=own) if incoming in learners else done
     leaves = outgoing in voters or outgoing in learners
     if change.action == "rebuild" and leaves:
-        return TransferLeaderStep() if outgoing == own else _removal_step(outgoing, raft)
+        return _removal_step(outgoing, raft, own=own)
     if incoming != NO_REPLICA and incoming not in voters:
-        if incoming not in learners:
-            learner = ConfigurationChange(add_learners=(incoming,))
-            return ReconfigureStep(learner, f"replica {incoming} to be recorded as a learner")
-        if behind := learner_lag(raft, incoming, lag_entries_max):
-            return WaitStep(behind, incoming)
-        if outgoing == own and len(voters) > 1:
-            return TransferLeaderStep()
-        # A sole voter cannot transfer its leadership to a learner. Promote the new replica first, and leave afterwards.
-        exchange = ConfigurationChange(add_voters=(incoming,), remove=(outgoing,) if leaves and outgoing != own else ())
-        return ReconfigureStep(exchange, "the new configuration to be committed")
+        replacing = outgoing if leaves else NO_REPLICA
+        return _promotion_step(incoming, raft, replacing=replacing, own=own, lag_entries_max=lag_entries_max)
     if change.action == "remove" and _has_majority(raft) and not _has_majority(raft, without=outgoing):
         # Fail instead of waiting: a waiting change would block the healing of the shard, and a removal cannot be
         # cancelled.
         failure = f"shard {shard} would be left without a quorum"
         return UpdateMetadataStep(partial(recorded, failure=failure), "the removal to be given up")
-    if leaves:
-        return TransferLeaderStep() if outgoing == own else _removal_step(outgoing, raft)
-    return done
+    return _removal_step(outgoing, raft, own=own) if leaves else done
 
 
-def _removal_step(member: ReplicaId, raft: Raft) -> ChangeStep:
-    """Returns the step that removes `member`, or one that waits if the rest would have no live majority."""
+def _promotion_step(
+    incoming: ReplicaId, raft: Raft, *, replacing: ReplicaId, own: ReplicaId, lag_entries_max: int
+) -> ChangeStep:
+    """Returns the next step towards making `incoming` a voter, in place of the member `replacing` if there is one."""
+    if incoming not in raft.configuration.learners:
+        learner = ConfigurationChange(add_learners=(incoming,))
+        return ReconfigureStep(learner, f"replica {incoming} to be recorded as a learner")
+    if behind := learner_lag(raft, incoming, lag_entries_max):
+        return WaitStep(behind, incoming)
+    if replacing == own and len(raft.configuration.voters) > 1:
+        return TransferLeaderStep()
+    # A sole voter cannot transfer its leadership to a learner. Promote the new replica first, and leave afterwards.
+    exchange = ConfigurationChange(
+        add_voters=(incoming,), remove=() if replacing in (NO_REPLICA, own) else (replacing,)
+    )
+    return ReconfigureStep(exchange, "the new configuration to be committed")
+
+
+def _removal_step(member: ReplicaId, raft: Raft, *, own: ReplicaId) -> ChangeStep:
+    """Returns the next step towards removing `member`. The leader, replica `own`, never removes itself, and it waits if
+    the other voters would have no live majority.
+    """
+    if member == own:
+        return TransferLeaderStep()
     # A configuration takes effect when it is appended, so one without a live majority would stop the shard.
     if not _has_majority(raft, without=member):
         return WaitStep(f"a majority of the voters without replica {member} to respond and catch up")
@@ -313,7 +336,7 @@ def next_repair_step(shard: ShardMetadata, raft: Raft, *, own: ReplicaId, next_r
             repaired, f"replica {missing[0]}, which the group does not have, to be replaced in the cluster metadata"
         )
     if unlisted := sorted(replica for replica in members - listed if replica < next_replica):
-        return TransferLeaderStep() if unlisted[0] == own else _removal_step(unlisted[0], raft)
+        return _removal_step(unlisted[0], raft, own=own)
     return None
 
 
@@ -358,11 +381,5 @@ def tolerance_of(configuration: Configuration, change: ReplicaChange, live: set[
     only once it has caught up.
     """
     before = set(configuration.voters)
-    if change.action == "cancel":
-        return FailureTolerance(failure_tolerance(before, live), failure_tolerance(before, live))
-    after = set(before)
-    if change.incoming != NO_REPLICA:
-        after.add(change.incoming)
-    after.discard(change.outgoing)
-    live_after = live | ({change.incoming} if change.incoming != NO_REPLICA else set())
-    return FailureTolerance(failure_tolerance(before, live), failure_tolerance(after, live_after))
+    after = before if change.action == "cancel" else before.union(change.arriving) - {change.outgoing}
+    return FailureTolerance(failure_tolerance(before, live), failure_tolerance(after, live.union(change.arriving)))

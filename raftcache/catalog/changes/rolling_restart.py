@@ -53,14 +53,10 @@ def record_rolling_restart(
 
 def find_rolling_restart(metadata: ClusterMetadata, runner: int) -> Job | None:
     """Returns the rolling restart job, open or ended, of the CLI command that has the random id `runner`, or None."""
-    return next(
-        (
-            job
-            for job in metadata.jobs.values()
-            if isinstance(job.spec, RollingRestartSpec) and job.spec.runner == runner
-        ),
-        None,
-    )
+    for job in metadata.jobs.values():
+        if isinstance(job.spec, RollingRestartSpec) and job.spec.runner == runner:
+            return job
+    return None
 
 
 def _with_runner(
