@@ -20,7 +20,7 @@ Caveat: the whole document is one value in the catalog, of about 250 bytes per s
 from collections import Counter
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
-from itertools import pairwise
+from itertools import count, pairwise
 
 from msgspec import Struct, convert, structs
 
@@ -29,7 +29,7 @@ from raftcache.catalog.backup_status import BackupStatus
 from raftcache.catalog.jobs import Job, JobState, with_ended_job
 from raftcache.catalog.libraries import Library
 from raftcache.catalog.namespaces import NamespaceList, StoredNamespaces, initial_namespaces
-from raftcache.catalog.placement import Locality, place_groups, shards_to_cover, voters_possible
+from raftcache.catalog.placement import Locality, place_initial_shards, shards_to_cover, voters_possible
 from raftcache.catalog.restore import RESTORE_AWAITED, RestoreSpec
 from raftcache.catalog.settings import DEFAULTS, SETTINGS, ClusterSettings, non_default_values, with_changed_setting
 from raftcache.catalog.shard_change import ReplicaChange, ReplicaCountChange, ShardChange, Split
@@ -404,33 +404,22 @@ def initial_metadata(
         raise InvalidRequest("init needs at least one node")
     if len({node.node for node in nodes}) != len(nodes):
         raise InvalidRequest("init was given the same node twice: name each node's peer address once")
-    ordered = sorted(nodes, key=lambda node: node.node)
-    localities = {node.node: node.locality for node in ordered}
+    listed = {node.node: node for node in sorted(nodes, key=lambda node: node.node)}
+    localities = {node: entry.locality for node, entry in listed.items()}
     voters = voters_possible(localities, replicas)
-    fewest = shards_to_cover(nodes=len(nodes), voters=voters)
-    shards = shards or fewest
-    if any(any(locality) for locality in localities.values()):
-        groups = place_groups(localities, groups=shards + 1, voters=voters)
-    else:
-        groups = [[ordered[(number + k) % len(ordered)].node for k in range(voters)] for number in range(shards + 1)]
-    if shards >= fewest and len({node for group in groups[1:] for node in group}) < len(nodes):
-        # The catalog must not take the place of a node's only data shard.
-        groups[1:] = place_groups(localities, groups=shards, voters=voters)
-    next_replica = 1
+    shards = shards or shards_to_cover(nodes=len(nodes), voters=voters)
+    groups = place_initial_shards(localities, shards=shards, voters=voters)
+    replica_ids = count(1)
     placed: dict[ShardId, ShardMetadata] = {}
     for number, ranges in enumerate([(), *[(pair,) for pair in divide_slots(shards)]]):
-        members = []
-        for member in groups[number]:
-            members.append(ReplicaMetadata(ReplicaId(next_replica), member, "voter"))
-            next_replica += 1
-        placed[ShardId(number)] = ShardMetadata(ShardId(number), ranges, tuple(members))
-    listed = {node.node: node for node in ordered}
+        members = tuple(ReplicaMetadata(ReplicaId(next(replica_ids)), node, "voter") for node in groups[number])
+        placed[ShardId(number)] = ShardMetadata(ShardId(number), ranges, members)
     return ClusterMetadata(
         cluster,
         epoch=1,
         nodes=listed,
         shards=placed,
-        next_replica=next_replica,
+        next_replica=next(replica_ids),
         next_shard=shards + 1,
         session_limits=session_limits or {},
         settings=ClusterSettings(replicas=replicas),

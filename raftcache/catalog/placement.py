@@ -141,6 +141,19 @@ def shards_to_cover(*, nodes: int, voters: int) -> int:
     return min(-(-nodes // voters), SHARDS_MAX)
 
 
+def place_initial_shards(localities: Mapping[NodeId, Locality], *, shards: int, voters: int) -> list[list[NodeId]]:
+    """Returns the nodes of a new cluster's catalog, followed by those of each of its `shards` data shards."""
+    nodes = sorted(localities)
+    if any(map(any, localities.values())):
+        groups = place_groups(localities, groups=shards + 1, voters=voters)
+    else:
+        groups = [[nodes[(number + k) % len(nodes)] for k in range(voters)] for number in range(shards + 1)]
+    if shards >= shards_to_cover(nodes=len(nodes), voters=voters) and len(set().union(*groups[1:])) < len(nodes):
+        # The catalog must not take the place of a node's only data shard.
+        groups[1:] = place_groups(localities, groups=shards, voters=voters)
+    return groups
+
+
 def place_groups(localities: Mapping[NodeId, Locality], *, groups: int, voters: int) -> list[list[NodeId]]:
     """Places the voters of `groups` new Raft groups on the nodes, evenly and in different failure domains.
 

@@ -7,7 +7,7 @@ from typing import Final
 from raftcache.catalog.metadata import ClusterMetadata, ShardMetadata
 from raftcache.catalog.placement import choose_node, missing_label
 from raftcache.catalog.shard_change import ClosedShard, Split
-from raftcache.model.ids import CATALOG_SHARD, NodeId, Slot
+from raftcache.model.ids import CATALOG_SHARD, NodeId, ShardId, Slot
 from raftcache.statemachine.model.slots import is_pinned, pinned_slot
 
 CLUSTER_PORT_NAMESPACE: Final = "redis-0"
@@ -27,47 +27,66 @@ def place_children(
     The other replicas go to the nodes with the fewest replicas, in different failure domains. If the setting `balance`
     is off, an operator has placed the replicas, and so they stay on the nodes of `parent`.
     """
-    own = {voter.node for voter in parent.voters()}
+    own = set(parent.voter_nodes())
     if not metadata.settings.balance and own.issubset(eligible):
         eligible = own
-    lasting = [
-        shard
-        for shard in metadata.shards.values()
-        if shard.shard not in (CATALOG_SHARD, parent.shard) and not isinstance(shard.change, (Split, ClosedShard))
-    ]
-    leaders = Counter([shard.replicas[0].node for shard in lasting])
-    replicas = Counter([placed.node for shard in lasting for placed in shard.replicas])
-    localities = {node.node: node.locality for node in metadata.nodes.values()}
     if not eligible:
         return None
-    _, lacking = missing_label(localities)
-    labelled = [node for node in eligible if node not in lacking]
-    # A node without a label may be in any zone or rack. It must not come first where the others are in different ones.
-    first_choice = labelled if len({localities[node]._replace(host="") for node in labelled}) > 1 else eligible
+    placer = _ChildPlacer(metadata, parent.shard)
     # Both leaders are counted first, so that the second one's node does not also get a follower that another could take.
-    placement: list[list[NodeId]] = []
-    for _ in range(2):
-        leader = parent.replicas[0].node
-        if placement or leader not in first_choice:
-            leader = min(first_choice, key=lambda node: (leaders[node], replicas[node], node))
-        leaders[leader] += 1
-        replicas[leader] += 1
-        placement.append([leader])
-    for nodes in reversed(placement):
-        if nodes[0] in own and own.isdisjoint(placement[1]) and own.issubset(eligible):
-            # One half leaves the parent's nodes altogether. The other one stays, so that they get no new peers.
-            eligible = own
-        peers = {placed.node for shard in lasting if shard.on_node(nodes[0]) for placed in shard.replicas}
-        while len(nodes) < len(own):
+    first = [placer.add_leader(eligible, preferred=parent.replicas[0].node)]
+    second = [placer.add_leader(eligible)]
+    if not placer.add_followers(second, eligible, voters=len(own)):
+        return None
+    if first[0] in own and own.isdisjoint(second) and own.issubset(eligible):
+        # One half leaves the parent's nodes altogether. The other one stays, so that they get no new peers.
+        eligible = own
+    return [first, second] if placer.add_followers(first, eligible, voters=len(own)) else None
+
+
+class _ChildPlacer:
+    """Chooses nodes one at a time, and counts each node's replicas and leaderships as they will be after the split."""
+
+    def __init__(self, metadata: ClusterMetadata, parent: ShardId) -> None:
+        self._localities = metadata.localities()
+        self._lasting = [
+            shard
+            for shard in metadata.shards.values()
+            if shard.shard not in (CATALOG_SHARD, parent) and not isinstance(shard.change, (Split, ClosedShard))
+        ]
+        """The data shards that will remain once the splits have ended."""
+        self._leaders = Counter([shard.replicas[0].node for shard in self._lasting])
+        self._replicas = Counter([placed.node for shard in self._lasting for placed in shard.replicas])
+
+    def add_leader(self, eligible: Collection[NodeId], *, preferred: NodeId | None = None) -> NodeId:
+        """Returns the node that is to lead a child: `preferred` if possible, or else the one that leads the fewest."""
+        _, lacking = missing_label(self._localities)
+        labelled = [node for node in eligible if node not in lacking]
+        # A node without a label may be in any zone or rack. It must not come first where the others are in different ones.
+        if len({self._localities[node]._replace(host="") for node in labelled}) > 1:
+            eligible = labelled
+        least_loaded = min(eligible, key=lambda node: (self._leaders[node], self._replicas[node], node))
+        leader = preferred if preferred is not None and preferred in eligible else least_loaded
+        self._leaders[leader] += 1
+        self._replicas[leader] += 1
+        return leader
+
+    def add_followers(self, nodes: list[NodeId], eligible: Collection[NodeId], *, voters: int) -> bool:
+        """Extends `nodes`, which has a child's leader, to `voters` nodes. Returns False if there are too few hosts."""
+        peers = {placed.node for shard in self._lasting if shard.on_node(nodes[0]) for placed in shard.replicas}
+        while len(nodes) < voters:
             # Of nodes with equally many replicas, one that leads nothing goes last: a later split may give it a leader.
             # Then the leader's peers go first, because the messages of all shards between two nodes share their frames.
-            ranks = {node: 4 * replicas[node] + 2 * (not leaders[node]) + (node not in peers) for node in eligible}
-            node = choose_node(localities, ranks, beside=nodes)
+            ranks = {
+                node: 4 * self._replicas[node] + 2 * (not self._leaders[node]) + (node not in peers)
+                for node in eligible
+            }
+            node = choose_node(self._localities, ranks, beside=nodes)
             if node is None:
-                return None
+                return False
             nodes.append(node)
-            replicas[node] += 1
-    return placement
+            self._replicas[node] += 1
+        return True
 
 
 def in_slot_order(metadata: ClusterMetadata, placement: list[list[NodeId]], at: Slot) -> list[list[NodeId]]:
