@@ -7,7 +7,7 @@ from enum import Enum
 
 from raftcache.catalog.placement import Locality
 from raftcache.catalog.settings import ClusterSettings
-from raftcache.model.ids import NodeId, ShardId
+from raftcache.model.ids import CATALOG_SHARD, NodeId, ShardId
 
 
 class NodeHealth(Enum):
@@ -47,6 +47,11 @@ class NodeView:
     def responsive(self) -> bool:
         """Whether the node responds to the balancer's requests for load reports."""
         return self.health is not NodeHealth.SILENT and self.health is not NodeHealth.DEAD
+
+    @property
+    def can_receive(self) -> bool:
+        """Whether the node responds and accepts replicas."""
+        return self.responsive and self.accepts_replicas
 
 
 @dataclass(slots=True, frozen=True)
@@ -135,3 +140,11 @@ class ClusterView:
     """Whether an operator is changing the cluster or did so recently. Balancing waits; healing does not."""
     is_splitting: bool = False
     """Whether a split is running or due. Its children go to the emptiest nodes, so no replica is moved there."""
+
+    def data_shards(self) -> list[ShardView]:
+        """Returns the shards that have voters, without the catalog."""
+        return [shard for shard in self.shards if shard.shard != CATALOG_SHARD and shard.voters]
+
+    def voter_nodes(self) -> set[NodeId]:
+        """Returns the nodes that have a voter of any shard."""
+        return {node for shard in self.shards for node in shard.voters}

@@ -116,37 +116,22 @@ def _node_views(metadata: ClusterMetadata, stats: ClusterStats) -> dict[NodeId, 
 
 def _shard_views(metadata: ClusterMetadata, stats: ClusterStats, now_ms: int) -> list[ShardView]:
     """Returns the planner's view of each shard in the order of ids, without filling children and closed parents."""
-    settings, busy = metadata.settings, busy_shards(metadata)
-    operator_placed: set[ShardId] = set()
-    moving: dict[ShardId, MoveReplica] = {}
-    for job in metadata.jobs.values():
-        spec, age_ms = job.spec, abs(now_ms - job.ended_ms)
-        if not isinstance(spec, ReplicaChangeSpec):
-            continue
-        vetoed = job.origin.by == BY_PLANNER and job.cancelled_by_operator and job.state is not JobState.DONE
-        if (vetoed or job.origin.by == OPERATOR.by) and age_ms < settings.balance_pin_ms:
-            operator_placed.add(spec.shard)
-        if vetoed and age_ms < settings.heal_after_ms:
-            # Even healing waits: the operator wants to move the replica elsewhere.
-            busy.add(spec.shard)
-        if job.origin.by == BY_PLANNER and job.state in (JobState.QUEUED, JobState.RUNNING):
-            if spec.action != "add" and spec.receiver is not None and spec.receiver in metadata.nodes:
-                moving[spec.shard] = MoveReplica(spec.shard, spec.node, spec.receiver, job.origin.reason)
+    settings = metadata.settings
+    operator_placed, vetoed = _operator_overrides(metadata, now_ms)
+    busy = busy_shards(metadata) | vetoed
+    moving = _own_moves(metadata)
     blocked, cut_off = blocked_receivers(metadata, stats), stats.broken_links()
     stopped = {replica for each in stats.nodes.values() for replica in each.stopped_for(settings.heal_after_ms)}
     views = []
     for number, shard in sorted(metadata.shards.items()):
         if isinstance(shard.change, (NewShard, ClosedShard)):
             continue
-        voters = tuple([placed.node for placed in shard.replicas if placed.membership == "voter"])
-        measured, move = stats.shards.get(number), moving.get(number)
-        live = measured.report.live_voters if measured is not None and measured.round == stats.round else []
+        voters = shard.voter_nodes()
+        move = moving.get(number)
         view = ShardView(
             number,
             voters,
-            live_voters=tuple([node for node in voters if node in live]),
-            state_bytes=0 if measured is None else measured.report.state_bytes,
-            load=0 if measured is None else round(measured.load),
+            live_voters=(),
             busy=number in busy or len(voters) < len(shard.replicas),
             moving=move if move is not None and move.source in voters else None,
             operator_placed=number in operator_placed,
@@ -154,11 +139,44 @@ def _shard_views(metadata: ClusterMetadata, stats: ClusterStats, now_ms: int) ->
             blocked=blocked.get(number, {}),
             slots=sum([hi - lo for lo, hi in shard.ranges]),
         )
-        if measured is not None:
+        if (measured := stats.shards.get(number)) is not None:
+            view.state_bytes = measured.report.state_bytes
+            view.load = round(measured.load)
             view.sender, view.sender_busy_ms = measured.sender, measured.busy_ms
             view.sender_may_lead = measured.has_sender_waited(settings) and measured.sender not in cut_off
+            if measured.round == stats.round:
+                view.live_voters = tuple([node for node in voters if node in measured.report.live_voters])
         views.append(view)
     return views
+
+
+def _operator_overrides(metadata: ClusterMetadata, now_ms: int) -> tuple[set[ShardId], set[ShardId]]:
+    """Returns the shards in which an operator has recently overruled the balancer, as `(placed, vetoed)`.
+
+    Balancing leaves the *placed* shards alone, because an operator has changed their replicas or has cancelled the
+    balancer's move. After such a cancel a shard is also *vetoed* for `heal.after`. Even healing waits then, because the
+    operator wants to move the replica elsewhere.
+    """
+    placed, vetoed = set(), set()
+    for job in metadata.jobs.values():
+        if isinstance(job.spec, ReplicaChangeSpec):
+            age_ms = abs(now_ms - job.ended_ms)
+            is_veto = job.origin.by == BY_PLANNER and job.cancelled_by_operator and job.state is not JobState.DONE
+            if (is_veto or job.origin.by == OPERATOR.by) and age_ms < metadata.settings.balance_pin_ms:
+                placed.add(job.spec.shard)
+            if is_veto and age_ms < metadata.settings.heal_after_ms:
+                vetoed.add(job.spec.shard)
+    return placed, vetoed
+
+
+def _own_moves(metadata: ClusterMetadata) -> dict[ShardId, MoveReplica]:
+    """Returns, by shard, the queued and running moves and rebuilds that the balancer has submitted."""
+    moves = {}
+    for job in metadata.active_jobs():
+        if job.origin.by == BY_PLANNER and isinstance(spec := job.spec, ReplicaChangeSpec):
+            if spec.action != "add" and spec.receiver in metadata.nodes:
+                moves[spec.shard] = MoveReplica(spec.shard, spec.node, spec.receiver, job.origin.reason)
+    return moves
 
 
 def is_outdated(seen: ClusterMetadata, *, current: ClusterMetadata) -> bool:

@@ -1,25 +1,65 @@
-"""The planner: a pure function from a view of the cluster to a few replica moves and leader changes. Its goals, most
-urgent first:
+"""The planner: a pure function from a view of the cluster to a few replica moves and leader changes.
+
+The problem
+-----------
+Nodes join, fail, fill their disks and get uneven load, and no operator should have to move replicas by hand in response.
+But the goals compete: the emptiest node may be in the wrong zone, and the node that sends a shard's requests may
+already lead too many shards. The measurements are noisy, and a node that seems dead may only be cut off from the
+catalog's leader. Moving a replica copies all its data, so a planner that chases noise, or whose goals undo each other,
+keeps the cluster copying for ever.
+
+The design
+----------
+The balancer calls `plan` every few seconds with a fresh `ClusterView`. The planner remembers nothing between two rounds.
+It goes through its goals in a fixed order, most urgent first, and greedily takes a few steps towards each:
 
     cancel     its own moves to nodes that have failed, or that the shard's leader cannot reach
-    heal       rebuild the replicas of dead nodes and stopped replicas, the catalog's first
+    heal       rebuild the replicas of dead nodes and stopped replicas, first the catalog's, which every move needs
     relieve    move leaders off a lagging node, and replicas off a disk that is filling up
     spread     move replicas of a shard out of a host, zone or rack that they share
     balance    even out replicas by number and size, then leaders by number and load
     follow     move a leader to the node that sends most of its requests, and away again if that becomes busy
 
-Rules of this file:
-- every move exchanges one voter for another, so a shard keeps its number of voters;
-- no step undoes a more urgent one, and each balancing step lowers the sum of the squares of the nodes' scores
-  (`LoadScore`). So planning converges;
-- a node that is not busy *keeps* the busiest shard whose requests it sends. Balancing moves its other leaders instead,
-  and a leader follows its requests only to a node that will keep it. So neither undoes the other;
-- moves in progress count as done. Otherwise every round would send more replicas to the emptiest node;
-- a replica counts as lost only if its shard's leader has lost contact with it too. While many nodes are unreachable
-  nothing moves: the network is the likelier cause, and the other nodes have enough to do;
-- replicas are spread over zones or racks only when all nodes have that label. Otherwise the first labelled nodes would
-  get every shard;
-- request load moves leaders and never data, because it changes faster than a replica is copied.
+Every move exchanges one voter for another, so a shard keeps its number of voters. A move is submitted as an ordinary
+job, so a wrong decision costs a copy of a replica and never a quorum.
+
+Planning converges, for three reasons. First, no step undoes a more urgent one: for example, balancing never makes
+replicas share more failure domains. Second, each balancing step lowers the sum of the squares of the nodes' scores
+(`LoadScore`), and must gain more than noise could undo. Third, a node that is not busy *keeps* the busiest shard whose
+requests it sends. Balancing moves that node's other leaders instead, and a leader follows its requests only to a node
+that will keep it, so these two goals do not undo each other either.
+
+The planner also distrusts its view. A replica counts as lost only if its shard's leader has lost contact with it too.
+While many nodes are unreachable nothing moves, because the network is the likelier cause, and the other nodes have enough
+to do.
+
+Rejected alternatives
+---------------------
+- Balancing by number and by size in turn would move shards back and forth, so one score combines both.
+- Moving a replica to any node that has fewer never ends if the replicas do not divide evenly, because the last move only
+  swaps two scores. So the scores must differ by more than the shard's own weight (`score.MARGIN`).
+- Counting only finished moves would send more replicas to the emptiest node in every round. So moves in progress count
+  as done, and so does each decision of the present round.
+- Moving data in response to request load would come too late, because load changes faster than a replica is copied.
+  Load moves only leaders, which takes two round trips.
+- Spreading over zones or racks as soon as some nodes have that label would give every shard to the first labelled nodes.
+  So a label counts only when all nodes have it.
+
+An example
+----------
+The nodes a, b and c each hold the catalog and four empty shards, so each replica weighs 1 and each node has a score
+of 5. The node d joins. Once it has been healthy for `balance.after`, one round plans three moves:
+
+                           a  b  c  d
+    before                 5  5  5  0
+    shard 1 from c to d    5  5  4  1
+    shard 2 from b to d    5  4  4  2
+    shard 3 from a to d    4  4  4  3
+
+Each move takes a replica from the node with the highest score. There is no fourth, because 4 and 3 differ by less than
+the margin of 1.25. While the replicas are being copied, later rounds start from the last line, and so add no move. They
+change no leader for balance either, until the moves have ended. If d stops responding in the meantime, the planner
+cancels them.
 """
 
 from collections import Counter
@@ -36,6 +76,7 @@ from raftcache.controller.balancer.cluster_view import (
     Decision,
     MoveReplica,
     NodeHealth,
+    NodeView,
     PreferLeader,
     ShardView,
 )
@@ -101,7 +142,7 @@ def _wide_outage(cluster: ClusterView) -> str:
     """Returns a message if more nodes are unreachable than `heal.limit` allows, or else "". The loss of a single host
     never exceeds the limit, and unreachable nodes without replicas are not counted.
     """
-    holders = {node for shard in cluster.shards for node in shard.voters}
+    holders = cluster.voter_nodes()
     counted = [view for node, view in cluster.nodes.items() if view.responsive or node in holders]
     silent = [view for view in counted if not view.responsive]
     limit = cluster.settings.heal_limit_percent
@@ -111,6 +152,70 @@ def _wide_outage(cluster: ClusterView) -> str:
         f"nothing is healed or balanced while more than {limit}% of the nodes do not respond. If they are lost for good: "
         "`raftcache cluster set heal.limit 100%`"
     )
+
+
+class _DiskSpace:
+    """The disk space of each node, as it will be after the moves so far. The nodes of a host are assumed to share one
+    disk.
+    """
+
+    def __init__(self, nodes: dict[NodeId, NodeView]) -> None:
+        self._nodes = nodes
+        self.spare_bytes = {node: view.spare_bytes for node, view in nodes.items()}
+        """Each node's free disk space beyond its reserve, minus the space for replicas that are moving there. Replicas
+        that move away add nothing, because their files are deleted only later.
+        """
+        self.excess_bytes = {node: -spare for node, spare in self.spare_bytes.items()}
+        """The bytes that must still move off each node to restore its reserve of disk space, if positive."""
+        self.spare_bytes_max = max([view.spare_bytes for view in nodes.values() if view.can_receive], default=0)
+        """The largest spare disk space among the nodes that may get replicas, as of the start of this plan."""
+
+    def move(self, shard: ShardView, *, source: NodeId, target: NodeId) -> None:
+        for node in self._sharing_disk(source):
+            self.excess_bytes[node] -= replica_bytes(shard.state_bytes)
+        for node in self._sharing_disk(target):
+            self.spare_bytes[node] -= replica_bytes(shard.state_bytes)
+
+    def _sharing_disk(self, node: NodeId) -> list[NodeId]:
+        """Returns the nodes on the same host as `node`, itself included."""
+        host = self._nodes[node].locality.host
+        return [other for other, view in self._nodes.items() if view.locality.host == host] if host else [node]
+
+
+class _FailureDomains:
+    """The zones and racks over which replicas should be spread. A label counts only if all remaining nodes have it."""
+
+    def __init__(self, nodes: dict[NodeId, NodeView], eligible: set[NodeId]) -> None:
+        staying = {
+            node: view.locality
+            for node, view in nodes.items()
+            if view.health is not NodeHealth.DEAD and not view.leaving
+        }
+        missing, _ = missing_label(staying)
+        self._levels = {"zone": 1, "rack": 2, "": 3}[missing]
+        """The number of the fields of `DomainOverlap` that count: those before the missing label."""
+        self._zones = 1 if missing == "zone" else len({each.zone for each in staying.values()})
+        self._racks = 1 if missing else len({(each.zone, each.rack) for each in staying.values()})
+        self._destinations = {nodes[node].locality._replace(host="") for node in eligible}
+        """The zones and racks of the `eligible` nodes, to which a replica may move."""
+
+    def is_well_spread(self, voters: list[Locality]) -> bool:
+        """Returns whether the voters are on different hosts, and evenly spread over the zones and racks."""
+        hosts = [locality.host for locality in voters if locality.host]
+        return (
+            len(set(hosts)) == len(hosts)
+            and _is_evenly_spread([(locality.zone, "") for locality in voters], self._zones)
+            and _is_evenly_spread([(locality.zone, locality.rack) for locality in voters], self._racks)
+        )
+
+    def is_safer(self, overlap: DomainOverlap, *, than: DomainOverlap) -> bool:
+        return overlap[: self._levels] < than[: self._levels]
+
+    def has_safer_domain(self, others: list[Locality], *, than: DomainOverlap) -> bool:
+        """Returns whether a replica could move to where it shares fewer failure domains with the voters at `others`. It
+        assumes that the replica gets a host of its own there.
+        """
+        return any(self.is_safer(domain_overlap(domain, others), than=than) for domain in self._destinations)
 
 
 class _Planner:
@@ -125,47 +230,29 @@ class _Planner:
         self.moves = 0
         """The number of the balancer's replica moves: those in progress, and those of this plan."""
         self._leader_changes = 0
-        # Each move is a job, and half of the open jobs stay free for operators.
-        self._heals_max = min(max(HEALS_MAX, 2 * cluster.settings.jobs_moves_max), OPEN_JOBS_MAX // 2)
         self._moves_max = max(MOVES_MAX, cluster.settings.jobs_moves_max // 2)
-        self._settings, self._nodes, self._shards = cluster.settings, cluster.nodes, cluster.shards
+        self._settings = cluster.settings
+        self._nodes = cluster.nodes
+        self._shards = {shard.shard: shard for shard in cluster.shards}
         self._localities = {node: view.locality for node, view in cluster.nodes.items()}
-        self._spare_bytes = {node: view.spare_bytes for node, view in cluster.nodes.items()}
-        """Each node's free disk space beyond its reserve, minus the space for replicas that are moving there. Replicas
-        that move away add nothing, because their files are deleted only later.
-        """
-        self._excess_bytes = {node: -spare for node, spare in self._spare_bytes.items()}
-        """The bytes that must still move off each node to restore its reserve of disk space, if positive."""
+        self._disks = _DiskSpace(cluster.nodes)
         self._responsive = {node for node, view in cluster.nodes.items() if view.responsive}
-        receivers = [node for node in self._responsive if cluster.nodes[node].accepts_replicas]
-        self._receiver_hosts = {self._localities[node].host or node for node in receivers}
-        """The hosts of the nodes that may get replicas. A node without a `host` label is listed by its node id."""
-        self._spare_bytes_max = max([self._spare_bytes[node] for node in receivers], default=0)
-        """The largest spare disk space among the nodes that may get replicas, as of the start of this plan."""
-        self._steady = {node for node, view in cluster.nodes.items() if view.health is NodeHealth.STEADY}
+        self._receivers = {node for node, view in cluster.nodes.items() if view.can_receive}
+        """The nodes that may get replicas for the sake of healing."""
+        self._receiver_hosts = {self._localities[node].host or node for node in self._receivers}
+        """Their hosts. A node without a `host` label is listed by its node id."""
         self._eligible_nodes = {
-            node for node in self._steady if cluster.nodes[node].accepts_replicas and not cluster.nodes[node].suspect
+            node for node in self._receivers if self._is_steady(node) and not cluster.nodes[node].suspect
         }
         """The nodes that may get replicas and leaders for the sake of balance."""
         self._busy_shards = {shard.shard for shard in cluster.shards if shard.busy}
         """The shards that get no further decision in this plan, because they have one already or are changing."""
-        self._by_id = {shard.shard: shard for shard in cluster.shards}
-        self._replicas = LoadScore(
-            {shard.shard: shard.state_bytes for shard in cluster.shards}, small=SMALL_BYTES, noise=SIZE_NOISE
-        )
-        self._leaders = LoadScore(
-            {shard.shard: shard.load for shard in cluster.shards}, small=SMALL_LOAD, noise=LOAD_NOISE
-        )
-        at_sender = [
-            shard for shard in cluster.shards if shard.shard != CATALOG_SHARD and shard.sender in shard.voters[:1]
-        ]
+        self._replicas = _replica_scores(cluster)
+        self._leaders = _leader_scores(cluster)
+        at_sender = [shard for shard in cluster.data_shards() if shard.sender == shard.voters[0]]
         self._kept = {shard.voters[0]: shard for shard in sorted(at_sender, key=lambda shard: shard.load)}
         """The shard that balancing leaves at each node: the busiest one whose leader and main sender the node is."""
         for shard in cluster.shards:
-            for node in shard.voters:
-                self._replicas.add(shard.shard, node)
-            if shard.voters and shard.shard != CATALOG_SHARD:
-                self._leaders.add(shard.shard, shard.voters[0])
             # A move in a shard without a leader may never end. It must not hold up the others.
             if shard.moving is not None and shard.live_voters:
                 self._move(shard, shard.moving.source, shard.moving.target, shard.moving.reason)
@@ -174,33 +261,28 @@ class _Planner:
 
     def cancel_failed_moves(self) -> Decisions:
         """Yields a cancel for each of the balancer's moves whose target cannot take the replica."""
-        for shard in self._shards:
+        for shard in self._shards.values():
             # A rebuild on the same node cannot be undone, because the old replica is gone. `job_steps` handles its
             # failure.
             if (move := shard.moving) is not None and move.source != move.target:
                 target = self._nodes[move.target]
-                if not target.responsive or not target.accepts_replicas:
+                if not target.can_receive:
                     reason = f"node {target.name} {'takes no replicas' if target.responsive else 'does not respond'}"
                     yield CancelMove(move.shard, move.source, move.target, reason)
                 elif move.target in shard.blocked:
-                    yield CancelMove(
-                        move.shard, move.source, move.target, f"it timed out waiting for {shard.blocked[move.target]}"
-                    )
+                    reason = f"it timed out waiting for {shard.blocked[move.target]}"
+                    yield CancelMove(move.shard, move.source, move.target, reason)
 
     def heal(self) -> Decisions:
         """Yields moves that rebuild lost replicas, and a notice for each node where that is impossible."""
+        # Each move is a job, and half of the open jobs stay free for operators.
+        heals_max = min(max(HEALS_MAX, 2 * self._settings.jobs_moves_max), OPEN_JOBS_MAX // 2)
         dead = {node for node, view in self._nodes.items() if view.health is NodeHealth.DEAD}
-        degraded = [
-            shard for shard in self._shards if not shard.busy and (shard.stopped or not dead.isdisjoint(shard.voters))
-        ]
-        accepting = {node for node in self._responsive if self._nodes[node].accepts_replicas}
+        degraded = [shard for shard in self._shards.values() if shard.stopped or not dead.isdisjoint(shard.voters)]
         obstacles: dict[NodeId, str] = {}
         for shard in sorted(degraded, key=_urgency):
-            failed = [node for node in shard.voters if node in dead or node in shard.stopped]
-            lost = next(
-                (node for node in failed if node not in shard.live_voters and not self._nodes[node].leaving), None
-            )
-            if lost is None or self.moves >= self._heals_max:
+            lost = self._lost_voter(shard, dead)
+            if lost is None or shard.busy or self.moves >= heals_max:
                 continue
             if not self._settings.heal:
                 obstacles[lost] = "healing is off: `raftcache cluster set heal on`"
@@ -208,13 +290,8 @@ class _Planner:
                 obstacles[lost] = (
                     "their shards have no leader or no majority with a state: bring their other nodes back"
                 )
-            elif (target := self._healing_target(shard, lost, accepting)) is None:
-                links = [waits_for for node, waits_for in sorted(shard.blocked.items()) if node not in shard.voters]
-                obstacles[lost] = (
-                    f"they wait for {links[0]}"
-                    if links
-                    else "no other host can take them: add a node with `raftcache node join`"
-                )
+            elif (target := self._healing_target(shard, lost)) is None:
+                obstacles[lost] = _why_no_target(shard)
                 yield None
             elif lost in dead:
                 yield self._move(shard, lost, target, dead_node_reason(self._name(lost)))
@@ -226,22 +303,21 @@ class _Planner:
 
     def relieve_lagging_nodes(self) -> Decisions:
         """Yields decisions that move the leadership of shards away from nodes whose event loop keeps running late."""
-        for shard in self._shards:
+        for shard in self._shards.values():
             if self._leader_changes >= LEADER_CHANGES_MAX:
                 return
             if shard.shard not in self._busy_shards and self._nodes[shard.voters[0]].health is NodeHealth.LAGGING:
                 if (next_leader := self._next_leader(shard)) is not None:
-                    yield self._prefer_leader(
-                        shard, next_leader, f"the event loop of node {self._name(shard.voters[0])} lags"
-                    )
+                    reason = f"the event loop of node {self._name(shard.voters[0])} lags"
+                    yield self._prefer_leader(shard, next_leader, reason)
 
     def relieve_full_disks(self) -> Decisions:
         """Yields moves of replicas off nodes whose disks are nearly full, the largest replicas first."""
-        for node in sorted(node for node, lacking in self._excess_bytes.items() if lacking > 0):
+        for node in sorted(node for node, lacking in self._disks.excess_bytes.items() if lacking > 0):
             for number in self._replicas.shards_on(node):
-                if self._excess_bytes[node] <= 0 or not self._may_move(number):
+                if self._disks.excess_bytes[node] <= 0 or not self._may_move(number):
                     continue
-                shard = self._by_id[number]
+                shard = self._shards[number]
                 target = self._choose_target(shard, node, self._eligible_nodes)
                 if target is not None and self._overlap(shard, node, target) <= self._overlap(shard, node, node):
                     yield self._move(shard, node, target, f"the disk of node {self._name(node)} is nearly full")
@@ -251,30 +327,20 @@ class _Planner:
 
     def spread_over_domains(self) -> Decisions:
         """Yields moves that separate replicas of a shard that share a host, zone or rack."""
-        staying = [
-            node for node, view in self._nodes.items() if view.health is not NodeHealth.DEAD and not view.leaving
-        ]
-        missing, _ = missing_label({node: self._localities[node] for node in staying})
-        # A move must improve one of the first `known` fields of `DomainOverlap`: those before the missing label.
-        known = {"zone": 1, "rack": 2, "": 3}[missing]
-        zones = len({self._localities[node].zone for node in staying}) if known > 1 else 1
-        racks = (
-            len({(self._localities[node].zone, self._localities[node].rack) for node in staying}) if known > 2 else 1
-        )
-        domains = {self._localities[node]._replace(host="") for node in self._eligible_nodes}
-        for shard in self._shards:
+        domains = _FailureDomains(self._nodes, self._eligible_nodes)
+        for shard in self._shards.values():
             if self.moves >= self._moves_max:
                 return
             yield None
-            if not self._may_move(shard.shard) or self._well_spread(shard, zones=zones, racks=racks):
+            if not self._may_move(shard.shard) or domains.is_well_spread(self._voter_localities(shard)):
                 continue
             crowded = [(self._overlap(shard, node, node), self._replicas.score(node), node) for node in shard.voters]
             for here, _, source in sorted(crowded, reverse=True):
                 # While the nodes of a zone are not steady yet, no node is better. Finding that must be cheap.
-                if not self._has_better_domain(shard, source, domains, known):
+                if not domains.has_safer_domain(self._voter_localities(shard, without=source), than=here):
                     continue
                 target = self._choose_target(shard, source, self._eligible_nodes)
-                if target is not None and (there := self._overlap(shard, source, target))[:known] < here[:known]:
+                if target is not None and domains.is_safer(there := self._overlap(shard, source, target), than=here):
                     domain = "host" if here.host else "zone" if there.zone < here.zone else "rack"
                     reason = f"node {self._name(source)} shares its {domain} with another replica"
                     yield self._move(shard, source, target, reason)
@@ -291,16 +357,15 @@ class _Planner:
                 # Skip the catalog: it is small, and a new leader of it would have to observe all nodes from scratch.
                 if (
                     number == CATALOG_SHARD
-                    or self._by_id[number] is self._kept.get(source)
+                    or self._shards[number] is self._kept.get(source)
                     or not scores.move_improves(number, source, targets[0])
                     or not self._may_move(number)
                 ):
                     continue
-                shard = self._by_id[number]
+                shard = self._shards[number]
                 if (target := self._lighter_node(shard, source, targets)) is not None:
-                    yield self._move(
-                        shard, source, target, f"{self._describe_replicas(source)}, {self._describe_replicas(target)}"
-                    )
+                    reason = f"{self._describe_replicas(source)}, {self._describe_replicas(target)}"
+                    yield self._move(shard, source, target, reason)
                     sources, targets = scores.ascending({*sources, source}), scores.ascending(self._eligible_nodes)
                     break
                 yield None
@@ -308,7 +373,8 @@ class _Planner:
 
     def follow_senders(self) -> Decisions:
         """Yields decisions that make the node which sends most of a shard's requests its preferred leader."""
-        for shard in sorted([each for each in self._shards if each.sender_may_lead], key=lambda each: -each.load):
+        following = [shard for shard in self._shards.values() if shard.sender_may_lead]
+        for shard in sorted(following, key=lambda each: -each.load):
             source, target = shard.voters[0], shard.sender
             if target is None or target not in shard.voters[1:] or shard.shard == CATALOG_SHARD:
                 continue
@@ -329,7 +395,7 @@ class _Planner:
         while sources and self._leader_changes < LEADER_CHANGES_MAX:
             source = sources.pop()
             for number in scores.shards_on(source):
-                shard = self._by_id[number]
+                shard = self._shards[number]
                 next_leader = self._next_leader(shard)
                 if (
                     next_leader is not None
@@ -337,11 +403,8 @@ class _Planner:
                     and self._is_healthy_and_idle(shard)
                     and (shard is not self._kept.get(source) or self._nodes[source].cpu_percent >= BUSY_CPU_PERCENT)
                 ):
-                    yield self._prefer_leader(
-                        shard,
-                        next_leader,
-                        f"{self._describe_leaderships(source)}, {self._describe_leaderships(next_leader)}",
-                    )
+                    reason = f"{self._describe_leaderships(source)}, {self._describe_leaderships(next_leader)}"
+                    yield self._prefer_leader(shard, next_leader, reason)
                     sources = scores.ascending({*sources, source})
                     break
             yield None
@@ -367,38 +430,30 @@ class _Planner:
 
     def _may_move(self, number: ShardId) -> bool:
         """Returns whether this plan may move a replica of the shard. Healing is exempt from this check."""
-        shard = self._by_id[number]
+        shard = self._shards[number]
         return self.moves < self._moves_max and not shard.operator_placed and self._is_healthy_and_idle(shard)
 
-    def _well_spread(self, shard: ShardView, *, zones: int, racks: int) -> bool:
-        """Returns whether the voters are on different hosts, and evenly spread over so many zones and racks."""
-        localities = [self._localities[node] for node in shard.voters]
-        hosts = [locality.host for locality in localities if locality.host]
-        return (
-            len(set(hosts)) == len(hosts)
-            and _is_evenly_spread([(locality.zone, "") for locality in localities], zones)
-            and _is_evenly_spread([(locality.zone, locality.rack) for locality in localities], racks)
-        )
+    def _is_steady(self, node: NodeId) -> bool:
+        return self._nodes[node].health is NodeHealth.STEADY
 
-    def _has_better_domain(self, shard: ShardView, source: NodeId, domains: set[Locality], known: int) -> bool:
-        """Returns whether moving the replica on `source` to one of `domains` would make it share fewer failure domains
-        with the other voters. It assumes that the replica gets a host of its own there. Only the first `known` fields
-        of `DomainOverlap` are compared.
-        """
-        others = [self._localities[node] for node in shard.voters if node != source]
-        here = domain_overlap(self._localities[source], others)[:known]
-        return any(domain_overlap(domain, others)[:known] < here for domain in domains)
+    def _lost_voter(self, shard: ShardView, dead: set[NodeId]) -> NodeId | None:
+        """Returns the node of the first voter that must be rebuilt, or None. A job moves the voters of leaving nodes."""
+        failed = [node for node in shard.voters if node in dead or node in shard.stopped]
+        return next((node for node in failed if node not in shard.live_voters and not self._nodes[node].leaving), None)
+
+    def _voter_localities(self, shard: ShardView, *, without: NodeId | None = None) -> list[Locality]:
+        return [self._localities[node] for node in shard.voters if node != without]
 
     def _overlap(self, shard: ShardView, source: NodeId, at: NodeId) -> DomainOverlap:
         """Returns the failure domains that the replica on `source` would share with the others if it were on `at`."""
-        return domain_overlap(self._localities[at], [self._localities[node] for node in shard.voters if node != source])
+        return domain_overlap(self._localities[at], self._voter_localities(shard, without=source))
 
     def _fits(self, shard: ShardView, node: NodeId, spare_bytes: int) -> bool:
         """Returns whether `node` can get a replica of the shard, and keep `spare_bytes` free."""
         return (
             node not in shard.voters
             and node not in shard.blocked
-            and self._spare_bytes[node] >= replica_bytes(shard.state_bytes) + spare_bytes
+            and self._disks.spare_bytes[node] >= replica_bytes(shard.state_bytes) + spare_bytes
         )
 
     def _choose_target(
@@ -411,24 +466,24 @@ class _Planner:
         """
         beside = [node for node in shard.voters if node != source]
         # While no disk or no host is left, this search fails for every shard in every round. It must fail fast.
-        if replica_bytes(shard.state_bytes) + spare_bytes > self._spare_bytes_max:
+        if replica_bytes(shard.state_bytes) + spare_bytes > self._disks.spare_bytes_max:
             return None
         if self._receiver_hosts <= {self._localities[node].host or node for node in beside}:
             return None
         fitting = {node for node in among if self._fits(shard, node, spare_bytes)}
-        ranked = self._replicas.ascending(fitting & self._steady) + self._replicas.ascending(fitting - self._steady)
+        ranked = sorted(self._replicas.ascending(fitting), key=lambda node: not self._is_steady(node))
         return choose_node(self._localities, {node: rank for rank, node in enumerate(ranked)}, beside=beside)
 
-    def _healing_target(self, shard: ShardView, lost: NodeId, accepting: set[NodeId]) -> NodeId | None:
-        """Chooses from `accepting` the node on which to rebuild a replica, or returns None. `lost` is the node on which
-        the replica has failed. It prefers another healthy node, then `lost` itself, then a node on which a replica
-        failed recently.
+    def _healing_target(self, shard: ShardView, lost: NodeId) -> NodeId | None:
+        """Chooses the node on which to rebuild a replica, or returns None. `lost` is the node on which the replica has
+        failed. It prefers another healthy node, then `lost` itself, then a node on which a replica failed recently.
         """
-        trusted = {node for node in accepting if not self._nodes[node].suspect}
-        target = self._choose_target(shard, lost, trusted, spare_bytes=0)
-        if target is None and lost in accepting and lost not in shard.blocked:
+        trusted = {node for node in self._receivers if not self._nodes[node].suspect}
+        if (target := self._choose_target(shard, lost, trusted, spare_bytes=0)) is not None:
+            return target
+        if lost in self._receivers and lost not in shard.blocked:
             return lost
-        return target if target is not None else self._choose_target(shard, lost, accepting - trusted, spare_bytes=0)
+        return self._choose_target(shard, lost, self._receivers - trusted, spare_bytes=0)
 
     def _lighter_node(self, shard: ShardView, source: NodeId, ascending: list[NodeId]) -> NodeId | None:
         """Returns a less loaded node for the replica on `source`, or None. The move must improve the balance, and must
@@ -461,10 +516,7 @@ class _Planner:
         self.moves += 1
         self._busy_shards.add(shard.shard)
         self._replicas.move(shard.shard, source, target)
-        for node in self._sharing_disk(source):
-            self._excess_bytes[node] -= replica_bytes(shard.state_bytes)
-        for node in self._sharing_disk(target):
-            self._spare_bytes[node] -= replica_bytes(shard.state_bytes)
+        self._disks.move(shard, source=source, target=target)
         return MoveReplica(shard.shard, source, target, reason)
 
     def _prefer_leader(self, shard: ShardView, target: NodeId, reason: str) -> PreferLeader:
@@ -474,11 +526,6 @@ class _Planner:
         if shard.shard != CATALOG_SHARD:
             self._leaders.move(shard.shard, shard.voters[0], target)
         return PreferLeader(shard.shard, shard.voters[0], target, reason)
-
-    def _sharing_disk(self, node: NodeId) -> list[NodeId]:
-        """Returns the nodes on the same host as `node`, itself included. They are assumed to share one disk."""
-        host = self._localities[node].host
-        return [other for other, locality in self._localities.items() if locality.host == host] if host else [node]
 
     def _name(self, node: NodeId) -> str:
         return self._nodes[node].name
@@ -490,6 +537,32 @@ class _Planner:
     def _describe_leaderships(self, node: NodeId) -> str:
         count, load = self._leaders.totals(node)
         return f"node {self._name(node)} leads {count} shards with {load} requests/s"
+
+
+def _replica_scores(cluster: ClusterView) -> LoadScore:
+    """Returns the nodes' scores by the number and the sizes of their voters."""
+    sizes = {shard.shard: shard.state_bytes for shard in cluster.shards}
+    scores = LoadScore(sizes, small=SMALL_BYTES, noise=SIZE_NOISE)
+    for shard in cluster.shards:
+        for node in shard.voters:
+            scores.add(shard.shard, node)
+    return scores
+
+
+def _leader_scores(cluster: ClusterView) -> LoadScore:
+    """Returns the nodes' scores by the number and the request rates of the data shards that they should lead."""
+    scores = LoadScore({shard.shard: shard.load for shard in cluster.shards}, small=SMALL_LOAD, noise=LOAD_NOISE)
+    for shard in cluster.data_shards():
+        scores.add(shard.shard, shard.voters[0])
+    return scores
+
+
+def _why_no_target(shard: ShardView) -> str:
+    """Returns why no node can take a lost replica of the shard, as the end of a notice."""
+    links = [waits_for for node, waits_for in sorted(shard.blocked.items()) if node not in shard.voters]
+    if links:
+        return f"they wait for {links[0]}"
+    return "no other host can take them: add a node with `raftcache node join`"
 
 
 def _urgency(shard: ShardView) -> tuple[bool, int, ShardId]:

@@ -13,7 +13,7 @@ Rules of this file:
 
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftcache.catalog.changes.disk_space import replica_bytes
 from raftcache.catalog.changes.split import check_split
@@ -26,7 +26,7 @@ from raftcache.controller.balancer.cluster_view import ClusterView, NodeHealth, 
 from raftcache.controller.balancer.convert import BY_PLANNER
 from raftcache.controller.balancer.planner import BUSY_CPU_PERCENT, SMALL_BYTES, SMALL_LOAD, SPARE_BYTES
 from raftcache.errors import PreconditionFailed
-from raftcache.model.ids import CATALOG_SHARD, NodeId, ShardId, Slot
+from raftcache.model.ids import NodeId, ShardId, Slot
 from raftcache.shard.split.split_point import SplitPoint, SplitPoints
 from raftcache.statemachine.model.slots import is_pinned, pinned_slot
 
@@ -68,6 +68,15 @@ class SplitTrigger(Enum):
     NODES = "nodes"
 
 
+class _Candidate(NamedTuple):
+    """A shard that there is a reason to split."""
+
+    shard: ShardView
+    trigger: SplitTrigger
+    at: Slot | None = None
+    """The slot at which to split it, or None until the shard is measured."""
+
+
 @dataclass(slots=True)
 class SplitObservations:
     """The state that automatic splits need from earlier balancing rounds. The catalog's leader keeps it."""
@@ -107,45 +116,17 @@ def plan_split(metadata: ClusterMetadata, cluster: ClusterView, seen: SplitObser
     if not settings.split or metadata.restoring:
         return plan
     open_jobs = metadata.open_jobs()
-    plan.is_pending = any(isinstance(job.spec, SplitSpec) and job.state is JobState.RUNNING for job in open_jobs)
-    receivers = _receivers(cluster)
-    idle = _idle_nodes(metadata, cluster, receivers)
-    is_paused, backed_off = _pauses(metadata, now_ms)
-    candidates = _candidates(cluster, seen, idle)
-    divisible = _divisible(metadata, [each for each in candidates if each[0].shard not in backed_off], seen, plan)
-    held_back = [each for each in candidates if each[0].shard in backed_off]
-    held_back += [(each[0], each[1]) for each in divisible if is_paused]
-    plan.notices += [
-        f"{_describe_need(metadata, waiting, why)}, and waits because a split has failed or was cancelled; "
-        "`raftcache shard split` does not wait"
-        for waiting, why in held_back
-        if why is not SplitTrigger.NODES
-    ]
-    if (
-        not divisible
-        or is_paused
-        or not settings.jobs_moves_max
-        or any(isinstance(job.spec, SplitSpec) for job in open_jobs)
-    ):
+    splits = [job.state for job in open_jobs if isinstance(job.spec, SplitSpec)]
+    plan.is_pending = JobState.RUNNING in splits
+    idle = _idle_nodes(metadata, cluster)
+    candidate = _choose(metadata, _candidates(cluster, seen, idle), seen, plan, now_ms)
+    if candidate is None or splits or not settings.jobs_moves_max:
         return plan
-    shard, trigger, at = divisible[0]
-    obstacle = _node_trouble(metadata, cluster) or _refusal(metadata, shard, at)
-    if trigger is SplitTrigger.LOAD and len(_data_shards(cluster)) >= LOAD_SHARDS_PER_NODE_MAX * len(cluster.nodes):
-        obstacle = f"there are {LOAD_SHARDS_PER_NODE_MAX} shards for each node already; `raftcache shard split --by load` still works"
-    if shard.stopped:
-        obstacle = "one of its replicas has stopped"
-    if not obstacle and at is not None:
-        eligible = [node for node in receivers if node not in shard.blocked]
-        placement = place_children(metadata, metadata.shards[shard.shard], eligible)
-        if placement is None:
-            obstacle = "too few hosts are active and have disk space for a copy of it"
-        elif trigger is SplitTrigger.NODES and not any(node in idle for nodes in placement for node in nodes):
-            return plan
-    if obstacle:
-        if trigger is not SplitTrigger.NODES:
-            plan.notices.append(f"{_describe_need(metadata, shard, trigger)}, and is not split: {obstacle}")
+    if obstacle := _obstacle(metadata, cluster, candidate, idle):
+        _add_notice(plan, metadata, candidate, f"and is not split: {obstacle}")
         return plan
     plan.is_pending = True
+    shard, trigger, at = candidate
     is_whole = not shard.busy and len(shard.live_voters) == len(shard.voters)
     is_quiet = not open_jobs and not cluster.operator_active and seen.all_healthy_ms >= settings.balance_after_ms
     if at is not None and is_whole and is_quiet:
@@ -156,14 +137,27 @@ def plan_split(metadata: ClusterMetadata, cluster: ClusterView, seen: SplitObser
 # --- Which shard ----------------------------------------------------------------------------------------------------------
 
 
-def _data_shards(cluster: ClusterView) -> list[ShardView]:
-    return [shard for shard in cluster.shards if shard.shard != CATALOG_SHARD and shard.voters]
+def _choose(
+    metadata: ClusterMetadata, candidates: list[_Candidate], seen: SplitObservations, plan: SplitPlan, now_ms: int
+) -> _Candidate | None:
+    """Returns the most urgent candidate that is divisible, and need not wait after a failed or cancelled split. It adds
+    notices about the others to `plan`.
+    """
+    is_paused, backed_off = _pauses(metadata, now_ms)
+    divisible = _divisible(metadata, [each for each in candidates if each.shard.shard not in backed_off], seen, plan)
+    waiting = [each for each in candidates if each.shard.shard in backed_off]
+    if is_paused:
+        waiting += divisible
+    why = "and waits because a split has failed or was cancelled; `raftcache shard split` does not wait"
+    for candidate in waiting:
+        _add_notice(plan, metadata, candidate, why)
+    return divisible[0] if divisible and not is_paused else None
 
 
 def _hot_shards(cluster: ClusterView) -> list[ShardId]:
     """Returns the shards with `HOT_SHARE` of the requests whose leader is busy, while another node has time."""
-    shards = _data_shards(cluster)
-    able = {node: view.cpu_percent for node, view in cluster.nodes.items() if view.responsive and view.accepts_replicas}
+    shards = cluster.data_shards()
+    able = {node: view.cpu_percent for node, view in cluster.nodes.items() if view.can_receive}
     load_min = max(1.0, HOT_SHARE * sum(shard.load for shard in shards) / max(1, len(able)))
     return [
         shard.shard
@@ -180,31 +174,30 @@ def _receivers(cluster: ClusterView) -> list[NodeId]:
     return [
         node
         for node, view in cluster.nodes.items()
-        if view.responsive and view.accepts_replicas and not view.suspect and view.spare_bytes >= needed
+        if view.can_receive and not view.suspect and view.spare_bytes >= needed
     ]
 
 
-def _idle_nodes(metadata: ClusterMetadata, cluster: ClusterView, receivers: list[NodeId]) -> list[NodeId]:
-    """Returns the `receivers` that hold no data shard, unless there are enough shards for the balancer to move one."""
-    shards, settings = _data_shards(cluster), cluster.settings
+def _idle_nodes(metadata: ClusterMetadata, cluster: ClusterView) -> list[NodeId]:
+    """Returns the `_receivers` that hold no data shard, unless there are enough shards for the balancer to move one."""
+    shards, settings = cluster.data_shards(), cluster.settings
+    receivers = _receivers(cluster)
     needed = shards_to_cover(nodes=len(receivers), voters=metadata.voters_per_shard())
     if not (settings.balance and settings.balance_leaders) or len(shards) >= needed:
         return []
     return sorted(set(receivers).difference(*[shard.voters for shard in shards]))
 
 
-def _candidates(
-    cluster: ClusterView, seen: SplitObservations, idle: list[NodeId]
-) -> list[tuple[ShardView, SplitTrigger]]:
-    """Returns `(shard, reason)` for each candidate for a split, the most urgent first."""
-    shards, settings = _data_shards(cluster), cluster.settings
+def _candidates(cluster: ClusterView, seen: SplitObservations, idle: list[NodeId]) -> list[_Candidate]:
+    """Returns the candidates for a split, the most urgent first."""
+    shards, settings = cluster.data_shards(), cluster.settings
     large = [shard for shard in shards if shard.state_bytes > settings.split_size_bytes]
     hot = [shard for shard in shards if seen.hot_ms.get(shard.shard, 0) >= HOT_WAITS * settings.balance_after_ms]
     shareable = [shard for shard in shards if not shard.operator_placed] if idle else []
     return [
-        *[(shard, SplitTrigger.SIZE) for shard in sorted(large, key=lambda shard: -shard.state_bytes)],
-        *[(shard, SplitTrigger.LOAD) for shard in sorted(hot, key=lambda shard: -shard.load)],
-        *[(shard, SplitTrigger.NODES) for shard in sorted(shareable, key=_weight, reverse=True)],
+        *[_Candidate(shard, SplitTrigger.SIZE) for shard in sorted(large, key=lambda shard: -shard.state_bytes)],
+        *[_Candidate(shard, SplitTrigger.LOAD) for shard in sorted(hot, key=lambda shard: -shard.load)],
+        *[_Candidate(shard, SplitTrigger.NODES) for shard in sorted(shareable, key=_weight, reverse=True)],
     ]
 
 
@@ -218,30 +211,26 @@ def _weight(shard: ShardView) -> tuple[int, int, int]:
 
 
 def _divisible(
-    metadata: ClusterMetadata,
-    candidates: list[tuple[ShardView, SplitTrigger]],
-    seen: SplitObservations,
-    plan: SplitPlan,
-) -> list[tuple[ShardView, SplitTrigger, Slot | None]]:
-    """Returns up to `LOOKAHEAD` candidates that may split evenly enough, as `(shard, trigger, slot to split at)`. The
-    slot is None until the shard is measured; `plan.to_measure` gets the shards to measure.
+    metadata: ClusterMetadata, candidates: list[_Candidate], seen: SplitObservations, plan: SplitPlan
+) -> list[_Candidate]:
+    """Returns up to `LOOKAHEAD` candidates that may split evenly enough, each with its slot if that is known.
+    `plan.to_measure` gets the shards to measure.
 
     A shard with most of its data or load in one slot is left out, and may be reported in `plan.notices`.
     """
-    divisible: list[tuple[ShardView, SplitTrigger, Slot | None]] = []
-    for shard, trigger in candidates:
+    divisible: list[_Candidate] = []
+    for candidate in candidates:
+        shard, trigger, _ = candidate
         points = seen.points.get(shard.shard)
         point = None if points is None else _point_for(shard, trigger, points)
         if points is None or (point and HALF_PERCENT_MIN <= point.lower_percent <= 100 - HALF_PERCENT_MIN):
             if len(divisible) == LOOKAHEAD:
                 continue
-            divisible.append((shard, trigger, point.at if point else None))
-        elif point is not None and trigger is not SplitTrigger.NODES:
+            divisible.append(_Candidate(shard, trigger, point.at if point else None))
+        elif point is not None:
             what = "data" if trigger is SplitTrigger.SIZE else "requests"
-            plan.notices.append(
-                f"{_describe_need(metadata, shard, trigger)}, but a split would not help: "
-                f"{_describe_slot(metadata, point.top_slot)} has most of its {what}, and a slot is never divided"
-            )
+            why = f"{_describe_slot(metadata, point.top_slot)} has most of its {what}, and a slot is never divided"
+            _add_notice(plan, metadata, candidate, f"but a split would not help: {why}")
         plan.to_measure.append(shard.shard)
     return divisible
 
@@ -261,11 +250,33 @@ def _point_for(shard: ShardView, trigger: SplitTrigger, points: SplitPoints) -> 
 # --- When -----------------------------------------------------------------------------------------------------------------
 
 
+def _obstacle(metadata: ClusterMetadata, cluster: ClusterView, candidate: _Candidate, idle: list[NodeId]) -> str:
+    """Returns why the candidate cannot be split, in words for operators, or "" if no reason is known so far."""
+    shard, trigger, at = candidate
+    if shard.stopped:
+        return "one of its replicas has stopped"
+    if trigger is SplitTrigger.LOAD and len(cluster.data_shards()) >= LOAD_SHARDS_PER_NODE_MAX * len(cluster.nodes):
+        return f"there are {LOAD_SHARDS_PER_NODE_MAX} shards for each node already; `raftcache shard split --by load` still works"
+    if (trouble := _node_trouble(metadata, cluster)) or at is None:
+        return trouble
+    try:
+        check_split(metadata, SplitSpec(shard.shard, at))
+    except PreconditionFailed as refusal:
+        return refusal.message
+    eligible = [node for node in _receivers(cluster) if node not in shard.blocked]
+    placement = place_children(metadata, metadata.shards[shard.shard], eligible)
+    if placement is None:
+        return "too few hosts are active and have disk space for a copy of it"
+    if trigger is SplitTrigger.NODES and set(idle).isdisjoint(placement[0] + placement[1]):
+        return "no idle node would get one of its children"
+    return ""
+
+
 def _node_trouble(metadata: ClusterMetadata, cluster: ClusterView) -> str:
     """Returns which node is down or short of disk space, in words for operators, or "" if none is. A dead node whose
     replicas have been rebuilt elsewhere does not count.
     """
-    holders = {node for shard in cluster.shards for node in shard.voters}
+    holders = cluster.voter_nodes()
     for node, view in sorted(cluster.nodes.items()):
         if view.health is NodeHealth.DEAD and node not in holders:
             continue
@@ -273,16 +284,6 @@ def _node_trouble(metadata: ClusterMetadata, cluster: ClusterView) -> str:
             return f"node {view.name} does not respond"
         if view.spare_bytes < 0 or (metadata.is_active(node) and not view.accepts_replicas):
             return f"node {view.name} is short of space or accepts no writes"
-    return ""
-
-
-def _refusal(metadata: ClusterMetadata, shard: ShardView, at: Slot | None) -> str:
-    """Returns why the cluster would refuse to split the shard at the slot `at`, or "" if it would not or `at` is None."""
-    try:
-        if at is not None:
-            check_split(metadata, SplitSpec(shard.shard, at))
-    except PreconditionFailed as refusal:
-        return refusal.message
     return ""
 
 
@@ -329,18 +330,22 @@ def _describe_reason(cluster: ClusterView, shard: ShardView, trigger: SplitTrigg
         limit = format_size(cluster.settings.split_size_bytes)
         return f"it holds {shard.state_bytes // MIB} MiB, and split.size is {limit}"
     if trigger is SplitTrigger.LOAD:
-        leader, total = cluster.nodes[shard.voters[0]], sum(each.load for each in _data_shards(cluster))
+        leader, total = cluster.nodes[shard.voters[0]], sum(each.load for each in cluster.data_shards())
         return (
             f"it gets {shard.load} of {total} requests/s, and node {leader.name} uses {leader.cpu_percent}% of a core"
         )
     return f"node {cluster.nodes[idle[0]].name} holds no shard"
 
 
-def _describe_need(metadata: ClusterMetadata, shard: ShardView, trigger: SplitTrigger) -> str:
-    """Returns the beginning of a notice, which says that the shard is too large or too hot."""
-    if trigger is SplitTrigger.SIZE:
-        return f"shard {shard.shard} is larger than split.size ({format_size(metadata.settings.split_size_bytes)})"
-    return f"shard {shard.shard} keeps its leader busy"
+def _add_notice(plan: SplitPlan, metadata: ClusterMetadata, candidate: _Candidate, why_not: str) -> None:
+    """Adds a notice that the shard is too large or too hot, which ends with the clause `why_not`. A shard that would
+    only be split to fill an idle node gets no notice.
+    """
+    if candidate.trigger is SplitTrigger.SIZE:
+        limit = format_size(metadata.settings.split_size_bytes)
+        plan.notices.append(f"shard {candidate.shard.shard} is larger than split.size ({limit}), {why_not}")
+    elif candidate.trigger is SplitTrigger.LOAD:
+        plan.notices.append(f"shard {candidate.shard.shard} keeps its leader busy, {why_not}")
 
 
 def _describe_slot(metadata: ClusterMetadata, slot: Slot) -> str:
