@@ -269,12 +269,8 @@ class BackupAdmin:
         """
         engine = self._node.require_engine()
         metadata = engine.metadata
-        job = metadata.restore_job
-        if (
-            job is None
-            or not job.is_open
-            or job.spec == RESTORE_AWAITED
-            or (isinstance(namespace, str) and namespace not in metadata.namespaces.by_name)
+        if not _is_restore_running(metadata) or (
+            isinstance(namespace, str) and namespace not in metadata.namespaces.by_name
         ):
             metadata = await self._peers.read_metadata()
         revision = _restore_spec(metadata, backup).revision
@@ -297,9 +293,7 @@ class BackupAdmin:
         """
         engine = self._node.require_engine()
         metadata, revision = engine.metadata, 0
-        job = metadata.restore_job
-        has_begun = job is not None and job.is_open and job.spec != RESTORE_AWAITED
-        if metadata.feature_level < RECORD_LOADS or not (restored_backup is None or has_begun):
+        if metadata.feature_level < RECORD_LOADS or not (restored_backup is None or _is_restore_running(metadata)):
             metadata = await self._peers.read_metadata()  # This node's copy may be out of date.
         if metadata.feature_level < RECORD_LOADS:
             raise UnsupportedVersion(
@@ -405,6 +399,11 @@ def _check_backup(backup: int) -> None:
     """Raises `InvalidRequest` if the id of a backup is 0, which means that the request did not give one."""
     if not backup:
         raise InvalidRequest("the number of the backup is missing", metadata={"field": "backup"})
+
+
+def _is_restore_running(metadata: ClusterMetadata) -> bool:
+    job = metadata.restore_job
+    return job is not None and job.is_open and job.spec != RESTORE_AWAITED
 
 
 def _restore_spec(metadata: ClusterMetadata, backup: int) -> RestoreSpec:

@@ -74,13 +74,11 @@ class ClusterBootstrap:
         Raises: `PreconditionFailed` if a node belongs to another cluster, or requires access control and there is no
         `admin`; `InvalidRequest` for invalid arguments; `Unavailable` or `OutcomeUnknown` if the call should be repeated.
         """
-        if self._node.initializing_cluster is not None:
-            raise Unavailable("an init is in progress on this node; wait for it")
+        self._check_no_other_init()
         replicas = parse_replica_count(str(replicas or DEFAULTS.replicas))
         members = await self._first_members(peer_addresses)
         plan = await self._plan_for(members, shards, admin, replicas=replicas, for_restore=for_restore)
-        if self._node.initializing_cluster is not None:
-            raise Unavailable("an init is in progress on this node; wait for it")
+        self._check_no_other_init()
         self._node.initializing_cluster = plan.cluster
         own_steps = self._node.init_steps(plan)
         try:
@@ -126,6 +124,11 @@ class ClusterBootstrap:
         finally:
             self._node.initializing_cluster = None
         return plan.cluster
+
+    def _check_no_other_init(self) -> None:
+        """Raises `Unavailable` if this node coordinates an `init` already. One may begin during any `await`."""
+        if self._node.initializing_cluster is not None:
+            raise Unavailable("an init is in progress on this node; wait for it")
 
     async def _make_member(self, address: str, payload: bytes, give_up_ns: int) -> None:
         """Sends the encoded plan to the node at `address`, and waits until that node is a member."""
@@ -174,48 +177,16 @@ class ClusterBootstrap:
         Raises: `PreconditionFailed` if a node belongs to another cluster, or an `init` with other options has begun;
         `InvalidRequest` if two nodes have the same name.
         """
-        made = {member.cluster: member for member in members.values() if member.cluster is not None}
-        if len(made) > 1:
-            where = ", ".join(f"{member.address} to {cluster}" for cluster, member in sorted(made.items()))
-            raise PreconditionFailed(f"these nodes belong to different clusters ({where}): leave some out")
-        plan = self._node.load_plan()
-        for cluster, member in made.items():
-            if plan is None or plan.cluster != cluster:
-                plan = await self._plan_of(member)
-            if plan is None or plan.cluster != cluster or set(plan.nodes) != set(members):
-                raise PreconditionFailed(
-                    f"the node at {member.address} belongs to cluster {cluster} already: "
-                    "start it on an empty data directory, or leave it out"
-                )
+        plan = await self._earlier_plan(members)
         auth = await _initial_auth_table(admin, plan)
         if plan is not None and set(plan.nodes) == set(members):
-            same_size = shards in (0, len(plan.shards) - 1) and replicas == plan.settings.replicas
-            if same_size and plan.restoring == for_restore and plan.auth == auth:
+            conflict = _option_conflict(plan, auth, shards=shards, replicas=replicas, for_restore=for_restore)
+            if not conflict:
                 return plan
-            if made and replicas != plan.settings.replicas:
-                raise PreconditionFailed(
-                    f"an init of these nodes with --replicas {plan.settings.replicas} has begun: repeat it with the same options"
-                )
-            if made and plan.auth != auth:
-                raise PreconditionFailed(
-                    "an init of these nodes has begun "
-                    + ("with another --admin or password" if plan.auth.enabled else "without --admin")
-                    + ": repeat it with the same options"
-                )
-            if made and plan.restoring != for_restore:
-                raise PreconditionFailed(
-                    f"an init of these nodes {'with' if plan.restoring else 'without'} --for-restore has begun: repeat it with the same options"
-                )
-            if made:
-                raise PreconditionFailed(
-                    f"an init of these nodes with {len(plan.shards) - 1} shards is in progress: repeat it with that number of shards"
-                )
-        names: dict[str, str] = {}
-        for member in members.values():
-            if (twin := names.setdefault(member.entry.name, member.address)) != member.address:
-                raise InvalidRequest(
-                    f"the nodes at {twin} and {member.address} are both named {member.entry.name}: {RENAME_ADVICE}"
-                )
+            # The earlier plan may be replaced only as long as it has made no node a member.
+            if any(member.cluster is not None for member in members.values()):
+                raise PreconditionFailed(conflict)
+        _check_names_differ(members)
         entries = [member.entry for member in members.values()]
         level = min(member.feature_level for member in members.values())
         cluster = ClusterId(self._node.env.random.getrandbits(62) + 1)
@@ -232,15 +203,55 @@ class ClusterBootstrap:
             plan = submit_job(plan, RESTORE_AWAITED, OPERATOR, self._node.clock.wall_ms())
         for member in members.values():
             member.check_auth(plan, "name the first administrator with `raftcache init --admin NAME`")
-        if self._node.initializing_cluster is not None:
-            raise Unavailable("an init is in progress on this node; wait for it")
+        self._check_no_other_init()
         self._node.save_plan(plan)
         return plan
 
-    async def _plan_of(self, member: NodeIdentity) -> ClusterMetadata | None:
-        """Fetches the plan that `member` saved in an earlier `init`, if any."""
-        plan = await self._peers.call_address(member.entry.peer_address, FETCH_INIT_PLAN, None)
-        return ClusterMetadata.decode(plan, 1) if plan else None
+    async def _earlier_plan(self, members: dict[NodeId, NodeIdentity]) -> ClusterMetadata | None:
+        """Returns the plan by which some of the nodes have become members, or else the one that this node has saved.
+
+        Raises: `PreconditionFailed` if a node belongs to a cluster that was not planned for exactly these nodes.
+        """
+        made = {member.cluster: member for member in members.values() if member.cluster is not None}
+        if len(made) > 1:
+            where = ", ".join(f"{member.address} to {cluster}" for cluster, member in sorted(made.items()))
+            raise PreconditionFailed(f"these nodes belong to different clusters ({where}): leave some out")
+        plan = self._node.load_plan()
+        for cluster, member in made.items():
+            if plan is None or plan.cluster != cluster:
+                encoded = await self._peers.call_address(member.entry.peer_address, FETCH_INIT_PLAN, None)
+                plan = ClusterMetadata.decode(encoded, 1) if encoded else None
+            if plan is None or plan.cluster != cluster or set(plan.nodes) != set(members):
+                raise PreconditionFailed(
+                    f"the node at {member.address} belongs to cluster {cluster} already: "
+                    "start it on an empty data directory, or leave it out"
+                )
+        return plan
+
+
+def _option_conflict(plan: ClusterMetadata, auth: AuthTable, *, shards: int, replicas: int, for_restore: bool) -> str:
+    """Returns a message about the first option of this `init` that differs from the earlier `plan`, or "" if none does."""
+    advice = "repeat it with the same options"
+    if replicas != plan.settings.replicas:
+        return f"an init of these nodes with --replicas {plan.settings.replicas} has begun: {advice}"
+    if auth != plan.auth:
+        admin = "with another --admin or password" if plan.auth.enabled else "without --admin"
+        return f"an init of these nodes has begun {admin}: {advice}"
+    if for_restore != plan.restoring:
+        return f"an init of these nodes {'with' if plan.restoring else 'without'} --for-restore has begun: {advice}"
+    if shards not in (0, planned := len(plan.shards) - 1):
+        return f"an init of these nodes with {planned} shards is in progress: repeat it with that number of shards"
+    return ""
+
+
+def _check_names_differ(members: dict[NodeId, NodeIdentity]) -> None:
+    """Raises `InvalidRequest` if two nodes have the same name."""
+    addresses: dict[str, str] = {}
+    for member in members.values():
+        if (twin := addresses.setdefault(member.entry.name, member.address)) != member.address:
+            raise InvalidRequest(
+                f"the nodes at {twin} and {member.address} are both named {member.entry.name}: {RENAME_ADVICE}"
+            )
 
 
 async def _initial_auth_table(admin: FirstAdmin | None, earlier: ClusterMetadata | None) -> AuthTable:

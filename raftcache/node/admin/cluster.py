@@ -36,7 +36,7 @@ from raftcache.errors import (
     Unavailable,
 )
 from raftcache.formats.feature_level import NEWEST, VOLATILE_POLICIES
-from raftcache.model.ids import NO_REPLICA, ClusterId, NodeId, ShardId, Slot
+from raftcache.model.ids import NO_REPLICA, NodeId, ShardId, Slot
 from raftcache.node.admin.auth.libraries import LibraryAdmin
 from raftcache.node.admin.auth.roles import RoleAdmin
 from raftcache.node.admin.auth.switch import AuthSwitch
@@ -44,7 +44,7 @@ from raftcache.node.admin.auth.table_updater import AuthTableUpdater
 from raftcache.node.admin.auth.tokens import TokenAdmin
 from raftcache.node.admin.auth.users import UserAdmin
 from raftcache.node.admin.backup import BackupAdmin
-from raftcache.node.admin.bootstrap import ClusterBootstrap, FirstAdmin
+from raftcache.node.admin.bootstrap import ClusterBootstrap
 from raftcache.node.admin.cluster_status import feature_level_blockers, fill_in_steps
 from raftcache.node.admin.diagnostics import DiagnosticsAdmin
 from raftcache.node.admin.failure_domains import domain_shortage
@@ -75,6 +75,7 @@ class ClusterAdmin:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._peers = PeerClient(node)
+        self.init = ClusterBootstrap(node, self._peers).init
         self.diagnostics = DiagnosticsAdmin(node)
         self.namespaces = NamespaceAdmin(node)
         self.jobs = JobAdmin(node, self.cluster)
@@ -85,20 +86,6 @@ class ClusterAdmin:
         self.libraries = LibraryAdmin(node)
         self.roles = RoleAdmin(self.auth_table)
         self.tokens = TokenAdmin(self.auth_table, node.clock)
-
-    async def init(
-        self,
-        peer_addresses: list[str],
-        shards: int,
-        *,
-        replicas: int = 0,
-        for_restore: bool = False,
-        admin: FirstAdmin | None = None,
-    ) -> ClusterId:
-        """Creates a cluster, as `ClusterBootstrap.init` describes."""
-        return await ClusterBootstrap(self._node, self._peers).init(
-            peer_addresses, shards, replicas=replicas, for_restore=for_restore, admin=admin
-        )
 
     # --- Status -------------------------------------------------------------------------------------------------------
 
@@ -206,11 +193,7 @@ class ClusterAdmin:
     async def _identify_host(self, peer_address: str) -> list[NodeIdentity]:
         """Returns the identity of the node at `peer_address`, followed by those of the other nodes on its host."""
         first = await self._peers.identify(peer_address)
-        nodes = [first]
-        for address in first.siblings:
-            found = await self._peers.identify(address)
-            nodes.append(found)
-        return nodes
+        return [first, *[await self._peers.identify(address) for address in first.siblings]]
 
     async def _invite(self, nodes: list[NodeIdentity], metadata: ClusterMetadata) -> None:
         """Sends the cluster metadata to each of the new nodes, which makes them join the cluster."""
@@ -353,11 +336,8 @@ class ClusterAdmin:
         job = None
         if change.action != "cancel":
             conditions = NodeConditions(self._node.clock.wall_ms(), {node.node for node in info.nodes if node.alive})
-            job = (
-                await self.jobs.submit_with(
-                    partial(_submit_and_begin, spec, origin, conditions), spec, origin, dry_run=dry_run
-                )
-            ).job
+            submit = partial(_submit_and_begin, spec, origin, conditions)
+            job = (await self.jobs.submit_with(submit, spec, origin, dry_run=dry_run)).job
         elif not dry_run:
             await self._peers.update_metadata(partial(_with_checked_cancel, spec, change))
         if dry_run:

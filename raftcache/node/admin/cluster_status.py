@@ -15,7 +15,7 @@ from raftcache.catalog.changes.membership import failure_tolerance
 from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, ReplicaMetadata, ShardMetadata
 from raftcache.catalog.settings import settings_as_text
 from raftcache.catalog.shard_change import ClosedShard, ReplicaChange, ReplicaCountChange
-from raftcache.model.ids import CATALOG_SHARD, NO_REPLICA, Index, NodeId, ReplicaId, Term
+from raftcache.model.ids import CATALOG_SHARD, Index, ReplicaId
 from raftcache.node.admin.health import NodeStatuses, ReplicaStatuses, find_problems, find_restarts
 from raftcache.node.admin.model import ClusterInfo, NodeInfo, ReplicaInfo, ShardInfo
 from raftcache.node.status import NodeStatus, ReplicaStatus
@@ -46,14 +46,22 @@ def fill_in_steps(info: ClusterInfo, metadata: ClusterMetadata, statuses: NodeSt
     serving = [shard for shard in info.shards if shard.ranges]
     leaders = Counter([shard.leader_node for shard in serving])
     replicas = Counter([replica.node for shard in serving for replica in shard.replicas])
+    catalog_voters = metadata.shards[CATALOG_SHARD].voter_nodes()
     for node, entry in metadata.nodes.items():
         node_info = _node_info(entry, statuses.get(node))
         node_info.replicas, node_info.leaders = replicas[node], leaders[node]
-        node_info.catalog_voter = any(voter.node == node for voter in metadata.shards[CATALOG_SHARD].voters())
+        node_info.catalog_voter = node in catalog_voters
         info.nodes.append(node_info)
     # Nothing depends on a shard without slots: a split is still filling it, or has closed it.
     needed = [shard for shard in info.shards if shard.ranges or shard.shard == CATALOG_SHARD]
     info.failure_tolerance = min((shard.failure_tolerance for shard in needed), default=0)
+    _fill_in_findings(info, metadata, statuses, reports, now_ms)
+
+
+def _fill_in_findings(
+    info: ClusterInfo, metadata: ClusterMetadata, statuses: NodeStatuses, reports: ReplicaStatuses, now_ms: int
+) -> None:
+    """Adds the problems and notices to `info`, which has its nodes and shards, and says whether they are planned."""
     restarts = find_restarts(metadata, info, statuses)
     info.findings = find_problems(metadata, info, statuses, reports, restarts, now_ms)
     problems = [finding for finding in info.findings if finding.severity == "problem"]
@@ -101,57 +109,62 @@ def _shard_info(shard: ShardMetadata, statuses: NodeStatuses, reports: ReplicaSt
     own = [reports[placed.replica] for placed in shard.replicas if placed.replica in reports]
     leader = max((each for each in own if each.as_leader), key=lambda each: each.term, default=None)
     best = leader or max(own, key=lambda each: (each.term, each.commit_index), default=None)
-    leading = leader.as_leader if leader else None
-    leader_entry = shard.replica(leader.replica) if leader else None
-    voters = set(best.voters) if best and best.voters else {placed.replica for placed in shard.voters()}
-    # Thesis §4.3: while the configuration is joint, each half needs its majority.
-    outgoing = set(best.voters_outgoing if best else ())
-    unreliable = leading.unreliable if leading else {}
-    running = {each.replica for each in own if not each.stopped}
-    info = ShardInfo(
-        shard=shard.shard,
-        ranges=[(lo, hi) for lo, hi in shard.ranges],
-        leader=leader.replica if leader else NO_REPLICA,
-        leader_node=leader_entry.node if leader_entry else NodeId(0),
-        term=best.term if best else Term(0),
-        commit_index=best.commit_index if best else Index(0),
-        applied_index=best.applied_index if best else Index(0),
-        failure_tolerance=0,
-        used_bytes=best.used_bytes if best else 0,
-        state_bytes=best.state_bytes if best else 0,
-        keys=best.keys if best else -1,
-        closed=isinstance(shard.change, ClosedShard),
-    )
-    if shard.change is not None:
-        waits = leading.change_waits_for if leading else "" if info.closed else "a leader"
-        info.change = shard.change.describe() + (f"; waits for {waits}" if waits else "")
-    matches = leading.match_index | {leader.replica: leader.last_index} if leader and leading else {}
+    info = ShardInfo(shard.shard, list(shard.ranges), closed=isinstance(shard.change, ClosedShard))
+    if best is not None:
+        info.term = best.term
+        info.commit_index = best.commit_index
+        info.applied_index = best.applied_index
+        info.used_bytes = best.used_bytes
+        info.state_bytes = best.state_bytes
+        info.keys = best.keys
+    info.change = _describe_change(shard, leader)
+    halves = _voter_sets(shard, best)
     for placed in shard.replicas:
-        report, match = reports.get(placed.replica), matches.get(placed.replica)
-        info.replicas.append(
-            ReplicaInfo(
-                replica=placed.replica,
-                node=placed.node,
-                membership=_membership(placed, shard, best),
-                votes=placed.replica in voters | outgoing,
-                role=report.role if report else "unknown",
-                match_index=match or Index(0),
-                lag_entries=max(0, leader.last_index - match) if leader and match is not None else -1,
-                replicates=placed.replica in running
-                and replicates(unreliable.get(placed.replica, FollowerHealth.IN_SYNC)),
-                catching_up=_is_catching_up(report, leader=leader, match=match),
-            )
-        )
+        votes = any(placed.replica in half for half in halves)
+        replica = ReplicaInfo(placed.replica, placed.node, _membership(placed, shard, best), votes=votes)
+        _fill_in_replication(replica, reports.get(placed.replica), leader=leader)
+        info.replicas.append(replica)
+        if leader is not None and placed.replica == leader.replica:
+            info.leader = placed.replica
+            info.leader_node = placed.node
     _mark_broken_links(info, statuses)
-    halves = [voters, outgoing] if outgoing else [voters]
     info.failure_tolerance = min(_tolerance(half, info.replicas, statuses, reports) for half in halves)
     return info
 
 
-def _is_catching_up(report: ReplicaStatus | None, *, leader: ReplicaStatus | None, match: Index | None) -> bool:
+def _describe_change(shard: ShardMetadata, leader: ReplicaStatus | None) -> str:
+    """Returns `ShardInfo.change`."""
+    if shard.change is None:
+        return ""
+    waits_for = "" if isinstance(shard.change, ClosedShard) else "a leader"
+    if leader and leader.as_leader:
+        waits_for = leader.as_leader.change_waits_for
+    return shard.change.describe() + (f"; waits for {waits_for}" if waits_for else "")
+
+
+def _voter_sets(shard: ShardMetadata, report: ReplicaStatus | None) -> list[set[ReplicaId]]:
+    """Returns each set of voters of which the shard needs a majority, by `report` or else by the cluster metadata."""
+    voters = set(report.voters) if report and report.voters else {placed.replica for placed in shard.voters()}
+    # Thesis §4.3: while the configuration is joint, each half needs its majority.
+    return [voters, set(report.voters_outgoing)] if report and report.voters_outgoing else [voters]
+
+
+def _fill_in_replication(info: ReplicaInfo, report: ReplicaStatus | None, *, leader: ReplicaStatus | None) -> None:
+    """Adds a replica's role to `info`, and how well it follows its leader. `report` is the replica's own."""
+    if report is not None:
+        info.role = report.role
+        info.replicates = not report.stopped
+    if leader and (leading := leader.as_leader):
+        match = leader.last_index if info.replica == leader.replica else leading.match_index.get(info.replica)
+        if match is not None:
+            info.match_index = match
+            info.lag_entries = max(0, leader.last_index - match)
+        info.replicates &= replicates(leading.unreliable.get(info.replica, FollowerHealth.IN_SYNC))
+        info.catching_up = report is not None and _is_catching_up(report, leader=leader, match=match)
+
+
+def _is_catching_up(report: ReplicaStatus, *, leader: ReplicaStatus, match: Index | None) -> bool:
     """Returns `ReplicaInfo.catching_up`. A new leader's `match` index is 0 until the follower accepts an append."""
-    if report is None or leader is None:
-        return False
     return report.last_index < leader.commit_index and (report.catching_up or not match)
 
 

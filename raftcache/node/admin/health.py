@@ -197,11 +197,9 @@ def _describe_silent_node(
         and job.origin.reason == dead_node_reason(listed.name)
     ]
     if held:
-        return "node_down", text + (
-            f"; its replicas are being rebuilt on other nodes ({held} left)"
-            if any(job.is_open for job in healing)
-            else ""
-        )
+        if any(job.is_open for job in healing):
+            text += f"; its replicas are being rebuilt on other nodes ({held} left)"
+        return "node_down", text
     rebuilt = any(job.state is JobState.DONE for job in healing)
     state = "its replicas were rebuilt on other nodes" if rebuilt else "it holds no replicas"
     return "node_down", f"{text}; {state}: `raftcache node remove {listed.name}` if it is gone for good"

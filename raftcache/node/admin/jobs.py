@@ -255,16 +255,12 @@ def submit_result(job: Job, before: ClusterMetadata, *, dry_run: bool) -> Submit
     """
     if job.id < before.next_change:
         return SubmitResult(f"job {job.id}: {job.what} ({job.state.value} already)", job)
-    what = (
-        f"{job.what}; replicas to move: {job.total}"
-        if isinstance(job.spec, (DecommissionSpec, ReplaceSpec))
-        else job.what
-    )
-    return (
-        SubmitResult(f"{what} (dry run: nothing was changed)")
-        if dry_run
-        else SubmitResult(f"job {job.id}: {what}", job)
-    )
+    what = job.what
+    if isinstance(job.spec, (DecommissionSpec, ReplaceSpec)):
+        what += f"; replicas to move: {job.total}"
+    if dry_run:
+        return SubmitResult(f"{what} (dry run: nothing was changed)")
+    return SubmitResult(f"job {job.id}: {what}", job)
 
 
 def _find_by_name(metadata: ClusterMetadata, name: str) -> Job | None:

@@ -5,7 +5,7 @@ clients.
 from dataclasses import dataclass, field
 
 from raftcache.catalog.jobs import Job
-from raftcache.model.ids import ClusterId, Index, NodeId, ReplicaId, ShardId, Term
+from raftcache.model.ids import NO_REPLICA, ClusterId, Index, NodeId, ReplicaId, ShardId, Term
 from raftcache.node.admin.findings import Finding
 from raftcache.node.job_progress import JobProgress, RestoreProgress, SnapshotProgress
 from raftcache.shard.rpc.declaration import Rpc
@@ -47,12 +47,12 @@ class ShardInfo:
 
     shard: ShardId
     ranges: list[tuple[int, int]]
-    leader: ReplicaId
-    leader_node: NodeId
-    term: Term
-    commit_index: Index
-    applied_index: Index
-    failure_tolerance: int
+    leader: ReplicaId = NO_REPLICA
+    leader_node: NodeId = NodeId(0)
+    term: Term = Term(0)
+    commit_index: Index = Index(0)
+    applied_index: Index = Index(0)
+    failure_tolerance: int = 0
     """How many more of the shard's voters may fail before it stops. It is negative if the shard has lost its quorum."""
     replicas: list[ReplicaInfo] = field(default_factory=list)
     change: str = ""

@@ -41,11 +41,9 @@ class TokenAdmin:
         lifetime. A non-administrator who signed in with a token is denied too, because the new token could outlive the
         old one.
         """
-        user, lifetime_ms, secret = (
-            user or caller.permissions().user,
-            lifetime_ms or LIFETIME_DEFAULT_MS,
-            secret or new_token(),
-        )
+        user = user or caller.permissions().user
+        lifetime_ms = lifetime_ms or LIFETIME_DEFAULT_MS
+        secret = secret or new_token()
         check_name("user", user)
         if not _TOKEN.fullmatch(secret):
             raise InvalidRequest("a token is rct_, 12 hexadecimal digits, _ and 64 more", metadata={"field": "secret"})
