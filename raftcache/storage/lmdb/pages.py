@@ -199,6 +199,17 @@ class _PageTally:
                 raise Corruption(f"page {number} is used twice, is both used and free, or lies beyond the last page")
             self.seen[number] = 1
 
+    def count_page(self, number: int, level: int, page: bytes, offsets: list[int]) -> None:
+        """Counts a branch page or, at `level` 1, a leaf with its records. Raises: `Corruption` if it was found before."""
+        self.mark(number, 1)
+        if level > 1:
+            self.branch_pages += 1
+        else:
+            self.leaf_pages += 1
+            self.entries += len(offsets)
+        if self.on_page is not None:
+            self.on_page(level, page, offsets)
+
     def check_totals(self, tree: BTree) -> None:
         """Checks the page and record counts against the totals of `tree`, and resets the counts. Raises: `Corruption`
         if they differ.
@@ -218,6 +229,22 @@ class _RecordBatch:
         self.large: list[tuple[int, int, int]] = []
         """For each large value: its first page, its size, and its position in `records`."""
         self.size = 0
+
+    def add(self, key: bytes, page: bytes, offset: int, *, reads_chunks: bool) -> bool:
+        """Adds the record in the node at `offset` of the leaf `page`, or returns False if that node is damaged. The
+        value of a chunk stays empty unless the scan `reads_chunks`.
+        """
+        size, flags, key_bytes = read_node(page, offset)
+        start, value = offset + NODE_BYTES + key_bytes, b""
+        if flags == 0 and start + size <= len(page):
+            value = page[start : start + size]
+        elif flags != LARGE_VALUE or start + 8 > len(page):
+            return False
+        elif reads_chunks or not key.startswith(CHUNK_PREFIX):
+            self.large.append((read_u64(page, start), size, len(self.records)))
+        self.records.append((key, value))
+        self.size += key_bytes + size
+        return True
 
 
 class CommitReader:
@@ -386,31 +413,19 @@ class CommitReader:
         that `joins` a record reads those, and counts only them.
         """
         requested, batch = _RecordBatch(), _RecordBatch()
-        for number, first, end in self._read_ahead(self._pages_of(tree, 1, lo, hi, None if joins else tally)):
+        tree_tally = None if joins else tally
+        for number, first, end in self._read_ahead(self._pages_of(tree, 1, lo, hi, tree_tally)):
             page, offsets, keys = (
                 self._read_nodes(tree, number, 1, first, end)
                 if tree.is_free_list
                 else self.read_leaf(number, first, end)
             )
-            if tally is not None and not joins:
-                tally.mark(number, 1)
-                tally.leaf_pages += 1
-                tally.entries += len(keys)
-                if tally.on_page is not None:
-                    tally.on_page(1, page, offsets)
+            if tree_tally is not None:
+                tree_tally.count_page(number, 1, page, offsets)
             for at in range(bisect_left(keys, lo) if lo else 0, len(keys) if hi is None else bisect_left(keys, hi)):
-                size, flags, key_bytes = read_node(page, offsets[at])
-                start, value = offsets[at] + NODE_BYTES + key_bytes, b""
-                if flags == 0 and start + size <= len(page):
-                    value = page[start : start + size]
-                elif flags == LARGE_VALUE and start + 8 <= len(page):
-                    if joins or not keys[at].startswith(CHUNK_PREFIX):
-                        batch.large.append((read_u64(page, start), size, len(batch.records)))
-                else:
+                if not batch.add(keys[at], page, offsets[at], reads_chunks=joins):
                     message = f"a node of page {number} is damaged"
                     raise Corruption(message) if tree.is_free_list else _damaged_leaf_error(first, message)
-                batch.records.append((keys[at], value))
-                batch.size += key_bytes + size
                 if len(batch.large) == BATCH_READS or batch.size >= BATCH_BYTES:
                     self._request_values(batch)
                     yield self._read_values(requested, tally)
@@ -433,10 +448,7 @@ class CommitReader:
         for number, first, end in self._read_ahead(self._pages_of(tree, level + 1, lo, hi, tally)):
             page, offsets, keys = self._read_nodes(tree, number, level + 1, first, end)
             if tally is not None:
-                tally.mark(number, 1)
-                tally.branch_pages += 1
-                if tally.on_page is not None:
-                    tally.on_page(level + 1, page, offsets)
+                tally.count_page(number, level + 1, page, offsets)
             for at in range(max(0, bisect_right(keys, lo) - 1), len(keys) if hi is None else bisect_left(keys, hi)):
                 low, high, _ = read_node(page, offsets[at])
                 yield low | high << 32, keys[at], keys[at + 1] if at + 1 < len(keys) else end
@@ -477,16 +489,7 @@ class CommitReader:
         `first`. The keys of the free list, which are numbers, are returned in big-endian order.
         """
         page = self.read_bytes(number, 0, self._page_bytes)
-        found = read_u64(page, 0)
-        flags, lower, upper = read_u16(page, 10), read_u16(page, 12), read_u16(page, 14)
-        count = (lower - HEADER_BYTES) // 2
-        count_min = 2 if level > 1 and not tree.is_free_list else 1
-        expected = LEAF if level == 1 else BRANCH
-        if found != number or flags != expected or lower % 2 or count < count_min or not lower <= upper <= len(page):
-            raise Corruption(f"the header of page {number} is damaged")
-        offsets = [read_u16(page, at) for at in range(HEADER_BYTES, lower, 2)]
-        if upper not in offsets or any(offset < upper or offset + NODE_BYTES > len(page) for offset in offsets):
-            raise Corruption(f"page {number} has a node outside its bounds")
+        offsets = _node_offsets(page, number, level, tree)
         reverse = tree.is_free_list and _LITTLE_ENDIAN
         keys: list[bytes] = []
         nodes_bytes = 0
@@ -504,7 +507,7 @@ class CommitReader:
                 raise Corruption(f"the keys of page {number} are damaged or out of order")
             keys.append(key)
         # LMDB closes the gap of a deleted node by that node's size, so a wrong size would ruin the page later.
-        if upper + nodes_bytes != len(page):
+        if read_u16(page, 14) + nodes_bytes != len(page):
             raise Corruption(f"a node of page {number} has a wrong size")
         if end is not None and keys[-1] >= end:
             raise Corruption(f"page {number} has a key that a lookup would search for in the next page")
@@ -544,6 +547,23 @@ class CommitReader:
         if len(data) != size:
             raise Corruption(f"the file ends before the end of page {number}")
         return data
+
+
+def _node_offsets(page: bytes, number: int, level: int, tree: BTree) -> list[int]:
+    """Returns the offsets of the nodes of `page`, if its header is that of the page `number` at `level` of `tree`, and all
+    nodes begin within its bounds. Raises: `Corruption` otherwise.
+    """
+    found = read_u64(page, 0)
+    flags, lower, upper = read_u16(page, 10), read_u16(page, 12), read_u16(page, 14)
+    count = (lower - HEADER_BYTES) // 2
+    count_min = 2 if level > 1 and not tree.is_free_list else 1
+    expected = LEAF if level == 1 else BRANCH
+    if found != number or flags != expected or lower % 2 or count < count_min or not lower <= upper <= len(page):
+        raise Corruption(f"the header of page {number} is damaged")
+    offsets = [read_u16(page, at) for at in range(HEADER_BYTES, lower, 2)]
+    if upper not in offsets or any(offset < upper or offset + NODE_BYTES > len(page) for offset in offsets):
+        raise Corruption(f"page {number} has a node outside its bounds")
+    return offsets
 
 
 def _damaged_leaf_error(first: bytes, message: str) -> Corruption:
