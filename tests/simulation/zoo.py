@@ -188,7 +188,7 @@ from raftcache.storage.backup.manifest import BackupManifest
 from raftcache.storage.boot_ids import BootHistory
 from raftcache.storage.fs.disk import OsFile
 from raftcache.storage.lmdb.state import SubprocessVerifier
-from raftcache.storage.state import store
+from raftcache.storage.state import state_directory
 from raftcache.storage.state.commit_stream import CommitStream
 from raftcache.storage.state.manifest import Checkpoint, CheckpointManifest, ManifestWriter
 from raftcache.storage.state.record_repair import MissingRecords
@@ -397,7 +397,7 @@ def root_read_after_the_sync(patch: Patches) -> None:
     owners: dict[ManifestWriter, StateStore] = {}
 
     def commit(self: StateStore, generation: int) -> object:
-        owners[self._writer] = self
+        owners[self._files.writer] = self
         return original_commit(self, generation)
 
     def publish(self: ManifestWriter, manifest: CheckpointManifest, *, sync_database: bool) -> None:
@@ -468,17 +468,17 @@ def log_compacted_before_the_manifest(patch: Patches) -> None:
 @_bug("a start trusts a manifest that a killed process has not made durable", "rename before fsync", "checkpoints")
 def directory_not_synced_at_start(patch: Patches) -> None:
     def sync_directory(disk: Any, path: str) -> None:
-        if inspect.stack(0)[1].function != "_load_manifest":
+        if inspect.stack(0)[1].function != "load_manifest":
             original(disk, path)
 
-    original = patch.set(store, "sync_directory", sync_directory)
+    original = patch.set(state_directory, "sync_directory", sync_directory)
 
 
 @_bug("a state is refused only in memory", "a restart brings the wrong state back", "checkpoints")
 def refusal_not_stored(patch: Patches) -> None:
     def refuse(self: StateStore, reason: str) -> None:
         self.close()
-        self._damage = reason
+        self._verdict.damage = reason
 
     patch.set(StateStore, "refuse", refuse)
 

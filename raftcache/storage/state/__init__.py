@@ -3,8 +3,9 @@
 The *live state* is the database that the replica serves from. The checkpoint is one commit of that same database.
 
 - `store`: `StateStore`, which verifies, opens, checkpoints and replaces a replica's state. Start here.
+- `state_directory`: loads and replaces the manifest, and numbers and deletes the databases.
 - `state_copies`: opens the streams for snapshots and backups, and makes and receives temporary copies.
-- `tasks`: runs the background work of both.
+- `tasks`: runs the background work of these three.
 - `verification_pass`: the progress of a verification, which can continue in a newer checkpoint.
 - `engine`: the interfaces that a storage engine implements for the store.
 - `manifest`: the small file that says which commit is the checkpoint.

@@ -8,16 +8,12 @@ from raftcache.config.settings import StorageSection
 from raftcache.errors import RaftCacheError, StorageFull, Unavailable
 from raftcache.raft.messages import SnapshotMeta
 from raftcache.statemachine.tables.state_indexes import StateIndexes
-from raftcache.storage.fs.background import (
-    BackgroundTask,
-)
+from raftcache.storage.fs.background import BackgroundTask
 from raftcache.storage.fs.disk import Disk
 from raftcache.storage.state.commit_stream import BackupReader, CommitStream, SnapshotReader
 from raftcache.storage.state.engine import RetainedCommit, StateEngine, StateLost, StateVerifier
 from raftcache.storage.state.incoming_snapshot import IncomingSnapshotFile, OnSnapshot, SnapshotOffer
-from raftcache.storage.state.manifest import (
-    Checkpoint,
-)
+from raftcache.storage.state.manifest import Checkpoint
 from raftcache.storage.state.snapshot_file import (
     SYNC_EVERY_BYTES,
     PartialSnapshot,

@@ -4,37 +4,76 @@
     <directory>/checkpoint.json         the manifest, which names the checkpoint; it has a mirror (`manifest.py`)
     <directory>/snapshot-<n>/           a temporary copy that is being received or compacted (`snapshot_file.py`)
 
-A checkpoint takes four steps, and costs the same however large the state is:
+The problem
+-----------
+The log makes writes durable, so the database commits without a sync, and a write waits for only one sync on each replica.
+After a power cut, however, any of the pages of those commits may be missing. A replica therefore needs a *checkpoint*: a
+state that is known to be intact and to include the log up to a certain entry. It replays the log from there, and can drop
+the entries before it. A busy replica takes a checkpoint every few seconds, so that must be cheap even if the shard is large.
 
-    1. Commit the flushed state and retain that commit, in one turn of the event loop. A later commit is a mixture.
-    2. Sync the database's file, in a thread.
-    3. Write both copies of the manifest.
-    4. Release the previous checkpoint. Only now may its pages be reused, and the log be compacted.
+The design
+----------
+LMDB copies on write. A commit puts the changed pages in new places, and an old page is reused only when no read transaction
+can see it. So a commit that has been synced, and is *retained* by a read transaction, survives whatever a power cut does to
+later writes. We use such a commit as the checkpoint. Taking one copies nothing, and has four steps:
 
-Every start goes back to the checkpoint: it makes both copies of the manifest equal and durable, checks the commit
-that they name, opens the database at that commit, and retains it before any write. How much is checked first depends on
-the state:
+1. Commit the flushed state and retain that commit, in one turn of the event loop. Only this commit is the state at one log
+   entry, because the memtable is written back in slices, and a later commit mixes older and newer records.
+2. Sync the database's file, in a thread.
+3. Write both copies of the manifest. It holds the commit's meta page, which later commits overwrite in the database's file.
+4. Release the previous checkpoint. Only now may its pages be reused, and the log be compacted.
+
+Every start goes back to the checkpoint. It makes both copies of the manifest equal and durable, checks the commit that they
+name, opens the database at that commit, and retains it before any write. How much it checks first depends on the state:
 
     the Merkle tree is stored   Only the metadata and the free list. The tree verifies each key when it is read, and the
                                 whole checkpoint is verified later, while the replica serves.
     it is not stored            Everything, because the tree has to be built from intact records.
+    the state is small          Everything, because that takes only milliseconds.
     damage is suspected         Everything. LMDB trusts its pages, so a damaged one could stop the replica again and again.
 
-Rules of this file:
-- **No page of a checkpoint is written while a manifest that names it could survive a power cut.** The one exception
-  is a repair, which restores what a damaged page held (`record_repair.py`).
-- **Nothing is written to a database before its free list is checked.** One flipped bit there would let LMDB overwrite a
-  page that is in use.
-- A damaged or refused database is kept, for `raftcache debug recover`, until the manifest names its successor.
-  Only `discard` deletes it sooner.
-- All methods are called on the event loop. Slow work runs as a background task.
+The price of this design is disk space, because a page that was replaced since the checkpoint cannot be reused before the
+next one. The store reports these bytes, and `Checkpointer` decides when a checkpoint is due.
+
+Rejected alternatives
+---------------------
+- *Sync every commit.* The log has made those writes durable already, and the database's syncs would delay those of the log.
+  Nor would it be enough, because most commits are not the state at any log entry.
+- *Copy the database for each checkpoint.* An earlier version did that. The node then had a second, verified copy, but the
+  cost of a write grew with the data: a shard of 3 GB wrote 119 bytes for each byte that it stored. Now a node holds one copy,
+  and repairs damage from another replica.
+- *Verify all keys at every start.* That takes seconds per gigabyte, during which the replica cannot serve.
+- *Skip the verification after a clean shutdown.* An earlier version left a marker with a digest of the file, but that digest
+  also vouched for any damage that the file already had.
+
+An example
+----------
+The manifest names commit 7, which is the state at entry 100. The replica has applied up to entry 180, and calls
+`begin_checkpoint`. That makes commit 12 and retains it, so 7 and 12 are both retained. While a thread syncs the file, the
+replica goes on and makes commits 13 and 14. The thread replaces the first copy of the manifest, and then the power fails.
+
+At the next start, one copy names commit 12 and the other commit 7. Both commits are intact: 12 was synced before any copy
+named it, and 7 had not been released. `open` chooses the newer copy, and rewrites the other one before the pages of commit 7
+can be reused. After the check it opens the database at commit 12, which discards 13 and 14, and the replica applies its log
+from entry 181. Had the power failed a moment earlier, it would have gone back to commit 7 and entry 101.
+
+Invariants
+----------
+- **No page of a checkpoint is written while a manifest that names it could survive a power cut**, because the next start
+  may go back to it. The one exception is a repair, which restores what a damaged page held (`record_repair.py`).
+- **Nothing is written to a database before its free list is checked.** The Merkle tree does not cover that list, and one
+  flipped bit there would let LMDB overwrite a page that is in use.
+- A damaged or refused database is kept until the manifest names its successor, because `raftcache debug recover` needs it if
+  no other replica has a state. Only `discard` deletes it sooner.
+- All methods are called on the event loop, so the store needs no lock. Slow work runs as a background task.
 
 Caveat: a received snapshot is ahead of the log until the node has restarted the log after it. After a crash in between,
 `open` returns a state beyond the log's last entry, and the node finishes the restart.
 """
 
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import contextmanager
+from dataclasses import dataclass
 from functools import partial
 
 from msgspec import structs
@@ -45,45 +84,52 @@ from raftcache.raft.messages import LogEntry, SnapshotMeta
 from raftcache.statemachine.merkle.known_damage import KnownDamage
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.tables.state_indexes import StateIndexes
-from raftcache.storage.fs.background import (
-    BackgroundRunner,
-    BackgroundTask,
-    Post,
-)
-from raftcache.storage.fs.disk import Disk, make_directory, parent_of, remove_tree
+from raftcache.storage.fs.background import BackgroundRunner, BackgroundTask, Post
+from raftcache.storage.fs.disk import Disk, make_directory
 from raftcache.storage.state.commit_repair import CommitRepairs, OnCopies, OnPlan, OnRecomputed
 from raftcache.storage.state.commit_stream import SnapshotReader
 from raftcache.storage.state.engine import RetainedCommit, StateEngine, StateLost, StateVerifier
 from raftcache.storage.state.file_check import FileCheck
 from raftcache.storage.state.incoming_snapshot import OnSnapshot
-from raftcache.storage.state.manifest import (
-    DATA_FILE,
-    GENERATION_PREFIX,
-    Checkpoint,
-    CheckpointManifest,
-    ManifestWriter,
-    manifest_paths,
-    read_manifest,
-    repair_manifest,
-    sync_directory,
-)
+from raftcache.storage.state.manifest import Checkpoint, CheckpointManifest, sync_directory
 from raftcache.storage.state.record_repair import Copies, MissingRecords
 from raftcache.storage.state.snapshot_file import SnapshotFile, storage_error
 from raftcache.storage.state.state_copies import StateConfig, StateCopies
+from raftcache.storage.state.state_directory import OnDamage, StateDirectory
 from raftcache.storage.state.tasks import OnDone, StateTasks
 from raftcache.storage.state.verification_pass import CheckpointReplaced, VerificationPass
 
 __all__ = ["OnDone", "StateConfig", "StateLost", "StateStore"]
 
-OnDamage = Callable[[str, str], None]
-"""A callback that receives the path of a damaged file, and a description of the damage."""
+
+@dataclass(slots=True)
+class _Verdict:
+    """What is known about the checkpoint of the closed database, and so decides what the next `open` does."""
+
+    suspects_damage: bool
+    """Whether the keys must be verified before the checkpoint is opened, even if it has a stored Merkle tree."""
+    is_verified: bool = False
+    """Whether the checkpoint may be opened, and its file has not been opened for writing since it was checked."""
+    indexes: StateIndexes | None = None
+    """The complete indexes of the verified checkpoint, until they are taken."""
+    damage: str = ""
+    """The damage that verification has found in the checkpoint, or "". It stays until a snapshot is installed."""
+
+    @property
+    def is_final(self) -> bool:
+        """Whether `open` needs no further verification, because it can either load the state or must refuse it."""
+        return bool(self.indexes or self.damage)
+
+    def on_passed(self, indexes: StateIndexes | None) -> None:
+        """Notes that the checkpoint has passed its check, which has built `indexes` unless memory was too short."""
+        self.is_verified = True
+        self.indexes = indexes
 
 
 class StateStore:
     """Verifies and opens one replica's database, takes checkpoints, and installs snapshots.
 
-    A directory must have only one store. Its databases are numbered by *generation*, which rises whenever a snapshot
-    replaces the database.
+    A directory must have only one store.
     """
 
     def __init__(
@@ -102,13 +148,13 @@ class StateStore:
         """Whether `open` has found a checkpoint that must pass `begin_verification` before it can be opened."""
         self.verification: VerificationPass | None = None
         """The verification of the whole checkpoint that is running, or that `continue_verification` has yet to finish."""
-        self._suspects_damage = config.verifies_first
+        self._verdict = _Verdict(suspects_damage=config.verifies_first)
         self._disk = disk
         self._live = live
         self._verifier = verifier
         self._config = config
         self._tasks = StateTasks(directory, disk, background, post)
-        self._writer = ManifestWriter(disk, directory)
+        self._files = StateDirectory(directory, disk, self._tasks)
         self.state_copies = StateCopies(
             directory,
             disk=disk,
@@ -119,31 +165,22 @@ class StateStore:
             new_indexes=partial(StateIndexes, is_wanted=self._may_index_copy),
         )
         self.known_damage = KnownDamage()
-        self.repairs = CommitRepairs(live, verifier, self._tasks, self._writer)
-        self._on_damage: OnDamage = lambda path, found: None
-        self._manifest: CheckpointManifest | None = None
-        """The newest manifest of which both copies are known to be durable, or None if the replica has no state."""
+        self.repairs = CommitRepairs(live, verifier, self._tasks, self._files.writer)
         self._records: Records | None = None
         """The records of the database, or None while it is closed."""
         self._retained: RetainedCommit | None = None
-        """The retained commit that `_manifest` names, or None while the database is closed."""
-        self._verified = False
-        """Whether the checkpoint may be opened, and its file has not been opened for writing since it was checked."""
-        self._indexes: StateIndexes | None = None
-        """The complete indexes of the verified checkpoint, until they are taken."""
-        self._damage = ""
-        """The damage that verification has found in the checkpoint, or "". It stays until a snapshot is installed."""
+        """The retained commit that the manifest names, or None while the database is closed."""
         self._replaced_at_checkpoint = 0
         """The database's `replaced_bytes()` counter when the checkpoint was committed."""
         self._allocated_at_checkpoint = 0
         """The value of `allocated_bytes` when the last checkpoint began."""
         self._written_at_sync = 0
         """The value of `written_bytes` when the last sync of the database began."""
-        self._checkpointing = self._swept = False
+        self._checkpointing = False
 
     def report_damage_to(self, on_damage: OnDamage) -> None:
         """Sets the callback that receives the path and a description whenever a file of this state is found damaged."""
-        self._on_damage = on_damage
+        self._files.on_damage = on_damage
 
     @property
     def data_path(self) -> str:
@@ -160,14 +197,14 @@ class StateStore:
         """Whether the closed database has passed the check that it needs before it is opened. If it `opens_unverified`,
         that has left out its keys. It may still need a verification for its indexes.
         """
-        return self._verified
+        return self._verdict.is_verified
 
     @property
     def verification_progress(self) -> str:
         """How far the verification of the closed database has got, as a phrase for operators."""
         progress = self.verification
         if progress is None:
-            return "queued" if self._indexes is None else "100 % done"
+            return "queued" if self._verdict.indexes is None else "100 % done"
         if progress.preloaded_percent and not progress.record_count:
             return f"{progress.preloaded_percent} % of its file preloaded"
         total = max(1, progress.record_count, self.checkpoint_record_count)
@@ -181,7 +218,7 @@ class StateStore:
     @property
     def checkpoint_index(self) -> Index:
         """The last log entry that the checkpoint includes, or 0 if there is none."""
-        return Index(0) if self._manifest is None else self._manifest.checkpoint.index
+        return Index(0) if self._files.manifest is None else self._files.manifest.checkpoint.index
 
     @property
     def is_small(self) -> bool:
@@ -191,28 +228,28 @@ class StateStore:
     @property
     def opens_unverified(self) -> bool:
         """Whether the checkpoint may be opened before its keys are verified."""
-        return bool(self._require_manifest().free_list_hash) and not self._suspects_damage
+        return bool(self._require_manifest().free_list_hash) and not self._verdict.suspects_damage
 
     def suspect_damage(self) -> None:
         """Has the whole checkpoint verified before it is opened the next time."""
-        self._suspects_damage = True
+        self._verdict.suspects_damage = True
 
     def take_indexes(self) -> StateIndexes | None:
         """Hands over the indexes of the records that `open` or `install` has just returned."""
-        indexes, self._indexes = self._indexes, None
+        indexes, self._verdict.indexes = self._verdict.indexes, None
         return indexes
 
     @property
     def was_outdated(self) -> bool:
         """Whether the state was discarded as outdated, and no snapshot has replaced it yet."""
-        return self._manifest is not None and self._manifest.outdated
+        return self._files.manifest is not None and self._files.manifest.outdated
 
     def newest(self) -> SnapshotMeta | None:
         """Returns the log position of the checkpoint, or None if there is none. Call `open` first.
 
         If the database is open, the log may be compacted up to that position.
         """
-        return self._manifest.checkpoint.meta if self._manifest is not None else None
+        return self._files.manifest.checkpoint.meta if self._files.manifest is not None else None
 
     # --- Opening and closing --------------------------------------------------------------------------------------
 
@@ -231,16 +268,16 @@ class StateStore:
         assert self._records is None, f"{self.directory} is open already"
         self.needs_verification = False
         with self._as_state_lost():
-            manifest = self._load_manifest()
+            manifest = self._files.load_manifest(self.state_copies.adopt_partial)
             if manifest is None or manifest.outdated:
                 return None
-            if not (self._indexes or self._damage or manifest.refused):
+            if not (self._verdict.is_final or manifest.refused):
                 if self.is_small and not self.known_damage.records:
                     self._verify_now(manifest.checkpoint)
-                if not (self._indexes or self._damage):
+                if not self._verdict.is_final:
                     self.needs_verification = True
                     return None
-            if reason := manifest.refused or self._damage:
+            if reason := manifest.refused or self._verdict.damage:
                 raise Corruption(
                     f"{self.data_path} cannot be used: {reason}. The replica fetches a snapshot from its leader. If no "
                     "replica of the shard has a state, see `raftcache debug recover --help`"
@@ -259,49 +296,9 @@ class StateStore:
             else:
                 self._on_verified(damage)
 
-    def _load_manifest(self) -> CheckpointManifest | None:
-        """Reads the manifest, makes both of its copies equal and durable, and returns it, or None if there is none.
-
-        The first call also deletes what a crash has left behind.
-
-        Raises: `Corruption` if both copies are damaged; `OSError`; `SyncFailed`.
-        """
-        if self._writer.sync_failure is not None:
-            raise self._writer.sync_failure
-        make_directory(self._disk, parent_of(self.directory))
-        make_directory(self._disk, self.directory)
-        # A killed process may have left names that a power cut would still undo: this directory's, and a manifest's.
-        sync_directory(self._disk, parent_of(self.directory))
-        sync_directory(self._disk, self.directory)
-        manifest, damaged = read_manifest(self._disk, self.directory)
-        self._manifest = manifest
-        for path in damaged:
-            self._on_damage(path, "its checksum is wrong")
-        if not self._swept:
-            self._sweep()
-        if manifest is not None:
-            self._writer.sequence = max(self._writer.sequence, manifest.sequence)
-            repair_manifest(self._disk, self.directory, manifest)
-        elif damaged:
-            raise Corruption(
-                f"both copies of {damaged[0]} are damaged or missing. The replica fetches a snapshot from its leader"
-            )
-        return manifest
-
-    def _sweep(self) -> None:
-        """Deletes the snapshot files and half-written manifests that an earlier process has left behind. A partial
-        snapshot stays.
-        """
-        for name in self._disk.listdir(self.directory):
-            path = f"{self.directory}/{name}"
-            is_state = name.startswith(GENERATION_PREFIX) or path in manifest_paths(self.directory)
-            if not is_state and not self.state_copies.adopt_partial(name):
-                remove_tree(self._disk, path)
-        self._swept = True
-
     def _open_database(self, manifest: CheckpointManifest) -> Records:
         """Opens the database at the checkpoint that `manifest` names, retains it, and returns its records."""
-        self._verified = False
+        self._verdict.is_verified = False
         try:
             records = self._live.open(manifest.database_directory(self.directory), manifest.checkpoint.root)
         except StateLost:
@@ -311,7 +308,7 @@ class StateStore:
         self._replaced_at_checkpoint = self._live.replaced_bytes()
         self._allocated_at_checkpoint = self.allocated_bytes()
         self._written_at_sync = self.written_bytes()
-        self._remove_other_generations(manifest)
+        self._files.remove_databases(kept_generation=manifest.generation)
         return records
 
     def bootstrap(self, write: Callable[[Records], None]) -> Records:
@@ -323,15 +320,15 @@ class StateStore:
         """
         assert self._records is None, f"{self.directory} has a state already"
         with self._as_state_lost():
-            generation = self._next_generation()
-            directory = f"{self.directory}/{GENERATION_PREFIX}{generation}"
+            generation = self._files.next_generation()
+            directory = self._files.database_path(generation)
             make_directory(self._disk, directory)
             self._records = records = self._live.open(directory, None)
             sync_directory(self._disk, directory)
             write(records)
             self._checkpoint_now(generation)
-            self._damage = ""
-            self._remove_other_generations(self._require_manifest())
+            self._verdict.damage = ""
+            self._files.remove_databases(kept_generation=generation)
         return records
 
     def close(self) -> None:
@@ -339,8 +336,8 @@ class StateStore:
         self.state_copies.suspend_incoming()
         self._tasks.cancel_all()
         self._live.close()
-        if not self._verified:
-            self._indexes = None
+        if not self._verdict.is_verified:
+            self._verdict.indexes = None
         self._records = self._retained = None
         if self.verification is not None and self.verification.precedes_open:
             self.verification = None
@@ -356,30 +353,20 @@ class StateStore:
         Raises: `StateLost` if neither is possible; `SyncFailed`, which is fatal.
         """
         self.close()
-        if (manifest := self._manifest) is not None and not (manifest.refused or manifest.outdated):
-            with self._as_state_lost():
-                try:
-                    self._publish_now(
-                        self._writer.next_manifest(manifest.generation, manifest.checkpoint, refused=reason)
-                    )
-                except OSError:
-                    self._writer.erase()
-                    self._manifest = None
+        with self._as_state_lost():
+            self._files.mark_refused(reason)
 
     def mark_outdated(self) -> None:
         """Closes the database for good, and durably sets `was_outdated`. Raises: `StateLost`, `SyncFailed`."""
         self.close()
-        if (manifest := self._manifest) is not None:
-            with self._as_state_lost():
-                marked = self._writer.next_manifest(manifest.generation, manifest.checkpoint, refused=manifest.refused)
-                self._publish_now(structs.replace(marked, outdated=True))
+        with self._as_state_lost():
+            self._files.mark_outdated()
 
     def discard(self) -> None:
         """Deletes a damaged or outdated database in the background. Raises: `StateLost`, `SyncFailed`."""
         self.refuse("it was discarded to make room for a snapshot")
         with self._as_state_lost():
-            for generation in self._generations():
-                self._tasks.remove(f"{self.directory}/{GENERATION_PREFIX}{generation}")
+            self._files.remove_databases()
 
     def destroy(self) -> None:
         """Closes the store, and deletes its directory in the background. It never raises. Repeat it after a crash."""
@@ -402,13 +389,7 @@ class StateStore:
 
     def file_bytes(self) -> int:
         """Returns the disk space that `discard` would free."""
-        total = 0
-        with suppress(OSError):
-            for generation in self._generations():
-                path = f"{self.directory}/{GENERATION_PREFIX}{generation}/{DATA_FILE}"
-                with suppress(FileNotFoundError), closing(self._disk.open(path)) as file:
-                    total += file.size()
-        return total
+        return self._files.file_bytes()
 
     def unused_bytes(self) -> int:
         """Returns the bytes of the pages that hold no records, retained or not. Raises: `StateLost`."""
@@ -523,7 +504,7 @@ class StateStore:
         """
         self._written_at_sync = self.written_bytes()
         path = self.data_path
-        self._tasks.run("state sync", lambda _: self._writer.sync_database(path), on_done)
+        self._tasks.run("state sync", lambda _: self._files.writer.sync_database(path), on_done)
 
     def _commit(self, generation: int) -> tuple[CheckpointManifest, RetainedCommit, int]:
         """Commits the flushed state for a checkpoint. Returns its manifest, retained commit and `replaced_bytes()`."""
@@ -533,7 +514,7 @@ class StateStore:
         self._allocated_at_checkpoint = self.allocated_bytes()
         retained = self._live.retain_commit()
         checkpoint = Checkpoint.of(self._records, format=self._live.format, root=retained.root)
-        return self._writer.next_manifest(generation, checkpoint), retained, replaced_bytes
+        return self._files.writer.next_manifest(generation, checkpoint), retained, replaced_bytes
 
     def _checkpoint_now(self, generation: int) -> None:
         """Takes all steps of a checkpoint of the database with this `generation` in the calling thread."""
@@ -543,7 +524,7 @@ class StateStore:
     def _publish_checkpoint(self, manifest: CheckpointManifest) -> CheckpointManifest:
         """Syncs the database, and durably writes `manifest` with the hash of the free list. Returns what it has written."""
         manifest = self._with_free_list_hash(manifest)
-        self._writer.publish(manifest, sync_database=True)
+        self._files.writer.publish(manifest, sync_database=True)
         return manifest
 
     def _with_free_list_hash(self, manifest: CheckpointManifest) -> CheckpointManifest:
@@ -553,16 +534,12 @@ class StateStore:
         free_list_hash = self._verifier.hash_free_list(manifest.data_path(self.directory), manifest.checkpoint.root)
         return structs.replace(manifest, free_list_hash=free_list_hash)
 
-    def _publish_now(self, manifest: CheckpointManifest) -> None:
-        """Durably replaces the manifest while the database is closed. Raises: `OSError`, `SyncFailed`."""
-        self._writer.publish(manifest, sync_database=False)
-        self._manifest = manifest
-
     def _on_checkpoint_durable(
         self, manifest: CheckpointManifest, retained: RetainedCommit, replaced_bytes: int
     ) -> None:
         """Adopts `retained` as the new checkpoint, now that its `manifest` is durable, and releases the old one."""
-        previous, self._retained, self._manifest = self._retained, retained, manifest
+        previous, self._retained = self._retained, retained
+        self._files.manifest = manifest
         self._replaced_at_checkpoint = replaced_bytes
         if previous is not None:
             previous.release()
@@ -600,7 +577,7 @@ class StateStore:
             if progress is self.verification:
                 self.verification = None
             if error is None and skips_keys:
-                self._verified, self._indexes = True, indexes
+                self._verdict.on_passed(indexes)
                 self.verification = self.verification or VerificationPass(cache_bytes=cache_bytes, follows_start=True)
             elif error is None or isinstance(error, Corruption):
                 self._on_verified(error or indexes)
@@ -676,18 +653,7 @@ class StateStore:
 
     def begin_manifest_repair(self, on_done: OnDone) -> None:
         """Rereads both copies of the manifest in the background, and rewrites and reports one that is damaged."""
-        manifest, repaired = self._manifest, []
-
-        def repair(task: BackgroundTask) -> None:
-            if manifest is not None:
-                repaired.extend(self._writer.repair(manifest))
-
-        def done(error: RaftCacheError | None) -> None:
-            for path in repaired:
-                self._on_damage(path, "its content has changed on disk; it was rewritten from memory")
-            on_done(error)
-
-        self._tasks.run("manifest repair", repair, done)
+        self._files.begin_manifest_repair(on_done)
 
     def _verify(
         self, path: str, state: Checkpoint, task: BackgroundTask, progress: VerificationPass | None = None
@@ -706,11 +672,11 @@ class StateStore:
         """Records the outcome of verifying the closed database, for the next `open`. Damage is also reported."""
         self.verification = None
         if isinstance(outcome, Corruption):
-            self._verified, self._damage = False, outcome.message
-            self._on_damage(self.data_path, outcome.message)
+            self._verdict.is_verified, self._verdict.damage = False, outcome.message
+            self._files.on_damage(self.data_path, outcome.message)
         else:
-            self._verified, self._indexes = True, None if outcome.abandoned else outcome
-            self._suspects_damage = False
+            self._verdict.on_passed(None if outcome.abandoned else outcome)
+            self._verdict.suspects_damage = False
 
     # --- Repair of records ----------------------------------------------------------------------------------------
 
@@ -725,7 +691,8 @@ class StateStore:
 
     def note_damage(self, error: Exception | None) -> bool:
         """Adds `error` to `known_damage` and returns True, if it is damage that a repair in place may undo."""
-        if not isinstance(error, RecordDamaged) or self._manifest is None or not self._manifest.checkpoint.tree_root:
+        manifest = self._files.manifest
+        if not isinstance(error, RecordDamaged) or manifest is None or not manifest.checkpoint.tree_root:
             return False
         return self.known_damage.add(error)
 
@@ -754,10 +721,10 @@ class StateStore:
     def find_copies(self, missing: MissingRecords, recent: list[tuple[bytes, bytes]], on_done: OnCopies) -> None:
         """Looks for another replica's `missing` records among the `recent` ones of the memtable, and in the file."""
         copies = {key: record for key, record in recent if missing.accepts(key, record)}
-        if self._manifest is None:
+        if self._files.manifest is None:
             on_done((copies, False))
         else:
-            self.repairs.find_copies(self.data_path, self._manifest.checkpoint.root, missing, copies, on_done)
+            self.repairs.find_copies(self.data_path, self._files.manifest.checkpoint.root, missing, copies, on_done)
 
     def begin_recomputation(self, entries: list[LogEntry], on_done: OnRecomputed) -> None:
         """Computes what the `entries` after the checkpoint write, in the background. The checkpoint may be damaged."""
@@ -797,48 +764,33 @@ class StateStore:
         """
         self.replace_by(self.state_copies.take_received(meta))
         with self._as_state_lost():
-            return self._open_database(self._require_manifest()) if self._indexes else None
+            return self._open_database(self._require_manifest()) if self._verdict.indexes else None
 
     def replace_by(self, snapshot: SnapshotFile) -> None:
         """Closes the database, and durably makes `snapshot` the replica's database and checkpoint, ready for `open`.
 
         Raises: `StateLost`, after which `open` finds the old or the new database; `SyncFailed`, which is fatal.
         """
-        self._verified, self.needs_verification = False, False
+        self._verdict.is_verified, self.needs_verification = False, False
         self.close()
         with self._as_state_lost():
             try:
-                manifest = self._writer.next_manifest(self._next_generation(), snapshot.checkpoint)
+                manifest = self._files.writer.next_manifest(self._files.next_generation(), snapshot.checkpoint)
                 self._disk.rename(snapshot.directory, manifest.database_directory(self.directory))
             except OSError:
                 snapshot.discard()
                 raise
             sync_directory(self._disk, self.directory)
-            self._damage = ""
+            self._verdict.damage = ""
             self.known_damage.records.clear()
-            self._publish_now(self._with_free_list_hash(manifest))
+            self._files.publish(self._with_free_list_hash(manifest))
             self._on_verified(snapshot.indexes)
 
-    # --- Generations ----------------------------------------------------------------------------------------------
+    # --- Internals ------------------------------------------------------------------------------------------------
 
     def _require_manifest(self) -> CheckpointManifest:
-        assert self._manifest is not None, f"{self.directory} has no checkpoint"
-        return self._manifest
-
-    def _generations(self) -> list[int]:
-        """Returns the generation numbers of all databases in the replica's directory. Raises: `OSError`."""
-        names = [name for name in self._disk.listdir(self.directory) if name.startswith(GENERATION_PREFIX)]
-        return [int(number) for name in names if (number := name.removeprefix(GENERATION_PREFIX)).isdecimal()]
-
-    def _next_generation(self) -> int:
-        """Returns a generation number above that of every database in the replica's directory and of the manifest."""
-        return max([self._manifest.generation if self._manifest else 0, *self._generations()]) + 1
-
-    def _remove_other_generations(self, manifest: CheckpointManifest) -> None:
-        """Deletes, in the background, every database but the one that the durable `manifest` names."""
-        for generation in self._generations():
-            if generation != manifest.generation:
-                self._tasks.remove(f"{self.directory}/{GENERATION_PREFIX}{generation}")
+        assert self._files.manifest is not None, f"{self.directory} has no checkpoint"
+        return self._files.manifest
 
     @contextmanager
     def _as_state_lost(self) -> Iterator[None]:

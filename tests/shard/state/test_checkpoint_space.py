@@ -103,7 +103,7 @@ def is_writable(nodes: InProcessCluster) -> bool:
 
 def has_half_a_commit(node: InProcessNode) -> bool:
     """Returns whether the node's checkpoint includes some of the deletes of `SCATTERED`, but not all."""
-    return len(SCATTERED) + 100 < node.replica().state._manifest.checkpoint.record_count < len(KEYS) - 100
+    return len(SCATTERED) + 100 < node.replica().state._files.manifest.checkpoint.record_count < len(KEYS) - 100
 
 
 @pytest.mark.parametrize("kind", ["one commit", pytest.param("many commands", marks=pytest.mark.slow)])
