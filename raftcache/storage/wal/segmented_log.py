@@ -3,6 +3,8 @@ records.
 
     append(batch) append(batch) ... sync()
 
+`SegmentFiles` manages the files and their disk space, and `SegmentedLog` writes and syncs the batches in them.
+
 Rules of this file:
 - A batch lies in one segment. After a full segment the log continues in the *spare*, a segment that was created ahead
   of time. Its first batch is an `OpeningRecord`, which the owner supplies. The switch costs one more write and one more
@@ -89,8 +91,8 @@ class WalStats:
     hard_state_saves: int = 0
 
 
-class SegmentedLog:
-    """Appends and syncs batches, and manages the segments' disk space. Only its owner, the `Wal`, may append.
+class SegmentFiles:
+    """Creates, enlarges and deletes the segment files, and knows whether the disk is full. It writes no batches.
 
     A *spare* is an empty segment file that is allocated ahead of time. A *suspect* is a segment that may hold entries
     lost to damage.
@@ -106,14 +108,11 @@ class SegmentedLog:
         cluster: ClusterId,
         node: NodeId,
         fatal: Callable[[str], NoReturn],
-        opening: Callable[[WalPosition, int], WalBatchBuilder],
     ) -> None:
-        """Continues after the `recovered` segments. Call `begin` before appending.
-
-        `fatal` ends the process. `opening(previous_end, number)` returns the first batch of the new segment `number`.
-        """
+        """Takes over the `recovered` segments. `fatal` ends the process."""
         self.cluster = cluster
         self.stats = WalStats()
+        self.fatal = fatal
         self.full = False
         """Whether the last attempt to allocate a segment found the disk full."""
         self.segments = recovered.segments
@@ -121,154 +120,25 @@ class SegmentedLog:
         self.spares: list[Segment] = [] if recovered.spare is None else [recovered.spare]
         self.suspects = recovered.suspects
         """The numbers of the suspect segments. These are never truncated, and only `delete_suspects` deletes them."""
+        self.sync_bytes_mean = 0
+        """The running mean of the bytes that one sync makes durable, over about 16 syncs. `SegmentedLog` updates it."""
         self._kept: list[Segment] = []
         """The closed suspect segments that are no longer part of the log, but are still on disk."""
-        self.current: Segment | None = None
-        self.offset = 0
-        """The offset in the current segment at which the next batch is written."""
-        self.synced = recovered.end
-        """The position up to which the log is on disk. Recovery syncs everything that it reads."""
-        self.durable_watermark = NO_POSITION
-        """How far a recovery could prove the log to be synced. It is the highest value of `synced` that has been
-        recorded on disk, in a synced batch or in the hard-state files that the `Wal` writes.
-        """
         self._disk = disk
         self._directory = directory
         self._config = config
         self._node = node
-        self._fatal = fatal
-        self._opening = opening
         self._creating = threading.Lock()
         """The lock for creating a segment. It is held by the preallocating thread, or by a write that finds no spare.
         """
         self._number_max = recovered.number_max
-        self._previous_end = recovered.end
-        self._last_crc = recovered.last_crc
-        self._sequence = recovered.sequence
-        self._unsynced: list[Segment] = []
-        self._unsynced_bytes = 0
-        self._sync_bytes_mean = 0
-        """The running mean of the bytes that one sync makes durable, over about 16 syncs."""
-        self._last_watermark = NO_POSITION
-        """The position up to which the log was durable when the last batch was written. That batch stores it, so that
-        recovery can tell damage before this position from a torn write after it.
-        """
-
-    def begin(self, dead: Sequence[Segment]) -> None:
-        """Deletes the `dead` segments, and continues the log in a fresh one. It is crash-safe: after a crash at any
-        step, recovery finds the same log.
-
-        Raises: `OSError`, `StorageFull`.
-        """
-        # Dead segments go first: once the new opening is durable, numbers alone say what was proven.
-        self._drop_segments(dead)
-        cut = self.synced
-        if not self.spares:
-            try:
-                self._add_spare()
-            except StorageFull:
-                # A node must be able to restart and vote on a full disk. The last segment's unused space is freed
-                # below.
-                self._add_spare(self._config.segment_bytes // SMALL_SEGMENTS)
-        self._switch_segment()
-        self.sync()
-        left = self.segments.get(cut >> OFFSET_BITS)
-        if left is not None and left.number not in self.suspects:
-            # The cut is recorded. Giving the rest of the file back as well keeps a node in a restart loop from filling
-            # the disk with segments that it hardly used.
-            used = cut & ((1 << OFFSET_BITS) - 1)
-            if left.used == used < left.size:
-                left.file.truncate(used)
-                left.file.fdatasync()
-                left.size = used
-
-    @property
-    def end(self) -> WalPosition:
-        """The WAL position at which the next batch is written."""
-        return self._previous_end if self.current is None else position_of(self.current.number, self.offset)
 
     @property
     def bytes_allocated(self) -> int:
         """The disk space of the WAL's segment files in bytes, including the preallocated spares."""
         return sum(segment.size for segment in (*self.segments.values(), *self.spares))
 
-    @property
-    def free_bytes(self) -> int:
-        """The bytes that can be written without allocating another segment."""
-        free = sum(spare.size for spare in self.spares)
-        return free if self.current is None else free + self.current.size - self.offset - RESERVED_TAIL_BYTES
-
-    def reserve_space(self, sizes: Sequence[int], *, use_reserve: bool = True) -> None:
-        """Makes sure that batches of these padded `sizes` can be appended in this order, and allocates segments if
-        necessary.
-
-        On a full disk, the batches must leave half a segment free, unless `use_reserve` is set.
-
-        Raises: `StorageFull`; nothing was written then.
-        """
-        assert self.current is not None, "the log has not begun"
-        if self.full and not use_reserve and self.free_bytes - sum(sizes) < self._config.segment_bytes // 2:
-            raise self._no_space()
-        free = self.current.size - self.offset - RESERVED_TAIL_BYTES
-        used_spares = 0
-        for size in sizes:
-            if size > free:
-                if used_spares == len(self.spares):
-                    with self._creating:
-                        # The thread that allocates ahead may just have finished.
-                        if used_spares == len(self.spares):
-                            self._add_spare()
-                spare = self.spares[used_spares]
-                used_spares += 1
-                opening = self._opening(self.end, spare.number).padded_size()
-                needed = SEGMENT_HEADER_BYTES + opening + size + RESERVED_TAIL_BYTES
-                try:
-                    if needed > spare.size:
-                        spare.file.allocate(needed)
-                        spare.size = needed
-                except OSError as error:
-                    self._refuse(error)
-                free = spare.size - needed + size
-            free -= size
-
-    def append(self, builder: WalBatchBuilder, *, reserve: int = RESERVED_TAIL_BYTES) -> tuple[int, int]:
-        """Writes one batch without syncing it, and returns `(segment number, offset in the segment)`.
-
-        `reserve` is the bytes to keep free at the segment's end, for records that free disk space. The caller must
-        normally call `reserve_space` first. With `reserve=0` it need not: the batch may use the segment's last bytes,
-        and the call may raise `StorageFull`.
-        """
-        size = builder.padded_size()
-        assert self.current is not None, "the log has not begun"
-        if self.offset + size > self.current.size - reserve:
-            if self.spares:
-                self._switch_segment()
-            self._enlarge(self.current, self.offset + size, may_refuse=reserve == 0)
-        offset = self.offset
-        self._write(builder, self.current, offset)
-        return self.current.number, offset
-
-    def leave(self, number: int) -> bool:
-        """Switches from the segment `number` to a spare if there is one, and returns whether the log is past it."""
-        if self.end >> OFFSET_BITS <= number and self.spares:
-            self._switch_segment()
-        return self.end >> OFFSET_BITS > number
-
-    def sync(self) -> None:
-        """Makes all batches durable, oldest segment first, so that a crash can lose only the end of the log."""
-        end, watermark = self.end, self._last_watermark
-        for segment in self._unsynced:
-            try:
-                segment.file.fdatasync()
-            except OSError as error:
-                self._fatal(f"{segment.path}: fdatasync: {error}")
-            self.stats.fdatasyncs += 1
-        if self._unsynced:
-            self._sync_bytes_mean += (self._unsynced_bytes - self._sync_bytes_mean) // 16
-        self._unsynced.clear()
-        self._unsynced_bytes = 0
-        self.synced = end
-        self.durable_watermark = max(self.durable_watermark, watermark)
+    # --- Allocating ---------------------------------------------------------------------------------------------------
 
     def preallocate(self) -> None:
         """Creates a spare if there is none. It also creates one while `full` is set, because only a successful
@@ -280,16 +150,99 @@ class SegmentedLog:
             if self.full or not self.spares:
                 self._add_spare()
 
+    def add_first_spare(self) -> None:
+        """Creates the spare in which a start continues the log, unless there is one. Raises: `StorageFull`."""
+        if not self.spares:
+            try:
+                self._add_spare()
+            except StorageFull:
+                # A node must be able to restart and vote on a full disk. `SegmentedLog.begin` then frees the last
+                # segment's unused space.
+                self._add_spare(self._config.segment_bytes // SMALL_SEGMENTS)
+
+    def spare(self, position: int) -> Segment:
+        """Returns the spare at `position`, which it creates if there are only that many. Raises: `StorageFull`."""
+        if position == len(self.spares):
+            with self._creating:
+                # The thread that allocates ahead may just have finished.
+                if position == len(self.spares):
+                    self._add_spare()
+        return self.spares[position]
+
+    def require_reserve(self, free_bytes: int) -> None:
+        """Raises `StorageFull` if `free_bytes` are less than the half segment that a full log keeps in reserve."""
+        if free_bytes < self._config.segment_bytes // 2:
+            raise self._no_space()
+
+    def enlarge(self, segment: Segment, size: int, *, may_refuse: bool = False) -> None:
+        """Grows `segment` to at least `size` bytes, for a batch that does not fit into it.
+
+        A full disk raises `StorageFull` if `may_refuse` is set, and ends the process otherwise.
+        """
+        if size > segment.size:
+            try:
+                segment.file.allocate(size)
+            except OSError as error:
+                if may_refuse:
+                    self._refuse(error)
+                self.fatal(f"{segment.path}: allocation of {size} bytes: {error}")
+            segment.size = size
+
+    def _add_spare(self, size: int = 0) -> None:
+        """Creates a spare of `size` bytes, or of the configured size for 0. The caller must hold `_creating`, unless no
+        other thread uses the log. Raises: `StorageFull`.
+        """
+        self._number_max += 1
+        try:
+            segment = create_segment(
+                self._disk,
+                self._directory,
+                self._number_max,
+                size=size or self._next_segment_bytes(),
+                cluster=self.cluster,
+                node=self._node,
+                write_zeros=self.sync_bytes_mean < LARGE_SYNC_BYTES,
+            )
+        except OSError as error:
+            self._refuse(error)
+        self.spares.append(segment)
+        self.full = False
+        self.stats.segments_created += 1
+
+    def _next_segment_bytes(self) -> int:
+        """Returns the size of the next spare. One that would barely fit is made smaller, so that half a segment stays
+        free for the checkpoint that lets the log shrink again. Raises: `OSError`.
+        """
+        size, free = self._config.segment_bytes, self._disk.free_bytes(self._directory)
+        return size // 2 if size <= free < size + size // 2 else size
+
+    def _refuse(self, error: OSError) -> NoReturn:
+        """Raises `StorageFull` if `error` means a full disk, and ends the process otherwise."""
+        if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+            self.fatal(f"{self._directory}: allocating a segment: {error}")
+        self.full = True
+        raise self._no_space() from error
+
+    def _no_space(self) -> StorageFull:
+        """Returns the `StorageFull` error which tells the operator that there is no space for another WAL segment."""
+        return StorageFull(
+            f"{self._directory}: no space for another log segment of {self._config.segment_bytes} bytes; "
+            "free space on this disk, or compact (checkpoint) the shards of this node",
+            metadata={"directory": self._directory},
+        )
+
+    # --- Deleting -----------------------------------------------------------------------------------------------------
+
     def delete_before(self, number: int) -> None:
         """Deletes the segments below `number`, except for `suspects`. A synced record must have released them."""
-        self._drop_segments([self.segments.pop(older) for older in tuple(self.segments) if older < number])
+        self.drop([self.segments.pop(older) for older in tuple(self.segments) if older < number])
 
     def delete_suspects(self) -> None:
         """Deletes the files of the `suspects` that are no longer part of the log."""
         kept, self._kept = self._kept, []
         self._unlink(kept)
 
-    def _drop_segments(self, segments: Sequence[Segment]) -> None:
+    def drop(self, segments: Sequence[Segment]) -> None:
         """Closes `segments` and deletes their files, but keeps the files of those that may hold lost entries."""
         for segment in segments:
             segment.file.close()
@@ -307,12 +260,137 @@ class SegmentedLog:
             if segments:
                 self._disk.fsync_directory(self._directory)
         except OSError as error:
-            self._fatal(f"{self._directory}: deleting segments: {error}")
+            self.fatal(f"{self._directory}: deleting segments: {error}")
 
     def close(self) -> None:
         """Closes all segment files, including the spares, without syncing them."""
         for segment in (*self.segments.values(), *self.spares):
             segment.file.close()
+
+
+class SegmentedLog:
+    """Appends batches to the segments of `SegmentFiles`, and syncs them. Only its owner, the `Wal`, may append."""
+
+    def __init__(
+        self, files: SegmentFiles, recovered: RecoveredWal, opening: Callable[[WalPosition, int], WalBatchBuilder]
+    ) -> None:
+        """Continues after the `recovered` segments. Call `begin` before appending.
+
+        `opening(previous_end, number)` returns the first batch of the new segment `number`.
+        """
+        self.current: Segment | None = None
+        """The segment to which the next batch is written, at the offset `used`."""
+        self.synced = recovered.end
+        """The position up to which the log is on disk. Recovery syncs everything that it reads."""
+        self.durable_watermark = NO_POSITION
+        """How far a recovery could prove the log to be synced. It is the highest value of `synced` that has been
+        recorded on disk, in a synced batch or in the hard-state files that the `Wal` writes.
+        """
+        self._files = files
+        self._opening = opening
+        self._last_crc = recovered.last_crc
+        self._sequence = recovered.sequence
+        self._unsynced: list[Segment] = []
+        self._unsynced_bytes = 0
+        self._last_watermark = NO_POSITION
+        """The position up to which the log was durable when the last batch was written. That batch stores it, so that
+        recovery can tell damage before this position from a torn write after it.
+        """
+
+    def begin(self, dead: Sequence[Segment]) -> None:
+        """Deletes the `dead` segments, and continues the log in a fresh one. It is crash-safe: after a crash at any
+        step, recovery finds the same log.
+
+        Raises: `OSError`, `StorageFull`.
+        """
+        # Dead segments go first: once the new opening is durable, numbers alone say what was proven.
+        self._files.drop(dead)
+        cut = self.synced
+        self._files.add_first_spare()
+        self._switch_segment()
+        self.sync()
+        left = self._files.segments.get(cut >> OFFSET_BITS)
+        if left is not None and left.number not in self._files.suspects:
+            # The cut is recorded. Giving the rest of the file back as well keeps a node in a restart loop from filling
+            # the disk with segments that it hardly used.
+            used = cut & ((1 << OFFSET_BITS) - 1)
+            if left.used == used < left.size:
+                left.file.truncate(used)
+                left.file.fdatasync()
+                left.size = used
+
+    @property
+    def end(self) -> WalPosition:
+        """The WAL position at which the next batch is written."""
+        return self.synced if self.current is None else position_of(self.current.number, self.current.used)
+
+    @property
+    def free_bytes(self) -> int:
+        """The bytes that can be written without allocating another segment."""
+        free = sum(spare.size for spare in self._files.spares)
+        return free if self.current is None else free + self.current.size - self.current.used - RESERVED_TAIL_BYTES
+
+    def reserve_space(self, sizes: Sequence[int], *, use_reserve: bool = True) -> None:
+        """Makes sure that batches of these padded `sizes` can be appended in this order, and allocates segments if
+        necessary.
+
+        On a full disk, the batches must leave half a segment free, unless `use_reserve` is set.
+
+        Raises: `StorageFull`; nothing was written then.
+        """
+        assert self.current is not None, "the log has not begun"
+        if self._files.full and not use_reserve:
+            self._files.require_reserve(self.free_bytes - sum(sizes))
+        free = self.current.size - self.current.used - RESERVED_TAIL_BYTES
+        used_spares = 0
+        for size in sizes:
+            if size > free:
+                spare = self._files.spare(used_spares)
+                used_spares += 1
+                opening = self._opening(self.end, spare.number).padded_size()
+                needed = SEGMENT_HEADER_BYTES + opening + size + RESERVED_TAIL_BYTES
+                self._files.enlarge(spare, needed, may_refuse=True)
+                free = spare.size - needed + size
+            free -= size
+
+    def append(self, builder: WalBatchBuilder, *, reserve: int = RESERVED_TAIL_BYTES) -> tuple[int, int]:
+        """Writes one batch without syncing it, and returns `(segment number, offset in the segment)`.
+
+        `reserve` is the bytes to keep free at the segment's end, for records that free disk space. The caller must
+        normally call `reserve_space` first. With `reserve=0` it need not: the batch may use the segment's last bytes,
+        and the call may raise `StorageFull`.
+        """
+        size = builder.padded_size()
+        assert self.current is not None, "the log has not begun"
+        if self.current.used + size > self.current.size - reserve:
+            if self._files.spares:
+                self._switch_segment()
+            self._files.enlarge(self.current, self.current.used + size, may_refuse=reserve == 0)
+        offset = self.current.used
+        self._write(builder, self.current, offset)
+        return self.current.number, offset
+
+    def leave(self, number: int) -> bool:
+        """Switches from the segment `number` to a spare if there is one, and returns whether the log is past it."""
+        if self.end >> OFFSET_BITS <= number and self._files.spares:
+            self._switch_segment()
+        return self.end >> OFFSET_BITS > number
+
+    def sync(self) -> None:
+        """Makes all batches durable, oldest segment first, so that a crash can lose only the end of the log."""
+        end, watermark = self.end, self._last_watermark
+        for segment in self._unsynced:
+            try:
+                segment.file.fdatasync()
+            except OSError as error:
+                self._files.fatal(f"{segment.path}: fdatasync: {error}")
+            self._files.stats.fdatasyncs += 1
+        if self._unsynced:
+            self._files.sync_bytes_mean += (self._unsynced_bytes - self._files.sync_bytes_mean) // 16
+        self._unsynced.clear()
+        self._unsynced_bytes = 0
+        self.synced = end
+        self.durable_watermark = max(self.durable_watermark, watermark)
 
     # --- Inside -------------------------------------------------------------------------------------------------------
 
@@ -336,75 +414,18 @@ class SegmentedLog:
         try:
             segment.file.pwrite(framed, offset)
         except OSError as error:
-            self._fatal(f"{segment.path}, offset {offset}: write of {len(framed)} bytes: {error}")
-        self.offset = segment.used = end
+            self._files.fatal(f"{segment.path}, offset {offset}: write of {len(framed)} bytes: {error}")
+        segment.used = end
         self._unsynced_bytes += size
-        self.stats.batches += 1
-        self.stats.bytes += size
+        self._files.stats.batches += 1
+        self._files.stats.bytes += size
 
     def _switch_segment(self) -> None:
         """Makes the next spare the current segment, and writes the record that every segment begins with."""
-        segment = self.spares.pop(0)
+        segment = self._files.spares.pop(0)
         assert segment.number > self.end >> OFFSET_BITS, f"spare {segment.number} is older than the end {self.end}"
         builder = self._opening(self.end, segment.number)
-        self._enlarge(segment, SEGMENT_HEADER_BYTES + builder.padded_size())
-        self.segments[segment.number] = segment
+        self._files.enlarge(segment, SEGMENT_HEADER_BYTES + builder.padded_size())
+        self._files.segments[segment.number] = segment
         self.current = segment
         self._write(builder, segment, SEGMENT_HEADER_BYTES)
-
-    def _enlarge(self, segment: Segment, size: int, *, may_refuse: bool = False) -> None:
-        """Grows `segment` to at least `size` bytes, for a batch that did not fit the space reserved for it.
-
-        A full disk raises `StorageFull` if `may_refuse` is set, and ends the process otherwise.
-        """
-        if size > segment.size:
-            try:
-                segment.file.allocate(size)
-            except OSError as error:
-                if may_refuse:
-                    self._refuse(error)
-                self._fatal(f"{segment.path}: allocation of {size} bytes: {error}")
-            segment.size = size
-
-    def _add_spare(self, size: int = 0) -> None:
-        """Creates a spare of `size` bytes, or of the configured size for 0. The caller must hold `_creating`, unless no
-        other thread uses the log. Raises: `StorageFull`.
-        """
-        self._number_max += 1
-        try:
-            segment = create_segment(
-                self._disk,
-                self._directory,
-                self._number_max,
-                size=size or self._next_segment_bytes(),
-                cluster=self.cluster,
-                node=self._node,
-                write_zeros=self._sync_bytes_mean < LARGE_SYNC_BYTES,
-            )
-        except OSError as error:
-            self._refuse(error)
-        self.spares.append(segment)
-        self.full = False
-        self.stats.segments_created += 1
-
-    def _next_segment_bytes(self) -> int:
-        """Returns the size of the next spare. One that would barely fit is made smaller, so that half a segment stays
-        free for the checkpoint that lets the log shrink again. Raises: `OSError`.
-        """
-        size, free = self._config.segment_bytes, self._disk.free_bytes(self._directory)
-        return size // 2 if size <= free < size + size // 2 else size
-
-    def _refuse(self, error: OSError) -> NoReturn:
-        """Raises `StorageFull` if `error` means a full disk, and ends the process otherwise."""
-        if error.errno not in (errno.ENOSPC, errno.EDQUOT):
-            self._fatal(f"{self._directory}: allocating a segment: {error}")
-        self.full = True
-        raise self._no_space() from error
-
-    def _no_space(self) -> StorageFull:
-        """Returns the `StorageFull` error which tells the operator that there is no space for another WAL segment."""
-        return StorageFull(
-            f"{self._directory}: no space for another log segment of {self._config.segment_bytes} bytes; "
-            "free space on this disk, or compact (checkpoint) the shards of this node",
-            metadata={"directory": self._directory},
-        )

@@ -59,7 +59,7 @@ from raftcache.storage.wal.replica_log import EntryCache, ReplicaLog, read_span,
 from raftcache.storage.wal.salvage import recover_or_salvage
 from raftcache.storage.wal.segment import WalDamage, segment_numbers
 from raftcache.storage.wal.segment_check import SegmentCheck
-from raftcache.storage.wal.segmented_log import SegmentedLog, WalConfig, WalStats
+from raftcache.storage.wal.segmented_log import SegmentedLog, SegmentFiles, WalConfig, WalStats
 
 __all__ = ["ReplicaLog", "ReplicaWrite", "Wal", "WalConfig", "WalStats"]
 
@@ -159,10 +159,9 @@ class Wal:
         self._ends = {replica: encode_end(replica, log.end()) for replica, log in self._logs.items()}
         """The last term and index of each log, already encoded, so that a `LogEndsRecord` only concatenates them."""
         self._bytes_since_ends = 0
-        self._tail = SegmentedLog(
-            disk, directory, config, recovered, cluster=cluster, node=node, fatal=fatal, opening=self._opening
-        )
-        self.stats = self._tail.stats
+        self._files = SegmentFiles(disk, directory, config, recovered, cluster=cluster, node=node, fatal=fatal)
+        self._tail = SegmentedLog(self._files, recovered, self._opening)
+        self.stats = self._files.stats
 
     @staticmethod
     def open(
@@ -237,8 +236,8 @@ class Wal:
             if replica not in self._logs:
                 self._hard_state.drop(replica)
         self._save_hard_state()
-        self._tail.delete_before(self._oldest_needed())
-        for replica, (index, term) in load_commit_hints(self._disk, self._directory, self._tail.cluster).items():
+        self._files.delete_before(self._oldest_needed())
+        for replica, (index, term) in load_commit_hints(self._disk, self._directory, self._files.cluster).items():
             log = self._logs.get(replica)
             if log is not None and log.term(index) == term:
                 log.committed = index
@@ -284,13 +283,13 @@ class Wal:
     @property
     def log_bytes(self) -> int:
         """The disk space of all segment files in bytes, including the spare."""
-        return self._tail.bytes_allocated
+        return self._files.bytes_allocated
 
     def bytes_needed(self) -> int:
         """Returns the bytes that the segments will take after the next `delete_unneeded_segments`."""
         needed = self._oldest_needed()
         # A tuple first, here and below: a thread may be deleting segments.
-        unneeded = sum(segment.size for number, segment in tuple(self._tail.segments.items()) if number < needed)
+        unneeded = sum(segment.size for number, segment in tuple(self._files.segments.items()) if number < needed)
         return self.log_bytes - unneeded
 
     @property
@@ -301,7 +300,7 @@ class Wal:
     @property
     def full(self) -> bool:
         """Whether the last allocation of a segment found the disk full, so that proposals should be refused."""
-        return self._tail.full
+        return self._files.full
 
     def entry_count(self) -> int:
         """Returns the number of entries in the logs of all replicas."""
@@ -333,7 +332,7 @@ class Wal:
             builder.snapshot(replica, snapshot)
         self._tail.reserve_space([builder.padded_size()])
         self._tail.append(builder)
-        log = ReplicaLog(replica, shard, cache=self.cache, find_segment=self._tail.segments.__getitem__)
+        log = ReplicaLog(replica, shard, cache=self.cache, find_segment=self._files.segments.__getitem__)
         if snapshot is not None:
             log.restart_after(snapshot)
         self._logs[replica] = log
@@ -402,14 +401,14 @@ class Wal:
             if (term := log.term(index := log.committed)) is not None
         }
         if hints != self._commit_hints:
-            save_commit_hints(self._disk, self._directory, self._tail.cluster, hints)
+            save_commit_hints(self._disk, self._directory, self._files.cluster, hints)
             self._commit_hints = hints
 
     def close(self) -> None:
         """Syncs the WAL, records a clean shutdown, and closes its files. No method may be called afterwards."""
         self.mark_synced()
         self._save_hard_state(closed=True)
-        self._tail.close()
+        self._files.close()
         self._hard_state.close()
 
     # --- Damage -------------------------------------------------------------------------------------------------------
@@ -466,14 +465,14 @@ class Wal:
     def segment_checks(self) -> list[SegmentCheck]:
         """Returns a new checksum verification for each segment that is not known to be damaged."""
         return [
-            SegmentCheck(self._disk, segment, cluster=self._tail.cluster, node=self._node)
-            for segment in tuple(self._tail.segments.values())
+            SegmentCheck(self._disk, segment, cluster=self._files.cluster, node=self._node)
+            for segment in tuple(self._files.segments.values())
             if segment.number > self._damaged_through
         ]
 
     def mark_damaged(self, segment: int, damage: WalDamage) -> None:
         """Has a segment with `damage` evacuated and deleted. It may be called while a thread syncs the WAL."""
-        if segment > self._damaged_through and segment in self._tail.segments:
+        if segment > self._damaged_through and segment in self._files.segments:
             self._damaged_through = segment
             self.damage.append(damage)
 
@@ -488,7 +487,7 @@ class Wal:
     @property
     def evacuating(self) -> bool:
         """Whether a damaged segment is still part of the WAL, so that `evacuate` has more to do."""
-        return min(tuple(self._tail.segments)) <= self._damaged_through
+        return min(tuple(self._files.segments)) <= self._damaged_through
 
     def evacuate(self) -> None:
         """Rewrites up to `MOVE_BYTES_MAX` of live entries from damaged and older segments to the end of the WAL.
@@ -519,7 +518,7 @@ class Wal:
         That is so when there is no spare, and while the WAL is `full`: a successful allocation shows that the disk has
         space again.
         """
-        return not self._tail.spares or self._tail.full
+        return not self._files.spares or self._files.full
 
     @property
     def is_low_on_space(self) -> bool:
@@ -529,7 +528,7 @@ class Wal:
     @property
     def needs_spare(self) -> bool:
         """Whether the next large write would have to allocate a segment, which takes as long as a dozen syncs."""
-        return not self._tail.spares and not self._tail.full and self.is_low_on_space
+        return not self._files.spares and not self._files.full and self.is_low_on_space
 
     def preallocate(self) -> None:
         """Creates an empty spare segment if `wants_spare` holds.
@@ -538,17 +537,17 @@ class Wal:
 
         Raises: `StorageFull`, and sets `full`. The WAL can still use the space that it has.
         """
-        self._tail.preallocate()
+        self._files.preallocate()
 
     def delete_unneeded_segments(self) -> None:
         """Deletes the segments without live entries. It costs three syncs, so call it about once a second."""
         needed = self._oldest_needed()
-        if needed > min(self._tail.segments):
+        if needed > min(self._files.segments):
             # On a full disk the next call tries again, and `full` tells the callers.
             with contextlib.suppress(StorageFull):
                 self._release_segments_before(needed)
         if not self._floors:
-            self._tail.delete_suspects()
+            self._files.delete_suspects()
 
     def relocate_oldest(self, *, eagerly: bool = False) -> None:
         """Moves up to `MOVE_BYTES_MAX` of live entries from the oldest segment to the end of the WAL, so that the
@@ -556,7 +555,7 @@ class Wal:
 
         It does so only if the WAL is large and little of it is live. With `eagerly`, the WAL need not be large.
         """
-        held = sum(segment.size for segment in self._tail.segments.values())
+        held = sum(segment.size for segment in self._files.segments.values())
         live = sum(log.data_bytes for log in self._logs.values())
         # It pays only where little is live in much log; else only checkpoints and compaction help (`retained_by`).
         wasteful = held > self._config.retained_bytes_max or (
@@ -574,7 +573,7 @@ class Wal:
         self._tail.sync()
         # Recovery begins where the newest *proven* record says; without proof it would look for what is gone.
         self._save_hard_state()
-        self._tail.delete_before(needed)
+        self._files.delete_before(needed)
 
     def _move_out_of(self, segment: int) -> None:
         """Rewrites up to `MOVE_BYTES_MAX` of the live entries in `segment` at the WAL's end. Raises: `StorageFull`."""
@@ -607,10 +606,13 @@ class Wal:
 
     def _oldest_needed(self) -> int:
         """Returns the oldest segment that holds a live entry, or the current one if there are no entries."""
-        oldest = [found for log in self._logs_and_remnants() if (found := log.oldest_segment()) is not None]
         current = self._tail.current
         assert current is not None, "the log has not begun"
-        return min(oldest, default=current.number)
+        return self._oldest_live_segment(default=current.number)
+
+    def _oldest_live_segment(self, *, default: int) -> int:
+        oldest = [found for log in self._logs_and_remnants() if (found := log.oldest_segment()) is not None]
+        return min(oldest, default=default)
 
     # --- Inside -------------------------------------------------------------------------------------------------------
 
@@ -622,7 +624,7 @@ class Wal:
         """Truncates `log` before its first unreadable entry, and returns the remnant. It protects all segment files
         from deletion, because any of them may hold lost entries that become readable again.
         """
-        self._tail.suspects.update(self._tail.segments)
+        self._files.suspects.update(self._files.segments)
         return log.cut_at_damage()
 
     def _note_end(self, log: ReplicaLog, *, in_summary: bool = False) -> None:
@@ -643,14 +645,10 @@ class Wal:
             self._bytes_since_ends = 0
 
     def _opening(self, previous_end: WalPosition, number: int) -> WalBatchBuilder:
-        logs = [self._logs[replica] for replica in self.replicas()]
-        oldest = [found for log in self._logs_and_remnants() if (found := log.oldest_segment()) is not None]
+        states = [self._logs[replica].state() for replica in self.replicas()]
+        oldest = self._oldest_live_segment(default=number)
         builder = WalBatchBuilder()
-        builder.opening(
-            OpeningRecord(
-                previous_end, min(oldest, default=number), [log.state() for log in logs], sorted(self._removed)
-            )
-        )
+        builder.opening(OpeningRecord(previous_end, oldest, states, sorted(self._removed)))
         builder.ends(self._ends.values())
         return builder
 

@@ -47,7 +47,7 @@ def entry_survives(disk: SimulatedDisk, wal: Wal, replica: ReplicaId, index: Ind
         return False
     # The entry may have just been rewritten to a newer segment, and still be durable in the old one.
     try:
-        left = Wal.open(disk.survivor(), LOG, wal._config, (wal._tail.cluster, wal._node), create=False, fatal=_fatal)
+        left = Wal.open(disk.survivor(), LOG, wal._config, (wal._files.cluster, wal._node), create=False, fatal=_fatal)
     except (Corruption, UnsupportedVersion):
         return bool(disk.damaged)
     return left.log(replica).term(index) == log.term(index) or left.floor(replica) is not None

@@ -497,7 +497,7 @@ class InvariantChecker:
         """Checks that a node that has just started remembers everything that it promised before."""
         self._left.pop(node.node, None)
         if node.engine is not None and node.node in self._wals:
-            if node.flipped_segment in node.engine.wal._tail.segments and not node.engine.wal.evacuating:
+            if node.flipped_segment in node.engine.wal._files.segments and not node.engine.wal.evacuating:
                 self._world.fail(
                     "unnoticed damage",
                     f"node {node.node} goes on with segment {node.flipped_segment}, where a bit flipped",

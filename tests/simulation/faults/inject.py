@@ -334,9 +334,8 @@ def _flip_in_log(node: SimulatedNode, number: int) -> None:
     engine = node.engine
     if engine is None:
         return
-    tail = engine.wal._tail
-    proven = tail.durable_watermark
-    segment = tail.segments.get(proven >> OFFSET_BITS)
+    proven = engine.wal._tail.durable_watermark
+    segment = engine.wal._files.segments.get(proven >> OFFSET_BITS)
     offset = proven & ((1 << OFFSET_BITS) - 1)
     if segment is None or offset <= SEGMENT_HEADER_BYTES:
         return

@@ -302,7 +302,7 @@ def test_after_any_damage_a_log_is_whole_or_has_a_floor_that_covers_it(seeds: ra
             assert [] == checked(wal), seed
             truth = {replica: (wal.log(replica).end(), held(wal.log(replica))) for replica in wal.replicas()}
             damage_at_random(machine, rng)
-            seen, kept = checked(wal), {segment.path for segment in wal._tail._kept}
+            seen, kept = checked(wal), {segment.path for segment in wal._files._kept}
             wal = machine.open()
             assert seen or {damage.path for damage in wal.damage} <= kept, seed
             for replica, (end, whole) in truth.items():
@@ -313,7 +313,7 @@ def test_after_any_damage_a_log_is_whole_or_has_a_floor_that_covers_it(seeds: ra
                 if rng.random() < 0.7:
                     wal.set_floor(replica, None)
             evacuate(wal)
-            assert damaged_files(machine) <= {segment.path for segment in wal._tail._kept}, seed
+            assert damaged_files(machine) <= {segment.path for segment in wal._files._kept}, seed
 
 
 def test_a_spare_does_not_pass_for_the_log_whose_only_segment_is_missing() -> None:
