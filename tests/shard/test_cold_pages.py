@@ -111,7 +111,7 @@ def test_the_scrub_waits_for_no_page_and_makes_no_lookup_slower() -> None:
     with cold_pages(nodes, known=False):
         passes = len(leader.observer.of("scrub_finished"))
         nodes.until(lambda: len(leader.observer.of("scrub_finished")) > passes + 1, "a whole pass")
-    assert not leader.page_cache.prefetcher.is_probing()
+    assert not leader.page_cache.prefetcher.probes.is_probing()
 
 
 def test_the_fetches_of_a_caching_client_wait_for_no_page() -> None:

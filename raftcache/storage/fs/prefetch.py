@@ -74,58 +74,65 @@ class _PrefetchQueue:
         self.in_flight_bytes = 0
 
 
-class Prefetcher:
-    """Loads the pages that all databases of one node request, and wakes the work that waits for them."""
+class _ParkedWork:
+    """The work that waits for pages. It stays in one of four queues until all of its reads have started.
 
-    def __init__(
-        self,
-        clock: Clock,
-        call_soon: Callable[[_Callback], None],
-        run_blocking: Callable[[_Callback, _Callback], None],
-        major_faults: Callable[[], int],
-    ) -> None:
-        """`major_faults` returns how often the event loop's thread has waited for a page so far."""
-        self.requests = 0
-        """The number of reads that were requested, without repeats of one that is still queued or in flight."""
-        self.reads = 0
-        """The number of reads that have ended."""
-        self.read_bytes = 0
-        self.busy_ns = 0
-        """The total time during which reads were in flight."""
-        self.major_faults = major_faults
-        self._clock = clock
-        self._call_soon = call_soon
-        self._run_blocking = run_blocking
+    Where a method takes `started_reads`, that is the number of reads that the node has started so far.
+    """
+
+    def __init__(self) -> None:
+        self.writes = _PrefetchQueue()
+        self.small_reads = _PrefetchQueue()
+        self.large_reads = _PrefetchQueue()
+        self.background = _PrefetchQueue()
+        self.queues = [self.writes, self.small_reads, self.large_reads, self.background]
+        self.requested: dict[_Read, None] = {}
+        """The reads since the last wait that could not start at once. They belong to the work that is added next."""
+        self.queued: set[_Read] = set()
+        """The reads in the queues that are still needed. Several pieces of work may list the same one."""
+        self.waiting: deque[tuple[int, _Callback]] = deque()
+        """The callbacks of work that has left its queue, each with the number of reads that must have ended first."""
+
+    def add(self, queue: _PrefetchQueue, then: _Callback, deadline_ns: int) -> None:
+        """Appends the work that has just requested its reads to `queue`."""
+        reads = list(self.requested)[: max(READS_WHEN_FULL, QUEUED_READS_MAX - queue.read_count)]
+        reads.reverse()
+        self.requested.clear()
+        self.queued.update(reads)
+        queue.read_count += len(reads)
+        queue.work.append((reads, deadline_ns, then))
+
+    def release(self, queue: _PrefetchQueue, now_ns: int, started_reads: int) -> None:
+        """Lets the first work in `queue` wait only for the reads in flight, if it needs no others or is overdue."""
+        while queue.work and (not queue.work[0][0] or queue.work[0][1] <= now_ns):
+            dropped, _, then = queue.work.popleft()
+            queue.read_count -= len(dropped)
+            self.queued.difference_update(dropped)  # Other work that needs them will request them again.
+            self.waiting.append((started_reads, then))
+
+    def next_queue(self, now_ns: int, started_reads: int) -> _PrefetchQueue | None:
+        """Releases what it can, and returns the queue with work that has the fewest bytes in flight, or None."""
+        chosen: _PrefetchQueue | None = None
+        for queue in self.queues:
+            self.release(queue, now_ns, started_reads)
+            if queue.work and (chosen is None or queue.in_flight_bytes < chosen.in_flight_bytes):
+                chosen = queue
+        return chosen
+
+
+class ProbeHistory:
+    """What the recent probes of all databases have found: whether pages were missing, and which ones were cached."""
+
+    def __init__(self, major_faults: Callable[[], int]) -> None:
+        self._major_faults = major_faults
         self._faults = major_faults()
         self._probes_left = 0
         self._probed_pages: dict[tuple[object, int], bytes] = {}
         """Pages that probes have read since the last tick, by their commit and number."""
-        self._requested: dict[_Read, None] = {}
-        """The reads since the last wait that could not start at once."""
-        self._writes, self._background = _PrefetchQueue(), _PrefetchQueue()
-        self._small_reads, self._large_reads = _PrefetchQueue(), _PrefetchQueue()
-        self._queues = [self._writes, self._small_reads, self._large_reads, self._background]
-        self._queued: set[_Read] = set()
-        """The reads in the queues that are still needed. Several pieces of work may list the same one."""
-        self._in_flight: dict[_Read, _PrefetchQueue | None] = {}
-        """The reads that the disk has, oldest first, each with the queue that it came from."""
-        self._in_flight_bytes = 0
-        self._recent: dict[tuple[str, int], int] = {}
-        """How often each `(path, offset)` was read in this period."""
-        self._period_end_bytes = PERIOD_BYTES
-        self._totals = deque([(clock.monotonic_ns(), 0, self._faults)], AVERAGED_SECONDS)
-        """The time, `busy_ns` and the major faults at each of the last seconds."""
-        self._waiting: deque[tuple[int, _Callback]] = deque()
-        """The callbacks of work whose reads have started, each with the value that `reads` must reach first."""
-        self._is_next_delayed = False
-        self._delayed: list[_Callback] = []
-        """The callbacks of work that waits for a repair."""
-        self._awaited_since_ns = -1
-        """When the thread began to wait for its current reads, or -1 if it has none."""
 
     def is_probing(self) -> bool:
         """Returns whether pages were missing recently, so that lookups should be probed. It makes a system call."""
-        faults, self._faults = self._faults, self.major_faults()
+        faults, self._faults = self._faults, self._major_faults()
         if self._faults > faults:
             self.count_probe(self._faults - faults)
         return self._probes_left > 0
@@ -146,6 +153,49 @@ class Prefetcher:
             self._probed_pages.clear()
         self._probed_pages[commit, number] = page
 
+    def forget_pages(self) -> None:
+        """Forgets the remembered pages, because the kernel may have evicted them by now."""
+        self._probed_pages.clear()
+
+
+class Prefetcher:
+    """Loads the pages that all databases of one node request, and wakes the work that waits for them."""
+
+    def __init__(
+        self,
+        clock: Clock,
+        call_soon: Callable[[_Callback], None],
+        run_blocking: Callable[[_Callback, _Callback], None],
+        major_faults: Callable[[], int],
+    ) -> None:
+        """`major_faults` returns how often the event loop's thread has waited for a page so far."""
+        self.requests = 0
+        """The number of reads that were requested, without repeats of one that is still queued or in flight."""
+        self.reads = 0
+        """The number of reads that have ended."""
+        self.read_bytes = 0
+        self.busy_ns = 0
+        """The total time during which reads were in flight."""
+        self.major_faults = major_faults
+        self.probes = ProbeHistory(major_faults)
+        self._clock = clock
+        self._call_soon = call_soon
+        self._run_blocking = run_blocking
+        self._parked = _ParkedWork()
+        self._in_flight: dict[_Read, _PrefetchQueue | None] = {}
+        """The reads that the disk has, oldest first, each with the queue that it came from."""
+        self._in_flight_bytes = 0
+        self._recent: dict[tuple[str, int], int] = {}
+        """How often each `(path, offset)` was read in this period."""
+        self._period_end_bytes = PERIOD_BYTES
+        self._totals = deque([(clock.monotonic_ns(), 0, major_faults())], AVERAGED_SECONDS)
+        """The time, `busy_ns` and the major faults at each of the last seconds."""
+        self._is_next_delayed = False
+        self._delayed: list[_Callback] = []
+        """The callbacks of work that waits for a repair."""
+        self._awaited_since_ns = -1
+        """When the thread began to wait for its current reads, or -1 if it has none."""
+
     def request(self, file: PrefetchedFile, offset: int, size: int) -> bool:
         """Has `size` bytes at `offset` of `file` loaded. Returns False if that has not helped before, in which case the
         caller must read them itself.
@@ -154,14 +204,14 @@ class Prefetcher:
         if read not in self._in_flight:
             if self._recent.get((file.path, offset), 0) >= LOADS_PER_PAGE_MAX:
                 return False
-            if read not in self._requested and read not in self._queued:
+            if read not in self._parked.requested and read not in self._parked.queued:
                 self.requests += 1
             if not self._in_flight:
                 self._call_soon(self._await_reads)
             if self._has_room():
                 self._start(read, None)
             else:
-                self._requested[read] = None
+                self._parked.requested[read] = None
         self._is_next_delayed = False
         return True
 
@@ -169,12 +219,14 @@ class Prefetcher:
         """Calls `then` later, when the reads that were just requested for a client have ended or are overdue. Those
         that have not started by `deadline_ns` are dropped.
         """
-        is_small = sum([read[2] for read in self._requested]) <= SMALL_READ_BYTES
-        self._park(self._small_reads if is_small else self._large_reads, then, min(deadline_ns, NO_DEADLINE))
+        is_small = sum([read[2] for read in self._parked.requested]) <= SMALL_READ_BYTES
+        self._park(
+            self._parked.small_reads if is_small else self._parked.large_reads, then, min(deadline_ns, NO_DEADLINE)
+        )
 
     def wait_to_write(self, then: _Callback) -> None:
         """Like `wait`, for applying entries and for eviction."""
-        self._park(self._writes, then, NO_DEADLINE)
+        self._park(self._parked.writes, then, NO_DEADLINE)
 
     def wait_to_flush(self, then: _Callback) -> None:
         """Like `wait_to_write`, but never waits for a repair. A flush needs none, and it may be holding up all replicas."""
@@ -190,7 +242,7 @@ class Prefetcher:
 
     def wait_in_background(self, then: _Callback) -> None:
         """Like `wait`, for work that no client waits for."""
-        self._park(self._background, then, NO_DEADLINE)
+        self._park(self._parked.background, then, NO_DEADLINE)
 
     def delay_next_wait(self) -> None:
         """Makes the work that is about to wait stay parked until `wake_delayed`, because it needs a damaged record.
@@ -220,18 +272,18 @@ class Prefetcher:
     def tick(self) -> None:
         """Wakes all parked work if the disk hangs. Work that still has time then requests its pages again."""
         now_ns = self._clock.monotonic_ns()
-        self._probed_pages.clear()
+        self.probes.forget_pages()
         self.wake_delayed()
         if now_ns - self._totals[-1][0] >= NS_PER_SECOND:
             if not self._in_flight or self.read_bytes >= self._period_end_bytes:
                 self._recent, self._period_end_bytes = {}, self.read_bytes + PERIOD_BYTES
             self._totals.append((now_ns, self.busy_ns, self.major_faults()))
         if self.pending_ns() >= SLOW_READ_NS:
-            self._requested.clear()
-            for queue in self._queues:
-                self._release(queue, NO_DEADLINE)
-            while self._waiting:
-                self._call_soon(self._waiting.popleft()[1])
+            self._parked.requested.clear()
+            for queue in self._parked.queues:
+                self._parked.release(queue, NO_DEADLINE, self._started_reads())
+            while self._parked.waiting:
+                self._call_soon(self._parked.waiting.popleft()[1])
 
     def _park(self, queue: _PrefetchQueue, then: _Callback, deadline_ns: int) -> None:
         if self._is_next_delayed:
@@ -241,21 +293,11 @@ class Prefetcher:
         if not self._in_flight:
             self._call_soon(then)
             return
-        reads = list(self._requested)[: max(READS_WHEN_FULL, QUEUED_READS_MAX - queue.read_count)]
-        reads.reverse()
-        self._requested.clear()
-        self._queued.update(reads)
-        queue.read_count += len(reads)
-        queue.work.append((reads, deadline_ns, then))
-        self._release(queue, 0)
+        self._parked.add(queue, then, deadline_ns)
+        self._parked.release(queue, 0, self._started_reads())
 
-    def _release(self, queue: _PrefetchQueue, now_ns: int) -> None:
-        """Lets the first work in `queue` wait only for the reads in flight, if it needs no others or is overdue."""
-        while queue.work and (not queue.work[0][0] or queue.work[0][1] <= now_ns):
-            dropped, _, then = queue.work.popleft()
-            queue.read_count -= len(dropped)
-            self._queued.difference_update(dropped)  # Other work that needs them will request them again.
-            self._waiting.append((self.reads + len(self._in_flight), then))
+    def _started_reads(self) -> int:
+        return self.reads + len(self._in_flight)
 
     def _has_room(self) -> bool:
         return len(self._in_flight) < READS_IN_FLIGHT_MAX and self._in_flight_bytes < BYTES_IN_FLIGHT_MAX
@@ -263,19 +305,12 @@ class Prefetcher:
     def _start_queued(self) -> None:
         """Starts reads while there is room, each from the queue that has the fewest bytes in flight."""
         now_ns = self._clock.monotonic_ns()
-        self._queues.append(self._queues.pop(0))  # The queues take turns to win a tie.
-        while True:
-            chosen: _PrefetchQueue | None = None
-            for queue in self._queues:
-                self._release(queue, now_ns)
-                if queue.work and (chosen is None or queue.in_flight_bytes < chosen.in_flight_bytes):
-                    chosen = queue
-            if chosen is None or not self._has_room():
-                return
+        self._parked.queues.append(self._parked.queues.pop(0))  # The queues take turns to win a tie.
+        while (chosen := self._parked.next_queue(now_ns, self._started_reads())) is not None and self._has_room():
             read = chosen.work[0][0].pop()
             chosen.read_count -= 1
-            if read in self._queued:
-                self._queued.remove(read)
+            if read in self._parked.queued:
+                self._parked.queued.remove(read)
                 chosen.in_flight_bytes += read[2]
                 self._start(read, chosen)
 
@@ -299,7 +334,7 @@ class Prefetcher:
         self._awaited_since_ns = -1
 
     def _on_finished(self, reads: list[_Read]) -> None:
-        if self._requested:
+        if self._parked.requested:
             self._is_next_delayed = False
             self.wait(lambda: None)  # These pages were requested ahead of their use.
         for file, offset, size in reads:
@@ -312,5 +347,5 @@ class Prefetcher:
         self._start_queued()
         if self._in_flight:
             self._await_reads()
-        while self._waiting and self._waiting[0][0] <= self.reads:
-            self._waiting.popleft()[1]()
+        while self._parked.waiting and self._parked.waiting[0][0] <= self.reads:
+            self._parked.waiting.popleft()[1]()

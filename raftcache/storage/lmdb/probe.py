@@ -48,8 +48,13 @@ class PageProbe:
         """What the probe of a range has yet to cover, and how many records it assumes in a leaf that is not cached."""
 
     def request(self, key: bytes, access: RecordAccess, *, has_chunks: bool) -> bool:
-        """Implements `Records.request`. If the file `has_chunks`, a write also needs the pages with the old chunks of
-        `key`, which it deletes. Raises: `Corruption`, `OSError`.
+        """Returns True if all pages that this `access` to `key` needs are cached. Otherwise it requests the missing ones
+        that it can find, and returns False.
+
+        `has_chunks` says whether the file may hold records that are stored in chunks. A put or a delete then also needs
+        the pages with the old chunks of `key`, because it deletes those.
+
+        Raises: `Corruption`, `OSError`.
         """
         self._begin()
         try:
@@ -58,7 +63,7 @@ class PageProbe:
                 self._visit_chunks(key)
         except IndexError:
             pass
-        self._prefetcher.count_probe(self._missing_pages)
+        self._prefetcher.probes.count_probe(self._missing_pages)
         return not self._missing_pages
 
     def request_range(self, lo: bytes, hi: bytes | None, most: int, bytes_max: int) -> bool:
@@ -76,7 +81,7 @@ class PageProbe:
         except IndexError:
             pass
         if not self._missing_pages:
-            self._prefetcher.count_probe(0)
+            self._prefetcher.probes.count_probe(0)
         return not self._missing_pages
 
     def _begin(self) -> None:
@@ -162,13 +167,13 @@ class PageProbe:
 
     def _page(self, number: int, *, remember: bool) -> bytes | None:
         """Returns a branch or leaf page, or None if it was requested. Raises: `IndexError` if it is damaged."""
-        page = self._prefetcher.probed_page(self._meta, number)
+        page = self._prefetcher.probes.probed_page(self._meta, number)
         if page is None and self._request_pages(number, 1):
             page = os.pread(self._file.descriptor, self._meta.page_bytes, number * self._meta.page_bytes)
             if read_u64(page, 0) != number or _node_count(page) <= 0:
                 raise IndexError(number)
             if remember:
-                self._prefetcher.remember_page(self._meta, number, page)
+                self._prefetcher.probes.remember_page(self._meta, number, page)
         return page
 
     def _request_pages(self, first: int, count: int) -> bool:

@@ -334,7 +334,7 @@ class LmdbRecords:
             self._fail("scan", error)
 
     def is_cold(self) -> bool:
-        return self._config.prefetcher is not None and self._config.prefetcher.is_probing()
+        return self._config.prefetcher is not None and self._config.prefetcher.probes.is_probing()
 
     def request(self, key: bytes, access: RecordAccess) -> bool:
         """Raises: `StateLost`, also if the disk has failed to load a page that was requested earlier."""

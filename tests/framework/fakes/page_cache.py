@@ -118,13 +118,13 @@ class CachedRecords(MemoryRecords):
         return found
 
     def is_cold(self) -> bool:
-        return self.cache is not None and self.cache.prefetcher.is_probing()
+        return self.cache is not None and self.cache.prefetcher.probes.is_probing()
 
     def request(self, key: bytes, access: RecordAccess) -> bool:
         if self.cache is None:
             return True
         is_cached = self.cache.request(key, with_value=access is RecordAccess.GET and key in self._data)
-        self.cache.prefetcher.count_probe(int(not is_cached))
+        self.cache.prefetcher.probes.count_probe(int(not is_cached))
         return is_cached
 
     def request_range(self, lo: bytes, hi: bytes | None, most: int, bytes_max: int) -> bool:

@@ -104,7 +104,7 @@ def make_cold(nodes: InProcessCluster, *, known: bool = True) -> None:
             replica.machine.table.records._unchecked_pages = PAGES_PER_CHECK
         node.page_cache.drop()
         if known:
-            node.page_cache.prefetcher.count_probe(PROBES_MAX)
+            node.page_cache.prefetcher.probes.count_probe(PROBES_MAX)
 
 
 @contextmanager
