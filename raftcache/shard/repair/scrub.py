@@ -21,7 +21,7 @@ Rules of this file:
 Caveat: a checkpoint is verified at full speed, and the rate limit pauses the scrub afterwards.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from functools import partial
 from typing import Final
 
@@ -36,6 +36,7 @@ from raftcache.shard.repair.checkpoint_verification import CheckpointVerifier
 from raftcache.shard.repair.log_repair import LogRepair
 from raftcache.shard.repair.state_repair import StateRepair
 from raftcache.shard.replica.replica import Replica
+from raftcache.shard.settings import EngineSettings
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.scrub import LiveStateCheck
 from raftcache.storage.fs.small_files import SmallFiles
@@ -83,6 +84,55 @@ ScheduleStep = Callable[[Callable[[], None]], None]
 """A function that schedules the scrub's next step: it calls its argument on the event loop when the pass may go on."""
 
 
+class _ScrubRate:
+    """The scrub's rate limit. Each tick grants bytes and time, and the scrub pauses unless it has credit of both."""
+
+    def __init__(self, settings: EngineSettings) -> None:
+        self.credit_bytes = -PASS_BYTES_MIN
+        """The bytes that the scrub may still count against the limit."""
+        self.credit_ns = 0
+        """The time on the event loop that the scrub may still take."""
+        self._settings = settings
+        self._bytes_per_second = settings.storage.scrub_bytes_per_second
+        self._read_bytes = self._counted_bytes = 0
+        """The bytes that the current pass has read, and those that it has counted against the limit."""
+        self._previous_pass_bytes = 0
+        """The bytes that the previous pass has counted against the limit."""
+
+    def plan(self, expected_bytes: int) -> None:
+        """Sets the rate to the configured one, or higher if a pass of `expected_bytes` would otherwise end late."""
+        storage = self._settings.storage
+        # The last pass knows what an estimate cannot, such as a log of many small batches.
+        pass_bytes = max(expected_bytes, self._previous_pass_bytes)
+        needed = pass_bytes * 1000 * 100 // (storage.scrub_pass_ms * PLANNED_PERCENT)
+        self._bytes_per_second = max(storage.scrub_bytes_per_second, needed)
+
+    def grant_tick(self) -> None:
+        """Adds the credit of one tick, with the bytes rounded up. Unused credit lapses, and debt stays."""
+        tick_ns = self._settings.raft.tick_ns
+        tick_bytes = -(-self._bytes_per_second * tick_ns // NS_PER_SECOND)
+        self.credit_bytes = min(0, self.credit_bytes) + tick_bytes
+        self.credit_ns = min(0, self.credit_ns) + tick_ns * LOOP_PERCENT_MAX // 100
+
+    def count_read(self, *, records: int, size: int) -> None:
+        """Counts a read against the limit, by its size or by its number of records, whichever counts more."""
+        self._read_bytes += size
+        self.charge(max(size, max(1, records) * RECORD_BYTES_MIN))
+
+    def charge(self, counted_bytes: int) -> None:
+        """Counts `counted_bytes` against the limit."""
+        self._counted_bytes += counted_bytes
+        self.credit_bytes -= counted_bytes
+
+    def end_pass(self) -> int:
+        """Charges what the pass lacks of `PASS_BYTES_MIN`, and returns the bytes that it has read."""
+        read_bytes = self._read_bytes
+        self._previous_pass_bytes = self._counted_bytes
+        self.credit_bytes -= max(0, PASS_BYTES_MIN - self._counted_bytes)
+        self._read_bytes = self._counted_bytes = 0
+        return read_bytes
+
+
 class Scrubber:
     """Rereads everything that the node stores, in endless, rate-limited passes, and starts the repair of any damage."""
 
@@ -98,30 +148,16 @@ class Scrubber:
         files: SmallFiles,
     ) -> None:
         self._env = env
-        self._clock, self._scheduler, self._observer = env.clock, env.scheduler, env.observer
+        self._clock = env.clock
+        self._scheduler = env.scheduler
         self._registry = registry
-        self._replicas = registry.replicas
         self._log = log
         self._lifecycle = lifecycle
         self._log_repair = log_repair
         self._files = files
         self._state_repair = state_repair
         self._verifier = verifier
-        self._bytes_per_tick = -(
-            -env.settings.storage.scrub_bytes_per_second * env.settings.raft.tick_ns // NS_PER_SECOND
-        )
-        self._credit_ns = 0
-        """The time on the event loop that the scrub may still take. It pauses while this is not positive."""
-        self._previous_pass_bytes = 0
-        """The bytes that the previous pass has counted against the rate limit."""
-        self._credit_bytes = -PASS_BYTES_MIN
-        """The bytes that the rate limit still allows. The scrub pauses while this is not positive."""
-        self._read_bytes = self._counted_bytes = 0
-        """The bytes that the current pass has read, and those that it has counted against the rate limit."""
-        self._piece_bytes = 0
-        """The number of bytes that the last read in the thread returned."""
-        self._outcome: RaftCacheError | None = None
-        """The error with which the last verification in the background has ended, or None if it found no damage."""
+        self._rate = _ScrubRate(env.settings)
         self._findings = self._found_ns = 0
         self._running = self._closed = False
         self._steps = self._passes()
@@ -130,8 +166,7 @@ class Scrubber:
         """Grants the bytes and the time that the scrub may use in this tick, and continues it if it was waiting."""
         if self._env.timers.is_due(PLAN_EVERY_TICKS):
             self._adjust_rate()
-        self._credit_bytes = min(0, self._credit_bytes) + self._bytes_per_tick
-        self._credit_ns = min(0, self._credit_ns) + self._env.settings.raft.tick_ns * LOOP_PERCENT_MAX // 100
+        self._rate.grant_tick()
         if not self._running:
             self._continue()
 
@@ -149,7 +184,7 @@ class Scrubber:
 
     def _continue(self) -> None:
         """Runs the next step and schedules the one after, unless the rate limit is reached or the scrub is closed."""
-        self._running = self._credit_bytes > 0 and self._credit_ns > 0 and not self._closed
+        self._running = self._rate.credit_bytes > 0 and self._rate.credit_ns > 0 and not self._closed
         if self._running:
             pause = next(self._steps)
             pause(self._continue)
@@ -158,21 +193,18 @@ class Scrubber:
         """Runs one pass after another, and emits `scrub_finished` after each."""
         while True:
             began_ns, findings = self._clock.monotonic_ns(), self._findings
-            self._read_bytes = self._counted_bytes = 0
             yield from self._check_small_files()
             for check in self._log.wal.segment_checks():
                 yield from self._check_segment(check)
-            for replica_id in list(self._replicas):
-                if replica_id in self._replicas:
-                    yield from self._check_database(self._replicas[replica_id])
-                if replica_id in self._replicas:
-                    yield from self._check_live_records(self._replicas[replica_id])
-            self._previous_pass_bytes = self._counted_bytes
+            for replica_id in list(self._registry.replicas):
+                if replica_id in self._registry.replicas:
+                    yield from self._check_database(self._registry.replicas[replica_id])
+                if replica_id in self._registry.replicas:
+                    yield from self._check_live_records(self._registry.replicas[replica_id])
             seconds = round((self._clock.monotonic_ns() - began_ns) / NS_PER_SECOND, 1)
-            self._observer.event(
-                "scrub_finished", bytes=self._read_bytes, seconds=seconds, damaged=self._findings - findings
+            self._env.observer.event(
+                "scrub_finished", bytes=self._rate.end_pass(), seconds=seconds, damaged=self._findings - findings
             )
-            self._credit_bytes -= max(0, PASS_BYTES_MIN - self._counted_bytes)
             yield self._scheduler.call_soon
 
     # --- What is read -------------------------------------------------------------------------------------------------
@@ -199,29 +231,29 @@ class Scrubber:
         machine, state = replica.machine, replica.state
         if not self._still_uses(replica, machine):
             return
-        self._charge(FILE_BYTES)
+        self._rate.charge(FILE_BYTES)
         yield lambda then: state.begin_manifest_repair(lambda error: then())
         check = state.file_check()
         while not check.done and self._still_uses(replica, machine):
-            yield self._read_piece(check)
-            self._account_read(records=1, size=self._piece_bytes)
+            size = yield from self._read_piece(check)
+            self._rate.count_read(records=1, size=size)
         if not self._still_uses(replica, machine):
             return
         if check.damage:
             self._report(check.path, check.damage)
             self._state_repair.replace_file(replica)
             return
-        self._charge(_verification_bytes(replica))
-        yield from self._wait_for(partial(self._verifier.verify, replica))
-        if isinstance(self._outcome, Corruption):
+        self._rate.charge(_verification_bytes(replica))
+        outcome = yield from self._wait_for(partial(self._verifier.verify, replica))
+        if isinstance(outcome, Corruption):
             self._count_finding()
 
     def _check_segment(self, check: SegmentCheck) -> Iterator[ScheduleStep]:
         """Verifies one segment of the log, piece by piece, and starts its repair if it is damaged."""
         while not check.done:
             before = check.batches
-            yield self._read_piece(check)
-            self._account_read(records=check.batches - before, size=self._piece_bytes)
+            size = yield from self._read_piece(check)
+            self._rate.count_read(records=check.batches - before, size=size)
         if self._log_repair.on_segment_checked(check):
             self._count_finding()
 
@@ -230,7 +262,7 @@ class Scrubber:
         machine = replica.machine
         if machine is None:
             return
-        self._charge(FILE_BYTES)
+        self._rate.charge(FILE_BYTES)
         audit = LiveStateCheck(machine.table)
         while not audit.done and self._still_uses(replica, machine):
             is_cached = True
@@ -248,22 +280,24 @@ class Scrubber:
         if not audit.is_complete and self._still_uses(replica, machine):
             # New keys arrived faster than they were read, so only a retained commit can be checked to its end.
             path = replica.state.data_path
-            self._charge(_verification_bytes(replica))
-            yield from self._wait_for(partial(self._state_repair.verify, replica))
-            if isinstance(self._outcome, Corruption):
-                self._report(path, self._outcome.message)
+            self._rate.charge(_verification_bytes(replica))
+            outcome = yield from self._wait_for(partial(self._state_repair.verify, replica))
+            if isinstance(outcome, Corruption):
+                self._report(path, outcome.message)
 
-    def _wait_for(self, begin: Callable[[OnDone], None]) -> Iterator[ScheduleStep]:
-        """Starts background work by calling `begin`, and pauses the pass until the work ends and sets `_outcome`."""
+    def _wait_for(self, begin: Callable[[OnDone], None]) -> Generator[ScheduleStep, None, RaftCacheError | None]:
+        """Starts background work by calling `begin`, pauses the pass until the work ends, and returns its error or None."""
+        outcomes: list[RaftCacheError | None] = []
 
         def step(then: Callable[[], None]) -> None:
             def done(error: RaftCacheError | None) -> None:
-                self._outcome = error
+                outcomes.append(error)
                 self._scheduler.call_soon(then)
 
             begin(done)
 
         yield step
+        return outcomes[0]
 
     def _check_some_records(self, audit: LiveStateCheck) -> bool:
         """Verifies the next live records for about `STEP_NS`. Returns False if it has requested their pages instead."""
@@ -271,52 +305,30 @@ class Scrubber:
         is_cached = audit.request_pages()
         if is_cached:
             records, size = audit.step(TimeBudget(self._clock, STEP_NS).spent)
-            self._account_read(records=records, size=size)
-        self._credit_ns -= self._clock.monotonic_ns() - began_ns
+            self._rate.count_read(records=records, size=size)
+        self._rate.credit_ns -= self._clock.monotonic_ns() - began_ns
         return is_cached
 
-    def _read_piece(self, check: SegmentCheck | FileCheck) -> ScheduleStep:
-        """Returns the step that verifies the next `PIECE_BYTES` of a file in a thread."""
-
-        def work() -> None:
-            self._piece_bytes = check.step(PIECE_BYTES)
-
-        return partial(self._scheduler.run_blocking, work)
+    def _read_piece(self, check: SegmentCheck | FileCheck) -> Generator[ScheduleStep, None, int]:
+        """Verifies the next `PIECE_BYTES` of a file in a thread, and returns the number of bytes that it has read."""
+        sizes: list[int] = []
+        yield partial(self._scheduler.run_blocking, lambda: sizes.append(check.step(PIECE_BYTES)))
+        return sizes[0]
 
     def _still_uses(self, replica: Replica, machine: StateMachine | None) -> bool:
         """Returns whether `replica` still runs here, with `machine` as its state machine and an open database."""
-        running = self._registry.is_running(replica)
-        return running and machine is not None and replica.machine is machine and replica.state.is_open
+        return self._registry.has_state(replica) and replica.machine is machine and replica.state.is_open
 
     # --- Rate limit and findings --------------------------------------------------------------------------------------
 
     def _adjust_rate(self) -> None:
-        """Sets the rate to the configured one, or higher if a pass would otherwise end late."""
-        settings = self._env.settings
-        if not settings.storage.scrub_bytes_per_second:
-            return
-        expected = self._log.wal.log_bytes + sum(map(_pass_bytes, self._replicas.values()))
-        # The last pass knows what an estimate cannot, such as a log of many small batches.
-        needed = (
-            max(expected, self._previous_pass_bytes) * 1000 * 100 // (settings.storage.scrub_pass_ms * PLANNED_PERCENT)
-        )
-        self._bytes_per_tick = -(
-            -max(settings.storage.scrub_bytes_per_second, needed) * settings.raft.tick_ns // NS_PER_SECOND
-        )
-
-    def _account_read(self, *, records: int, size: int) -> None:
-        """Counts a read against the rate limit, by its size or by its number of records, whichever counts more."""
-        self._read_bytes += size
-        self._charge(max(size, max(1, records) * RECORD_BYTES_MIN))
-
-    def _charge(self, counted_bytes: int) -> None:
-        """Counts `counted_bytes` against the rate limit."""
-        self._counted_bytes += counted_bytes
-        self._credit_bytes -= counted_bytes
+        """Adapts the rate to the amount of data, unless the scrub is turned off."""
+        if self._env.settings.storage.scrub_bytes_per_second:
+            self._rate.plan(self._log.wal.log_bytes + sum(map(_pass_bytes, self._registry.replicas.values())))
 
     def _report(self, path: str, reason: str) -> None:
         self._count_finding()
-        self._observer.event("damage_found", file=path, reason=reason)
+        self._env.observer.event("damage_found", file=path, reason=reason)
 
     def _count_finding(self) -> None:
         """Records that damaged data was found just now, for the warning in `raftcache status`."""

@@ -212,7 +212,7 @@ def test_rate_follows_the_size(megabytes: int) -> None:
     for number in range(4 * megabytes):
         nodes.put(node, b"%d" % number, bytes(256 << 10))
     checkpoint(nodes, node)
-    node.engine.scrub._credit_bytes = 0
+    node.engine.scrub._rate.credit_bytes = 0
     node.engine.scrub._adjust_rate()
     nodes.until(lambda: "scrub_finished" in node.observer.names(), "the scrub", ticks=200)
     finished = node.observer.of("scrub_finished")[0]
@@ -243,7 +243,7 @@ def test_files_that_go_while_they_are_read_are_no_damage(monkeypatch: pytest.Mon
     for _ in range(3):
         nodes.put(node, b"large", bytes(2 * PIECE_BYTES))
         checkpoint(nodes, node)
-        scrub._credit_bytes, finished = 0, len(node.observer.of("scrub_finished"))
+        scrub._rate.credit_bytes, finished = 0, len(node.observer.of("scrub_finished"))
         while len(node.observer.of("scrub_finished")) == finished:
             nodes.put(node, KEY, bytes(20_000))
             checkpoint(nodes, node)
@@ -270,7 +270,7 @@ def test_records_that_are_not_cached_do_not_stall_the_loop(monkeypatch: pytest.M
         return get(key)
 
     monkeypatch.setattr(stored, "get", cold)
-    node.engine.scrub._credit_bytes = 0
+    node.engine.scrub._rate.credit_bytes = 0
     while "scrub_finished" not in node.observer.names():
         faults.append(0)
         nodes.tick()
