@@ -1699,7 +1699,7 @@ def close_anywhere(patch: Patches) -> None:
         return close(self, ownership, table, Index(self.after + 1), 0)
 
     def take_last_step(self: SplitCopy) -> None:
-        self._compared = self._compared and self._machine.applied_index
+        self._last_step.compared = self._last_step.compared and self._machine.applied_index
         last_step(self)
 
     patch.set(SplitGate, "blocks", lambda self, request: False)
@@ -1731,7 +1731,7 @@ def import_keeps_revision(patch: Patches) -> None:
 def open_before_close(patch: Patches) -> None:
     def take_last_step(self: SplitCopy) -> None:
         original(self)
-        if self._is_closing:
+        if self._last_step.is_closing:
             machine, ownership = self._machine, self._machine.ownership
             machine.ownership = replace(ownership, split=self.split.first_child, split_at=self.split.at)
             commands, machine.ownership = open_commands(machine, 0), ownership

@@ -4,6 +4,9 @@
                                               ▲                                     │
                                               └───── that took too long ────────────┘
 
+The *pass* sends all records in key order. *Changed records* were written after they were sent, and are sent again. The
+*last step* pauses writes to send the rest. A record's *cost* is its size plus a fixed overhead.
+
 Rules of this file:
 - one batch is in flight at a time, and the next is sent as soon as both children have responded. So the copy takes
   turns with the node's other work, and is as fast as that allows;
@@ -15,12 +18,12 @@ Rules of this file:
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
 from raftcache.catalog.shard_change import Split
-from raftcache.clock import NS_PER_MS, NS_PER_SECOND
+from raftcache.clock import NS_PER_MS, NS_PER_SECOND, Clock
 from raftcache.errors import InvalidRequest, NotCached, PreconditionFailed, RaftCacheError, RecordLost
 from raftcache.model.ids import Index, ShardId
 from raftcache.shard.client_cache.hub import ClientCacheHub
@@ -91,12 +94,89 @@ class SplitFailure:
     may_retry: bool = True
 
 
-class SplitCopy:
-    """One leader's attempt to copy its shard into the two children, and then to close it.
+@dataclass(slots=True)
+class _Imports:
+    """The `ImportRecords` commands that carry one batch at a time to the children, and how the children respond."""
 
-    A *pass* sends all records in key order. *Changed records* were written after they were sent, and are sent again.
-    The *last step* pauses writes to send the rest. A record's *cost* is its size plus a fixed overhead.
+    numbers: dict[ShardId, int]
+    """The sequence number of the last command that was sent to each child."""
+    progress_ns: int
+    """When the current batch was sent or, if there was none, when the copy last looked for records to send."""
+    unconfirmed: dict[ShardId, ImportRecords] = field(default_factory=dict)
+    """The commands of the current batch that their child has not confirmed yet."""
+    to_resend: list[ShardId] = field(default_factory=list)
+    """The children whose command has failed, and is sent again at the next tick."""
+    last_error: str = ""
+    last_batch_ns: int = 0
+    """How long the children took to confirm the last batch."""
+
+    def on_failed(self, child: ShardId, error: RaftCacheError) -> None:
+        self.last_error = error.message
+        self.to_resend.append(child)
+
+    def on_confirmed(self, child: ShardId, clock: Clock) -> None:
+        del self.unconfirmed[child]
+        if not self.unconfirmed:
+            self.last_batch_ns = clock.monotonic_ns() - self.progress_ns
+        self.last_error = ""
+
+
+@dataclass(slots=True)
+class _PassPace:
+    """Decides when the pass may send. It keeps to `jobs.bytes-per-second`, unless it must outrun the clients' writes."""
+
+    bytes_per_second: int = 0
+    """The rate limit from which `next_ns` was computed, or 0 for none."""
+    next_ns: int = 0
+    """The earliest time at which the rate limit lets the pass send again."""
+    due_bytes: int = 0
+    """The cost of the records that the pass must still send before changed records get their next turn. It starts at
+    twice the cost of their last batch, and ignores the rate limit.
     """
+
+    def set_rate(self, bytes_per_second: int) -> None:
+        """Follows the setting. A wait that was computed from another rate ends."""
+        if bytes_per_second != self.bytes_per_second:
+            self.bytes_per_second, self.next_ns = bytes_per_second, 0
+
+    def on_sent(self, *, records: int, size: int, since_ns: int) -> None:
+        """Counts records of the pass. They may use what the rate limit has allowed from `since_ns` on."""
+        if self.due_bytes:
+            self.due_bytes = max(0, self.due_bytes - size - records * RECORD_COST_BYTES)
+        elif self.bytes_per_second:
+            self.next_ns = max(self.next_ns, since_ns) + size * NS_PER_SECOND // self.bytes_per_second
+
+
+@dataclass(slots=True)
+class _LastStep:
+    """The attempts at the last step. One is in progress while the `SplitGate` blocks all writes."""
+
+    attempts: int = 0
+    began_ns: int = 0
+    """When the latest attempt paused the writes."""
+    next_ns: int = 0
+    """The earliest time for the next attempt."""
+    compared: Index | None = None
+    """The parent's applied index when it sent its checksums, or None if the latest batch had none."""
+    is_closing: bool = False
+    """Whether `CloseShard` is proposed, and its outcome is not known yet."""
+
+    def begin(self, now_ns: int) -> None:
+        self.attempts += 1
+        self.began_ns = now_ns
+
+    def is_overdue(self, now_ns: int) -> bool:
+        """Returns whether the attempt has paused the writes for longer than it may."""
+        return now_ns - self.began_ns > min(PAUSE_NS_MAX, PAUSE_NS << min(16, max(0, self.attempts - SHORT_PAUSES)))
+
+    def postpone(self, now_ns: int) -> None:
+        """Gives the attempt up, and allows the next one after `PAUSE_AGAIN_NS`."""
+        self.compared = None
+        self.next_ns = now_ns + PAUSE_AGAIN_NS
+
+
+class SplitCopy:
+    """One leader's attempt to copy its shard into the two children, and then to close it."""
 
     def __init__(self, context: SplitContext, replica: Replica, machine: StateMachine, split: Split) -> None:
         """Prepares the copy. Nothing is sent before `start`."""
@@ -111,40 +191,15 @@ class SplitCopy:
         self._clock = context.env.clock
         self._machine = machine
         self._batch_bytes = context.env.settings.split_batch_bytes
-        self._command_bytes_max = max(
-            context.env.settings.raft.entry_bytes_max, context.env.settings.raft.append_bytes_max
-        )
-        """The hard limit on a batch's cost. A frame between nodes has room for this much plus the largest record."""
         self._term = replica.raft.term
         self._tracker = SplitCopyTracker()
         self._gate = SplitGate(replica.raft, self._tracker)
-        self._numbers = dict.fromkeys(split.children, 0)
-        """The sequence number of the last `ImportRecords` that was sent to each child."""
-        self._unconfirmed: dict[ShardId, ImportRecords] = {}
-        """The commands of the current batch that their child has not confirmed yet."""
-        self._to_resend: list[ShardId] = []
-        """The children whose command has failed, and is sent again at the next tick."""
+        self._imports = _Imports(dict.fromkeys(split.children, 0), self._clock.monotonic_ns())
+        self._pace = _PassPace()
+        self._last_step = _LastStep()
         self._awaits_pages = False
-        self._last_error = ""
-        self._progress_ns = self._clock.monotonic_ns()
-        """When the current batch was sent or, between two batches, when the last one was confirmed."""
-        self._last_batch_ns = 0
-        """How long the children took to confirm the last batch."""
-        self._bytes_per_second = 0
-        """The value of the setting `jobs.bytes-per-second` from which `_paced_until_ns` was computed."""
-        self._paced_until_ns = 0
-        """The earliest time at which the rate limit `jobs.bytes-per-second` lets the pass send again."""
-        self._due_bytes = 0
-        """The cost of the records that the pass must still send before changed records get their next turn. It starts
-        at twice the cost of their last batch and ignores the rate limit, so that the pass outruns the clients' writes.
-        """
         self._changed_bytes_max = SLOW_WRITES_BATCHES * self._batch_bytes
         """Writes wait once the changed records reach this cost, unless a child is unresponsive."""
-        self._pauses = 0
-        self._pause_began_ns = self._next_pause_ns = 0
-        self._compared: Index | None = None
-        """The parent's applied index when it sent its checksums, or None if the latest batch had none."""
-        self._is_closing = False
 
     @property
     def is_current(self) -> bool:
@@ -161,14 +216,14 @@ class SplitCopy:
     @property
     def paused_ms(self) -> int:
         """The time since the shard's writes were last paused for the final step of the copy."""
-        return (self._clock.monotonic_ns() - self._pause_began_ns) // NS_PER_MS
+        return (self._clock.monotonic_ns() - self._last_step.began_ns) // NS_PER_MS
 
     def waits_for(self) -> str:
         """Returns what the copy is waiting for, in words for operators."""
         if not self.is_started:
             return "the two new shards to start"
-        if self._last_error:
-            return f"the new shards to take records ({self._last_error})"
+        if self._imports.last_error:
+            return f"the new shards to take records ({self._imports.last_error})"
         if not self._tracker.has_passed_all:
             return f"the records to be copied ({self.percent} %)"
         return f"{len(self._tracker.changed)} changed records to be copied again"
@@ -194,14 +249,14 @@ class SplitCopy:
 
     def tick(self) -> None:
         """Enforces the time limits of the copy, and repeats the commands that have failed."""
-        waited_ns = self._clock.monotonic_ns() - self._progress_ns
-        is_waiting = bool(self._unconfirmed) or not self.is_started
+        waited_ns = self._clock.monotonic_ns() - self._imports.progress_ns
+        is_waiting = bool(self._imports.unconfirmed) or not self.is_started
         if self._tracker.changed_bytes > ABORT_BATCHES * self._batch_bytes or (is_waiting and waited_ns > STALL_NS):
             self.fail(SplitFailure(f"it waited in vain for {self.waits_for()}"))
             return
-        if waited_ns > min(SLOWING_NS_MAX, max(SLOWING_NS_MIN, 2 * self._last_batch_ns)):
+        if waited_ns > min(SLOWING_NS_MAX, max(SLOWING_NS_MIN, 2 * self._imports.last_batch_ns)):
             self._gate.changed_bytes_max = 0
-        again, self._to_resend = self._to_resend, []
+        again, self._imports.to_resend = self._imports.to_resend, []
         for child in again:
             self._send(child)
         self.advance()
@@ -212,14 +267,13 @@ class SplitCopy:
 
         Errors, such as a damaged record, are passed to `lifecycle.on_error`, not raised.
         """
-        if not self.is_started or self._gate.is_removed or self._is_closing or not self.is_current:
+        if not self.is_started or self._gate.is_removed or self._last_step.is_closing or not self.is_current:
             return
         now_ns = self._clock.monotonic_ns()
-        pause_ns_max = min(PAUSE_NS_MAX, PAUSE_NS << min(16, max(0, self._pauses - SHORT_PAUSES)))
-        is_compared = not self._unconfirmed and self._compared == self.replica.raft.last_index
-        if self._gate.blocks_all and not is_compared and now_ns - self._pause_began_ns > pause_ns_max:
+        is_compared = not self._imports.unconfirmed and self._last_step.compared == self.replica.raft.last_index
+        if self._gate.blocks_all and not is_compared and self._last_step.is_overdue(now_ns):
             self._resume_writes()
-        if self._unconfirmed or self._awaits_pages:
+        if self._imports.unconfirmed or self._awaits_pages:
             return
         try:
             if not self._gate.blocks_all:
@@ -243,21 +297,24 @@ class SplitCopy:
     def _copy_or_pause(self, now_ns: int) -> None:
         """Sends the next batch or, if few changed records are left, pauses the writes for the last step."""
         tracker, last_step_bytes = self._tracker, LAST_STEP_BATCHES * self._batch_bytes
-        batch = SplitCopyBatch(self._machine.table, tracker, self.split.at, self._command_bytes_max)
-        if (rate := self._context.registry.metadata.settings.jobs_bytes_per_second) != self._bytes_per_second:
-            self._bytes_per_second, self._paced_until_ns = rate, 0
+        batch = self._new_batch()
+        self._pace.set_rate(self._context.registry.metadata.settings.jobs_bytes_per_second)
+        may_pause = now_ns >= self._last_step.next_ns
         if not tracker.has_passed_all:
             # Changed records are best left for the end, because they may change again.
-            if not self._due_bytes and 2 * tracker.changed_bytes > SLOW_WRITES_BATCHES * self._batch_bytes:
-                self._due_bytes = 2 * batch.add_changed(self._batch_bytes)
-            elif self._due_bytes or now_ns >= self._paced_until_ns:
-                self._add_next_records(batch, now_ns)
-        elif min(tracker.changed_bytes, self._changed_bytes_max) <= last_step_bytes and now_ns >= self._next_pause_ns:
+            if not self._pace.due_bytes and 2 * tracker.changed_bytes > SLOW_WRITES_BATCHES * self._batch_bytes:
+                self._pace.due_bytes = 2 * batch.add_changed(self._batch_bytes)
+            elif self._pace.due_bytes or now_ns >= self._pace.next_ns:
+                count, size = batch.add_next(self._batch_bytes)
+                self.copied_records += count
+                # A paced copy is resumed only at a tick, so it may make up for one.
+                self._pace.on_sent(records=count, size=size, since_ns=now_ns - self._context.env.settings.raft.tick_ns)
+        elif min(tracker.changed_bytes, self._changed_bytes_max) <= last_step_bytes and may_pause:
             # One log entry may exceed the limit on changed records, so it is enough that the limit has fallen.
             # Clients drop their cached copies first, or the paused writes would wait for them too.
             if self._context.caches.pause_caching(self.replica):
-                self._pauses += 1
-                self._gate.blocks_all, self._pause_began_ns = True, now_ns
+                self._last_step.begin(now_ns)
+                self._gate.blocks_all = True
                 return
             if tracker.changed_bytes > last_step_bytes:
                 batch.add_changed(self._batch_bytes)
@@ -266,19 +323,6 @@ class SplitCopy:
             limit = min(self._changed_bytes_max, tracker.changed_bytes + 4 * last_step_bytes)
             self._changed_bytes_max = max(last_step_bytes, limit - batch.add_changed(self._batch_bytes) // 2)
         self._send_batch(batch, compare=False)
-
-    def _add_next_records(self, batch: SplitCopyBatch, now_ns: int) -> None:
-        """Adds the next records of the pass to `batch`. They count against the rate limit `jobs.bytes-per-second`,
-        unless the pass must send them to keep up with the clients' writes.
-        """
-        count, size = batch.add_next(self._batch_bytes)
-        self.copied_records += count
-        if self._due_bytes:
-            self._due_bytes = max(0, self._due_bytes - size - count * RECORD_COST_BYTES)
-        elif rate := self._bytes_per_second:
-            # A paced copy is resumed only at a tick, so it may make up for one.
-            since_ns = max(self._paced_until_ns, now_ns - self._context.env.settings.raft.tick_ns)
-            self._paced_until_ns = since_ns + size * NS_PER_SECOND // rate
 
     # --- The last step ------------------------------------------------------------------------------------------------
 
@@ -289,12 +333,12 @@ class SplitCopy:
         applied = self._machine.applied_index
         if applied < self.replica.raft.last_index:
             return
-        if self._compared == applied:
-            self._is_closing = True
+        if self._last_step.compared == applied:
+            self._last_step.is_closing = True
             close = CloseShard(self.split.first_child, self.split.at, applied)
             self._context.proposals.propose(self.replica.shard, close, self._on_close_ended)
             return
-        batch = SplitCopyBatch(self._machine.table, self._tracker, self.split.at, self._command_bytes_max)
+        batch = self._new_batch()
         batch.add_changed(2 * LAST_STEP_BATCHES * self._batch_bytes)
         self._send_batch(batch, compare=not self._tracker.changed)
 
@@ -304,46 +348,51 @@ class SplitCopy:
         This is safe even if the proposal commits later. It then precedes the resumed writes in the log, so the closed
         shard refuses them.
         """
-        self._is_closing = False
+        self._last_step.is_closing = False
         if self._machine.is_open:
             self._resume_writes()
 
     def _resume_writes(self) -> None:
         """Resumes the paused writes, and postpones the last step by `PAUSE_AGAIN_NS`."""
-        self._gate.blocks_all, self._compared = False, None
+        self._gate.blocks_all = False
         self._changed_bytes_max = SLOW_WRITES_BATCHES * self._batch_bytes
-        self._next_pause_ns = self._clock.monotonic_ns() + PAUSE_AGAIN_NS
+        self._last_step.postpone(self._clock.monotonic_ns())
         self._context.ready_queue.add(self.replica)
 
     # --- Sending ------------------------------------------------------------------------------------------------------
 
+    def _new_batch(self) -> SplitCopyBatch:
+        """Returns an empty batch with a hard limit on its cost. A frame between nodes has room for that much plus the
+        largest record.
+        """
+        raft = self._context.env.settings.raft
+        bytes_max = max(raft.entry_bytes_max, raft.append_bytes_max)
+        return SplitCopyBatch(self._machine.table, self._tracker, self.split.at, bytes_max)
+
     def _send_batch(self, batch: SplitCopyBatch, *, compare: bool) -> None:
         """Sends each child its part of `batch`, and with `compare` the checksum that its records must then have."""
         machine, table = self._machine, self._machine.table
+        imports, idempotency = self._imports, table.idempotency.index
         ((lo, hi),) = machine.ranges
         halves = (lo, self.split.at), (self.split.at, hi)
         for child, part, slots in zip(self.split.children, batch.parts, halves, strict=True):
             if part.records or compare:
-                self._numbers[child] += 1
-                checksum = (
-                    split_copy_checksum(*table.hashes.of_range(*slots), table.idempotency.index.hash)
-                    if compare
-                    else None
+                imports.numbers[child] += 1
+                checksum = split_copy_checksum(*table.hashes.of_range(*slots), idempotency.hash) if compare else None
+                imports.unconfirmed[child] = ImportRecords(
+                    self._term, imports.numbers[child], machine.revision, part.record_keys, part.records, checksum
                 )
-                self._unconfirmed[child] = ImportRecords(
-                    self._term, self._numbers[child], machine.revision, part.record_keys, part.records, checksum
-                )
-        self._compared = machine.applied_index if compare else None
-        self._progress_ns = self._clock.monotonic_ns()
-        self._gate.changed_bytes_max = self._changed_bytes_max if self._unconfirmed else 0
+        self._last_step.compared = machine.applied_index if compare else None
+        imports.progress_ns = self._clock.monotonic_ns()
+        self._gate.changed_bytes_max = self._changed_bytes_max if imports.unconfirmed else 0
         if self.replica.writes.has_queued:
             self._context.ready_queue.add(self.replica)
-        for child in list(self._unconfirmed):
+        for child in list(imports.unconfirmed):
             self._send(child)
 
     def _send(self, child: ShardId) -> None:
         """Sends the child the command that it has not confirmed yet."""
-        self._context.send(child, self._unconfirmed[child], partial(self._on_imported, child))
+        self._context.send(child, self._imports.unconfirmed[child], partial(self._on_imported, child))
 
     def _on_imported(self, child: ShardId, outcome: Result | RaftCacheError) -> None:
         """Handles a child's response. A refused batch or a wrong checksum fails the copy; other errors cause a retry."""
@@ -354,13 +403,9 @@ class SplitCopy:
         elif isinstance(outcome, InvalidRequest):
             self.fail(SplitFailure(f"shard {child} refused the copy: {outcome.message}"))
         elif isinstance(outcome, RaftCacheError):
-            self._last_error = outcome.message
-            self._to_resend.append(child)
+            self._imports.on_failed(child, outcome)
         elif isinstance(outcome, InternalResult) and outcome.succeeded:
-            del self._unconfirmed[child]
-            if not self._unconfirmed:
-                self._last_batch_ns = self._clock.monotonic_ns() - self._progress_ns
-            self._last_error = ""
+            self._imports.on_confirmed(child, self._clock)
             self.advance()
         else:
             differs = f"the copy in shard {child} differs from the original, so a state is damaged or there is a bug"

@@ -149,8 +149,9 @@ class SplitChecker:
             self._check_metadata(node, engine.metadata)
         for copy in engine.splitter.split_copies.values():
             if copy._gate.blocks_all:
-                step = "closing" if copy._is_closing else "paused" if copy._compared is None else "comparing"
-                self._reach(step, node, copy.split.first_child, copy._pauses)
+                last = copy._last_step
+                step = "closing" if last.is_closing else "paused" if last.compared is None else "comparing"
+                self._reach(step, node, copy.split.first_child, last.attempts)
             elif 0 < copy._gate.changed_bytes_max <= copy._tracker.changed_bytes:
                 self._reach("slowed", node, copy.split.first_child)
 

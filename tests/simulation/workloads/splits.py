@@ -117,7 +117,9 @@ class SplitWorkload(Feature):
         """Sends the children the commands that are on their way to them once more, later, as a deposed leader may."""
         commands: list[tuple[ShardId, Operation]] = []
         for engine in [node.engine for node in self.world.nodes.values() if node.engine is not None]:
-            commands += [each for copy in engine.splitter.split_copies.values() for each in copy._unconfirmed.items()]
+            commands += [
+                each for copy in engine.splitter.split_copies.values() for each in copy._imports.unconfirmed.items()
+            ]
             for shard in engine.splitter._openings if step == "closed" else ():
                 replica = engine.local(shard)
                 if replica is not None and replica.machine is not None and not replica.is_open:
