@@ -460,7 +460,7 @@ def log_compacted_before_the_manifest(patch: Patches) -> None:
         original(self, replica)
         if self.running and replica.state._records is not None:
             replica.log.set_snapshot(Checkpoint.of(replica.state._records, format="", root=b"").meta)
-            self._compact(replica)
+            self.log_compactor.compact(replica)
 
     original = patch.set(Checkpointer, "_on_flushed", on_flushed)
 

@@ -93,7 +93,7 @@ class SpaceLimiter:
         self._disk, self._memory = DelayedBudget(), DelayedBudget()
         self._overheads: dict[KeyTable, PageOverhead] = {}
         self._memory_peak_bytes = 0
-        self._checkpointer.set_log_room(None)
+        self._checkpointer.log_compactor.log_room_bytes = None
         self._announced: set[tuple[str, str]] = set()
 
     def own_report(self) -> SpaceReport | None:
@@ -220,7 +220,7 @@ class SpaceLimiter:
         storage = self._env.settings.storage
         spare = self._spare_disk_bytes() + temporary_bytes
         log_bytes = log_room_bytes(self._env, file_bytes + spare)
-        self._checkpointer.set_log_room(log_bytes)
+        self._checkpointer.log_compactor.log_room_bytes = log_bytes
         spare -= log_bytes
         space = file_bytes + max(0, spare)
         largest = max(map(_file_bytes_without_quota, states.values())) if len(states) > 1 else 0

@@ -62,8 +62,10 @@ class LogLatency:
         "_pending_since_ns",
         "_read_pending_ns",
         "_recent_ns",
+        "_sync_mean_ns",
         "_worst_at_ns",
         "_worst_ns",
+        "checkpoint_running",
         "outpaced",
     )
 
@@ -78,6 +80,8 @@ class LogLatency:
         """
         self.outpaced = False
         """Whether another node's log has been steadily far faster than this one. `LeaderTransfers` sets it."""
+        self.checkpoint_running = False
+        """Whether a checkpoint is being written, which makes some syncs slow. `Checkpointer` sets it."""
         self._recent_ns = deque([_UNMEASURED], maxlen=STEADY_SYNCS)
         self._clock = clock
         self._cpu_ns = cpu_ns
@@ -88,6 +92,8 @@ class LogLatency:
         """When the unfinished write or sync began, or -1 if there is none."""
         self._mean_ns = 0
         """The running mean of the latency, over about four syncs."""
+        self._sync_mean_ns = 0
+        """The running mean of the time that syncing a batch takes without its write, over about 16 syncs."""
         self._worst_ns = 0
         self._worst_at_ns = 0
 
@@ -110,6 +116,14 @@ class LogLatency:
             self._mean_ns += (took_ns - self._mean_ns) // 4
             if took_ns >= self._worst_ns or now_ns - self._worst_at_ns > WORST_WINDOW_NS:
                 self._worst_ns, self._worst_at_ns = took_ns, now_ns
+
+    def on_batch_synced(self, took_ns: int) -> None:
+        """Records how long the sync of a batch has taken by itself."""
+        self._sync_mean_ns += (took_ns - self._sync_mean_ns) // 16
+
+    def expects_sync_within(self, limit_ns: int) -> bool:
+        """Returns whether syncs take at most `limit_ns` on average, and there is no reason to expect a slow one."""
+        return self._sync_mean_ns <= limit_ns and not self.checkpoint_running and not self.hung_recently()
 
     def pending_ns(self) -> int:
         """Returns the age of the unfinished write or sync, or of a read that hangs. It is 0 if there is neither."""

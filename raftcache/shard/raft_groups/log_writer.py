@@ -60,7 +60,6 @@ class LogWriter:
         persisted: Callable[[list[ReplicaReady]], None],
     ) -> None:
         """`persisted` is called with each batch once it is durable."""
-        settings = env.settings
         self.full_reason = ""
         """Why the log refuses entries now, or "" while it accepts them."""
         self.saves_space = False
@@ -71,12 +70,10 @@ class LogWriter:
         """Whether a thread is writing or syncing the log. Nothing else may touch the log meanwhile."""
         self.latency = LogLatency(
             env.clock,
-            hang_ns=settings.raft.election_timeout_ns // 2,
+            hang_ns=env.settings.raft.election_timeout_ns // 2,
             cpu_ns=env.cpu_ns,
             read_pending_ns=env.prefetcher.pending_ns,
         )
-        self.checkpoint_running = False
-        """Whether a checkpoint is being written, which makes some syncs slow. The checkpointer sets it."""
         self.backlogged: set[ReplicaId] = set()
         """The followers on this node that refuse new entries, because too many are still waiting to be written to disk.
         Their leaders resend the refused entries later.
@@ -84,12 +81,7 @@ class LogWriter:
         self.held_back: set[ReplicaId] = set()
         """The replicas whose entries had to wait at the last write, because the log was full."""
         self.wal = wal
-        self._settings = settings
-        self._scheduler = env.scheduler
-        self._clock = env.clock
-        self._observer = env.observer
-        self._tracer = env.tracer
-        self._network = env.network
+        self._env = env
         self._ready_queue = ready_queue
         self._pending = pending
         self._on_persisted = persisted
@@ -98,7 +90,6 @@ class LogWriter:
         """The newest log compaction of each replica that waits to be written with the next batch."""
         self._between_syncs: dict[str, Callable[[], None]] = {}
         """The actions that wait to run between two syncs, by name."""
-        self._sync_mean_ns = 0
         self._preallocating = self._closed = False
         self._was_full = False
         """Whether the log was full at the last attempt to write. It keeps the `disk_low` event from repeating."""
@@ -166,7 +157,7 @@ class LogWriter:
             return
         group, self._batch = self._batch, []
         self.held_back.clear()
-        began_ns, wrote = self._clock.monotonic_ns(), False
+        began_ns, wrote = self._env.clock.monotonic_ns(), False
         self.full_reason = self.full_reason or self.starved_reason
         if not self.full_reason:
             side, self._compactions = self._compactions, {}
@@ -175,7 +166,7 @@ class LogWriter:
                 self._was_full = self._was_full and not wrote
             except StorageFull as full:
                 if not self._was_full:
-                    self._observer.event("disk_low", reason=full.message)
+                    self._env.observer.event("disk_low", reason=full.message)
                 self.full_reason, self._was_full = full.message, True
                 self._compactions = side | self._compactions
         if self.full_reason:
@@ -183,15 +174,15 @@ class LogWriter:
         if not wrote:
             self._on_persisted(group)
             return
-        spans = self._start_fsync_spans(group) if self._tracer.active else []
+        spans = self._start_fsync_spans(group) if self._env.tracer.active else []
         took_ns = 0
 
         def sync() -> None:
             # Timed in the thread: the wait for a busy event loop would make a fast disk look slow for ever.
             nonlocal took_ns
-            started_ns = self._clock.monotonic_ns()
+            started_ns = self._env.clock.monotonic_ns()
             self.wal.sync()
-            took_ns = self._clock.monotonic_ns() - started_ns
+            took_ns = self._env.clock.monotonic_ns() - started_ns
 
         proposed = sum(len(batch) for replica, ready in group for batch in replica.writes.batches_in(ready.entries))
         others = len(self._pending) > proposed and not self._pending.is_lone_forwarded_write()
@@ -206,7 +197,7 @@ class LogWriter:
 
     def tick(self) -> None:
         """Updates `backlogged`, retries writing if the log was full, and preallocates the next segment if it is due."""
-        self.backlogged = backlogged_replicas(self._batch, self._settings.backlog_bytes_max)
+        self.backlogged = backlogged_replicas(self._batch, self._env.settings.backlog_bytes_max)
         if self.full_reason and not self.syncing:
             self._retry_full_log()
         self._maybe_preallocate()
@@ -214,7 +205,7 @@ class LogWriter:
     def _maybe_preallocate(self) -> None:
         if self.wal.wants_spare and not self._preallocating:
             self._preallocating = True
-            self._scheduler.run_blocking(self._preallocate, self._on_preallocated)
+            self._env.scheduler.run_blocking(self._preallocate, self._on_preallocated)
 
     def _retry_full_log(self) -> None:
         """Writes the queued compactions, which release space, and lets the next batch try the log again."""
@@ -259,7 +250,7 @@ class LogWriter:
         if not writes:
             return False
         # Thesis §10.2.1: a leader replicates while it writes, and counts its own copy only once that is durable.
-        self._network.flush()
+        self._env.network.flush()
         self.wal.write(writes, use_reserve=bool(self.full_reason))
         self._report_write(batch)
         return True
@@ -311,9 +302,8 @@ class LogWriter:
         block.
         """
         latency = self.latency
-        fast = self._sync_mean_ns <= self._settings.storage.sync_inline_below_us * 1000 and not self.checkpoint_running
-        is_inline = fast and not others and not latency.hung_recently()
-        latency.on_started(began_ns if began_ns >= 0 else self._clock.monotonic_ns(), is_inline=is_inline)
+        is_inline = not others and latency.expects_sync_within(self._env.settings.storage.sync_inline_below_us * 1000)
+        latency.on_started(began_ns if began_ns >= 0 else self._env.clock.monotonic_ns(), is_inline=is_inline)
         if is_inline:
             work()
             latency.on_finished(synced=synced)
@@ -332,17 +322,17 @@ class LogWriter:
             self._ready_queue.schedule_turn()
 
         self.syncing = True
-        self._scheduler.run_blocking(timed, finished)
+        self._env.scheduler.run_blocking(timed, finished)
 
     def _on_synced(self, batch: list[ReplicaReady], took_ns: int, spans: list[Span]) -> None:
         """Reports a synced batch as durable, and sends the messages that waited for it."""
         for span in spans:
             span.end()
-        self._sync_mean_ns += (took_ns - self._sync_mean_ns) // 16
-        self._observer.synced(took_ns)
+        self.latency.on_batch_synced(took_ns)
+        self._env.observer.synced(took_ns)
         self._on_persisted(batch)
         # Flush now: a leader waits for these acknowledgements, and nobody waits for what this turn applies next.
-        self._network.flush()
+        self._env.network.flush()
         if not (self._closed or self.wal.full):
             # Large writes can use up a segment before the next tick. A full disk is tried again only at ticks.
             self._maybe_preallocate()
@@ -367,7 +357,7 @@ class LogWriter:
             for batch in replica.writes.batches_in(ready.entries):
                 commands += sum(request.operation.operation_count() for request in batch)
             size += data_bytes_of(ready.entries)
-        self._observer.wrote(entries=entries, commands=commands, written_bytes=size)
+        self._env.observer.wrote(entries=entries, commands=commands, written_bytes=size)
 
     def _start_fsync_spans(self, batch: list[ReplicaReady]) -> list[Span]:
         """Starts and returns a tracing span for each sampled write that the sync of `batch` makes durable."""

@@ -6,7 +6,8 @@ LMDB is committed without a sync, so after a crash a replica goes back to its ch
 there.
 
 - `flusher`: writes memtables to LMDB in short slices, and watches how full each state is.
-- `checkpoints`: decides when to take a checkpoint, and compacts the log behind it.
+- `checkpoints`: decides when to take a checkpoint.
+- `log_compaction`: compacts the log behind a checkpoint, and keeps the node's shared log within its target.
 - `log_retention`: keeps the log entries that an absent voter has missed.
 - `checkpoint_space`: pauses a replica before its next checkpoint would no longer fit on the disk.
 - `commit_space`: rejects a large commit whose data would not fit on the disks.

@@ -431,9 +431,9 @@ def test_other_keys_wait_for_the_compaction_of_a_cache() -> None:
 def test_a_node_without_caches_leaves_the_limit_of_its_log_alone() -> None:
     """The limit that a small disk needs is a second one."""
     cluster = SmallNodes()
-    cluster.small.engine.checkpointer.log_bytes_max = 1
+    cluster.small.engine.checkpointer.log_compactor.log_bytes_max = 1
     cluster.tick(10)
-    assert 1 == cluster.small.engine.checkpointer.log_bytes_max
+    assert 1 == cluster.small.engine.checkpointer.log_compactor.log_bytes_max
 
 
 @pytest.mark.slow

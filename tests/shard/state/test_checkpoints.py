@@ -295,9 +295,9 @@ def test_one_replica_that_lets_go_is_enough(monkeypatch: pytest.MonkeyPatch) -> 
 
     # Nothing is held to begin with.
     checkpoint_all(CATALOG_SHARD, *(ShardId(number + 1) for number in range(4)))
-    engine.checkpointer.log_bytes_max = 1
+    engine.checkpointer.log_compactor.log_bytes_max = 1
     nodes.tick(20)
-    engine.checkpointer.log_bytes_max = settings.storage.log_bytes_max
+    engine.checkpointer.log_compactor.log_bytes_max = settings.storage.log_bytes_max
     # Then one shard holds all that another writes, and two have only just been written to.
     nodes.put(node, keys[SHARD], bytes(100))
     for _ in range(200):
@@ -307,14 +307,14 @@ def test_one_replica_that_lets_go_is_enough(monkeypatch: pytest.MonkeyPatch) -> 
         nodes.put(node, keys[shard], bytes(100))
     checkpoint_all(SHARD, ShardId(2), *late)
     kept = [node.replica(shard).log.start_index for shard in late]
-    engine.checkpointer.log_bytes_max = wal.log_bytes - 1
+    engine.checkpointer.log_compactor.log_bytes_max = wal.log_bytes - 1
     with monkeypatch.context() as patch:
         patch.setattr(engine.wal, "delete_unneeded_segments", lambda: None)
         nodes.tick(10)
         assert wal.bytes_needed() < wal.log_bytes, "one let go, and nothing is collected yet"
     assert kept == [node.replica(shard).log.start_index for shard in late]
     nodes.tick(10)
-    assert wal.log_bytes <= engine.checkpointer.log_bytes_max // 2
+    assert wal.log_bytes <= engine.checkpointer.log_compactor.log_bytes_max // 2
 
 
 @pytest.mark.slow
@@ -633,7 +633,7 @@ def test_log_is_not_kept_for_followers_without_end() -> None:
     last = replica.raft.last_index
     progress = replica.raft.progress[follower.replica().replica_id]
     progress.match = Index(2)
-    needed = engine.checkpointer._needed_after
+    needed = engine.checkpointer.log_compactor._needed_after
     assert needed(replica) == 2
     progress.pending_snapshot = Index(4)
     assert needed(replica) == 4, "the snapshot on its way brings what is before it"
@@ -643,14 +643,14 @@ def test_log_is_not_kept_for_followers_without_end() -> None:
     sent.clear()
     progress.pending_snapshot = Index(0)
     settings = engine.settings
-    engine.checkpointer._settings = with_settings(settings, log_bytes_max=engine.wal.log_bytes // 8 - 1)
+    engine.checkpointer.log_compactor._settings = with_settings(settings, log_bytes_max=engine.wal.log_bytes // 8 - 1)
     assert needed(replica) == last
-    engine.checkpointer._settings = with_settings(settings, log_bytes_max=engine.wal.log_bytes // 8 + 1)
+    engine.checkpointer.log_compactor._settings = with_settings(settings, log_bytes_max=engine.wal.log_bytes // 8 + 1)
     assert needed(replica) == 2
-    engine.checkpointer.log_bytes_max = engine.wal.log_bytes // 8 + 1
+    engine.checkpointer.log_compactor.log_bytes_max = engine.wal.log_bytes // 8 + 1
     leader.disk_free = 2 * settings.storage.disk_free_bytes_min - 1
     assert needed(replica) == last
-    engine.checkpointer._settings, leader.disk_free = settings, 1 << 40
+    engine.checkpointer.log_compactor._settings, leader.disk_free = settings, 1 << 40
     nodes.away(follower)
     assert needed(replica) == last
 

@@ -91,7 +91,7 @@ def _deny_snapshots(world: World, node: SimulatedNode, *, full: list[SimulatedNo
 
 def _checkpoint(node: SimulatedNode, shard: ShardId) -> None:
     replica = node.engine.local(shard)
-    if replica is not None and replica.machine is not None and not node.engine.checkpointer._running:
+    if replica is not None and replica.machine is not None and not node.engine.checkpointer.running:
         node.engine.checkpointer.begin(replica)
 
 

@@ -275,7 +275,7 @@ def _do_legal(node: SimulatedNode, engine: Engine, fault: Fault) -> None:
             replica.raft.campaign(node.clock.monotonic_ns())
             engine.ready_queue.add(replica)
         case "checkpoint":
-            if replica.machine is not None and not engine.checkpointer._running:
+            if replica.machine is not None and not engine.checkpointer.running:
                 engine.checkpointer.begin(replica)
         case "lose state":
             engine.lifecycle.rebuild(replica, "simulated")
