@@ -50,12 +50,9 @@ class ReplicaRegistry:
         """The replicas on this node that are not quiesced, and so get ticks; see `quiesce`."""
         self.assigned: set[ShardId] = set()
         """The shards for which the cluster metadata lists a replica on this node."""
-        self._timers = env.timers
+        self._env = env
         self._round_robin_shares: dict[int, dict[int, list[Replica]]] = {}
         """The results of `round_robin` by `[every][shard % every]`, until a replica is added or removed."""
-        self._network = env.network
-        self._rpc = env.rpc
-        self._random = env.random
         self._by_shard: dict[ShardId, Replica] = {}
         self._replica_nodes: dict[ReplicaId, NodeId] = {}
         """The node of each replica, by the cluster metadata or else by the origin of its messages."""
@@ -189,7 +186,7 @@ class ReplicaRegistry:
         """Returns the replicas that periodic work should look at in this tick: all active ones, and the quiesced ones
         that are due, each once in 25 ticks. `ticks_ago` selects those that were due so many ticks earlier.
         """
-        due = self.round_robin(self._timers.now - ticks_ago, VISIT_QUIESCED_EVERY_TICKS)
+        due = self.round_robin(self._env.timers.now - ticks_ago, VISIT_QUIESCED_EVERY_TICKS)
         return [*self.active.values(), *[replica for replica in due if replica.is_quiesced]]
 
     def nodes(self) -> list[NodeId]:
@@ -231,8 +228,12 @@ class ReplicaRegistry:
         if found is None:
             return None
         nodes = [r.node for r in found.replicas if r.node != self.node and r.membership == "voter"]
-        reachable = [node for node in nodes if self._network.connected(node)]
-        return self._random.choice(reachable or nodes) if nodes else None
+        reachable = [node for node in nodes if self._env.network.connected(node)]
+        return self._env.random.choice(reachable or nodes) if nodes else None
+
+    def _reachable_nodes(self) -> set[NodeId]:
+        """Returns the nodes of the cluster metadata to which this one is connected, including itself."""
+        return {node for node in self.metadata.nodes if node == self.node or self._env.network.connected(node)}
 
     def shards_without_quorum(self) -> list[ShardId]:
         """Returns the shards for which this node cannot reach a majority of the voters.
@@ -240,7 +241,7 @@ class ReplicaRegistry:
         It checks all shards of the cluster, because a shard whose nodes are all down cannot report itself. A shard is
         never listed if its replica on this node knows a leader.
         """
-        away = {node for node in self.metadata.nodes if node != self.node and not self._network.connected(node)}
+        away = set(self.metadata.nodes) - self._reachable_nodes()
         if not away or self.removed:
             return []
         lost = []
@@ -266,14 +267,15 @@ class ReplicaRegistry:
         lost = len([shard for shard in self.shards_without_quorum() if shards[shard].ranges])
         if not lost:
             return False
-        reached = len([node for node in nodes if node == self.node or self._network.connected(node)])
-        return 2 * reached < len(nodes) or lost == len(self.metadata.owners())
+        return 2 * len(self._reachable_nodes()) < len(nodes) or lost == len(self.metadata.owners())
 
     def may_others_have_quorum(self) -> bool:
         """Returns whether the other nodes that may be running are a majority of a shard that this node cannot use."""
         for shard in self.shards_without_quorum():
             voters = self.metadata.shards[shard].voters()
-            running = [each for each in voters if each.node != self.node and not self._network.is_stopped(each.node)]
+            running = [
+                each for each in voters if each.node != self.node and not self._env.network.is_stopped(each.node)
+            ]
             if 2 * len(running) > len(voters):
                 return True
         return False
@@ -287,7 +289,7 @@ class ReplicaRegistry:
         if self.removed:
             return []
         metadata = self.metadata
-        reached = {node for node in metadata.nodes if node == self.node or self._network.connected(node)}
+        reached = self._reachable_nodes()
         return [
             shard.shard
             for shard in metadata.shards.values()
@@ -354,4 +356,4 @@ class ReplicaRegistry:
                 self._leader_hints[shard] = leader
                 on_found(shard)
 
-        self._rpc.call(nearest, FIND_LEADER, shard, on_response)
+        self._env.rpc.call(nearest, FIND_LEADER, shard, on_response)
