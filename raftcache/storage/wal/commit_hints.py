@@ -9,12 +9,14 @@ torn one is ignored. A hint counts only if the log has an entry with its index a
 
 import json
 from collections.abc import Mapping
+from contextlib import closing, suppress
 
 from crc32c import crc32c
 
 from raftcache.errors import Corruption
 from raftcache.model.ids import ClusterId, Index, ReplicaId, Term
 from raftcache.storage.fs.disk import Disk, read_file
+from raftcache.storage.wal.replica_log import ReplicaLog
 
 COMMIT_HINTS_FILE = "committed"
 COMMIT_HINTS_VERSION = 1
@@ -31,18 +33,20 @@ def save_commit_hints(disk: Disk, directory: str, cluster: ClusterId, commit_hin
         "replicas": {str(replica): hint for replica, hint in commit_hints.items()},
     }
     body = json.dumps(fields).encode()
-    try:
-        file = disk.open(f"{directory}/{COMMIT_HINTS_FILE}", create=True)
-        try:
-            # The file is not truncated, because the reader ignores anything after the second line.
-            file.pwrite(b"%s\n%08x\n" % (body, crc32c(body)), 0)
-        finally:
-            file.close()
-    except OSError:
-        pass
+    with suppress(OSError), closing(disk.open(f"{directory}/{COMMIT_HINTS_FILE}", create=True)) as file:
+        # The file is not truncated, because the reader ignores anything after the second line.
+        file.pwrite(b"%s\n%08x\n" % (body, crc32c(body)), 0)
 
 
-def load_commit_hints(disk: Disk, directory: str, cluster: ClusterId) -> CommitHints:
+def restore_commit_hints(disk: Disk, directory: str, cluster: ClusterId, logs: Mapping[ReplicaId, ReplicaLog]) -> None:
+    """Sets `committed` of each of the `logs` that has the entry which its saved hint names."""
+    for replica, (index, term) in _load(disk, directory, cluster).items():
+        log = logs.get(replica)
+        if log is not None and log.term(index) == term:
+            log.committed = index
+
+
+def _load(disk: Disk, directory: str, cluster: ClusterId) -> CommitHints:
     """Returns the saved hints, or none if the file is missing, damaged or from another cluster."""
     try:
         body, checksum, *_ = read_file(disk, f"{directory}/{COMMIT_HINTS_FILE}").split(b"\n", 2)

@@ -25,6 +25,7 @@ import struct
 from collections.abc import Callable
 from contextlib import closing
 from dataclasses import dataclass, field
+from functools import partial
 from typing import NoReturn
 
 from crc32c import crc32c
@@ -83,10 +84,6 @@ class HardStateFiles:
     """The two open files that hold identical copies of the term and vote of all replicas of a node.
 
     It is not thread-safe.
-
-    Attributes:
-        watermark: the WAL position that was known to be synced at the last save.
-        repaired: the paths of the copies that `open` found damaged and rewrote.
     """
 
     def __init__(
@@ -98,35 +95,7 @@ class HardStateFiles:
         node: NodeId,
         incarnation: int,
         fatal: Callable[[str], NoReturn],
-        table: HardStateTable,
-        damaged: list[str],
     ) -> None:
-        self.cluster = cluster
-        self.watermark = table.watermark
-        self.repaired = damaged
-        self._node = node
-        self._incarnation = incarnation
-        self._fatal = fatal
-        self.sequence = table.sequence
-        """The number of the newest durable save. It only rises."""
-        self.saved = table
-        """The content of both files, as of the last save."""
-        self._disk = disk
-        self._states = dict(table.states)
-        self._changed = False
-        self._paths = hard_state_paths(directory)
-        self._files: list[DiskFile] = [disk.open(path) for path in self._paths]
-
-    @staticmethod
-    def open(
-        disk: Disk,
-        directory: str,
-        *,
-        cluster: ClusterId,
-        node: NodeId,
-        incarnation: int,
-        fatal: Callable[[str], NoReturn],
-    ) -> "HardStateFiles":
         """Opens the existing hard-state files in `directory`, and rewrites a damaged copy from the intact one.
 
         Raises:
@@ -135,26 +104,27 @@ class HardStateFiles:
         """
         newest, damaged = read_pair(disk, directory, cluster=cluster, node=node)
         paths = hard_state_paths(directory)
+        self._encode = partial(_encode, cluster=cluster, node=node, incarnation=incarnation)
         for path in damaged:
             # Replace the file atomically. `save` writes in place, and needs a file that exists and has its space.
             mirror = paths.index(path)
-            data = _encode(newest, mirror, cluster=cluster, node=node, incarnation=incarnation)
+            data = self._encode(newest, mirror)
             try:
                 with closing(disk.open(paths[1 - mirror])) as intact:
                     write_file_atomically(disk, path, _padded(data, [intact]))
             except OSError as error:
                 fatal(f"{path}: repair failed: {error}")
-        files = HardStateFiles(
-            disk,
-            directory,
-            cluster=cluster,
-            node=node,
-            incarnation=incarnation,
-            fatal=fatal,
-            table=newest,
-            damaged=damaged,
-        )
-        return files
+        self.repaired = damaged
+        """The paths of the copies that were found damaged, and rewritten, when the files were opened."""
+        self.saved = newest
+        """The content of both files, as of the last save. Its sequence number only rises."""
+        self.changed = False
+        """Whether a term or vote has changed, or `touch` was called, since the last `save`."""
+        self._fatal = fatal
+        self._disk = disk
+        self._states = dict(newest.states)
+        self._paths = paths
+        self._files: list[DiskFile] = [disk.open(path) for path in paths]
 
     @staticmethod
     def create(disk: Disk, directory: str, *, cluster: ClusterId, node: NodeId, incarnation: int) -> None:
@@ -184,21 +154,16 @@ class HardStateFiles:
         )
         if state != old:
             self._states[replica] = state
-            self._changed = True
+            self.changed = True
 
     def drop(self, replica: ReplicaId) -> None:
         """Forgets the term and vote of a replica that was removed for good. The next `save` makes that durable."""
         if self._states.pop(replica, None) is not None:
-            self._changed = True
+            self.changed = True
 
     def touch(self) -> None:
         """Marks the files as changed, so that the WAL's next sync saves them with a new summary of the logs."""
-        self._changed = True
-
-    @property
-    def changed(self) -> bool:
-        """Whether a term or vote has changed, or `touch` was called, since the last `save`."""
-        return self._changed
+        self.changed = True
 
     def reserve(self, replicas: int) -> None:
         """Allocates space for this many replicas, for saves on a full disk. Raises: `StorageFull`, without effect."""
@@ -215,24 +180,22 @@ class HardStateFiles:
 
     def save(self, watermark: WalPosition, summary: LogSummary | None = None) -> None:
         """Writes and syncs both copies in turn. Any I/O error ends the process."""
-        table = HardStateTable(self.sequence + 1, watermark, dict(self._states), summary)
+        table = HardStateTable(self.saved.sequence + 1, watermark, dict(self._states), summary)
         for mirror, (path, file) in enumerate(zip(self._paths, self._files, strict=True)):
-            data = _encode(table, mirror, cluster=self.cluster, node=self._node, incarnation=self._incarnation)
+            data = self._encode(table, mirror)
             try:
                 file.pwrite(data, 0)
                 file.fdatasync()
             except OSError as error:
                 self._fatal(f"{path}: {error}")
-        self.sequence = table.sequence
-        self.watermark = watermark
         self.saved = table
-        self._changed = False
+        self.changed = False
 
     def repair(self) -> list[str]:
         """Rewrites each copy that differs on disk from the last save, and returns the paths of those."""
         repaired = []
         for mirror, path in enumerate(self._paths):
-            data = _encode(self.saved, mirror, cluster=self.cluster, node=self._node, incarnation=self._incarnation)
+            data = self._encode(self.saved, mirror)
             try:
                 if _begins_with(self._disk, path, data):
                     continue

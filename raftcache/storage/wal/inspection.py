@@ -7,7 +7,7 @@ from raftcache.model.ids import NO_REPLICA, ClusterId, Index, NodeId, ReplicaId,
 from raftcache.raft.log_repair import TermSpan, next_fetch
 from raftcache.raft.messages import LogEntry
 from raftcache.storage.fs.disk import Disk
-from raftcache.storage.wal.commit_hints import load_commit_hints
+from raftcache.storage.wal.commit_hints import restore_commit_hints
 from raftcache.storage.wal.format import NO_POSITION, WalBatchHeader, WalRecord
 from raftcache.storage.wal.hard_state import HardStateTable, hard_state_paths, read_pair
 from raftcache.storage.wal.recovery import RecoveredWal, ScannedSegment, scan
@@ -86,8 +86,5 @@ def inspect_wal(disk: Disk, directory: str, *, cluster: ClusterId, node: NodeId)
     recovered.damage += [
         WalDamage(path, 0, "this copy of the hard state is damaged or missing") for path in bad_mirrors
     ]
-    for replica, (index, term) in load_commit_hints(disk, directory, cluster).items():
-        log = recovered.logs.get(replica)
-        if log is not None and log.term(index) == term:
-            log.committed = index
+    restore_commit_hints(disk, directory, cluster, recovered.logs)
     return WalInspection(scanned, recovered, table)

@@ -322,7 +322,6 @@ class _Replay:
         self._recovered = recovered
         self._directory = directory
         self._cache = cache
-        self._path = ""
 
     def run(self, scanned: dict[int, ScannedSegment], first: int) -> WalPosition:
         """Applies the batches from segment `first` on, and returns the position at which no valid one follows."""
@@ -349,14 +348,13 @@ class _Replay:
             batch = current.batches.get(offset)
             if batch is None or not self._follows(batch[0]):
                 break
-            self._path = current.segment.path
             for record in batch[1]:
                 try:
                     self._apply(record, number)
                 except (AssertionError, KeyError, ValueError) as error:
                     raise Corruption(
-                        f"{self._path}, offset {offset}: the log contradicts itself ({error}). {ADVICE}",
-                        metadata={"file": self._path, "offset": str(offset)},
+                        f"{current.segment.path}, offset {offset}: the log contradicts itself ({error}). {ADVICE}",
+                        metadata={"file": current.segment.path, "offset": str(offset)},
                     ) from error
             offset = current.segment.used = batch[0].end
             recovered.last_crc, recovered.sequence = batch[0].crc, batch[0].sequence

@@ -350,16 +350,12 @@ class ReplicaLog:
         rest = ReplicaLog(self.replica, self.shard, cache=self._cache, find_segment=self._find_segment)
         rest.start_index, rest.start_term = lost, Term(self._terms[position - 1])
         if lost < self.last_index():
-            rest._terms, rest._kinds, rest._lengths = (
-                self._terms[position:],
-                self._kinds[position:],
-                self._lengths[position:],
-            )
-            rest._offsets, rest._crcs, rest.data_bytes = (
-                self._offsets[position:],
-                self._crcs[position:],
-                sum(rest._lengths),
-            )
+            rest._terms = self._terms[position:]
+            rest._kinds = self._kinds[position:]
+            rest._lengths = self._lengths[position:]
+            rest._offsets = self._offsets[position:]
+            rest._crcs = self._crcs[position:]
+            rest.data_bytes = sum(rest._lengths)
             first = rest.first_index()
             rest._runs = [(first, self.segment_of(first)), *[run for run in self._runs if run[0] > first]]
         self._truncate_from(self.unreadable)

@@ -18,6 +18,7 @@ Rules of this file:
   log ends.
 """
 
+from collections import defaultdict
 from dataclasses import dataclass, field
 from typing import assert_never
 
@@ -151,7 +152,7 @@ class _Salvage:
         self._summary = table.summary or LogSummary()
         self._summary_due = table.summary is not None
         self._shards = dict(self._summary.shards)
-        self._trees: dict[ReplicaId, _EntryTree] = {}
+        self._trees: defaultdict[ReplicaId, _EntryTree] = defaultdict(_EntryTree)
         self._ends: dict[ReplicaId, LogEnd] = {}
         """The term and index at which each existing replica's log ends, according to the records read so far."""
         self._certain: set[ReplicaId] = set()
@@ -178,7 +179,7 @@ class _Salvage:
         recovered.number_max = max([unpack_position(recovered.end)[0], *self._scanned])
         for number, found in self._scanned.items():
             for record in found.misnamed_entries:
-                self._tree(record.replica).add(record, number)
+                self._trees[record.replica].add(record, number)
                 recovered.segments[number] = found.segment
             # After a lost tail the log goes on from the last sound batch, so later starts see no gap there.
             if not _is_blank(found.segment, max(found.segment.used, SEGMENT_HEADER_BYTES)):
@@ -272,16 +273,16 @@ class _Salvage:
         """Collects what one intact record says about the replicas and their logs."""
         match record:
             case EntriesRecord():
-                last = self._tree(record.replica).add(record, segment)
+                last = self._trees[record.replica].add(record, segment)
                 if not record.moved:
                     self._set_end(record.replica, last)
             case LogEndsRecord():
                 self._read_ends(record.decoded())
             case CompactRecord():
-                tree = self._tree(record.replica)
+                tree = self._trees[record.replica]
                 tree.start = max(tree.start, (record.term, record.index))
             case SnapshotRecord():
-                tree = self._tree(record.replica)
+                tree = self._trees[record.replica]
                 tree.start, tree.snapshot = (record.meta.term, record.meta.index), record.meta
                 self._set_end(record.replica, tree.start)
             case CreateRecord():
@@ -293,7 +294,7 @@ class _Salvage:
             case OpeningRecord():
                 self._recovered.removed = set(record.removed)
                 for state in record.logs:
-                    tree = self._tree(state.replica)
+                    tree = self._trees[state.replica]
                     tree.start, tree.snapshot = (state.start_term, state.start_index), state.snapshot
                     self._shards[state.replica] = state.shard
                     self._ends.setdefault(state.replica, tree.start)
@@ -308,17 +309,11 @@ class _Salvage:
         self._certain.add(replica)
         self._recovered.removed.discard(replica)
 
-    def _tree(self, replica: ReplicaId) -> _EntryTree:
-        """Returns the replica's tree of entries, and creates it at first use."""
-        if replica not in self._trees:
-            self._trees[replica] = _EntryTree()
-        return self._trees[replica]
-
     # --- Building -----------------------------------------------------------------------------------------------------
 
     def _build(self, replica: ReplicaId) -> None:
         """Builds a replica's log and, if entries are missing, its floor and remnants."""
-        recovered, tree, end = self._recovered, self._tree(replica), self._ends[replica]
+        recovered, tree, end = self._recovered, self._trees[replica], self._ends[replica]
         floors = [self._summary.floors[replica]] if replica in self._summary.floors else []
         if replica not in self._certain:
             # An acknowledgement leaves only after its term is in the hard-state files.

@@ -4,6 +4,8 @@ The file is opened by name and read past the page cache. The WAL's own descripto
 deleted or replaced.
 """
 
+from contextlib import closing
+
 from raftcache.errors import RaftCacheError
 from raftcache.model.ids import ClusterId, NodeId
 from raftcache.storage.fs.disk import Disk, DiskFile
@@ -46,16 +48,13 @@ class SegmentCheck:
         """Verifies the next batches, up to `bytes_max` but at least one, and returns how many bytes it verified."""
         before = self._offset
         try:
-            file = self._disk.open(self._path)
-            try:
+            with closing(self._disk.open(self._path)) as file:
                 if not before:
                     # Keep the rest of the file cached, or appends would have to read each page back.
                     file.drop_cache(self._end)
                     self._check_header(file)
                 if not self.done:
                     self._check_batches(file, bytes_max)
-            finally:
-                file.close()
         except OSError as error:
             # Other errors, such as too many open files, say nothing about the file: the next step tries again.
             if error.errno not in RESOURCE_ERRNOS:

@@ -110,7 +110,11 @@ class SegmentFiles:
         fatal: Callable[[str], NoReturn],
     ) -> None:
         """Takes over the `recovered` segments. `fatal` ends the process."""
+        self.disk = disk
+        self.directory = directory
+        self.config = config
         self.cluster = cluster
+        self.node = node
         self.stats = WalStats()
         self.fatal = fatal
         self.full = False
@@ -124,10 +128,6 @@ class SegmentFiles:
         """The running mean of the bytes that one sync makes durable, over about 16 syncs. `SegmentedLog` updates it."""
         self._kept: list[Segment] = []
         """The closed suspect segments that are no longer part of the log, but are still on disk."""
-        self._disk = disk
-        self._directory = directory
-        self._config = config
-        self._node = node
         self._creating = threading.Lock()
         """The lock for creating a segment. It is held by the preallocating thread, or by a write that finds no spare.
         """
@@ -158,7 +158,7 @@ class SegmentFiles:
             except StorageFull:
                 # A node must be able to restart and vote on a full disk. `SegmentedLog.begin` then frees the last
                 # segment's unused space.
-                self._add_spare(self._config.segment_bytes // SMALL_SEGMENTS)
+                self._add_spare(self.config.segment_bytes // SMALL_SEGMENTS)
 
     def spare(self, position: int) -> Segment:
         """Returns the spare at `position`, which it creates if there are only that many. Raises: `StorageFull`."""
@@ -171,7 +171,7 @@ class SegmentFiles:
 
     def require_reserve(self, free_bytes: int) -> None:
         """Raises `StorageFull` if `free_bytes` are less than the half segment that a full log keeps in reserve."""
-        if free_bytes < self._config.segment_bytes // 2:
+        if free_bytes < self.config.segment_bytes // 2:
             raise self._no_space()
 
     def enlarge(self, segment: Segment, size: int, *, may_refuse: bool = False) -> None:
@@ -195,12 +195,12 @@ class SegmentFiles:
         self._number_max += 1
         try:
             segment = create_segment(
-                self._disk,
-                self._directory,
+                self.disk,
+                self.directory,
                 self._number_max,
                 size=size or self._next_segment_bytes(),
                 cluster=self.cluster,
-                node=self._node,
+                node=self.node,
                 write_zeros=self.sync_bytes_mean < LARGE_SYNC_BYTES,
             )
         except OSError as error:
@@ -213,22 +213,22 @@ class SegmentFiles:
         """Returns the size of the next spare. One that would barely fit is made smaller, so that half a segment stays
         free for the checkpoint that lets the log shrink again. Raises: `OSError`.
         """
-        size, free = self._config.segment_bytes, self._disk.free_bytes(self._directory)
+        size, free = self.config.segment_bytes, self.disk.free_bytes(self.directory)
         return size // 2 if size <= free < size + size // 2 else size
 
     def _refuse(self, error: OSError) -> NoReturn:
         """Raises `StorageFull` if `error` means a full disk, and ends the process otherwise."""
         if error.errno not in (errno.ENOSPC, errno.EDQUOT):
-            self.fatal(f"{self._directory}: allocating a segment: {error}")
+            self.fatal(f"{self.directory}: allocating a segment: {error}")
         self.full = True
         raise self._no_space() from error
 
     def _no_space(self) -> StorageFull:
         """Returns the `StorageFull` error which tells the operator that there is no space for another WAL segment."""
         return StorageFull(
-            f"{self._directory}: no space for another log segment of {self._config.segment_bytes} bytes; "
+            f"{self.directory}: no space for another log segment of {self.config.segment_bytes} bytes; "
             "free space on this disk, or compact (checkpoint) the shards of this node",
-            metadata={"directory": self._directory},
+            metadata={"directory": self.directory},
         )
 
     # --- Deleting -----------------------------------------------------------------------------------------------------
@@ -255,12 +255,12 @@ class SegmentFiles:
             for segment in segments:
                 # A file that is gone already is one kind of damage.
                 with contextlib.suppress(FileNotFoundError):
-                    self._disk.unlink(segment.path)
+                    self.disk.unlink(segment.path)
                 self.stats.segments_deleted += 1
             if segments:
-                self._disk.fsync_directory(self._directory)
+                self.disk.fsync_directory(self.directory)
         except OSError as error:
-            self.fatal(f"{self._directory}: deleting segments: {error}")
+            self.fatal(f"{self.directory}: deleting segments: {error}")
 
     def close(self) -> None:
         """Closes all segment files, including the spares, without syncing them."""

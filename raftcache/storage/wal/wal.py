@@ -42,7 +42,7 @@ from raftcache.raft.log_repair import LogEnd, next_fetch
 from raftcache.raft.messages import LogEntry, SnapshotMeta
 from raftcache.raft.ready import HardState, data_bytes_of
 from raftcache.storage.fs.disk import Disk, exit_process, make_durable_directory
-from raftcache.storage.wal.commit_hints import CommitHints, load_commit_hints, save_commit_hints
+from raftcache.storage.wal.commit_hints import CommitHints, restore_commit_hints, save_commit_hints
 from raftcache.storage.wal.format import (
     BATCH_HEADER_BYTES,
     END_BYTES,
@@ -127,29 +127,17 @@ class Wal:
     """
 
     def __init__(
-        self,
-        disk: Disk,
-        directory: str,
-        config: WalConfig,
-        recovered: RecoveredWal,
-        *,
-        cluster: ClusterId,
-        node: NodeId,
-        hard_state: HardStateFiles,
-        cache: EntryCache,
-        fatal: Callable[[str], NoReturn],
+        self, files: SegmentFiles, recovered: RecoveredWal, hard_state: HardStateFiles, cache: EntryCache
     ) -> None:
         """Callers use `Wal.open` instead."""
         self.cache = cache
-        self._disk = disk
-        self._directory = directory
+        self._files = files
         self._commit_hints: CommitHints = {}
         """The last known committed index and term of each replica, as they were last saved."""
-        self._config = config
+        self._config = files.config
         self._hard_state = hard_state
         self._logs = recovered.logs
         self._removed = recovered.removed
-        self._node = node
         self.damage = recovered.damage
         """The damage found by `open` or since. The caller that reports it empties the list."""
         self._floors = recovered.floors
@@ -159,9 +147,8 @@ class Wal:
         self._ends = {replica: encode_end(replica, log.end()) for replica, log in self._logs.items()}
         """The last term and index of each log, already encoded, so that a `LogEndsRecord` only concatenates them."""
         self._bytes_since_ends = 0
-        self._files = SegmentFiles(disk, directory, config, recovered, cluster=cluster, node=node, fatal=fatal)
-        self._tail = SegmentedLog(self._files, recovered, self._opening)
-        self.stats = self._files.stats
+        self._tail = SegmentedLog(files, recovered, self._opening)
+        self.stats = files.stats
 
     @staticmethod
     def open(
@@ -197,7 +184,7 @@ class Wal:
                         metadata={"file": directory},
                     )
                 HardStateFiles.create(disk, directory, cluster=cluster, node=node, incarnation=incarnation)
-            hard_state = HardStateFiles.open(
+            hard_state = HardStateFiles(
                 disk, directory, cluster=cluster, node=node, incarnation=incarnation, fatal=fatal
             )
             cache = EntryCache(config.cache_bytes_max)
@@ -206,18 +193,9 @@ class Wal:
                 for segment in durable_segments(disk, directory, node=node, fatal=fatal)
             }
             recovered = recover_or_salvage(scanned, directory, hard_state.saved, cache)
-            on_recovered(UNKNOWN_END if recovered.tail_lost else recovered.end, hard_state.sequence)
-            wal = Wal(
-                disk,
-                directory,
-                config,
-                recovered,
-                cluster=cluster,
-                node=node,
-                hard_state=hard_state,
-                cache=cache,
-                fatal=fatal,
-            )
+            on_recovered(UNKNOWN_END if recovered.tail_lost else recovered.end, hard_state.saved.sequence)
+            files = SegmentFiles(disk, directory, config, recovered, cluster=cluster, node=node, fatal=fatal)
+            wal = Wal(files, recovered, hard_state, cache)
             wal._begin(recovered)
         except OSError as error:
             if error.errno == errno.ENOSPC:
@@ -237,10 +215,7 @@ class Wal:
                 self._hard_state.drop(replica)
         self._save_hard_state()
         self._files.delete_before(self._oldest_needed())
-        for replica, (index, term) in load_commit_hints(self._disk, self._directory, self._files.cluster).items():
-            log = self._logs.get(replica)
-            if log is not None and log.term(index) == term:
-                log.committed = index
+        restore_commit_hints(self._files.disk, self._files.directory, self._files.cluster, self._logs)
 
     # --- Reading ------------------------------------------------------------------------------------------------------
 
@@ -273,7 +248,7 @@ class Wal:
 
     def durable(self) -> tuple[int, int]:
         """Returns the synced position and the number of hard-state saves. Neither decreases, even across a restart."""
-        return self._tail.synced, self._hard_state.sequence
+        return self._tail.synced, self._hard_state.saved.sequence
 
     @property
     def repaired(self) -> list[str]:
@@ -381,7 +356,7 @@ class Wal:
         """
         self._tail.sync()
         # The hard-state files name the newest segment, or its loss would look like the end of the log.
-        switched = self._tail.synced >> OFFSET_BITS > self._hard_state.watermark >> OFFSET_BITS
+        switched = self._tail.synced >> OFFSET_BITS > self._hard_state.saved.watermark >> OFFSET_BITS
         if self._hard_state.changed or switched:
             self._save_hard_state()
 
@@ -401,7 +376,7 @@ class Wal:
             if (term := log.term(index := log.committed)) is not None
         }
         if hints != self._commit_hints:
-            save_commit_hints(self._disk, self._directory, self._files.cluster, hints)
+            save_commit_hints(self._files.disk, self._files.directory, self._files.cluster, hints)
             self._commit_hints = hints
 
     def close(self) -> None:
@@ -465,7 +440,7 @@ class Wal:
     def segment_checks(self) -> list[SegmentCheck]:
         """Returns a new checksum verification for each segment that is not known to be damaged."""
         return [
-            SegmentCheck(self._disk, segment, cluster=self._files.cluster, node=self._node)
+            SegmentCheck(self._files.disk, segment, cluster=self._files.cluster, node=self._files.node)
             for segment in tuple(self._files.segments.values())
             if segment.number > self._damaged_through
         ]

@@ -47,7 +47,9 @@ def entry_survives(disk: SimulatedDisk, wal: Wal, replica: ReplicaId, index: Ind
         return False
     # The entry may have just been rewritten to a newer segment, and still be durable in the old one.
     try:
-        left = Wal.open(disk.survivor(), LOG, wal._config, (wal._files.cluster, wal._node), create=False, fatal=_fatal)
+        left = Wal.open(
+            disk.survivor(), LOG, wal._config, (wal._files.cluster, wal._files.node), create=False, fatal=_fatal
+        )
     except (Corruption, UnsupportedVersion):
         return bool(disk.damaged)
     return left.log(replica).term(index) == log.term(index) or left.floor(replica) is not None
@@ -58,7 +60,7 @@ def hard_state_left(node: SimulatedNode, cluster: ClusterId) -> dict[ReplicaId, 
 
     Raises: `Corruption` if both copies are damaged.
     """
-    files = HardStateFiles.open(node.disk.survivor(), LOG, cluster=cluster, node=node.node, incarnation=0, fatal=_fatal)
+    files = HardStateFiles(node.disk.survivor(), LOG, cluster=cluster, node=node.node, incarnation=0, fatal=_fatal)
     return {replica: files.get(replica) for replica in files.replicas()}
 
 

@@ -41,7 +41,7 @@ def simulated(seed: int = 0) -> tuple[SimulatedDisk, str]:
 def open_files(
     disk: Disk, directory: str, *, cluster: ClusterId = CLUSTER, node: NodeId = NODE, incarnation: int = 1
 ) -> HardStateFiles:
-    return HardStateFiles.open(disk, directory, cluster=cluster, node=node, incarnation=incarnation, fatal=fatal)
+    return HardStateFiles(disk, directory, cluster=cluster, node=node, incarnation=incarnation, fatal=fatal)
 
 
 def create(disk: Disk, directory: str) -> HardStateFiles:
@@ -68,7 +68,7 @@ def test_what_was_saved_is_there_after_a_restart(disk_and_directory: tuple[Disk,
     files.save(WalPosition(77))
     assert not files.changed
     files = open_files(disk, directory)
-    assert (files.get(R1), files.get(R2), files.watermark) == (VOTED, HardState(), 77)
+    assert (files.get(R1), files.get(R2), files.saved.watermark) == (VOTED, HardState(), 77)
     assert files.replicas() == [R1]
     assert files.repaired == []
 
@@ -84,7 +84,7 @@ def test_one_damaged_copy_is_repaired_from_the_other(copy: int, offset: int, bit
     path = hard_state_paths(directory)[copy]
     flip(disk, path, offset, bit)
     files = open_files(disk, directory)
-    assert (files.get(R1), files.watermark, files.repaired) == (VOTED, 9, [path])
+    assert (files.get(R1), files.saved.watermark, files.repaired) == (VOTED, 9, [path])
     # The repaired copy alone is good enough.
     disk.unlink(hard_state_paths(directory)[1 - copy])
     files = open_files(disk, directory)

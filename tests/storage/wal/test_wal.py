@@ -177,9 +177,7 @@ def test_removed_replicas_stay_removed(make_machine: MakeMachine) -> None:
     wal.remove(R1)
     wal.write([write(1, entries(9, 10), hard_state=HardState(Term(6), R1), compact_to=Index(5))])
     wal.sync()
-    files = HardStateFiles.open(
-        machine.disk, machine.log_directory, cluster=CLUSTER, node=NODE, incarnation=1, fatal=fatal
-    )
+    files = HardStateFiles(machine.disk, machine.log_directory, cluster=CLUSTER, node=NODE, incarnation=1, fatal=fatal)
     assert R1 not in files.replicas()
     for round_ in range(6):
         assert (wal.replicas(), wal.removed()) == ([R2], {R1})
