@@ -13,7 +13,7 @@ node know less, so it never accuses a healthy peer.
 """
 
 import struct
-from contextlib import suppress
+from contextlib import closing, suppress
 
 from crc32c import crc32c
 
@@ -72,12 +72,8 @@ class PeerProgressFile:
 
     def sync(self) -> None:
         """Makes the written records durable. It opens its own descriptor, so another thread may call `close` meanwhile."""
-        with suppress(OSError):
-            file = self._disk.open(self._path)
-            try:
-                file.fdatasync()
-            finally:
-                file.close()
+        with suppress(OSError), closing(self._disk.open(self._path)) as file:
+            file.fdatasync()
 
     def close(self) -> None:
         """Closes the file; later writes do nothing."""

@@ -41,8 +41,6 @@ class BackgroundTask:
         self._loop_thread = threading.get_ident()
         self._post: Post | None = None
         self._free_steps = threading.Semaphore(POSTED_STEPS_MAX)
-        self.delivered = False
-        """Whether the task's continuation has started to run. Only the event loop may read it."""
 
     # --- Called by the background work --------------------------------------------------------------------------------
 
@@ -82,14 +80,13 @@ class BackgroundTask:
 
     # --- Called by the event loop and the runner ----------------------------------------------------------------------
 
-    def cancel(self) -> bool:
+    def cancel(self) -> None:
         """Cancels the task, and blocks until its work has stopped, which may take as long as one disk operation.
-        Returns False if it is too late, because the continuation has already run.
+        Its continuation does not run afterwards.
         """
         self._cancelled.set()
         self._free_steps.release()
         self._ended.wait()
-        return not self.delivered
 
     def run(self, work: "TaskFunction", post: Post) -> None:
         """Runs `work` in the calling thread, and posts its continuation or its exception to the event loop."""
@@ -106,7 +103,6 @@ class BackgroundTask:
         def deliver() -> None:
             if self._cancelled.is_set():
                 return
-            self.delivered = True
             if failure is not None:
                 raise failure
             assert continuation is not None, "work that was not cancelled returns its continuation"

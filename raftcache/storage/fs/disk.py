@@ -18,6 +18,7 @@ import fcntl
 import mmap
 import os
 import signal
+from contextlib import closing
 from typing import NoReturn, Protocol
 
 from raftcache.errors import Corruption
@@ -299,13 +300,10 @@ def write_file_atomically(disk: Disk, path: str, data: Buffer) -> None:
 def write_temporary_file(disk: Disk, path: str, data: Buffer) -> str:
     """Writes and syncs a file that is to replace `path`, and returns its path. Raises: `OSError`."""
     temporary = path + ".tmp"
-    file = disk.open(temporary, create=True)
-    try:
+    with closing(disk.open(temporary, create=True)) as file:
         file.truncate(0)
         file.pwrite(data, 0)
         file.fdatasync()
-    finally:
-        file.close()
     return temporary
 
 

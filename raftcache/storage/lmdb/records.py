@@ -468,12 +468,9 @@ class LmdbRecords:
         """
         if self._suspended is None and self._last_commit() != self._counted_commit:
             try:
-                reader = CommitReader(os.fspath(self.directory / DATA_FILE), None)
-                try:
+                with closing(CommitReader(os.fspath(self.directory / DATA_FILE), None)) as reader:
                     self._replaced_bytes += reader.pages_freed_after(self._counted_commit) * reader.meta.page_bytes
                     self._counted_commit = reader.meta.commit
-                finally:
-                    reader.close()
             except Corruption as damage:
                 raise _state_lost_error(self.directory, "read of the free list", damage) from damage
             except OSError:

@@ -54,13 +54,14 @@ class CommitRepairs:
 
     def repair_closed(self, path: str, root: bytes, key: bytes, copies: Copies, on_done: OnPlan) -> None:
         """Repairs the commit `root` of a closed database around `key`. Opening the database cancels the repair."""
-        plan = partial(self._plan, path, root, key, dict(copies), None)
-        self._tasks.run("repair", plan, partial(self._write, path, on_done))
+        self._tasks.run("repair", self._planner(path, root, key, copies), partial(self._write, path, on_done))
 
     def repair_retained(self, path: str, commit: RetainedCommit, key: bytes, copies: Copies, on_done: OnPlan) -> None:
         """Like `repair_closed`, for a commit of the open database. Raises: `StateLost`."""
         commit.retain()
-        self._begin(path, commit, None, key, copies, on_done)
+        # The commit is released in the same callback that writes, so none of its pages can be reused in between.
+        plan = self._planner(path, commit.root, key, copies)
+        self._tasks.run_reader("repair", commit, plan, partial(self._write, path, on_done))
 
     def repair_stream(self, path: str, stream: CommitStream, key: bytes, copies: Copies, on_done: OnPlan) -> None:
         """Like `repair_retained`, for the commit that `stream` reads."""
@@ -79,32 +80,20 @@ class CommitRepairs:
         except OSError as error:
             self._tasks.post(partial(on_done, storage_error(error, action=f"the repair of {path}")))
             return
-        self._begin(path, commit, leaf, key, copies, on_done)
-
-    def _begin(
-        self,
-        path: str,
-        commit: RetainedCommit,
-        leaf: LeafRange | RecordDamaged | None,
-        key: bytes,
-        copies: Copies,
-        on_done: OnPlan,
-    ) -> None:
-        # The commit is released in the same callback that writes, so none of its pages can be reused in between.
-        plan = partial(self._plan, path, commit.root, key, dict(copies), leaf)
+        plan = self._planner(path, commit.root, key, copies, leaf)
         self._tasks.run_reader("repair", commit, plan, partial(self._write, path, on_done))
 
-    def _plan(
-        self,
-        path: str,
-        root: bytes,
-        key: bytes,
-        copies: Copies,
-        leaf: LeafRange | RecordDamaged | None,
-        task: BackgroundTask,
-    ) -> RepairPlan:
-        with closing(self._verifier.open_editor(path, root)) as commit:
-            return plan_repair(commit, key, copies, leaf)
+    def _planner(
+        self, path: str, root: bytes, key: bytes, copies: Copies, leaf: LeafRange | RecordDamaged | None = None
+    ) -> Callable[[BackgroundTask], RepairPlan]:
+        """Returns the background work that plans the repair, with the `copies` that exist now."""
+        copies = dict(copies)
+
+        def plan(task: BackgroundTask) -> RepairPlan:
+            with closing(self._verifier.open_editor(path, root)) as commit:
+                return plan_repair(commit, key, copies, leaf)
+
+        return plan
 
     def _write(self, path: str, on_done: OnPlan, plan: RepairPlan | RaftCacheError) -> None:
         if isinstance(plan, RaftCacheError) or not plan.writes:

@@ -146,7 +146,11 @@ class ManifestWriter:
     def erase(self) -> None:
         """Durably empties both copies of the manifest, which needs no disk space."""
         with self._syncing():
-            erase_manifest(self._disk, self._directory)
+            for path in filter(self._disk.exists, manifest_paths(self._directory)):
+                with closing(self._disk.open(path)) as file:
+                    file.truncate(0)
+                    with fatal_on_error(path):
+                        file.fdatasync()
 
     def repair(self, manifest: CheckpointManifest) -> list[str]:
         """Rewrites each of the two manifest files that differs from `manifest`, and returns their paths."""
@@ -192,15 +196,6 @@ def write_manifest(disk: Disk, directory: str, manifest: CheckpointManifest) -> 
     """Durably replaces both copies. Raises: `OSError`, after which each is the old or the new one; `SyncFailed`."""
     for path in manifest_paths(directory):
         _replace(disk, directory, path, seal(manifest))
-
-
-def erase_manifest(disk: Disk, directory: str) -> None:
-    """Durably empties both copies of the manifest, which needs no disk space. Raises: `OSError`, `SyncFailed`."""
-    for path in filter(disk.exists, manifest_paths(directory)):
-        with closing(disk.open(path)) as file:
-            file.truncate(0)
-            with fatal_on_error(path):
-                file.fdatasync()
 
 
 def repair_manifest(disk: Disk, directory: str, manifest: CheckpointManifest) -> list[str]:

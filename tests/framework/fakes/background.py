@@ -46,11 +46,11 @@ class _DeferredTask(BackgroundTask):
         if work is not None:
             self.run(work, self._post)
 
-    def cancel(self) -> bool:
+    def cancel(self) -> None:
         # As in a thread, the work goes on until it looks whether it was cancelled.
         self._cancelled.set()
         self.wait()
-        return super().cancel()
+        super().cancel()
 
 
 def run_inline(work: Callable[[], None], done: Callable[[], None]) -> None:
