@@ -7,7 +7,7 @@ A member that joins later starts empty instead, and is sent a snapshot.
 """
 
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 
 from raftcache.catalog.metadata import METADATA_KEY, ClusterMetadata, ShardMetadata
@@ -91,15 +91,12 @@ def create_first_replica(
     A state from an earlier attempt is reused. If it is damaged, it is rewritten, which is safe because nobody has
     relied on it yet.
     """
-    state = env.open_state(replica, shard.shard)
     found = None
-    try:
+    # The store is closed in any case, because a failed attempt may be repeated in the same process.
+    with closing(env.open_state(replica, shard.shard)) as state:
         with suppress(Corruption):
             found = state.open()
         if found is None:
             write = partial(write_first_state, metadata=metadata, shard=shard, limits=env.settings.limits)
             state.bootstrap(write)
-    finally:
-        # A failed attempt may be repeated in the same process.
-        state.close()
     wal.create(replica, shard.shard, first_snapshot_meta(shard))

@@ -19,7 +19,7 @@ Rules of this file:
 """
 
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 
@@ -137,10 +137,7 @@ class ReplicaLifecycle:
         return [
             (replica.shard, "verifying its state" if replica.is_verifying else "waiting for a snapshot")
             for replica in self._registry.replicas.values()
-            if (replica.is_verifying or replica.has_lost_state)
-            and not self._is_joining(replica)
-            and self._registry.is_needed(replica.shard)
-            and replica.replica_id not in self._replica_gc.unconfirmed
+            if (replica.is_verifying or replica.has_lost_state) and self._should_serve(replica)
         ]
 
     def leaderless(self) -> list[ShardId]:
@@ -148,11 +145,13 @@ class ReplicaLifecycle:
         return [
             replica.shard
             for replica in self._registry.replicas.values()
-            if replica.raft.leader == NO_REPLICA
-            and replica.replica_id not in self._replica_gc.unconfirmed
-            and not self._is_joining(replica)
-            and self._registry.is_needed(replica.shard)
+            if replica.raft.leader == NO_REPLICA and self._should_serve(replica)
         ]
+
+    def _should_serve(self, replica: Replica) -> bool:
+        """Returns whether the cluster needs the replica's shard, and the replica is neither joining nor leaving it."""
+        is_leaving = replica.replica_id in self._replica_gc.unconfirmed
+        return self._registry.is_needed(replica.shard) and not is_leaving and not self._is_joining(replica)
 
     def _is_joining(self, replica: Replica) -> bool:
         """Returns whether the replica is being added to its group, and is not a voter yet."""
@@ -174,8 +173,7 @@ class ReplicaLifecycle:
             )
             and replica.raft.leader not in (NO_REPLICA, replica.replica_id)
             and replica.replica_id in replica.raft.configuration.voters
-            and self._registry.is_needed(replica.shard)
-            and replica.replica_id not in self._replica_gc.unconfirmed
+            and self._should_serve(replica)
         ]
 
     # --- Opening ------------------------------------------------------------------------------------------------------
@@ -493,6 +491,14 @@ class ReplicaLifecycle:
             self._observer.event(
                 "replica_stopped", shard=replica.shard, replica=replica.replica_id, reason=replica.stopped
             )
+
+    @contextmanager
+    def supervise(self, replica: Replica) -> Iterator[None]:
+        """Passes any exception of the `with` block to `on_error`. It takes a microsecond, so the data path does not use it."""
+        try:
+            yield
+        except Exception as error:  # noqa: BLE001 - the supervisor of replicas
+            self.on_error(replica, error)
 
     def on_read_error(self, replica: Replica, error: Exception) -> None:
         """Like `on_error`, for work that has changed nothing. The replica keeps running if its damage can be repaired."""

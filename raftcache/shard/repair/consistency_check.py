@@ -58,11 +58,9 @@ class ConsistencyCheck:
         self, env: Env, registry: ReplicaRegistry, lifecycle: ReplicaLifecycle, state_repair: StateRepair
     ) -> None:
         self._env = env
-        self._observer = env.observer
         self._registry = registry
         self._lifecycle = lifecycle
         self._state_repair = state_repair
-        self._timers = env.timers
         self.slot_diff = SlotDiff(env, registry)
         self.undecided: dict[ShardId, list[ReplicaId]] = {}
         """The shards led by this node in which no state hash has a majority, each with the replicas that responded."""
@@ -86,16 +84,15 @@ class ConsistencyCheck:
         self.undecided = {shard: each for shard, each in self.undecided.items() if registry.local(shard)}
         self._all_agreed_at = {shard: each for shard, each in self._all_agreed_at.items() if registry.local(shard)}
         for indexes in (self._matched_majority_at, self._rebuilt_at, self._verified_at):
-            for replica_id in [
-                each for each in indexes if each not in registry.replicas and not registry.node_of(each)
-            ]:
+            gone = [each for each in indexes if each not in registry.replicas and not registry.node_of(each)]
+            for replica_id in gone:
                 del indexes[replica_id]
 
     # --- The leader's part --------------------------------------------------------------------------------------------
 
     def tick(self) -> None:
         """Begins to compare the state hashes of all replicas, for each shard led here whose periodic check is due."""
-        for replica in self._registry.round_robin(self._timers.now, COMPARE_EVERY_TICKS):
+        for replica in self._registry.round_robin(self._env.timers.now, COMPARE_EVERY_TICKS):
             if replica.is_leader:
                 self._begin_round(replica)
             else:
@@ -141,7 +138,7 @@ class ConsistencyCheck:
         if len(set(states.values())) < 2:
             if len(states) == len(members_of(configuration)):
                 self._all_agreed_at[replica.shard] = index
-                self._observer.event("replicas_agree", shard=replica.shard, index=index)
+                self._env.observer.event("replicas_agree", shard=replica.shard, index=index)
             return
         differing = sorted(member for member, state in states.items() if state != right)
         if right is None:
@@ -151,7 +148,7 @@ class ConsistencyCheck:
             for part in StateSummary.__struct_fields__
             if len({getattr(each, part) for each in states.values()}) > 1
         ]
-        self._observer.event(
+        self._env.observer.event(
             "replicas_differ",
             shard=replica.shard,
             index=index,

@@ -224,10 +224,8 @@ class LogRefill:
     def _append_fetched(self, replica: Replica, fetch: RepairFetch, entries: list[LogEntry]) -> None:
         """Passes fetched entries to the replica's Raft core, which appends them if they continue its log."""
         if entries and self._registry.is_running(replica):
-            try:
+            with self._lifecycle.supervise(replica):
                 replica.raft.repair_log(fetch.span.previous_term, entries, fetch.target)
-            except Exception as error:  # noqa: BLE001 - the supervisor of replicas
-                self._lifecycle.on_error(replica, error)
             self._ready_queue.add(replica)
 
     def _peers(self, replica: Replica) -> list[ReplicaId]:

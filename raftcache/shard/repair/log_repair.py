@@ -34,7 +34,8 @@ class LogRepair:
 
     def start(self) -> None:
         """Emits events for the damage that was found when the log was opened."""
-        self._report_repaired_hard_state(self._wal.repaired)
+        for path in self._wal.repaired:
+            self._observer.event("log_damaged", file=path, reason="this copy of the hard state was written again")
         self._report_damage()
 
     def on_segment_checked(self, check: SegmentCheck) -> bool:
@@ -73,7 +74,3 @@ class LogRepair:
             self.problem = f"its log is being repaired: {damage}"
             self._observer.event("log_damaged", file=damage.path, reason=str(damage))
         self._wal.damage.clear()
-
-    def _report_repaired_hard_state(self, paths: list[str]) -> None:
-        for path in paths:
-            self._observer.event("log_damaged", file=path, reason="this copy of the hard state was written again")

@@ -382,7 +382,7 @@ class RecordRepair:
         """Reacts to a peer's request for which this replica has no copy: it checks its own record for the same damage,
         or takes a checkpoint. `is_ahead` means that its live state has reached the peer's index, but not its checkpoint.
         """
-        try:
+        with self._lifecycle.supervise(replica):
             if replica.stopped:
                 return
             if not _may_have_replaced(machine, missing):
@@ -390,8 +390,6 @@ class RecordRepair:
                 machine.table.request_write(missing.likely_key)
             elif is_ahead:
                 self._checkpointer.request(replica, anew=True)  # That will show the peer whether a snapshot can help.
-        except Exception as error:  # noqa: BLE001 - the supervisor of replicas
-            self._lifecycle.on_error(replica, error)
 
 
 def _state_index(replica: Replica) -> Index:

@@ -187,9 +187,9 @@ class Checkpointer:
         except Exception as error:  # noqa: BLE001 - the supervisor of replicas
             self._lifecycle.on_error(replica, error)
             return 0
+        log_bytes_max = min(settings.storage.log_bytes_per_checkpoint, self.log_compactor.share_bytes(2))
         return max(
-            replica.checkpoint_log_bytes
-            / min(settings.storage.log_bytes_per_checkpoint, self.log_compactor.share_bytes(2)),
+            replica.checkpoint_log_bytes / log_bytes_max,
             retained / max(settings.retained_bytes_min, state_bytes // RETAINED_DIVISOR),
             for_space,
             float(replica.state.wants_checkpoint()),
@@ -257,10 +257,8 @@ class Checkpointer:
         replica.on_checkpoint(meta.index)
         self._env.observer.event("checkpoint_taken", shard=replica.shard, index=meta.index)
         self.log_compactor.compact(replica)
-        try:
+        with self._lifecycle.supervise(replica):
             self._compactor.on_checkpoint(replica)
-        except Exception as failure:  # noqa: BLE001 - the supervisor of replicas
-            self._lifecycle.on_error(replica, failure)
         if self._space.paused or self._due.keys() - {replica.replica_id}:
             self._env.scheduler.call_soon(self._begin_next)
 

@@ -102,10 +102,8 @@ class StateCompactor:
         if replica is None or checkpoint is None or not self._registry.has_state(replica):
             return
         self._replica, self._index = replica, checkpoint.index
-        try:
+        with self._lifecycle.supervise(replica):
             replica.state.begin_compact_copy(partial(self._on_copied, replica))
-        except Exception as error:  # noqa: BLE001 - the supervisor of replicas
-            self._lifecycle.on_error(replica, error)
 
     def _on_copied(self, replica: Replica, result: SnapshotFile | RaftCacheError) -> None:
         """Keeps the finished copy until the replica can switch to it, or handles the error if copying has failed."""

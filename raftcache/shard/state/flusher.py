@@ -92,10 +92,8 @@ class Flusher:
         self._env = env
         self._registry = registry
         self._replicas = registry.replicas
-        self._active = registry.active
         self._lifecycle = lifecycle
         self._ready_queue = ready_queue
-        self._timers = env.timers
         self._unstored_bytes = 0
         """The total size of all memtables on this node."""
         self._backlog_bytes = 0
@@ -126,7 +124,7 @@ class Flusher:
     def tick(self) -> None:
         """Checks the free space of each replica's state, and continues writing memtables."""
         unstored_bytes = 0
-        replicas = self._replicas if self._timers.is_due(RECOUNT_EVERY_TICKS) else self._active
+        replicas = self._replicas if self._env.timers.is_due(RECOUNT_EVERY_TICKS) else self._registry.active
         whole = len(replicas) == len(self._replicas)
         for replica in list(replicas.values()):
             machine = replica.machine
@@ -134,7 +132,7 @@ class Flusher:
                 continue
             unstored_bytes += machine.write_back.unstored_bytes
             try:
-                if self._timers.is_due(CHECK_SPACE_EVERY_TICKS) and not replica.is_quiesced:
+                if self._env.timers.is_due(CHECK_SPACE_EVERY_TICKS) and not replica.is_quiesced:
                     self._check_space(replica)
             except Exception as error:  # noqa: BLE001 - the supervisor of replicas
                 self._lifecycle.on_error(replica, error)
@@ -158,6 +156,8 @@ class Flusher:
         self._unstored_bytes += grown
         if self._storing:
             self._backlog_bytes += max(0, 2 * grown)
+            # A slice is usually scheduled already. But the slices stop while they wait for an entry or for disk space, and
+            # on a full disk this call also keeps the backlog from growing.
             self._schedule_slice()
         elif self._unstored_bytes >= self._env.settings.storage.memtable_bytes:
             self._store(self._with_largest_memtable())
@@ -331,11 +331,8 @@ class Flusher:
         taken = stored + PAGES_PER_RECORD * machine.write_back.unstored_bytes
         replica.space.state_bytes = stored
         replica.space.free_bytes = max(1, limit - taken) if limit else 1 << 62
-        full = (
-            taken * 100 >= limit * (STATE_RESUME_PERCENT if replica.space.local_refusal else STATE_FULL_PERCENT)
-            if limit
-            else False
-        )
+        full_percent = STATE_RESUME_PERCENT if replica.space.local_refusal else STATE_FULL_PERCENT
+        full = limit != 0 and taken * 100 >= limit * full_percent
         if full and machine.write_back.unstored_bytes:
             # Once written, the records may take less than this estimate.
             self._store(replica)

@@ -124,10 +124,8 @@ class Repacker:
         if running.replica.machine is not running.machine or not self._may_repack(running.replica):
             self._pass = None
             return
-        try:
+        with self._lifecycle.supervise(running.replica):
             self._step(running)
-        except Exception as error:  # noqa: BLE001 - the supervisor of replicas
-            self._lifecycle.on_error(running.replica, error)
 
     def _step(self, running: _RepackPass) -> None:
         """Repacks the next records, unless it must wait for a checkpoint or for their pages. Raises: `StateLost`."""
