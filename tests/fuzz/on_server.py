@@ -16,7 +16,7 @@ from raftcache.auth.authorizer import standalone_authorizer
 from raftcache.clock import NS_PER_MS, Clock
 from raftcache.config.settings import Config, LimitsSection
 from raftcache.errors import BatchTooLarge
-from raftcache.gateway.grpc.server import http2_connection
+from raftcache.gateway.grpc.server import http2_socket
 from raftcache.gateway.grpc.server.handlers import CallResponse, CallSink, ErrorStatus, GrpcCall, Handlers, StreamSink
 from raftcache.gateway.grpc.server.health import HealthService
 from raftcache.gateway.grpc.server.http2_calls import Http2Call, StreamCall, UnaryCall
@@ -42,8 +42,8 @@ def run_server(data: bytes) -> None:
     headers._valid_fields.clear()
     scene = _Scene()
     with (
-        patch.object(http2_connection, "UNSENT_BYTES_MAX", 120_000),
-        patch.object(http2_connection, "STREAMS_MAX", 5),
+        patch.object(http2_socket, "UNSENT_BYTES_MAX", 120_000),
+        patch.object(http2_socket, "STREAMS_MAX", 5),
         patch.object(asyncio, "get_running_loop", lambda: scene),
     ):
         scene.connect()
@@ -157,23 +157,29 @@ class _Scene:
         for client in self._clients:
             connection = client.connection
             calls: list[Http2Call] = connection.calls()
-            check_connection(connection.http2, client.limits)
+            check_connection(connection.socket.http2, client.limits)
             buffered = sum(call.reader.buffered for call in calls if call.reader is not None)
-            assert buffered == connection.buffered_bytes, f"{connection.buffered_bytes} counted, {buffered} buffered"
-            reservations = connection.reservations
+            assert buffered == connection.socket.buffered_bytes, (
+                f"{connection.socket.buffered_bytes} counted, {buffered} buffered"
+            )
+            reservations = connection.socket.reservations
             promised = sum(each.size for each in reservations.values())
-            waiting = [call for call, each in reservations.items() if each.wanted]
+            waiting = [stream for stream, each in reservations.items() if each.wanted]
             assert not waiting or clients._pool.overdraft is not None, "calls wait for memory that nobody holds"
             for call in calls:
-                if client.connected and call.reader is not None and call.reader.missing and call not in waiting:
+                if client.connected and call.reader is not None and call.reader.missing and call.stream not in waiting:
                     assert call.stream.remote_ended or call.stream.receive_window > 0, (
                         f"{call} waits for what may not come"
                     )
-            allowed = len(calls) * (http2_connection.STREAM_WINDOW + frames.FRAME_BYTES_DEFAULT) + 2 * promised
+            allowed = len(calls) * (http2_socket.STREAM_WINDOW + frames.FRAME_BYTES_DEFAULT) + 2 * promised
             assert buffered <= allowed, f"{buffered} bytes of requests, {allowed} allowed"
             in_flight += sum(isinstance(call, StreamCall) or call.submitted for call in calls)
             if client.connected:
-                held = connection.buffered_bytes + len(connection._unparsed) + connection.http2.sender.unsent
+                held = (
+                    connection.socket.buffered_bytes
+                    + len(connection.socket.unparsed)
+                    + connection.socket.http2.sender.unsent
+                )
                 held = max(0, held - sum(each.size for each in reservations.values() if each.is_overdraft()))
                 assert held == connection.held_bytes, f"{connection.held_bytes} counted, {held} held"
         assert in_flight == clients.calls.total <= _LIMITS.in_flight_requests_max, (
@@ -216,7 +222,7 @@ class _Client:
         self.connected = True
         self._reader = Reader()
         self.connection = scene.server.connect(scene.port)
-        self.limits: Http2Limits = self.connection.http2._limits
+        self.limits: Http2Limits = self.connection.socket.http2._limits
         self.connection.connection_made(cast(Any, self))
         self.send(frames.PREFACE + frames.settings({}))
 
@@ -225,7 +231,7 @@ class _Client:
     def write(self, data: bytes) -> None:
         assert not self._said_goodbye, "a write behind write_eof, where a transport raises"
         if not self._closing:
-            self._reader.read(data, self.connection.http2)
+            self._reader.read(data, self.connection.socket.http2)
 
     def get_write_buffer_size(self) -> int:
         return 0

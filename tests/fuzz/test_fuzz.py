@@ -10,7 +10,7 @@ from h2.exceptions import H2Error
 from hpack import HPACKError
 
 from raftcache.formats import struct_format
-from raftcache.gateway.grpc.server import http2_calls
+from raftcache.gateway.grpc.server import http2_calls, http2_socket
 from raftcache.gateway.listener import ClientLimiter
 from raftcache.net.http2 import frames, grpc_timeout, grpc_wire, hpack, huffman, sender
 from raftcache.net.http2.client import Http2ClientConnection
@@ -190,7 +190,7 @@ CANARIES: dict[str, tuple[str, object, str, Callable[..., Any] | object]] = {
     ),
     "padding that does not count": ("peer", Http2ServerConnection, "_on_data", _forgets_padding),
     "windows that settings do not move": ("peer", sender.Http2Sender, "on_initial_window", _nothing),
-    "reserved bytes that are never given back": ("server", http2_calls.Http2Call, "release_reservation", _nothing),
+    "reserved bytes that are never given back": ("server", http2_socket.Http2Socket, "release_reservation", _nothing),
     "a gRPC server that does not evict": ("server", ClientLimiter, "_evict", _nothing),
     "requests that are over stay counted": ("server", http2_calls.Http2Call, "release", _nothing),
     "any two bytes end a line": ("resp", parser, "_ends_line", lambda buffer, at: True),

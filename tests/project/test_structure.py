@@ -5,7 +5,6 @@ Every rule is a function of the files that it checks, so that a canary can show 
 
 import ast
 import re
-import tomllib
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import fields
@@ -185,17 +184,15 @@ def test_no_docstring_only_points_to_its_module() -> None:
 # --- Import cycles ----------------------------------------------------------------------------------------------------
 
 
-def import_cycle(modules: Iterable[Module], allowed: Iterable[str] = ()) -> list[str]:
-    """Returns the modules of one import cycle, or an empty list. `allowed` are imports to ignore, as "importer -> imported"."""
+def import_cycle(modules: Iterable[Module]) -> list[str]:
+    """Returns the modules of one import cycle, or an empty list."""
     by_name = {
         module.name.removesuffix(".py").removesuffix("/__init__").replace("/", "."): module for module in modules
     }
     graph = {}
     for name, module in by_name.items():
         imported = {each if each in by_name else each.rpartition(".")[0] for each in imports(module)}
-        graph[name] = {
-            each for each in imported & by_name.keys() if each != name and f"{name} -> {each}" not in allowed
-        }
+        graph[name] = (imported & by_name.keys()) - {name}
     try:
         TopologicalSorter(graph).prepare()
     except CycleError as error:
@@ -204,10 +201,8 @@ def import_cycle(modules: Iterable[Module], allowed: Iterable[str] = ()) -> list
 
 
 def test_modules_import_each_other_in_no_cycle(modules: list[Module]) -> None:
-    """The exceptions and their reasons are in pyproject.toml, where `make contracts` also checks cycles between packages."""
-    contracts = tomllib.loads((TOP / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
-    (allowed,) = (each["ignore_imports"] for each in contracts if each["type"] == "acyclic_siblings")
-    assert [] == import_cycle(modules, allowed)
+    """There are no exceptions. `make contracts` also checks cycles between packages."""
+    assert [] == import_cycle(modules)
 
 
 def test_a_cycle_under_type_checking_is_found() -> None:
@@ -215,7 +210,6 @@ def test_a_cycle_under_type_checking_is_found() -> None:
     one = module_of("a/one.py", "if TYPE_CHECKING:\n    from a.other import Other")
     other = module_of("a/other.py", "def f():\n    from a import one")
     assert {"a.one", "a.other"} == set(import_cycle([one, other]))
-    assert [] == import_cycle([one, other], ["a.one -> a.other"])
 
 
 # --- Names ------------------------------------------------------------------------------------------------------------

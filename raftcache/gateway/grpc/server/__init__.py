@@ -7,6 +7,7 @@ is the project's own, on `raftcache.net.http2`, because grpcio costs 30 to 40 ti
 - `http2_server`: the default server, which batches the work of all connections per event-loop iteration.
 - `http2_connection`: one client connection of that server, with its flow control, timeouts and shutdown.
 - `http2_calls`: the unary and streaming calls on such a connection.
+- `http2_socket`: the state of a connection and of the server that those calls use.
 - `grpcio_server`: the alternative server on grpcio, which the tests also use as a reference.
 - `sign_in`: finds the credentials of a call, and refuses clients that are not signed in.
 - `call_queue`: the queue that passes unary calls to the services within a time budget.
@@ -14,8 +15,4 @@ is the project's own, on `raftcache.net.http2`, because grpcio costs 30 to 40 ti
 - `status`: converts errors to gRPC statuses.
 - `health`: the standard gRPC health service.
 - `reflection`: the standard gRPC reflection service.
-
-The three `http2_*` modules refer to each other, on purpose. A server, its connections and their calls use each other's
-fields on every request, which the compiled build does directly only between concrete classes. Through a `Protocol`, each
-access would be a lookup by name.
 """

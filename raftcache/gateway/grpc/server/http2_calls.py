@@ -7,48 +7,42 @@
 Rules of this file:
 - A call is its own `Peer`, and a unary call is also its own token. The only other object created for it is the
   `GrpcCall`.
-- A call is *finished* once it has its response or was reset. After that it ignores everything.
+- A call is *finished* once it has its response or was reset. After that it ignores everything, and its stream no
+  longer refers to it.
 - A request that arrives whole in one frame, as most do, is never buffered.
 - A message larger than `STREAM_WINDOW` waits in its client until it has a `Reservation`. So does a read whose response
   does not fit into memory: it runs again then.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from raftcache.auth.login import Login
 from raftcache.auth.password_wait import wait_for_password_check
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND
 from raftcache.errors import BUG
-from raftcache.flow_control.reservations import Reservation
+from raftcache.flow_control.reservations import SMALL_CALL_BYTES
 from raftcache.gateway.caller import NO_DEADLINE
-from raftcache.gateway.grpc.server.handlers import ErrorStatus, GrpcCall, StreamHandler
+from raftcache.gateway.grpc.server.handlers import (
+    AwaitedMethod,
+    ErrorStatus,
+    GrpcCall,
+    StreamHandler,
+    StreamService,
+    UnaryService,
+)
+from raftcache.gateway.grpc.server.http2_socket import STREAM_WINDOW, Http2Socket
 from raftcache.gateway.grpc.server.status import as_indefinite
 from raftcache.net.http2 import grpc_wire
 from raftcache.net.http2.frames import PADDING_BYTES_MAX
 from raftcache.net.http2.grpc_timeout import NO_TIMEOUT
-from raftcache.net.http2.grpc_wire import (
-    INTERNAL,
-    MessageReader,
-    MessageTooLarge,
-    RequestHead,
-    WireError,
-    whole_message,
-)
+from raftcache.net.http2.grpc_wire import INTERNAL, MessageReader, MessageTooLarge, RequestHead, WireError
+from raftcache.net.http2.sender import OUT_BYTES_MAX
+from raftcache.net.http2.stream import Http2Stream
 
-if TYPE_CHECKING:
-    from raftcache.gateway.grpc.server.http2_connection import GrpcConnection
-    from raftcache.gateway.grpc.server.http2_server import MethodRoute
-    from raftcache.net.http2.stream import Http2Stream
-
-STREAM_WINDOW: Final = 64 << 10
-"""The initial flow-control window of a stream: the bytes that a client may send before the server knows the message's
-length. 1,000 streams can thus buffer up to 64 MiB.
-"""
 REQUEST_TIMEOUT_NS: Final = 60 * NS_PER_SECOND
 """The time within which a unary request must arrive completely. 16 MiB in a minute are two megabits per second."""
 REFUSAL_DELAY_SECONDS: Final = 0.05
@@ -59,6 +53,23 @@ first, because only it knows whether the request had an effect.
 """
 OPEN_MESSAGE_BYTES_MAX: Final = 4 << 10
 """The size of the largest request to a method that needs no sign-in, also after decompression."""
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class MethodRoute:
+    """How the server dispatches one gRPC method. One of `service`, `awaited` and `stream_service` is set, except in the
+    route for unknown methods.
+    """
+
+    name: str
+    """The method's name without its service, such as `Get`, for metrics."""
+    service: UnaryService | None = None
+    awaited: AwaitedMethod | None = None
+    stream_service: StreamService | None = None
+    calls: list[GrpcCall] = field(default_factory=list)
+    """The queue of calls that wait for the unary service. All methods of one service share this list."""
+    is_open: bool = False
+    """Whether the method is served without a sign-in."""
 
 
 class CallTarget:
@@ -77,22 +88,21 @@ class Http2Call:
 
     __slots__ = (
         "_is_window_open",
-        "connection",
         "expires_ns",
         "finished",
         "head",
         "login",
         "reader",
-        "reservation",
         "route",
+        "socket",
         "started_ns",
         "stream",
         "submitted",
         "user",
     )
 
-    def __init__(self, connection: GrpcConnection, stream: Http2Stream, target: CallTarget, started_ns: int) -> None:
-        self.connection = connection
+    def __init__(self, socket: Http2Socket, stream: Http2Stream, target: CallTarget, started_ns: int) -> None:
+        self.socket = socket
         self.stream = stream
         self.head = target.head
         self.route = target.route
@@ -105,15 +115,13 @@ class Http2Call:
         self.submitted = False
         """Whether the complete request was admitted and queued for its service."""
         self.reader: MessageReader | None = None
-        self.user = connection.server.clients.shares_of(target.login.permissions)
-        self.reservation: Reservation | None = None
-        """The memory for the call's large request or response. Invariant: `connection.reservations` has it too."""
+        self.user = socket.env.clients.shares_of(target.login.permissions)
         self._is_window_open = False
         """Whether the client may send all of the large message that is arriving."""
 
     @property
     def address(self) -> str:
-        return self.connection.address
+        return self.login.address
 
     @property
     def cluster(self) -> str:
@@ -135,7 +143,7 @@ class Http2Call:
 
     def on_reset(self) -> None:
         """Ends the call without a response, because the client reset its stream or the connection is gone."""
-        raise NotImplementedError
+        self.end()
 
     def expire(self) -> None:
         """Ends the call with an error status, because `expires_ns` has passed."""
@@ -145,9 +153,9 @@ class Http2Call:
         """Buffers and counts request bytes. Raises: `WireError` if the message is too large or malformed."""
         reader = self.reader
         if reader is None:
-            bytes_max = OPEN_MESSAGE_BYTES_MAX if self.route.is_open else self.connection.server.message_bytes_max
+            bytes_max = OPEN_MESSAGE_BYTES_MAX if self.route.is_open else self.socket.env.message_bytes_max
             reader = self.reader = MessageReader(bytes_max, gzip=self.head.gzip)
-        self.connection.buffered_bytes += len(data)
+        self.socket.buffered_bytes += len(data)
         reader.feed(data)
         return reader
 
@@ -155,7 +163,7 @@ class Http2Call:
         """Returns the status for an unreadable request. Only a client that has signed in learns the size limit."""
         if self.route.is_open or not isinstance(error, MessageTooLarge):
             return error.error_status
-        handlers = self.connection.server.handlers
+        handlers = self.socket.env.handlers
         return handlers.error_status(handlers.too_large(self.login, self.head.method, error.size))
 
     @property
@@ -166,11 +174,11 @@ class Http2Call:
     def send_error(self, error_status: ErrorStatus) -> None:
         """Ends the call with an error status and no message (a trailers-only response)."""
         trailers = grpc_wire.trailers_of(as_indefinite(error_status) if self.is_retry else error_status)
-        self.connection.http2.sender.send_headers(self.stream, grpc_wire.RESPONSE_HEAD + trailers, end=True)
+        self.socket.http2.sender.send_headers(self.stream, grpc_wire.RESPONSE_HEAD + trailers, end=True)
 
     def open_window(self) -> None:
         """Lets the client send the rest of its next message, for which a large one must first get a reservation."""
-        reader, http2 = self.reader, self.connection.http2
+        reader, http2 = self.reader, self.socket.http2
         if reader is None or self._is_window_open:
             return
         if reader.missing <= STREAM_WINDOW:
@@ -178,25 +186,28 @@ class Http2Call:
         elif self.reserve(reader.buffered + reader.missing, self.open_window):
             self._is_window_open = True
             http2.open_window(self.stream, reader.missing + PADDING_BYTES_MAX, at_once=True)
-            self.connection.server.schedule_flush(self.connection)
+            self.socket.schedule_flush()
 
     def reserve(self, size: int, resume: Callable[[], None]) -> bool:
         """Returns whether the call has `size` bytes of memory. If not, `resume` is called when it has."""
-        if self.reservation is None:
-            self.reservation = self.connection.server.clients.new_reservation(self.user)
-            self.connection.reservations[self] = self.reservation
-        return self.reservation.grow(size, partial(self.connection.server.call_soon, resume))
-
-    def release_reservation(self) -> None:
-        if self.reservation is not None:
-            self.reservation, self._is_window_open = None, False
-            self.connection.reservations.pop(self).release()
+        env, reservations = self.socket.env, self.socket.reservations
+        if self.stream not in reservations:
+            reservations[self.stream] = env.clients.new_reservation(self.user)
+        return reservations[self.stream].grow(size, partial(env.call_soon, resume))
 
     def release(self) -> None:
         """Frees the call's buffered request bytes."""
         if self.reader is not None:
-            self.connection.buffered_bytes -= self.reader.buffered
+            self.socket.buffered_bytes -= self.reader.buffered
             self.reader = None
+
+    def end(self) -> None:
+        """Marks the call as finished, and releases its buffers and its reservation."""
+        self.finished = True
+        # A call and its stream refer to each other: this frees them without the garbage collector.
+        self.stream.call = None
+        self.release()
+        self.socket.release_reservation(self.stream)
 
 
 class RefusedCall(Http2Call):
@@ -208,11 +219,9 @@ class RefusedCall(Http2Call):
 
     __slots__ = ("_error_status", "_timer_started")
 
-    def __init__(
-        self, connection: GrpcConnection, stream: Http2Stream, target: CallTarget, error_status: ErrorStatus
-    ) -> None:
-        super().__init__(connection, stream, target, connection.now_ns)
-        self._error_status = error_status
+    def __init__(self, socket: Http2Socket, stream: Http2Stream, target: CallTarget, status: ErrorStatus) -> None:
+        super().__init__(socket, stream, target, socket.now_ns)
+        self._error_status = status
         self._timer_started = False
 
     def on_data(self, data: bytes, ended: bool) -> None:
@@ -225,15 +234,11 @@ class RefusedCall(Http2Call):
 
     def _on_timer(self) -> None:
         self.expire()
-        self.connection.flush()
-
-    def on_reset(self) -> None:
-        self.finished = True
-        self.stream.call = None
+        self.socket.flush()
 
     def expire(self) -> None:
         if not self.finished:
-            self.on_reset()
+            self.end()
             self.send_error(self._error_status)
 
 
@@ -245,10 +250,14 @@ class ParkedCall(Http2Call):
     initial window. It does not count as in flight.
     """
 
-    __slots__ = ("data", "ended", "target")
+    __slots__ = ("_waiting", "data", "ended", "target")
 
-    def __init__(self, connection: GrpcConnection, stream: Http2Stream, target: CallTarget) -> None:
-        super().__init__(connection, stream, target, connection.now_ns)
+    def __init__(
+        self, socket: Http2Socket, stream: Http2Stream, target: CallTarget, waiting: dict["ParkedCall", None]
+    ) -> None:
+        """`waiting` holds the calls that wait for the same check. The call removes itself from it when it ends."""
+        super().__init__(socket, stream, target, socket.now_ns)
+        self._waiting = waiting
         self.expires_ns = min(self.expires_ns, self.deadline_ns)
         self.target = target
         self.data = bytearray()
@@ -256,18 +265,17 @@ class ParkedCall(Http2Call):
 
     def on_data(self, data: bytes, ended: bool) -> None:
         self.data += data
-        self.connection.buffered_bytes += len(data)
+        self.socket.buffered_bytes += len(data)
         self.ended = ended
 
-    def on_reset(self) -> None:
+    def end(self) -> None:
         if not self.finished:
-            self.finished = True
-            self.stream.call = None
-            self.connection.buffered_bytes -= len(self.data)
-            self.connection.forget_parked(self)
+            super().end()
+            self.socket.buffered_bytes -= len(self.data)
+            del self._waiting[self]
 
     def expire(self) -> None:
-        self.on_reset()
+        self.end()
         message = "the deadline passed while the password was being checked; nothing was done"
         self.send_error(ErrorStatus(grpc_wire.DEADLINE_EXCEEDED, message))
 
@@ -281,7 +289,7 @@ class UnaryCall(Http2Call):
         """Collects request bytes, and submits the request once it is complete. A malformed request fails the call."""
         if self.finished:
             return
-        message = whole_message(data) if ended and self.reader is None else None
+        message = grpc_wire.whole_message(data) if ended and self.reader is None else None
         if message is not None:
             self.submit(message)
             return
@@ -292,7 +300,7 @@ class UnaryCall(Http2Call):
                 return
             held = reader.buffered
             message = reader.next()
-            self.connection.buffered_bytes -= held - reader.buffered
+            self.socket.buffered_bytes -= held - reader.buffered
             if message is None or reader.buffered:
                 raise WireError(INTERNAL, "the request is not exactly one message")
         except WireError as error:
@@ -303,14 +311,14 @@ class UnaryCall(Http2Call):
 
     def submit(self, message: bytes) -> None:
         """Dispatches the complete request, or fails the call if the node is at an in-flight limit."""
-        server, deadline_ns = self.connection.server, self.deadline_ns
+        env, deadline_ns = self.socket.env, self.deadline_ns
         if self.stream.idempotency_key is not None:
             # However long the node pauses, the call must end before its key can expire.
             deadline_ns = min(deadline_ns, self.expires_ns)
         call = GrpcCall(self.head.method, message, deadline_ns, self, self, self.stream.idempotency_key, self.is_retry)
-        overloaded = call.admit(server.clients, self.user)
+        overloaded = call.admit(env.clients, self.user)
         if overloaded is not None:
-            self.fail(server.gate.limit_status(self.login, overloaded))
+            self.fail(env.gate.limit_status(self.login, overloaded))
             return
         self.submitted = True
         self.expires_ns = deadline_ns + RESPONSE_GRACE_NS
@@ -320,60 +328,78 @@ class UnaryCall(Http2Call):
         """Queues the call for its service, which gets all calls of this event-loop iteration together."""
         calls = self.route.calls
         if not calls:
-            self.connection.server.schedule()
+            self.socket.env.schedule()
         calls.append(call)
 
-    def reserve_for_response(self, read: GrpcCall, size: int) -> bool:
+    def respond(self, call: GrpcCall, response: bytes | ErrorStatus, now_ns: int) -> bool:
+        """Queues the service's response to `call` in the socket, which the caller must flush. Returns False instead if
+        this call has ended, or if it is a read that must run again because there is no memory for its response.
+        """
+        call.release()
+        if self.finished:
+            return False
+        size = 0 if isinstance(response, ErrorStatus) else len(response)
+        if size > SMALL_CALL_BYTES and call.is_read and not self._reserve_for_response(call, size):
+            return False
+        # Unlike `end`, this keeps the reservation. The socket releases it when the response has left.
+        self.finished = True
+        self.stream.call = None
+        self.user.calls.add(-1)
+        code = "OK"
+        outcome = response if isinstance(response, ErrorStatus) else self.socket.overflow_status() or response
+        if isinstance(outcome, ErrorStatus):
+            self.send_error(outcome)
+            code = grpc_wire.STATUS_NAMES[outcome.code]
+        elif size < OUT_BYTES_MAX:
+            self.socket.http2.sender.respond(self.stream, grpc_wire.OK_RESPONSE, grpc_wire.frame_message(outcome))
+        else:
+            # Copying a large response behind its prefix would take a millisecond per MiB.
+            chunks = [grpc_wire.prefix_of(outcome), outcome]
+            self.socket.http2.sender.respond_in_chunks(self.stream, grpc_wire.OK_RESPONSE, chunks)
+        self._report(code, now_ns, call.message)
+        return True
+
+    def _reserve_for_response(self, read: GrpcCall, size: int) -> bool:
         """Returns whether a response of `size` bytes may be sent now. If not, `read` is dispatched again later."""
-        clients = self.connection.server.clients
-        return clients.try_charge(self.connection, size) or self.reserve(size, partial(self._dispatch_again, read))
+        if self.socket.env.clients.is_short(self.socket.user, size):
+            return self.reserve(size, partial(self._dispatch_again, read))
+        self.socket.charge(size)
+        return True
 
     def _dispatch_again(self, read: GrpcCall) -> None:
         if not self.finished:
             self.dispatch(read)
 
-    def on_response(self) -> None:
-        """Marks the call as finished. The connection releases its reservation when the response has left."""
-        self.finished = True
-        self.stream.call = None
-        self.user.calls.add(-1)
-
     def fail(self, error_status: ErrorStatus) -> None:
         """Ends the call with an error status from the server itself, without waiting for the service."""
         self.end()
         self.send_error(error_status)
-        self._report(error_status.code)
+        self._report(grpc_wire.STATUS_NAMES[error_status.code], self.socket.env.clients.clock.monotonic_ns(), b"")
 
     def on_reset(self) -> None:
         if not self.finished:
             self.end()
-            self._report(grpc_wire.CANCELLED)
+            self._report("CANCELLED", self.socket.env.clients.clock.monotonic_ns(), b"")
 
-    def _report(self, code: int) -> None:
-        clients = self.connection.server.clients
-        took_ns = clients.clock.monotonic_ns() - self.started_ns
-        clients.on_ended(self.route.name, grpc_wire.STATUS_NAMES[code], took_ns)
-        clients.slow_calls.maybe_add(self.route.name, took_ns, self.login, b"")
+    def _report(self, code: str, now_ns: int, request: bytes) -> None:
+        """Records the ended call in the metrics, and among the slow calls if it is one."""
+        clients = self.socket.env.clients
+        clients.on_ended(self.route.name, code, now_ns - self.started_ns)
+        clients.slow_calls.maybe_add(self.route.name, now_ns - self.started_ns, self.login, request)
 
     def end(self) -> None:
-        """Marks the call as finished, and releases its buffers and its place among the calls in flight."""
+        """Also releases the call's place among the calls in flight. It is idempotent."""
         if not self.finished:
-            self.finished = True
-            # A call and its stream refer to each other: this frees them without the garbage collector.
-            self.stream.call = None
-            self.release()
-            self.release_reservation()
+            super().end()
             if self.submitted:
                 self.user.calls.add(-1)
 
     def expire(self) -> None:
-        self.fail(
-            ErrorStatus(
-                grpc_wire.DEADLINE_EXCEEDED, "the deadline passed; the request may have been carried out or not"
-            )
-            if self.submitted
-            else ErrorStatus(grpc_wire.DEADLINE_EXCEEDED, "the request did not arrive in time; nothing was done")
-        )
+        if self.submitted:
+            message = "the deadline passed; the request may have been carried out or not"
+        else:
+            message = "the request did not arrive in time; nothing was done"
+        self.fail(ErrorStatus(grpc_wire.DEADLINE_EXCEEDED, message))
 
 
 class AwaitedCall(UnaryCall):
@@ -389,21 +415,22 @@ class AwaitedCall(UnaryCall):
 
     async def _run(self, call: GrpcCall) -> None:
         """Awaits the method and sends its response. An exception is reported as a bug, and becomes INTERNAL."""
-        server = self.connection.server
+        env = self.socket.env
         assert self.route.awaited is not None, f"{call.method} is not awaited"
         try:
             if not self.route.is_open:
-                await wait_for_password_check(server.gate.authorizer, self.login)
+                await wait_for_password_check(env.gate.authorizer, self.login)
             response = await self.route.awaited(call)
         except asyncio.CancelledError as cancel:
             if self.finished:
                 raise
-            server.clients.on_bug(RuntimeError(f"{call.method} was cancelled from within: {cancel!r}"))
+            env.clients.on_bug(RuntimeError(f"{call.method} was cancelled from within: {cancel!r}"))
             response = ErrorStatus(INTERNAL, BUG)
         except Exception as error:  # noqa: BLE001 - the supervisor of handlers: one call's bug leaves no caller waiting
-            server.clients.on_bug(error)
+            env.clients.on_bug(error)
             response = ErrorStatus(INTERNAL, BUG)
-        server.deliver([(call, response)])
+        if self.respond(call, response, env.clients.clock.monotonic_ns()):
+            self.socket.flush()
 
     def end(self) -> None:
         if self.submitted and not self.finished:
@@ -416,9 +443,9 @@ class StreamCall(Http2Call):
 
     __slots__ = ("_client_ended", "_deferred", "_half_close_reported", "_handler", "_head_sent", "_signed_in")
 
-    def __init__(self, connection: GrpcConnection, stream: Http2Stream, target: CallTarget, started_ns: int) -> None:
-        super().__init__(connection, stream, target, started_ns)
-        self._signed_in = connection.server.gate.authorizer.is_signed_in(target.login)
+    def __init__(self, socket: Http2Socket, stream: Http2Stream, target: CallTarget, started_ns: int) -> None:
+        super().__init__(socket, stream, target, started_ns)
+        self._signed_in = socket.env.gate.authorizer.is_signed_in(target.login)
         """Whether the client was signed in when the stream began. Only such streams count as in flight."""
         self._handler: StreamHandler | None = None
         self._head_sent = False
@@ -431,7 +458,7 @@ class StreamCall(Http2Call):
     def open(self) -> None:
         """Counts the call as in flight, and creates its handler from the method's `StreamService`."""
         assert self.route.stream_service is not None, f"{self.head.method} is no stream"
-        clients = self.connection.server.clients
+        clients = self.socket.env.clients
         self._count(1)
         self.expires_ns = self.deadline_ns
         self.feed(b"")
@@ -450,7 +477,7 @@ class StreamCall(Http2Call):
         if self._signed_in:
             self.user.calls.add(difference)
         else:
-            self.connection.anonymous_streams += difference
+            self.socket.anonymous_streams += difference
 
     # --- From the client ----------------------------------------------------------------------------------------------
 
@@ -471,7 +498,7 @@ class StreamCall(Http2Call):
         handler = self._handler
         if self.finished or handler is None or self._deferred:
             return
-        authorizer = self.connection.server.gate.authorizer
+        authorizer = self.socket.env.gate.authorizer
         if self.route.is_open or authorizer.is_ready(self.login):
             self._read_supervised(handler)
         else:
@@ -483,7 +510,7 @@ class StreamCall(Http2Call):
         self._deferred = False
         if not self.finished and self._handler is not None:
             self._read_supervised(self._handler)
-            self.connection.server.schedule_flush(self.connection)
+            self.socket.schedule_flush()
 
     def _read_supervised(self, handler: StreamHandler) -> None:
         """Passes the buffered messages to `handler`, and ends the stream on a malformed message or a bug."""
@@ -492,14 +519,14 @@ class StreamCall(Http2Call):
         except WireError as malformed:
             self.finish(self.error_status_of(malformed))
         except Exception as error:  # noqa: BLE001 - the supervisor of handlers: one stream's bug leaves no caller waiting
-            self.connection.server.clients.on_bug(error)
+            self.socket.env.clients.on_bug(error)
             # No details: with them, the status would claim that batches without a response had no effect.
             self.finish(ErrorStatus(INTERNAL, BUG))
 
     def _read_deferred(self) -> None:
         self._deferred = False
         self.read()
-        self.connection.server.schedule_flush(self.connection)
+        self.socket.schedule_flush()
 
     def _read(self, handler: StreamHandler) -> None:
         """Passes complete messages to `handler` while it accepts them and the time budget lasts. Then tells `handler`
@@ -510,7 +537,7 @@ class StreamCall(Http2Call):
         reader = self.reader
         assert reader is not None, "a stream that is not over has a reader"
         while handler.reading and not self.finished:
-            budget = self.connection.budget()
+            budget = self.socket.budget()
             if reader.buffered and budget.spent():
                 self._deferred = True
                 budget.defer(self._read_deferred)
@@ -519,8 +546,9 @@ class StreamCall(Http2Call):
             message = reader.next()
             if message is None:
                 break
-            self.connection.buffered_bytes -= held - reader.buffered
-            self.release_reservation()
+            self.socket.buffered_bytes -= held - reader.buffered
+            self._is_window_open = False
+            self.socket.release_reservation(self.stream)
             handler.receive([message])
         if self.finished:
             return
@@ -533,9 +561,6 @@ class StreamCall(Http2Call):
         elif handler.reading:
             self.open_window()
 
-    def on_reset(self) -> None:
-        self._end()
-
     def expire(self) -> None:
         self.finish(ErrorStatus(grpc_wire.DEADLINE_EXCEEDED, "the stream's deadline has passed"))
 
@@ -545,36 +570,36 @@ class StreamCall(Http2Call):
         """Queues `messages`, or ends the stream with an error if the connection holds too many unsent bytes."""
         if self.finished:
             return
-        connection = self.connection
-        if connection.is_full:
-            self.finish(connection.full_error_status())
+        overflow = self.socket.overflow_status()
+        if overflow is not None:
+            self.finish(overflow)
             return
-        sender = connection.http2.sender
+        sender = self.socket.http2.sender
         if not self._head_sent:
             self._head_sent = True
             sender.send_headers(self.stream, grpc_wire.RESPONSE_HEAD)
         sender.send_data(self.stream, [grpc_wire.frame_message(message) for message in messages])
-        connection.server.schedule_flush(connection)
+        self.socket.schedule_flush()
 
     def finish(self, error_status: ErrorStatus | None) -> None:
         if self.finished:
             return
-        self._end()
-        connection = self.connection
+        self.end()
         if not self._head_sent and error_status is not None:
             self.send_error(error_status)
         else:
-            sender = connection.http2.sender
+            sender = self.socket.http2.sender
             if not self._head_sent:
                 sender.send_headers(self.stream, grpc_wire.RESPONSE_HEAD)
             trailers = grpc_wire.OK_TRAILERS if error_status is None else grpc_wire.trailers_of(error_status)
             sender.end(self.stream, trailers)
-        connection.server.schedule_flush(connection)
+        self.socket.schedule_flush()
 
     def resume(self) -> None:
         """Schedules the stream to read again. Reading at once would re-enter the handler."""
         if not self.finished:
-            self.connection.server.resume(self)
+            self.socket.env.resumed.append(self.stream)
+            self.socket.env.schedule()
 
     def report_sent(self) -> None:
         """Tells the handler how many more of its messages the transport has taken."""
@@ -587,13 +612,10 @@ class StreamCall(Http2Call):
         if not self.finished and self._handler is not None:
             self._handler.drain()
 
-    def _end(self) -> None:
-        """Releases what the call holds, and cancels its handler. It is idempotent."""
+    def end(self) -> None:
+        """Also stops counting the call, and cancels its handler. It is idempotent."""
         if not self.finished:
-            self.finished = True
-            self.stream.call = None
-            self.release()
-            self.release_reservation()
+            super().end()
             self._count(-1)
             if self._handler is not None:
                 self._handler.cancel()

@@ -15,37 +15,32 @@ Rules of this file:
   signed in. Everything that it holds is counted, and it is the first to be closed when the node reaches a limit.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from functools import partial
-from typing import TYPE_CHECKING, Final, assert_never
+from typing import Final, assert_never
 
 from raftcache.auth.login import Login
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND
-from raftcache.errors import OutcomeUnknown, Overloaded, RaftCacheError
-from raftcache.flow_control.reservations import Reservation
-from raftcache.flow_control.time_budget import SharedBudget
-from raftcache.gateway.grpc.server.handlers import STREAMS_MAX, ErrorStatus, stopping_error
+from raftcache.errors import Overloaded, RaftCacheError
+from raftcache.gateway.grpc.server.handlers import ErrorStatus, stopping_error
 from raftcache.gateway.grpc.server.http2_calls import (
-    STREAM_WINDOW,
     AwaitedCall,
     CallTarget,
     Http2Call,
+    MethodRoute,
     ParkedCall,
     RefusedCall,
     StreamCall,
     UnaryCall,
 )
+from raftcache.gateway.grpc.server.http2_socket import Http2Env, Http2Socket
 from raftcache.gateway.grpc.server.sign_in import LoginCache
-from raftcache.gateway.listener import KEEPALIVE_TIME_MS, KEEPALIVE_TIMEOUT_MS, ClientListener
+from raftcache.gateway.listener import KEEPALIVE_TIME_MS, KEEPALIVE_TIMEOUT_MS, ClientListener, UserShares
 from raftcache.net.addresses import format_address, host_of
 from raftcache.net.http2 import grpc_wire
-from raftcache.net.http2.connection import Http2Limits
 from raftcache.net.http2.errors import ENHANCE_YOUR_CALM
 from raftcache.net.http2.grpc_wire import authorization_of, parse_request_head
-from raftcache.net.http2.server import Http2ServerConnection
 from raftcache.net.http2.stream import (
     ConnectionEnded,
     DataReceived,
@@ -59,11 +54,6 @@ from raftcache.net.http2.stream import (
     TrailersReceived,
 )
 
-if TYPE_CHECKING:
-    from raftcache.gateway.grpc.server.http2_server import Http2GrpcServer
-
-UNSENT_BYTES_MAX: Final = 128 << 20
-"""The most bytes of responses that may wait on one connection for a client that does not read them."""
 SLICE_BYTES: Final = 32 << 10
 """The bytes that are parsed between two checks of the time budget: a thousand small calls, or eight compressed messages
 of the largest size."""
@@ -93,8 +83,7 @@ for its next call. A connection that watches the node's health is exempt.
 """
 ANONYMOUS_STREAMS_MAX: Final = 16
 """How many health watches one connection may have open without signing in. A load balancer needs one."""
-ANONYMOUS_CALL_BYTES: Final = 8 << 10
-"""The memory that is counted for the headers and objects of each open call, on a connection that has not signed in."""
+_UNKNOWN_ROUTE: Final = MethodRoute("unknown")
 _KEEPALIVE_PING: Final = b"alive?  "
 _GOAWAY_PING: Final = b"goaway  "
 _NOT_REDIS: Final = (
@@ -105,30 +94,16 @@ _NOT_REDIS: Final = (
 class GrpcConnection(asyncio.Protocol):
     """One client's HTTP/2 connection. It turns received bytes into gRPC calls, and writes their responses."""
 
-    def __init__(self, server: Http2GrpcServer, listener: ClientListener) -> None:
-        self.server = server
+    def __init__(self, env: Http2Env, routes: dict[str, MethodRoute], listener: ClientListener) -> None:
+        self._env = env
+        self._routes = routes
         self._listener = listener
-        self.now_ns = self.opened_ns = server.clock.monotonic_ns()
-        """The time at which bytes last arrived on this connection. `opened_ns` is when it was opened."""
-        self.http2 = Http2ServerConnection(
-            Http2Limits(streams_max=STREAMS_MAX, stream_window=STREAM_WINDOW), self.now_ns
-        )
-        self.buffered_bytes = 0
-        """The bytes of request messages that are incomplete, or that their handler does not accept yet."""
-        self.held_bytes = 0
-        self.user = server.clients.nobody
-        """The first user who has signed in on this connection."""
-        self.reservations: dict[Http2Call, Reservation] = {}
-        """The reservations of the calls that have not ended, or whose responses have not left."""
+        self.opened_ns = env.clients.clock.monotonic_ns()
+        self.socket = Http2Socket(env, self.opened_ns)
         self.address = "?"
         self.login: Login | None = None
         """The credentials of the latest call on this connection, or None before the first."""
-        self.anonymous_streams = 0
-        """The number of open streams that began without a sign-in. Only the health service accepts such streams."""
-        self._authorizer = server.gate.authorizer
-        self._anonymous = False
-        """Whether access control was on when the client connected, and none of its calls has signed in since."""
-        self._logins = LoginCache(self._authorizer, LOGINS_MAX)
+        self._logins = LoginCache(env.gate.authorizer, LOGINS_MAX)
         self._parked: dict[Login, dict[ParkedCall, None]] = {}
         """For each login whose password is being checked, the calls that wait for the result, oldest first."""
         self._limit_error: RaftCacheError | None = None
@@ -136,16 +111,12 @@ class GrpcConnection(asyncio.Protocol):
         stays open for a moment: if it closed at once, gRPC clients would assume a restart and reconnect without
         backoff.
         """
-        self._transport: asyncio.Transport | None = None
         self._certificate_names: tuple[str, ...] = ()
         """The names under which the client's verified certificate may sign in."""
         self._received_any = False
         """Whether the client has sent anything. The server's SETTINGS wait for that, so that a Redis client on the
         wrong port gets a readable error.
         """
-        self._unparsed = b""
-        """Received bytes that wait to be parsed in a later event loop iteration."""
-        self._writable = True
         self._checked_ns = 0
         self._moved = 0, 0
         """The bytes in the buffers at the last check of timeouts, and when that number last changed."""
@@ -154,18 +125,33 @@ class GrpcConnection(asyncio.Protocol):
         """Whether no call was open when the node sent GOAWAY."""
         self._goaway_ns = 0
         """When the server sent its first GOAWAY, or 0 if it has not."""
-        self._accepting = True
         self._ended_ns = 0
         """When the connection was ended because the client broke the protocol or a limit, or 0."""
-        self._half_closed_ns = 0
-        """When the server closed its sending side, or 0 if it has not. Bytes that arrive after that are discarded."""
+
+    # --- The socket's memory account, which the `ClientLimiter` reads and changes -------------------------------------
+
+    @property
+    def user(self) -> UserShares:
+        return self.socket.user
+
+    @user.setter
+    def user(self, user: UserShares) -> None:
+        self.socket.user = user
+
+    @property
+    def held_bytes(self) -> int:
+        return self.socket.held_bytes
+
+    @held_bytes.setter
+    def held_bytes(self, held_bytes: int) -> None:
+        self.socket.held_bytes = held_bytes
 
     # --- The transport ------------------------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Registers the connection, or aborts it if the listener refuses it or TLS has not negotiated HTTP/2."""
         assert isinstance(transport, asyncio.Transport) or hasattr(transport, "write"), transport
-        self._transport = transport  # type: ignore[assignment] # uvloop's transports are no subclass of asyncio's
+        self.socket.transport = transport  # type: ignore[assignment] # uvloop's transports are no subclass of asyncio's
         peer = transport.get_extra_info("peername")
         if isinstance(peer, tuple):  # a socket that is gone has none
             self.address = format_address(peer[:2])
@@ -173,122 +159,88 @@ class GrpcConnection(asyncio.Protocol):
         # RFC 9113 §3.3: with TLS, both sides have agreed on h2.
         agreed = tls is None or tls.selected_alpn_protocol() == "h2"
         if not agreed or not self._listener.register(self, transport.get_extra_info("socket").fileno()):
-            self._transport = None
+            self.socket.transport = None
             transport.abort()  # type: ignore[attr-defined]
             return
         transport.set_write_buffer_limits(WRITE_BUFFER_BYTES)  # type: ignore[attr-defined]
         self._certificate_names = self._listener.certificate_names(transport)
-        clients, login = self.server.clients, self._login_of(b"")
-        self._anonymous = not self._authorizer.is_signed_in(login)
+        clients, login = self._env.clients, self._login_of(b"")
+        self.socket.anonymous = not self._env.gate.authorizer.is_signed_in(login)
         if self._limit_error is None:
             clients.anonymous.add(self, host_of(self.address))
-            if not self._anonymous:
+            if not self.socket.anonymous:
                 clients.assign(self, clients.shares_of(login.permissions))
 
     def data_received(self, data: bytes) -> None:
         """Parses HTTP/2. A Redis client on this port gets a Redis error that explains its mistake."""
         if self._ended_ns:
             return
-        before_ns, self.now_ns = self.now_ns, self.server.clock.monotonic_ns()
-        if self.now_ns - before_ns > SILENCE_NS_MAX:
-            self._ended_ns = self.now_ns
+        before_ns, self.socket.now_ns = self.socket.now_ns, self._env.clients.clock.monotonic_ns()
+        if self.socket.now_ns - before_ns > SILENCE_NS_MAX:
+            self._ended_ns = self.socket.now_ns
             self.abort()
-        if self._half_closed_ns or self._ended_ns:
             return
-        if not self._received_any and self._transport is not None and data.startswith((b"*", b"PING")):
-            self._transport.write(_NOT_REDIS)
-            self._ended_ns = self.now_ns
-            self._half_close(self._transport)
+        if self.socket.half_closed_ns:
+            return
+        if not self._received_any and self.socket.transport is not None and data.startswith((b"*", b"PING")):
+            self.socket.transport.write(_NOT_REDIS)
+            self._ended_ns = self.socket.now_ns
+            self.socket.half_close(self.socket.transport)
             return
         self._received_any = True
         self._ping_sent_ns = 0
-        if self._unparsed:
+        if self.socket.unparsed:
             # A transport with TLS may hand on what it had decrypted before it was paused.
-            self._unparsed += data
-            self.flush()
+            self.socket.unparsed += data
+            self.socket.flush()
         else:
             self._parse(data)
-
-    def budget(self) -> SharedBudget:
-        return self.server.anonymous_budget if self._anonymous else self.server.budget
 
     def _parse(self, data: bytes) -> None:
         """Parses `data` in slices. If the time budget is spent, it pauses reading and defers the rest."""
         at = 0
         while at < len(data):
-            budget = self.budget()
-            if budget.spent() and self._transport is not None:
-                self._unparsed = data[at:]
-                self._transport.pause_reading()
-                budget.defer(self._parse_deferred, host_of(self.address) if self._anonymous else "")
+            budget = self.socket.budget()
+            if budget.spent() and self.socket.transport is not None:
+                self.socket.unparsed = data[at:]
+                self.socket.transport.pause_reading()
+                budget.defer(self._parse_deferred, host_of(self.address) if self.socket.anonymous else "")
                 break
-            end = at + (ANONYMOUS_SLICE_BYTES if self._anonymous else SLICE_BYTES)
-            self._on_events(self.http2.receive(memoryview(data)[at:end] if at else data[:end], self.now_ns))
+            end = at + (ANONYMOUS_SLICE_BYTES if self.socket.anonymous else SLICE_BYTES)
+            piece = memoryview(data)[at:end] if at else data[:end]
+            self._on_events(self.socket.http2.receive(piece, self.socket.now_ns))
             at = end
-        self.flush()
+        self.socket.flush()
 
     def _parse_deferred(self) -> None:
-        data, self._unparsed = self._unparsed, b""
-        is_open = self._transport is not None and not (self._ended_ns or self._half_closed_ns)
+        data, self.socket.unparsed = self.socket.unparsed, b""
+        is_open = self.socket.transport is not None and not (self._ended_ns or self.socket.half_closed_ns)
         self._parse(data if is_open else b"")
         self._resume_reading()
 
     def _resume_reading(self) -> None:
-        if self._transport is not None and self._writable and not self._unparsed:
-            self._transport.resume_reading()
+        if self.socket.transport is not None and self.socket.http2.sender.writable and not self.socket.unparsed:
+            self.socket.transport.resume_reading()
 
     def pause_writing(self) -> None:
         """Stops sending and reading, because the write buffer is full. An anonymous connection is aborted."""
-        if self._anonymous:
+        if self.socket.anonymous:
             asyncio.get_running_loop().call_soon(self.abort)
-        self._writable = False
-        self.http2.sender.set_writable(False)
-        if self._transport is not None:
-            self._transport.pause_reading()
+        self.socket.http2.sender.set_writable(False)
+        if self.socket.transport is not None:
+            self.socket.transport.pause_reading()
 
     def resume_writing(self) -> None:
-        self._writable = True
+        self.socket.http2.sender.set_writable(True)
         self._resume_reading()
-        self.http2.sender.set_writable(True)
-        self.flush()
+        self.socket.flush()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._transport, self._unparsed = None, b""
-        self._on_events(self.http2.end(0, ""))
-        for call in list(self.reservations):
-            call.release_reservation()
+        self.socket.transport, self.socket.unparsed = None, b""
+        self._on_events(self.socket.http2.end(0, ""))
+        for stream in list(self.socket.reservations):
+            self.socket.release_reservation(stream)
         self._listener.unregister(self)
-
-    def flush(self) -> None:
-        """Writes all pending frames, reports the memory, and closes an ending connection after its last stream."""
-        transport, sender = self._transport, self.http2.sender
-        if transport is None or self._half_closed_ns:
-            return
-        while data := sender.data_to_send():
-            transport.write(data)
-        overdraft_bytes = self._release_sent() if self.reservations else 0
-        if sender.taken:
-            self.server.schedule_flush(self)
-        closes = not self._accepting and not self.http2.streams
-        if closes:
-            self._unparsed = b""
-        held = max(0, self.buffered_bytes + len(self._unparsed) + sender.unsent - overdraft_bytes)
-        if self._anonymous:
-            held += len(self.http2.streams) * ANONYMOUS_CALL_BYTES + transport.get_write_buffer_size()
-        if held != self.held_bytes:
-            difference, self.held_bytes = held - self.held_bytes, held
-            self.server.clients.charge(self.user, difference)
-        if closes:
-            self._half_close(transport)
-
-    def _half_close(self, transport: asyncio.Transport) -> None:
-        """Closes the sending side of the socket. Further input is discarded until the client closes too."""
-        # If the socket were closed while the client still sends (a PING, a WINDOW_UPDATE), TCP would discard what the
-        # client has not read yet: the last responses, or the GOAWAY. So input is read and dropped until the client
-        # closes, or `check_timeouts` aborts. TLS has no half-close; there the GOAWAY must do.
-        self._half_closed_ns = self.server.clock.monotonic_ns()
-        if transport.can_write_eof():
-            transport.write_eof()
 
     # --- Events -------------------------------------------------------------------------------------------------------
 
@@ -309,8 +261,8 @@ class GrpcConnection(asyncio.Protocol):
                     if event.data == _GOAWAY_PING:
                         self._accept_no_more()
                 case ConnectionEnded():
-                    self._accepting = False
-                    self._ended_ns = self.now_ns
+                    self.socket.accepting = False
+                    self._ended_ns = self.socket.now_ns
                 case TrailersReceived() | StreamRefused() | GoawayReceived():
                     raise AssertionError(f"{type(event).__name__} is for clients")
                 case _:
@@ -322,36 +274,34 @@ class GrpcConnection(asyncio.Protocol):
         if stream.local_ended:
             return  # a later frame of the same read has reset it
         target: CallTarget | None = headers.parsed
-        if target is None or not self._authorizer.is_reusable(target.login):
+        if target is None or not self._env.gate.authorizer.is_reusable(target.login):
             head = parse_request_head(headers)
-            route = self.server.routes.get(head.method, self.server.unknown_route)
+            route = self._routes.get(head.method, _UNKNOWN_ROUTE)
             target = CallTarget(head, route, self._login_of(authorization_of(head.fields)))
             headers.parsed = target
         login = target.login
         self.login = login
         if target.head.http_status != b"200":
-            self.http2.sender.send_headers(stream, ((b":status", target.head.http_status),), end=True)
-        elif (self._authorizer.is_ready(login) and not (self._parked and login in self._parked)) or (
+            self.socket.http2.sender.send_headers(stream, ((b":status", target.head.http_status),), end=True)
+        elif (self._env.gate.authorizer.is_ready(login) and not (self._parked and login in self._parked)) or (
             target.route.is_open or self._limit_error is not None
         ):
-            self._start_call(stream, target, self.now_ns, event.data, event.ended)
+            self._start_call(stream, target, self.socket.now_ns, event.data, event.ended)
         else:
-            stream.call = parked = ParkedCall(self, stream, target)
-            parked.on_data(event.data, event.ended)
-            self._park(parked)
+            self._park(event, target)
 
     def _start_call(self, stream: Http2Stream, target: CallTarget, started_ns: int, data: bytes, ended: bool) -> None:
         """Creates the call for a stream, and passes it the request bytes that have arrived so far."""
         error_status = self._refusal(target)
         call: Http2Call
         if error_status is not None:
-            call = RefusedCall(self, stream, target, error_status)
+            call = RefusedCall(self.socket, stream, target, error_status)
         elif target.route.service is not None:
-            call = UnaryCall(self, stream, target, started_ns)
+            call = UnaryCall(self.socket, stream, target, started_ns)
         elif target.route.awaited is not None:
-            call = AwaitedCall(self, stream, target, started_ns)
+            call = AwaitedCall(self.socket, stream, target, started_ns)
         else:
-            call = StreamCall(self, stream, target, started_ns)
+            call = StreamCall(self.socket, stream, target, started_ns)
         stream.call = call
         if isinstance(call, StreamCall):
             call.open()
@@ -360,90 +310,70 @@ class GrpcConnection(asyncio.Protocol):
 
     def _refusal(self, target: CallTarget) -> ErrorStatus | None:
         """Returns the status with which a new call is refused before its request is read, or None to accept it."""
-        server, head, route, login = self.server, target.head, target.route, target.login
-        signed_in = self._authorizer.is_signed_in(login)
-        user = server.clients.shares_of(login.permissions)
-        is_new = self._anonymous or (self.user is server.clients.nobody and user is not self.user)
-        if signed_in and is_new and self._limit_error is None and server.clients.assign(self, user):
-            self._anonymous = False
+        env, head, route, login = self._env, target.head, target.route, target.login
+        signed_in = env.gate.authorizer.is_signed_in(login)
+        user = env.clients.shares_of(login.permissions)
+        is_new = self.socket.anonymous or (self.socket.user is env.clients.nobody and user is not self.socket.user)
+        if signed_in and is_new and self._limit_error is None and env.clients.assign(self, user):
+            self.socket.anonymous = False
         if head.error is not None:
             return head.error
         if self._limit_error is not None:
-            return server.gate.limit_status(login, self._limit_error)
-        if route is server.unknown_route:
+            return env.gate.limit_status(login, self._limit_error)
+        if route is _UNKNOWN_ROUTE:
             return ErrorStatus(grpc_wire.UNIMPLEMENTED, f"there is no method {head.method[:128]}")
         if not signed_in and not route.is_open:
-            return server.gate.refusal(login, head.method)
+            return env.gate.refusal(login, head.method)
         if route.stream_service is None:
             return None
-        if not signed_in and self.anonymous_streams >= ANONYMOUS_STREAMS_MAX:
+        if not signed_in and self.socket.anonymous_streams >= ANONYMOUS_STREAMS_MAX:
             message = f"a connection may have {ANONYMOUS_STREAMS_MAX} streams open without signing in"
-            return server.handlers.error_status(Overloaded(message))
-        if signed_in and (overloaded := server.clients.call_refusal(user)) is not None:
-            return server.handlers.error_status(overloaded)
-        return server.handlers.error_status(stopping_error()) if self._listener.stopping else None
+            return env.handlers.error_status(Overloaded(message))
+        if signed_in and (overloaded := env.clients.call_refusal(user)) is not None:
+            return env.handlers.error_status(overloaded)
+        return env.handlers.error_status(stopping_error()) if self._listener.stopping else None
 
     # --- Signing in ---------------------------------------------------------------------------------------------------
 
     def _login_of(self, authorization: bytes) -> Login:
         return self._logins.login_of(self.address, authorization, self._certificate_names)
 
-    def _park(self, call: ParkedCall) -> None:
-        """Makes the call wait, behind earlier ones with the same credentials, until its password is checked."""
-        login = call.login
-        if login in self._parked:
-            self._parked[login][call] = None
-        else:
-            self._parked[login] = {call: None}
-            self._authorizer.when_ready(login, partial(self._unpark, login))
+    def _park(self, event: HeadersReceived, target: CallTarget) -> None:
+        """Makes a new call wait, behind earlier ones with the same credentials, until its password is checked."""
+        is_first = target.login not in self._parked
+        waiting = self._parked.setdefault(target.login, {})
+        event.stream.call = parked = ParkedCall(self.socket, event.stream, target, waiting)
+        waiting[parked] = None
+        parked.on_data(event.data, event.ended)
+        if is_first:
+            self._env.gate.authorizer.when_ready(target.login, partial(self._unpark, target.login))
 
     def _unpark(self, login: Login) -> None:
         """Starts or refuses the calls that have waited for the password check of `login`, in order."""
-        for parked in self._parked.pop(login):
-            parked.on_reset()
+        for parked in list(self._parked.pop(login)):
+            parked.end()
             self._start_call(parked.stream, parked.target, parked.started_ns, bytes(parked.data), parked.ended)
-        self.server.schedule_flush(self)
-
-    def forget_parked(self, call: ParkedCall) -> None:
-        """Removes a call that has ended from those that wait for a password check, if it is among them."""
-        if call.login in self._parked:
-            self._parked[call.login].pop(call, None)
+        self.socket.schedule_flush()
 
     # --- Memory -------------------------------------------------------------------------------------------------------
-
-    def _release_sent(self) -> int:
-        """Releases the reservations of the responses that have left. Returns the size of the overdraft, if it is here."""
-        for call in [each for each in self.reservations if each.finished and not each.stream.queue]:
-            call.release_reservation()
-        return sum([each.size for each in self.reservations.values() if each.is_overdraft()])
 
     def _revoke_stalled_overdraft(self, now_ns: int) -> None:
         """Takes the overdraft from a call whose client is too slow. If the whole connection stands still, it is evicted,
         because each of its waiting calls would hold the others up again.
         """
-        if self._moved[0] != self.buffered_bytes + self.http2.sender.unsent:
-            self._moved = self.buffered_bytes + self.http2.sender.unsent, now_ns
-        for call, reservation in [each for each in self.reservations.items() if each[1].is_overdraft()]:
-            received = 0 if call.reader is None else call.reader.buffered
-            sent = reservation.size - sum([len(chunk) for chunk in call.stream.queue or ()]) if call.finished else 0
-            if reservation.maybe_revoke(now_ns, received + sent, awaits_client=call.finished or not call.submitted):
-                self.server.schedule_flush(self)
+        buffered = self.socket.buffered_bytes + self.socket.http2.sender.unsent
+        if self._moved[0] != buffered:
+            self._moved = buffered, now_ns
+        for stream, reservation in [each for each in self.socket.reservations.items() if each[1].is_overdraft()]:
+            call: Http2Call | None = stream.call
+            if call is None:  # It has ended, and its response is on its way.
+                transferred = reservation.size - sum([len(chunk) for chunk in stream.queue or ()])
+            else:
+                transferred = 0 if call.reader is None else call.reader.buffered
+            if reservation.maybe_revoke(now_ns, transferred, awaits_client=call is None or not call.submitted):
+                self.socket.schedule_flush()
                 if now_ns - self._moved[1] > NS_PER_SECOND // 2:
                     self.evict()
-
-    @property
-    def is_full(self) -> bool:
-        """Whether the client has left more than `UNSENT_BYTES_MAX` bytes of responses unread."""
-        return self.http2.sender.unsent > UNSENT_BYTES_MAX
-
-    def full_error_status(self) -> ErrorStatus:
-        """Returns the status that replaces a response for which a client that does not read has no room."""
-        unsent = self.http2.sender.unsent
-        return self.server.handlers.error_status(
-            OutcomeUnknown(
-                f"this client has not read {unsent} bytes of responses; the response to this call was dropped"
-            )
-        )
 
     # --- Housekeeping -------------------------------------------------------------------------------------------------
 
@@ -453,45 +383,54 @@ class GrpcConnection(asyncio.Protocol):
 
     def check_timeouts(self, now_ns: int) -> None:
         """Ends the calls whose deadline has passed, and once a second enforces the connection's own timeouts."""
-        if self.http2.streams:
+        if self.socket.http2.streams:
             self._expire(now_ns)
             self._revoke_stalled_overdraft(now_ns)
         elif self._ignores_goaway(now_ns):
             self._accept_no_more()
-            self.flush()
+            self.socket.flush()
             self.abort()
-        if now_ns - self._checked_ns < HOUSEKEEPING_NS or self._transport is None:
+        if now_ns - self._checked_ns < HOUSEKEEPING_NS or self.socket.transport is None:
             return
         self._checked_ns = now_ns
+        self._check_connection_timeouts(now_ns)
+        if self._goaway_ns and now_ns - self._goaway_ns > GOAWAY_TIMEOUT_NS:
+            self._accept_no_more()
+            self.socket.flush()
+
+    def _check_connection_timeouts(self, now_ns: int) -> None:
+        """Enforces the timeout of the phase that the connection is in: closing, refused, starting or established."""
         if self._ended_ns:
             if now_ns - self._ended_ns > GOAWAY_TIMEOUT_NS:
                 self.abort()
-        elif self._half_closed_ns:
-            if now_ns - self._half_closed_ns > LINGER_NS:
+        elif self.socket.half_closed_ns:
+            if now_ns - self.socket.half_closed_ns > LINGER_NS:
                 self.abort()
         elif self._limit_error is not None and now_ns - self.opened_ns > GOAWAY_TIMEOUT_NS:
-            self._end("too many connections" if self._anonymous else self._limit_error.message)
-        elif not self.http2.settings_received and now_ns - self.opened_ns > PREFACE_TIMEOUT_NS:
+            self._end("too many connections" if self.socket.anonymous else self._limit_error.message)
+        elif not self.socket.http2.settings_received and now_ns - self.opened_ns > PREFACE_TIMEOUT_NS:
             self.abort()
         elif self._has_failed_to_sign_in(now_ns):
             self.close_gracefully(now_ns)
-        elif self._ping_sent_ns:
+        else:
+            self._keep_alive(now_ns)
+
+    def _keep_alive(self, now_ns: int) -> None:
+        """Pings a client that has been silent for long, and aborts the connection if the client stays silent."""
+        if self._ping_sent_ns:
             if now_ns - self._ping_sent_ns > KEEPALIVE_TIMEOUT_MS * NS_PER_MS:
                 self.abort()
-        elif now_ns - self.now_ns > KEEPALIVE_TIME_MS * NS_PER_MS:
+        elif now_ns - self.socket.now_ns > KEEPALIVE_TIME_MS * NS_PER_MS:
             self._ping_sent_ns = now_ns
-            self.http2.ping(_KEEPALIVE_PING)
-            self.flush()
-        if self._goaway_ns and now_ns - self._goaway_ns > GOAWAY_TIMEOUT_NS:
-            self._accept_no_more()
-            self.flush()
+            self.socket.http2.ping(_KEEPALIVE_PING)
+            self.socket.flush()
 
     def _has_failed_to_sign_in(self, now_ns: int) -> bool:
         """Returns whether the connection is still anonymous after `SIGN_IN_TIMEOUT_NS`, and has no health watch."""
         return (
-            self._anonymous
-            and self._authorizer.enabled
-            and not (self.anonymous_streams or self._goaway_ns)
+            self.socket.anonymous
+            and self._env.gate.authorizer.enabled
+            and not (self.socket.anonymous_streams or self._goaway_ns)
             and now_ns - self.opened_ns > SIGN_IN_TIMEOUT_NS
         )
 
@@ -504,9 +443,9 @@ class GrpcConnection(asyncio.Protocol):
         """
         return (
             self._idle_at_goaway
-            and self.now_ns <= self._goaway_ns < now_ns - GOAWAY_TIMEOUT_NS
-            and self._transport is not None
-            and not self._transport.get_write_buffer_size()
+            and self.socket.now_ns <= self._goaway_ns < now_ns - GOAWAY_TIMEOUT_NS
+            and self.socket.transport is not None
+            and not self.socket.transport.get_write_buffer_size()
         )
 
     def _expire(self, now_ns: int) -> None:
@@ -514,7 +453,7 @@ class GrpcConnection(asyncio.Protocol):
         for call in late:
             call.expire()
         if late:
-            self.flush()
+            self.socket.flush()
 
     def close_gracefully(self, now_ns: int) -> None:
         """Starts a graceful shutdown with GOAWAY (RFC 9113 §6.8): the client opens no new calls, and running ones
@@ -525,32 +464,32 @@ class GrpcConnection(asyncio.Protocol):
                 if isinstance(call, StreamCall):
                     call.drain()
         if not self._goaway_ns:
-            self._goaway_ns, self._idle_at_goaway = now_ns, not self.http2.streams
-            self.http2.send_first_goaway()
-            self.http2.ping(_GOAWAY_PING)
-            self.flush()
+            self._goaway_ns, self._idle_at_goaway = now_ns, not self.socket.http2.streams
+            self.socket.http2.send_first_goaway()
+            self.socket.http2.ping(_GOAWAY_PING)
+            self.socket.flush()
 
     def _accept_no_more(self) -> None:
         """Sends the final GOAWAY, after which new streams are ignored."""
-        if self._accepting:
-            self._accepting = False
-            self.http2.send_final_goaway()
+        if self.socket.accepting:
+            self.socket.accepting = False
+            self.socket.http2.send_final_goaway()
 
     def evict(self) -> None:
         self._end("this connection holds too much of the server's memory")
-        if self._anonymous:
+        if self.socket.anonymous:
             self.abort()  # Its write buffer was counted too.
 
     def _end(self, why: str) -> None:
         """Ends the connection and all its calls with a GOAWAY of ENHANCE_YOUR_CALM, which gives `why` as the reason."""
-        self._unparsed = b""
-        self._on_events(self.http2.end(ENHANCE_YOUR_CALM, why))
-        self.flush()
+        self.socket.unparsed = b""
+        self._on_events(self.socket.http2.end(ENHANCE_YOUR_CALM, why))
+        self.socket.flush()
 
     def abort(self) -> None:
-        if self._transport is not None:
-            self._transport.abort()
+        if self.socket.transport is not None:
+            self.socket.transport.abort()
 
     def calls(self) -> list[Http2Call]:
         """Returns the calls on this connection that have not ended."""
-        return [stream.call for stream in self.http2.streams.values() if stream.call is not None]
+        return [stream.call for stream in self.socket.http2.streams.values() if stream.call is not None]

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 import pytest
 
 from raftcache.config.settings import LimitsSection
-from raftcache.gateway.grpc.server import http2_connection
+from raftcache.gateway.grpc.server import http2_connection, http2_socket
 from raftcache.net.http2 import frames
 from raftcache.net.http2.errors import (
     COMPRESSION_ERROR,
@@ -353,7 +353,7 @@ async def test_the_largest_connections_are_closed_at_the_memory_limit() -> None:
 @pytest.mark.interpreted
 async def test_too_many_streams_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     """Beyond SETTINGS_MAX_CONCURRENT_STREAMS a stream is refused, with no effect; the others stay."""
-    monkeypatch.setattr(http2_connection, "STREAMS_MAX", 10)
+    monkeypatch.setattr(http2_socket, "STREAMS_MAX", 10)
     async with scene() as found:
         client = await found.attacker()
         ids = [client.open() for _ in range(11)]

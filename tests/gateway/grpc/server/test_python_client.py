@@ -7,7 +7,7 @@ import pytest
 from raftcache import ops
 from raftcache.client import AmbiguousResult, AsyncClient, Client, ConditionFailed
 from raftcache.errors import BatchTooLarge, InvalidRequest
-from raftcache.gateway.grpc.server import http2_connection
+from raftcache.gateway.grpc.server import http2_socket
 from tests.framework.gateway.grpc_server import BATCH_OPERATIONS_MAX, ServerHarness, serving
 
 TIMEOUT_SECONDS = 60.0
@@ -68,7 +68,7 @@ async def test_a_dropped_response_is_not_reported_as_a_refusal(monkeypatch: pyte
     bench = await serving()
     async with AsyncClient(endpoint(bench), sessions=False, routing="gateway") as rc:
         await rc.ping()
-        monkeypatch.setattr(http2_connection, "UNSENT_BYTES_MAX", -1)
+        monkeypatch.setattr(http2_socket, "UNSENT_BYTES_MAX", -1)
         with pytest.raises(AmbiguousResult, match="was dropped"):
             await rc.put("k", b"v")
         monkeypatch.undo()

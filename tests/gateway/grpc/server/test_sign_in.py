@@ -20,7 +20,8 @@ from raftcache.config.settings import LimitsSection
 from raftcache.gateway.grpc.kv.service import KvService
 from raftcache.gateway.grpc.server.call_queue import CallQueue
 from raftcache.gateway.grpc.server.handlers import ErrorStatus
-from raftcache.gateway.grpc.server.http2_connection import ANONYMOUS_CALL_BYTES, ANONYMOUS_STREAMS_MAX
+from raftcache.gateway.grpc.server.http2_connection import ANONYMOUS_STREAMS_MAX
+from raftcache.gateway.grpc.server.http2_socket import ANONYMOUS_CALL_BYTES
 from raftcache.gateway.grpc.server.sign_in import LoginCache
 from raftcache.net.http2 import frames
 from raftcache.net.http2.errors import NO_ERROR
@@ -274,7 +275,7 @@ async def test_a_strangers_request_is_neither_read_nor_asked_for(scene: Scene, p
     first = await client.frame()
     assert first is not None
     assert (frames.HEADERS, "16") == (first.kind, dict(client.decoder.decode(first.payload))["grpc-status"])
-    assert 0 == bench.connections[0].buffered_bytes  # type: ignore[attr-defined]
+    assert 0 == bench.connections[0].socket.buffered_bytes  # type: ignore[attr-defined]
 
 
 @pytest.mark.parametrize(("path", "status"), [(PUT, "16"), (CHECK, "8"), (WATCH_HEALTH, "8")])
@@ -345,7 +346,7 @@ async def test_a_stranger_that_reads_no_refusals_is_disconnected(scene: Scene) -
     bench = await scene.start()
     stranger = await scene.connect(receive_buffer=4096)
     stranger.writer.transport.pause_reading()  # type: ignore[attr-defined]
-    transport = bench.connections[0]._transport  # type: ignore[attr-defined]
+    transport = bench.connections[0].socket.transport  # type: ignore[attr-defined]
     transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
     transport.set_write_buffer_limits(4096)
     with stranger.call_all():
