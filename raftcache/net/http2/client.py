@@ -177,7 +177,7 @@ class Http2ClientConnection(Http2Connection):
                 raise ConnectionViolation(PROTOCOL_ERROR, f"HEADERS on stream {stream_id}, which is idle")
             # §5.1: the response may have been in flight when this end reset the stream.
             if stream_id not in self._recently_reset:
-                self._control.spend(self._now_ns, self.sender.finished)
+                self._floods.count_control_frame()
             return
         if headers.too_large:
             raise StreamViolation(stream_id, PROTOCOL_ERROR, "a header list that is too large")
@@ -191,7 +191,7 @@ class Http2ClientConnection(Http2Connection):
         if headers.fields[0][1][:1] == b"1":  # §8.1: any number of these may come before the response
             if ended:
                 raise StreamViolation(stream_id, PROTOCOL_ERROR, "an interim response that ends the stream")
-            self._control.spend(self._now_ns, self.sender.finished)
+            self._floods.count_control_frame()
             return
         expect_content_length(stream, headers, ended)
         stream.headers_received = True

@@ -23,7 +23,6 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from raftcache.net.http2 import flood_limits as floods
 from raftcache.net.http2 import frames
 from raftcache.net.http2.errors import (
     COMPRESSION_ERROR,
@@ -36,6 +35,7 @@ from raftcache.net.http2.errors import (
     HpackError,
     StreamViolation,
 )
+from raftcache.net.http2.flood_limits import FloodGuard
 from raftcache.net.http2.frames import FRAME_HEADER, FRAME_HEADER_BYTES, WINDOW_DEFAULT, WINDOW_MAX
 from raftcache.net.http2.headers import validate_trailers
 from raftcache.net.http2.hpack import HeaderList, HpackDecoder
@@ -88,7 +88,6 @@ class Http2Connection:
     def __init__(self, limits: Http2Limits, now_ns: int, preface: list[bytes], decoder: HpackDecoder) -> None:
         """Queues `preface`, the first bytes that this end sends, which include its SETTINGS."""
         self._limits = limits
-        self._now_ns = now_ns
         self.sender = Http2Sender(self._on_local_ended)
         self.streams: dict[int, Http2Stream] = {}
         self._decoder = decoder
@@ -113,10 +112,7 @@ class Http2Connection:
         """The number of concurrent streams that the peer accepts (its SETTINGS_MAX_CONCURRENT_STREAMS)."""
         self._recently_reset: dict[int, None] = {}
         """The ids of the streams that this end reset recently, oldest first."""
-        self._resets = floods.FloodGuard(floods.RESETS)
-        self._control = floods.FloodGuard(floods.CONTROL)
-        self._settings = floods.FloodGuard(floods.SETTINGS)
-        self._windows = floods.FloodGuard(floods.WINDOWS)
+        self._floods = FloodGuard(self.sender, now_ns)
         self._handlers: tuple[Callable[[int, int, bytes], None], ...] = (
             self._on_data,
             self._on_headers,
@@ -150,7 +146,7 @@ class Http2Connection:
         events: list[Http2Event] = []
         if self._ended:
             return events
-        self._events, self._now_ns = events, now_ns
+        self._events, self._floods.now_ns = events, now_ns
         data = b"".join([self._partial_frame, received]) if self._partial_frame else bytes(received)
         position = 0
         try:
@@ -228,7 +224,7 @@ class Http2Connection:
                 if kind < len(handlers):
                     handlers[kind](flags, stream_id & WINDOW_MAX, payload)
                 else:
-                    self._control.spend(self._now_ns, self.sender.finished)  # §4.1: unknown frames are ignored
+                    self._floods.count_control_frame()  # §4.1: unknown frames are ignored
             except StreamViolation as violation:
                 self._on_stream_violation(violation)
         return position
@@ -263,7 +259,7 @@ class Http2Connection:
         if ended:
             stream.remote_ended = True
         elif not payload:
-            self._control.spend(self._now_ns, self.sender.finished)
+            self._floods.count_control_frame()
         events = self._events
         if events and type(head := events[-1]) is HeadersReceived and head.stream is stream and not head.data:
             head.data, head.ended = payload, ended
@@ -312,7 +308,7 @@ class Http2Connection:
 
     def _on_priority(self, flags: int, stream_id: int, payload: bytes) -> None:
         """Validates and counts a PRIORITY frame, and otherwise ignores it."""
-        self._control.spend(self._now_ns, self.sender.finished)
+        self._floods.count_control_frame()
         if not stream_id:
             raise ConnectionViolation(PROTOCOL_ERROR, "PRIORITY on stream 0")
         if len(payload) != 5:
@@ -327,7 +323,7 @@ class Http2Connection:
             raise ConnectionViolation(FRAME_SIZE_ERROR, "RST_STREAM has four bytes")
         if self._is_idle(stream_id):
             raise ConnectionViolation(PROTOCOL_ERROR, f"RST_STREAM on stream {stream_id}, which is idle")
-        self._resets.spend(self._now_ns, self.sender.finished)
+        self._floods.count_reset()
         stream = self.streams.pop(stream_id, None)
         if stream is not None:
             self.sender.discard(stream)
@@ -340,7 +336,7 @@ class Http2Connection:
             raise ConnectionViolation(PROTOCOL_ERROR, "SETTINGS on a stream")
         if len(payload) % 6 or (flags & frames.ACK and payload):
             raise ConnectionViolation(FRAME_SIZE_ERROR, f"SETTINGS of {len(payload)} bytes")
-        self._settings.spend(self._now_ns, self.sender.finished)
+        self._floods.count_settings()
         if flags & frames.ACK:
             return
         if self._required_frame == frames.SETTINGS:
@@ -380,7 +376,7 @@ class Http2Connection:
             raise ConnectionViolation(PROTOCOL_ERROR, "PING on a stream")
         if len(payload) != 8:
             raise ConnectionViolation(FRAME_SIZE_ERROR, "PING has eight bytes")
-        self._control.spend(self._now_ns, self.sender.finished)
+        self._floods.count_control_frame()
         if flags & frames.ACK:
             self._events.append(PingAcknowledged(payload))
         else:
@@ -392,7 +388,7 @@ class Http2Connection:
             raise ConnectionViolation(PROTOCOL_ERROR, "GOAWAY on a stream")
         if len(payload) < 8:
             raise ConnectionViolation(FRAME_SIZE_ERROR, "GOAWAY has at least eight bytes")
-        self._control.spend(self._now_ns, self.sender.finished)
+        self._floods.count_control_frame()
         last_stream_id, code = frames.goaway_of(payload)
         self._on_peer_goaway(last_stream_id, code, payload[8:])
 
@@ -400,9 +396,7 @@ class Http2Connection:
         """Widens a send window, and sends the data that now fits. Raises: `StreamViolation`, `ConnectionViolation`."""
         if len(payload) != 4:
             raise ConnectionViolation(FRAME_SIZE_ERROR, "WINDOW_UPDATE has four bytes")
-        # A stream may be endless and a message large, so each full DATA frame sent earns as much as a finished call.
-        frames_sent = self.sender.framed_bytes // frames.FRAME_BYTES_DEFAULT
-        self._windows.spend(self._now_ns, self.sender.finished + frames_sent)
+        self._floods.count_window_update()
         increment = int.from_bytes(payload, "big") & WINDOW_MAX
         if not stream_id:
             if not increment:
@@ -465,7 +459,7 @@ class Http2Connection:
 
     def _on_stream_violation(self, violation: StreamViolation) -> None:
         """Resets the faulty stream and reports that. Raises: `ConnectionViolation` after too many resets."""
-        self._resets.spend(self._now_ns, self.sender.finished)
+        self._floods.count_reset()
         stream = self.streams.pop(violation.stream_id, None)
         if stream is not None:
             self.sender.discard(stream)

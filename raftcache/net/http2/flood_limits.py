@@ -19,6 +19,8 @@ from typing import Final
 
 from raftcache.flow_control.token_bucket import TokenBucket
 from raftcache.net.http2.errors import ENHANCE_YOUR_CALM, ConnectionViolation
+from raftcache.net.http2.frames import FRAME_BYTES_DEFAULT
+from raftcache.net.http2.sender import Http2Sender
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,6 +54,34 @@ receives. To allow for that, the client also earns `per_finished` tokens for eve
 
 
 class FloodGuard:
+    """Counts the frames that one connection receives against the flood limits. The calls that `sender` has completed
+    earn tokens. Each method raises `ConnectionViolation` if the peer has exceeded the limit.
+    """
+
+    def __init__(self, sender: Http2Sender, now_ns: int) -> None:
+        self.now_ns = now_ns
+        """The time at which the frames arrived that are being counted. The connection sets it."""
+        self._sender = sender
+        self._resets = _FrameBucket(RESETS)
+        self._control = _FrameBucket(CONTROL)
+        self._settings = _FrameBucket(SETTINGS)
+        self._windows = _FrameBucket(WINDOWS)
+
+    def count_reset(self) -> None:
+        self._resets.spend(self.now_ns, self._sender.finished)
+
+    def count_control_frame(self) -> None:
+        self._control.spend(self.now_ns, self._sender.finished)
+
+    def count_settings(self) -> None:
+        self._settings.spend(self.now_ns, self._sender.finished)
+
+    def count_window_update(self) -> None:
+        # A stream may be endless and a message large, so each full DATA frame sent earns as much as a finished call.
+        self._windows.spend(self.now_ns, self._sender.finished + self._sender.framed_bytes // FRAME_BYTES_DEFAULT)
+
+
+class _FrameBucket:
     """The token bucket that enforces one `FloodLimit` on one connection."""
 
     def __init__(self, limit: FloodLimit) -> None:

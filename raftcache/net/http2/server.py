@@ -67,7 +67,7 @@ class Http2ServerConnection(Http2Connection):
             raise ConnectionViolation(PROTOCOL_ERROR, f"a client opened stream {stream_id}: clients' are odd")
         self._last_stream_id = stream_id
         if stream_id > self._accepted_max:
-            self._control.spend(self._now_ns, self.sender.finished)
+            self._floods.count_control_frame()
             return
         if headers.error is None:
             headers.error = validate_request(headers)
