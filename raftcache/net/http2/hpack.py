@@ -197,10 +197,10 @@ class HpackDecoder:
 
     def _decode(self, block: bytes) -> HeaderList:
         """Decodes a block that is not cached, and caches it if possible. Raises: `HpackError` if it is malformed."""
-        table, end = self._table, len(block)
+        table_version, end = self.table_version, len(block)
         entries: list[TableEntry] = []
         free_bytes = self._fields_bytes_max
-        position, changed = 0, False
+        position = 0
         self.timeout_ns = NO_TIMEOUT
         while position < end:
             first = block[position]
@@ -213,32 +213,12 @@ class HpackDecoder:
             elif first & 0xE0 == 0x20:  # §6.3: the table's size; §4.2: only where a block begins
                 if free_bytes < self._fields_bytes_max:
                     raise HpackError("a table size update inside of a header block")
-                size, position = _decode_integer(block, position, 5)
-                if size > self._table_bytes_max:
-                    raise HpackError(f"a table of {size} bytes; {self._table_bytes_max} are allowed")
-                table.resize(size)
-                changed = True
+                position = self._resize_table(block, position)
                 continue
             elif first < 0x20 and self._secret is not None and self._is_secret_at(block, position):
                 entry, position = self._secret, position + len(self._secret_encoded)
-            else:  # §6.2: literal, to be added to the table (01), or not (0000), or never by anybody (0001)
-                start = position
-                index, position = _decode_integer(block, position, 6 if first & 0x40 else 4)
-                if index:
-                    name = self._entry(index).name
-                else:
-                    name, position = _decode_string(block, position)
-                if self._for_requests and name == TIMEOUT_FIELD:
-                    entry, position = _decode_timeout(block, position)
-                else:
-                    value, position = _decode_string(block, position)
-                    entry = TableEntry(name, value)
-                    entry.is_idempotency_key = self._for_requests and name in IDEMPOTENCY_KEY_FIELDS
-                if first & 0x40:
-                    table.add(entry)
-                    changed = True
-                elif name == b"authorization" and index <= _STATIC_COUNT and position - start <= _CACHED_LIST_BYTES_MAX:
-                    self._secret, self._secret_encoded = entry, block[start:position]
+            else:  # §6.2: literal
+                entry, position = self._decode_literal(block, position)
             # RFC 9113 §6.5.2: the size of a list counts 32 bytes for each field. Past the limit the block is decoded to its
             # end, because the table must stay in step, but nothing more is kept: what a small block unfolds to is bounded.
             free_bytes -= entry.size
@@ -250,15 +230,50 @@ class HpackDecoder:
                 if entry.timeout_ns != NO_TIMEOUT:
                     self.timeout_ns = entry.timeout_ns
         headers = self._header_list(entries, self._fields_bytes_max - free_bytes)
-        if changed:
-            # Indexes mean something else from now on.
-            self._cache.clear()
+        if self.table_version != table_version:
+            self._cache.clear()  # Indexes mean something else from now on.
+        else:
+            self._maybe_cache(block, headers)
+        return headers
+
+    def _resize_table(self, block: bytes, position: int) -> int:
+        """Applies the table size update at `position`, and returns the position after it. Raises: `HpackError`."""
+        size, position = _decode_integer(block, position, 5)
+        if size > self._table_bytes_max:
+            raise HpackError(f"a table of {size} bytes; {self._table_bytes_max} are allowed")
+        self._table.resize(size)
+        self.table_version += 1
+        return position
+
+    def _decode_literal(self, block: bytes, position: int) -> tuple[TableEntry, int]:
+        """Returns the literal header at `position`, and the position after it. Its first bits say whether it is added
+        to the table (01), or not (0000), or never by anybody (0001). Raises: `HpackError`.
+        """
+        start, is_indexed = position, block[position] & 0x40
+        index, position = _decode_integer(block, position, 6 if is_indexed else 4)
+        if index:
+            name = self._entry(index).name
+        else:
+            name, position = _decode_string(block, position)
+        if self._for_requests and name == TIMEOUT_FIELD:
+            entry, position = _decode_timeout(block, position)
+        else:
+            value, position = _decode_string(block, position)
+            entry = TableEntry(name, value)
+            entry.is_idempotency_key = self._for_requests and name in IDEMPOTENCY_KEY_FIELDS
+        if is_indexed:
+            self._table.add(entry)
             self.table_version += 1
-        elif end <= _CACHED_BLOCK_BYTES_MAX and self.idempotency_key is None:
+        elif name == b"authorization" and index <= _STATIC_COUNT and position - start <= _CACHED_LIST_BYTES_MAX:
+            self._secret, self._secret_encoded = entry, block[start:position]
+        return entry, position
+
+    def _maybe_cache(self, block: bytes, headers: HeaderList) -> None:
+        """Caches the block that was just decoded, unless it is large or has an idempotency key."""
+        if len(block) <= _CACHED_BLOCK_BYTES_MAX and self.idempotency_key is None:
             if len(self._cache) >= _CACHED_BLOCKS_MAX:
                 self._cache.clear()
             self._cache[block] = (headers, self.timeout_ns)
-        return headers
 
     def _is_secret_at(self, block: bytes, position: int) -> bool:
         """Returns whether the bytes at `position` are those of the last `authorization` header."""

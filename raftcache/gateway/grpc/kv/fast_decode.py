@@ -114,19 +114,9 @@ def fast_decode_put_batch(data: bytes, puts_max: int = 1 << 30) -> PutColumns | 
         while at < end and len(keys) < puts_max:
             # Compiled, slices are faster than `startswith`.
             if not (head and data[at : at + key_at] == head and data[at + key_end : at + value_at] == between):
-                if data[at] != _OPERATION:
-                    return None
-                length, operation_at = _varint(data, at + 1)
-                size = operation_at + length - at
-                if data[operation_at] != _PUT:
-                    return None
-                length, put_at = _varint(data, operation_at + 1)
-                if put_at + length != at + size or at + size > end:
-                    return None
-                key_at, key_end, value_at, value_end = _put(data, put_at, at + size)
+                size, key_at, key_end, value_at, value_end = _put_operation(data, at)
                 if key_at < 0:
                     return None
-                key_at, key_end, value_at, value_end = key_at - at, key_end - at, value_at - at, value_end - at
                 # After a put without a value, the next one is decoded in full: it might have a value where this one has
                 # its stamp.
                 head = data[at : at + key_at] if value_at < value_end else b""
@@ -152,6 +142,21 @@ def fast_decode_put_batch(data: bytes, puts_max: int = 1 << 30) -> PutColumns | 
     if at != end or (sessions and len(sessions) != len(keys)):
         return None
     return PutColumns(keys, values, sessions, sequences, first_unacked, ttl_ms, predecessors)
+
+
+def _put_operation(data: bytes, at: int) -> tuple[int, int, int, int, int]:
+    """Returns the size of the batch operation at `at`, followed by the offsets of `_put` relative to `at`. The offsets
+    are negative unless the operation is a put that `_put` understands. Raises: `IndexError` if the data is truncated.
+    """
+    if data[at] == _OPERATION:
+        length, operation_at = _varint(data, at + 1)
+        end = operation_at + length
+        if data[operation_at] == _PUT:
+            length, put_at = _varint(data, operation_at + 1)
+            if put_at + length == end <= len(data):
+                key_at, key_end, value_at, value_end = _put(data, put_at, end)
+                return end - at, key_at - at, key_end - at, value_at - at, value_end - at
+    return 0, -1, -1, -1, -1
 
 
 def _put(data: bytes, at: int, end: int) -> tuple[int, int, int, int]:

@@ -60,40 +60,50 @@ def delete_range(gateway: Gateway, call: GrpcCall) -> Rounds[bytes]:
 
     Raises: `InvalidRequest`, `PermissionDenied`, `Unavailable`, `OutdatedMap`.
     """
-    request, limits = parse(kv_pb2.DeleteRangeRequest.FromString, call.message), gateway.limits
-    if not request.lo and not request.hi:
-        raise InvalidRequest(
-            "the range has neither start nor end; to delete every key, start at one zero byte", metadata={"field": "lo"}
-        )
-    keys_max = min(request.limit or STEP_KEYS_MAX, STEP_KEYS_MAX, limits.scan_entries_max)
-    bytes_max = min(STEP_BYTES_MAX, limits.scan_bytes_max)
-    namespace = gateway.namespace_for(call.peer, call.method, request.namespace)
-    scan = Scan(request.lo, request.hi or None, keys_max, bytes_max, namespace=namespace)
-    scan.check(limits)
-    name = gateway.routes.namespace_name(namespace)
+    request = parse(kv_pb2.DeleteRangeRequest.FromString, call.message)
+    scan = _scan_of_step(gateway, call, request)
+    name = gateway.routes.namespace_name(scan.namespace)
     gateway.authorizer.require_range(call.peer.login, call.method, name, scan.lo, scan.hi, reads=True, writes=True)
     # No text begins with the byte 0xff, so clients also use that as the end of all keys.
     is_flush = scan.lo <= b"\0" and (scan.hi is None or scan.hi >= b"\xff")
     if is_flush:
         gateway.authorizer.require_flush(call.peer.login, call.method, name)
+    if request.token:
+        return (yield from _delete_next_keys(gateway, scan, request.token))
 
-    if not request.token:
-        slots = {shard: owned_slots(gateway, shard) for shard in shards_of_namespace(gateway, namespace)}
-        replies = yield [(shard, replace(scan, limit=1, count_only=True)) for shard in slots]
-        looks = {slots[shard]: result_as(ScanResult, reply) for shard, reply in zip(slots, replies, strict=True)}
-        left = sorted((owned, look.revision) for owned, look in looks.items() if look.count or look.more)
-        if is_flush and left:
-            now_ms, login = gateway.clock.wall_ms(), call.peer.login
-            gateway.report_removal("namespace_flushed", login, command="DeleteRange", namespace=name, began_ms=now_ms)
-        return _encode_step(0, left, b"", namespace=namespace)
+    slots = {shard: owned_slots(gateway, shard) for shard in shards_of_namespace(gateway, scan.namespace)}
+    replies = yield [(shard, replace(scan, limit=1, count_only=True)) for shard in slots]
+    looks = {slots[shard]: result_as(ScanResult, reply) for shard, reply in zip(slots, replies, strict=True)}
+    left = sorted((owned, look.revision) for owned, look in looks.items() if look.count or look.more)
+    if is_flush and left:
+        now_ms, login = gateway.clock.wall_ms(), call.peer.login
+        gateway.report_removal("namespace_flushed", login, command="DeleteRange", namespace=name, began_ms=now_ms)
+    return _encode_step(0, left, b"", namespace=scan.namespace)
 
+
+def _scan_of_step(gateway: Gateway, call: GrpcCall, request: kv_pb2.DeleteRangeRequest) -> Scan:
+    """Returns the scan that lists as many keys of the range as one step may delete. Raises: `InvalidRequest`."""
+    if not request.lo and not request.hi:
+        raise InvalidRequest(
+            "the range has neither start nor end; to delete every key, start at one zero byte", metadata={"field": "lo"}
+        )
+    keys_max = min(request.limit or STEP_KEYS_MAX, STEP_KEYS_MAX, gateway.limits.scan_entries_max)
+    bytes_max = min(STEP_BYTES_MAX, gateway.limits.scan_bytes_max)
+    namespace = gateway.namespace_for(call.peer, call.method, request.namespace)
+    scan = Scan(request.lo, request.hi or None, keys_max, bytes_max, namespace=namespace)
+    scan.check(gateway.limits)
+    return scan
+
+
+def _delete_next_keys(gateway: Gateway, scan: Scan, encoded_token: bytes) -> Rounds[bytes]:
+    """Runs a later step of a range delete: it lists keys from the token's position on, and deletes the old ones."""
     try:
-        token = decode_delete_range_token(request.token)
+        token = decode_delete_range_token(encoded_token)
     except MalformedBytes:
         raise InvalidRequest(
             "DeleteRange did not issue this token: start again without one", metadata={"field": "token"}
         ) from None
-    require_same_namespace(of_token=token.namespace, current=namespace)
+    require_same_namespace(of_token=token.namespace, current=scan.namespace)
     left, start_key = token.shards, token.start_key
     first_slots, as_of = left[0]
     # If the shard was split since the last step, its first child continues. The others begin at the start of the range.
@@ -105,7 +115,7 @@ def delete_range(gateway: Gateway, call: GrpcCall) -> Rounds[bytes]:
     if keys:
         replies = yield [(shard, DeleteMany(keys, as_of, scan.namespace))]
         deleted = result_as(DeleteManyResult, replies[0]).count
-    return _encode_step(deleted, left if page.more else left[1:], page.next_key, namespace=namespace)
+    return _encode_step(deleted, left if page.more else left[1:], page.next_key, namespace=scan.namespace)
 
 
 def random_key(gateway: Gateway, call: GrpcCall) -> Rounds[bytes]:
