@@ -55,17 +55,41 @@ KEEPALIVE_TIMEOUT_MS: Final = 20_000
 """How long the node waits for a response to its keepalive probes before it closes the connection."""
 
 
-class UserShares:
-    """What one user's clients hold of each resource of a `ClientLimiter`."""
+class ClientResources:
+    """The limited resources of a node that its clients share, and what each user holds of them."""
 
-    def __init__(self, limiter: "ClientLimiter", user: int, is_admin: bool) -> None:
+    def __init__(self) -> None:
+        self.connections = Resource()
+        """The connections of named users."""
+        self.calls = Resource()
+        """The calls and streams that have not ended."""
+        self.requests = Resource()
+        """The request bytes of the unary calls that the handlers have not finished, even if they are cancelled."""
+        self.buffers = Resource()
+        """The bytes of buffered requests and unsent responses in all connections."""
+        self.reserved = Resource()
+        """The bytes that are reserved for receiving large requests and for sending large responses."""
+        self.users: dict[int, UserShares] = {}
+
+    def shares_of(self, user_id: int, is_admin: bool) -> "UserShares":
+        """Returns the shares of a user, which are empty at first."""
+        user = self.users.get(user_id)
+        if user is None or user.is_admin != is_admin:
+            user = self.users[user_id] = UserShares(self, user_id, is_admin)
+        return user
+
+
+class UserShares:
+    """What one user's clients hold of each of the `ClientResources`."""
+
+    def __init__(self, resources: ClientResources, user: int, is_admin: bool) -> None:
         self.id = user
         self.is_admin = is_admin
-        self.connections: Share = limiter.signed_in.share_of(user, is_admin)
-        self.calls: Share = limiter.calls.share_of(user, is_admin)
-        self.requests: Share = limiter.requests.share_of(user, is_admin)
-        self.buffers: Share = limiter.buffers.share_of(user, is_admin)
-        self.reserved: Share = limiter.reserved.share_of(user, is_admin)
+        self.connections: Share = resources.connections.share_of(user, is_admin)
+        self.calls: Share = resources.calls.share_of(user, is_admin)
+        self.requests: Share = resources.requests.share_of(user, is_admin)
+        self.buffers: Share = resources.buffers.share_of(user, is_admin)
+        self.reserved: Share = resources.reserved.share_of(user, is_admin)
 
 
 class ServedConnection(Protocol):
@@ -142,20 +166,12 @@ class ClientLimiter:
         self.on_refused = on_refused
         self.on_bug = on_bug
         self.slow_calls = SlowCalls(clock, config.redis.slowlog_threshold_us * 1000)
-        self.signed_in = Resource()
-        """The connections of named users."""
-        self.calls = Resource()
-        """The calls and streams that have not ended."""
-        self.requests = Resource()
-        """The request bytes of the unary calls that the handlers have not finished, even if they are cancelled."""
-        self.buffers = Resource()
-        """The bytes of buffered requests and unsent responses in all connections."""
-        self.reserved = Resource()
-        """The bytes that are reserved for receiving large requests and for sending large responses."""
+        self.resources = ClientResources()
+        self.calls: Resource = self.resources.calls
+        self.buffers: Resource = self.resources.buffers
         self._pool = MemoryPool()
-        self.nobody: UserShares = UserShares(self, NO_OWNER, True)
+        self.nobody: UserShares = self.resources.shares_of(NO_OWNER, True)
         """The shares of the clients that have not signed in or name no user."""
-        self._users: dict[int, UserShares] = {NO_OWNER: self.nobody}
         self.blocked = 0
         """The number of Redis clients that wait in a command such as BLPOP. They do not count in `calls`."""
         self.listeners: list[ClientListener] = []
@@ -171,10 +187,7 @@ class ClientLimiter:
         """Returns the shares of the user with these `permissions`, which are None for a client that is not signed in."""
         if permissions is None or permissions.user_id == NO_OWNER:
             return self.nobody
-        user = self._users.get(permissions.user_id)
-        if user is None or user.is_admin != permissions.is_admin:
-            user = self._users[permissions.user_id] = UserShares(self, permissions.user_id, permissions.is_admin)
-        return user
+        return self.resources.shares_of(permissions.user_id, permissions.is_admin)
 
     def call_refusal(self, user: UserShares, *, calls: int = 1, size: int = 0) -> Overloaded | None:
         """Returns the error that refuses further `calls` of `size` bytes, or None. Small ones get the last eighth."""
@@ -242,7 +255,7 @@ class ClientLimiter:
     def _evict(self) -> None:
         """Closes connections until each user is within its share: anonymous ones, and then those of who holds most."""
         self._evicting = False
-        for user in sorted(self._users.values(), key=lambda each: -each.buffers.held):
+        for user in sorted(self.resources.users.values(), key=lambda each: -each.buffers.held):
             if self._excess_bytes(user) > 0:
                 self._close_largest(self.anonymous.groups.values(), self._excess_bytes(user))
                 own = [each for port in self.listeners for each in port.connections if each.user.id == user.id]

@@ -198,7 +198,7 @@ class _Scene:
             client.hang_up()
         self._turn()
         assert (0, 0, {}) == (self.clients.calls.total, self.clients.buffers.total, self.port.connections)
-        assert (0, None) == (self.clients.reserved.total, self.clients._pool.overdraft)
+        assert (0, None) == (self.clients.resources.reserved.total, self.clients._pool.overdraft)
         assert all(handler.cancelled for handler in self._streams.handlers), (
             "a handler does not know that its stream is over"
         )

@@ -410,6 +410,6 @@ async def test_large_calls_of_many_connections_wait_for_memory(scene: Scene) -> 
     bench.node.hold = False
     bench.node.release()
     assert all([value == (await get).entry.value for get in gets])
-    await until(lambda: not bench.clients.reserved.total)
+    await until(lambda: not bench.clients.resources.reserved.total)
     for channel in channels:
         await channel.close()
