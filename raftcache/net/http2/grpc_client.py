@@ -85,13 +85,8 @@ class ResponseHead:
 
 def parse_response_head(headers: HeaderList) -> ResponseHead:
     """Parses the validated headers of a response. If it has no body, they must also go to `status_of`."""
-    status = headers.fields[0][1]
-    content_type = encoding = b""
-    for name, value in headers.fields:
-        if name == b"content-type":
-            content_type = value
-        elif name == b"grpc-encoding":
-            encoding = value
+    status, values = headers.fields[0][1], dict(headers.fields)
+    content_type, encoding = values.get(b"content-type", b""), values.get(b"grpc-encoding", b"")
     error_status = None
     if status != b"200":
         error_status = ErrorStatus(
@@ -111,20 +106,15 @@ def status_of(fields: Fields, head: ResponseHead) -> ErrorStatus | None:
     """Returns the error status with which a call ended, or None if it succeeded. `fields` are the trailers, or the
     headers of a response that has nothing else.
     """
-    status, message, details = b"", b"", b""
-    for name, value in fields:
-        if name == b"grpc-status":
-            status = value
-        elif name == b"grpc-message":
-            message = value
-        elif name == DETAILS_TRAILER:
-            details = value
+    values = dict(fields)
+    status = values.get(b"grpc-status", b"")
     if status == b"0" or not status:
         missing = None if status else ErrorStatus(UNKNOWN, "the response ends without a gRPC status")
         return head.error_status or missing
     if not status.isdigit() or len(status) > 2 or int(status) >= len(STATUS_NAMES):
         return ErrorStatus(UNKNOWN, f"the response's gRPC status is {status!r}")
-    return ErrorStatus(int(status), percent_decode(message), decode_binary_header(details) or b"")
+    details = decode_binary_header(values.get(DETAILS_TRAILER, b"")) or b""
+    return ErrorStatus(int(status), percent_decode(values.get(b"grpc-message", b"")), details)
 
 
 def percent_decode(message: bytes) -> str:

@@ -19,8 +19,6 @@ from raftcache.net.http2.grpc_timeout import NO_TIMEOUT, TIMEOUT_FIELD, parse_ti
 from raftcache.net.http2.hpack import Fields, HeaderList
 from raftcache.net.http2.sender import ResponseTemplate
 
-OK: Final = 0
-CANCELLED: Final = 1
 UNKNOWN: Final = 2
 INVALID_ARGUMENT: Final = 3
 DEADLINE_EXCEEDED: Final = 4
@@ -136,40 +134,27 @@ class RequestHead:
     cluster: str = ""
     """The id of the cluster that the call is meant for, or empty if the caller names none."""
     has_previous_attempts: bool = False
+    authorization: bytes = b""
+    """The value of the `authorization` header, or no bytes if there is none."""
 
 
 def parse_request_head(headers: HeaderList) -> RequestHead:
     """Parses the validated headers of a request. Problems are in the result's `http_status` and `error`."""
-    path = content_type = timeout = b""
-    method = cluster = b""
-    encoding, has_previous_attempts = b"identity", False
-    for name, value in headers.fields:
-        if name == b":path":
-            path = value
-        elif name == b":method":
-            method = value
-        elif name == b"content-type":
-            content_type = value
-        elif name == TIMEOUT_FIELD:
-            timeout = value
-        elif name == b"grpc-encoding":
-            encoding = value
-        elif name == CLUSTER_FIELD:
-            cluster = value
-        elif name == PREVIOUS_ATTEMPTS_FIELD:
-            has_previous_attempts = value != b"0"
+    values = dict(headers.fields)  # Of a repeated header, the last value counts.
+    encoding, timeout = values.get(b"grpc-encoding", b"identity"), values.get(TIMEOUT_FIELD, b"")
     head = RequestHead(
-        path.decode("ascii", "replace"),
+        values.get(b":path", b"").decode("ascii", "replace"),
         encoding == b"gzip",
         headers.fields,
-        cluster=cluster.decode("ascii", "replace"),
-        has_previous_attempts=has_previous_attempts,
+        cluster=values.get(CLUSTER_FIELD, b"").decode("ascii", "replace"),
+        has_previous_attempts=values.get(PREVIOUS_ATTEMPTS_FIELD, b"0") != b"0",
+        authorization=values.get(AUTHORIZATION_FIELD, b""),
     )
     if headers.too_large:
         head.error = ErrorStatus(RESOURCE_EXHAUSTED, "the request's metadata is too large")
-    elif not is_grpc(content_type):
+    elif not is_grpc(values.get(b"content-type", b"")):
         head.http_status = b"415"
-    elif method != b"POST":
+    elif values.get(b":method") != b"POST":
         head.http_status = b"405"
     elif encoding not in (b"identity", b"gzip"):
         named = encoding.decode("ascii", "replace")
@@ -186,15 +171,6 @@ def parse_request_head(headers: HeaderList) -> RequestHead:
 def is_grpc(content_type: bytes) -> bool:
     # gRPC-Web ("application/grpc-web") is another protocol.
     return content_type == b"application/grpc" or content_type.startswith((b"application/grpc+", b"application/grpc;"))
-
-
-def authorization_of(fields: Fields) -> bytes:
-    """Returns the value of the last `authorization` header of a request, or no bytes if it has none."""
-    found = b""
-    for name, value in fields:
-        if name == AUTHORIZATION_FIELD:
-            found = value
-    return found
 
 
 def metadata_of(fields: Fields) -> dict[str, str | bytes]:

@@ -118,9 +118,7 @@ class Http2Sender:
         self.out.append(
             b"".join((before, stream_id, block, prefix, stream_id, body, before_last, stream_id, block_last))
         )
-        stream.local_ended = True
-        self.finished += 1
-        self._on_end(stream)
+        self._finish(stream)
 
     def respond_in_chunks(self, stream: Http2Stream, template: ResponseTemplate, chunks: list[bytes]) -> None:
         """Sends a complete response whose body consists of `chunks`, without joining them first."""
@@ -145,9 +143,7 @@ class Http2Sender:
         stream_id = stream.id.to_bytes(4, "big")
         prefix = _FRAME_PREFIX(length >> 8, length & 0xFF, _DATA_LAST)
         self.out.append(b"".join((before, stream_id, block, prefix, stream_id, body)))
-        stream.local_ended = True
-        self.finished += 1
-        self._on_end(stream)
+        self._finish(stream)
 
     def _can_send_now(self, stream: Http2Stream, length: int) -> bool:
         """Returns whether a body of `length` bytes can bypass the queues."""

@@ -279,8 +279,7 @@ class PutBatchToken:
 def _error_result(failure: RaftCacheError, shard: ShardId) -> bytes:
     message = kv_pb2.BatchResponse()
     fill_detail(message.results.add().error, failure, shard)
-    data: bytes = message.SerializeToString()
-    return data
+    return message.SerializeToString()
 
 
 def _needs_single_retries(failure: RaftCacheError, *, stamped: bool) -> bool:

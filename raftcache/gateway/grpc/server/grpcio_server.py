@@ -223,11 +223,8 @@ class GrpcioServer:
 
     def _unary_handler(self, method: str, handle_call: AwaitedMethod) -> Callable[..., Any]:
         """Returns the coroutine function that runs each call of a unary method, and records its metrics."""
-        name, monotonic_ns, on_ended = (
-            method.rpartition("/")[2],
-            self._clients.clock.monotonic_ns,
-            self._clients.on_ended,
-        )
+        name = method.rpartition("/")[2]
+        monotonic_ns, on_ended = self._clients.clock.monotonic_ns, self._clients.on_ended
 
         async def handle(_: AsyncIterator[bytes], context: _Context) -> bytes:
             began_ns, call = monotonic_ns(), self._make_call(method, context)

@@ -40,7 +40,6 @@ from raftcache.gateway.listener import KEEPALIVE_TIME_MS, KEEPALIVE_TIMEOUT_MS, 
 from raftcache.net.addresses import format_address, host_of
 from raftcache.net.http2 import grpc_wire
 from raftcache.net.http2.errors import ENHANCE_YOUR_CALM
-from raftcache.net.http2.grpc_wire import authorization_of, parse_request_head
 from raftcache.net.http2.stream import (
     ConnectionEnded,
     DataReceived,
@@ -275,9 +274,9 @@ class GrpcConnection(asyncio.Protocol):
             return  # a later frame of the same read has reset it
         target: CallTarget | None = headers.parsed
         if target is None or not self._env.gate.authorizer.is_reusable(target.login):
-            head = parse_request_head(headers)
+            head = grpc_wire.parse_request_head(headers)
             route = self._routes.get(head.method, _UNKNOWN_ROUTE)
-            target = CallTarget(head, route, self._login_of(authorization_of(head.fields)))
+            target = CallTarget(head, route, self._login_of(head.authorization))
             headers.parsed = target
         login = target.login
         self.login = login

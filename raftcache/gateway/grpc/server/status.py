@@ -174,8 +174,7 @@ def fill_detail(detail: types_pb2.ErrorDetail, error: RaftCacheError, shard: int
     """Writes `error` into `detail`, which reports the failure of a single operation, for example in a batch. A negative
     `shard` means that the error names no shard.
     """
-    number: int = status_code(error).value[0]
-    detail.code = number
+    detail.code = status_code(error).value[0]
     detail.reason = error.reason
     detail.message = _truncate(error.message, MESSAGE_BYTES_MAX)
     detail.definite = error.definite
