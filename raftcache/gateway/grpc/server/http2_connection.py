@@ -1,18 +1,57 @@
-"""One client connection of the HTTP/2 gRPC server, between the asyncio transport and the HTTP/2 state machine.
+"""One client connection of the HTTP/2 gRPC server. It turns received bytes into calls, and decides when to close.
 
     data_received ─► Http2ServerConnection.receive ─► events ─► calls ─► the server's call queue
-    flush ◄── sender.out ◄── the responses of this event-loop iteration, in one write
+    transport ◄── Http2Socket.flush ◄── sender.out ◄── responses
 
-Rules of this file:
-- Received bytes are parsed in slices, within a time budget that all connections share. While some wait to be parsed,
-  nothing more is read.
-- There is at most one write per `data_received` and per event-loop iteration, however many calls it carries.
-- Back-pressure: while the transport's write buffer is full, nothing is read. If only a flow-control window is closed,
-  reading continues, because the WINDOW_UPDATE must get through.
-- A connection's memory is bounded: `STREAM_WINDOW` per stream, its reservations for large messages, and
-  `UNSENT_BYTES_MAX` for responses.
-- A call is signed in by its headers, before its request is read. A connection is *anonymous* until one of its calls has
-  signed in. Everything that it holds is counted, and it is the first to be closed when the node reaches a limit.
+**The problem.** Every Get and Put passes through here, so a call must cost little. The connection also shares one event
+loop with all other clients and with Raft's heartbeats, and its client is not trusted. The client may send faster than
+the node can parse, never read its responses, or never sign in. Finally, connections are closed in normal operation,
+when the node stops or they reach their maximum age, and no client should lose the response to a write because of that.
+
+**The design.** The connection is an asyncio protocol, whose callbacks drive a state machine without I/O
+(`raftcache.net.http2`). Each new stream gets a call object (`http2_calls`). Calls append their frames to a buffer, and
+`Http2Socket.flush` writes that after a whole read or a whole list of responses, so many calls share one system call.
+
+- *Time.* Received bytes are parsed in slices, within a time budget that all connections share. When the budget is
+  spent, the rest waits for a later iteration of the event loop. Nothing more is read in the meantime, so the backlog
+  stays in the kernel and TCP slows the client down.
+- *Back-pressure.* Nothing is read while the transport's write buffer is full, because more requests would only produce
+  more responses that cannot leave.
+- *Memory.* A stream may send `STREAM_WINDOW` bytes without asking, and a larger message needs a reservation first.
+  Once more than `UNSENT_BYTES_MAX` of responses are unread, further ones are replaced by errors. Each flush reports the
+  total to the `ClientLimiter`, which closes the largest connections of a user who holds too much.
+- *Signing in.* A call is signed in by its headers, so a client without valid credentials is rejected before its request
+  is buffered. If access control is on, a connection is *anonymous* until one of its calls has signed in. Anonymous
+  connections have a separate and smaller time budget. Their open calls and write buffers count as memory too, and they
+  are closed first when the node reaches a limit.
+- *Timeouts.* The listener calls `check_timeouts` four times a second, so the deadline of a call needs no timer.
+
+**Rejected alternatives.**
+
+- *grpcio's server, with a coroutine for each call.* With release 0.3.0, a Get took 470 to 610 us of CPU time through
+  grpcio, and 12 to 15 us through this server (benchmarks/TARGETS.md). It remains available as `grpcio_server`.
+- *A time budget for each connection.* An iteration would then take longer with every busy connection, and delay the
+  heartbeats.
+- *Pausing reads whenever responses are waiting.* If they wait for a flow-control window, only the client's
+  WINDOW_UPDATE can release them, and it would never be read. So only a full write buffer counts as back-pressure.
+- *Serving anonymous and signed-in connections alike, in order of arrival.* A flood without credentials could then use
+  up the time, memory and connections that the real users need.
+- *Closing the socket after the last response.* A client may still send a PING or a WINDOW_UPDATE. TCP then resets the
+  connection, and discards the responses that the client has not read yet. So the server closes only its sending side.
+
+**Example.** The node stops while a client is writing.
+
+1. One read brings two Puts, on streams 1 and 3. Each becomes a `UnaryCall`, and both go to the service in one list.
+2. The listener calls `close_gracefully`, which sends a first GOAWAY and a PING. This GOAWAY only asks the client to open
+   no more streams, because the server cannot know which ones are already on their way (RFC 9113 §6.8).
+3. A third Put arrives on stream 5, which the client sent before it saw the GOAWAY. It is accepted.
+4. The client acknowledges the PING, which proves that it has seen the GOAWAY. The server sends the final GOAWAY, which
+   names stream 5 as the last. Without an acknowledgement, it would do that after `GOAWAY_TIMEOUT_NS`. It ignores later
+   streams, and the client knows that it can safely repeat them on another node.
+5. The Puts are committed. The flush that writes the last response also closes the sending side, unless the connection
+   uses TLS, which cannot do that.
+6. The client reads its responses and closes the connection. Until then its input is discarded. If it takes longer than
+   `LINGER_NS` or the listener's grace period, the connection is aborted.
 """
 
 import asyncio
