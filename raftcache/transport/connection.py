@@ -99,7 +99,8 @@ class PeerConnection(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         self.paused = False
         """Whether asyncio has paused writing, because its buffer is full."""
-        self._reading_paused = False
+        self.reading_paused = False
+        """Whether the owner has paused reading."""
         self._continuing = False
         """Whether a call of `_continue`, which writes more of the outbox, is scheduled."""
         self._error: RaftCacheError | OSError | None = None
@@ -149,7 +150,7 @@ class PeerConnection(asyncio.Protocol):
         """Handles the deferred frames, and resumes reading unless something else has paused it."""
         self._deferred, self.silent_rounds = False, 0
         self._handle_frames()
-        if self._transport is not None and not (self.ended or self._deferred or self._reading_paused):
+        if self._transport is not None and not (self.ended or self._deferred or self.reading_paused):
             self._transport.resume_reading()
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -213,19 +214,15 @@ class PeerConnection(asyncio.Protocol):
         """Stops reading from the socket, so that TCP slows the peer down. It is used when the peer does not read our
         responses, or sends a snapshot faster than the disk takes it.
         """
-        if not self._reading_paused and self._transport is not None and not self.ended:
-            self._reading_paused = True
+        if not self.reading_paused and self._transport is not None and not self.ended:
+            self.reading_paused = True
             self._transport.pause_reading()
 
     def resume_reading(self) -> None:
-        if self._reading_paused and self._transport is not None and not self.ended:
-            self._reading_paused = False
+        if self.reading_paused and self._transport is not None and not self.ended:
+            self.reading_paused = False
             if not self._deferred:
                 self._transport.resume_reading()
-
-    @property
-    def reading_paused(self) -> bool:
-        return self._reading_paused
 
     def close(self) -> None:
         """Closes the connection once the written bytes are sent. If that takes too long, the owner must call `abort`."""

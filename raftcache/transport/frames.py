@@ -110,16 +110,6 @@ class FrameParser:
     socket.
     """
 
-    __slots__ = (
-        "_available",
-        "_chunks",
-        "_data",
-        "_fragments",
-        "_need",
-        "_position",
-        "payload_bytes_max",
-    )
-
     def __init__(self, payload_bytes_max: int = FRAME_BYTES_MAX) -> None:
         self.payload_bytes_max = payload_bytes_max
         """The largest payload that is accepted. A connection starts with `HELLO_FRAME_BYTES_MAX`, and raises it after

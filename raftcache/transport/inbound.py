@@ -32,6 +32,8 @@ from raftcache.transport.handshake import (
     Hello,
     HelloRefusal,
     HelloRefusalReason,
+    HelloReply,
+    PeerIdentity,
     decode_hello,
     encode_refusal,
     same_cluster,
@@ -78,8 +80,8 @@ class PeerListener:
     ) -> None:
         self.refusals = 0
         """The number of connections that ended before their handshake had succeeded."""
+        self.snapshots = snapshots
         self._local = local
-        self._snapshots = snapshots
         self._on_inbound_link = on_inbound_link
         self._accepted: dict[InboundConnection, None] = {}
         """The open connections, oldest first. The dict serves as an ordered set."""
@@ -117,7 +119,7 @@ class PeerListener:
         return bound[0], bound[1]
 
     def _accept(self) -> PeerConnection:
-        return InboundConnection(self, self._local, self._snapshots).connection
+        return InboundConnection(self, self._local).connection
 
     def _on_tls_refused(self, address: str, certificate: str, reason: str) -> None:
         self.refusals += 1
@@ -157,7 +159,7 @@ class PeerListener:
     def response_bytes_waiting(self, node: NodeId) -> int:
         """Returns the bytes of responses that are queued for `node` and not yet written to its socket."""
         accepted = self._local.inbound_links.get(node)
-        return accepted.response_bytes_waiting if isinstance(accepted, InboundConnection) else 0
+        return accepted.connection.outbox.rpc_bytes_waiting if isinstance(accepted, InboundConnection) else 0
 
     # --- Called by the accepted connections ---------------------------------------------------------------------------
 
@@ -180,17 +182,16 @@ class PeerListener:
         self._accepted[accepted] = None
         return True
 
-    def on_handshake_done(self, accepted: "InboundConnection", hello: Hello) -> None:
-        """Registers a new link in place of the same peer's older one."""
-        node = hello.identity.node
-        if hello.purpose is ConnectionPurpose.LINK:
-            self._local.record_peer(hello.identity)
-            older = self._local.inbound_links.get(node)
-            self._local.inbound_links[node] = accepted
-            if isinstance(older, InboundConnection):
-                older.connection.abort(Unavailable(f"node {node} opened a newer link"))
-            self._on_inbound_link(node)
-            self._local.handler.on_connected(node, hello.identity.address)
+    def on_link_confirmed(self, accepted: "InboundConnection", theirs: PeerIdentity) -> None:
+        """Registers a link whose handshake is complete, in place of the same peer's older one."""
+        node = theirs.node
+        self._local.record_peer(theirs)
+        older = self._local.inbound_links.get(node)
+        self._local.inbound_links[node] = accepted
+        if isinstance(older, InboundConnection):
+            older.connection.abort(Unavailable(f"node {node} opened a newer link"))
+        self._on_inbound_link(node)
+        self._local.handler.on_connected(node, theirs.address)
 
     def on_closed(self, accepted: "InboundConnection") -> None:
         self._accepted.pop(accepted, None)
@@ -204,7 +205,7 @@ class PeerListener:
 class InboundConnection:
     """Handles the handshake and the frames of one connection that a peer has dialed."""
 
-    def __init__(self, listener: PeerListener, local: LocalNode, snapshots: IncomingSnapshots) -> None:
+    def __init__(self, listener: PeerListener, local: LocalNode) -> None:
         settings = local.settings
         self.node: NodeId | None = None
         """The node at the other end, or None before the handshake."""
@@ -212,15 +213,14 @@ class InboundConnection:
         """Whether the two nodes do not share a cluster yet, so that only bootstrap RPCs are accepted."""
         self.boot_id = 0
         self.received_bytes_at_conflict = -1
-        self._unconfirmed_hello: Hello | None = None
-        """The peer's HELLO, only while the handshake waits for its last frame (see `_on_confirmation`)."""
+        self._unconfirmed: PeerIdentity | None = None
+        """The peer's identity, only while the handshake of a link waits for its last frame (see `_on_confirmation`)."""
         self._listener = listener
         self._local = local
-        self._snapshots = snapshots
         self.purpose = ConnectionPurpose.LINK
         self._response_bytes_max = settings.rpc_bytes_max * RESPONSE_BYTES_WAITING_FACTOR
         small = settings.requests_in_flight_max * (SMALL_RESPONSE_BYTES + RPC_HEADER_BYTES)
-        self._outbox = Outbox(bulk_bytes_max=0, rpc_bytes_max=self._response_bytes_max + small)
+        outbox = Outbox(bulk_bytes_max=0, rpc_bytes_max=self._response_bytes_max + small)
         self._snapshot: SnapshotReceiver | None = None
         self._last_request_id = 0
         self._requests_in_flight = 0
@@ -235,14 +235,7 @@ class InboundConnection:
         slowly.
         """
         self._last_frame_ns = local.clock.monotonic_ns()
-        self.connection = PeerConnection(
-            self,
-            self._outbox,
-            PeerTraffic(),
-            local.budget,
-            idle_timeout_ms=settings.idle_timeout_ms,
-            node_names=settings.node_names,
-        )
+        self.connection = local.new_connection(self, outbox, PeerTraffic())
 
     # --- Called by the connection -----------------------------------------------------------------------------------------
 
@@ -257,8 +250,8 @@ class InboundConnection:
         if node is None:
             self._on_hello(connection, frame_type, bytes(payload))
             return
-        if self._unconfirmed_hello is not None:
-            self._on_confirmation(node, self._unconfirmed_hello, frame_type, bytes(payload))
+        if self._unconfirmed is not None:
+            self._on_confirmation(self._unconfirmed, frame_type, bytes(payload))
             return
         before_ns, self._last_frame_ns = self._last_frame_ns, self._local.clock.monotonic_ns()
         if self._last_frame_ns - before_ns > SILENCE_NS_MAX and self.purpose is ConnectionPurpose.LINK:
@@ -274,7 +267,7 @@ class InboundConnection:
             case FrameType.PING:
                 if len(payload) != PING.size:
                     raise ProtocolError(f"node {node} sent a ping of {len(payload)} bytes")
-                self._outbox.add_control(FrameType.PONG, bytes(payload))
+                connection.outbox.add_control(FrameType.PONG, bytes(payload))
                 connection.write_pending()
             case FrameType.SNAPSHOT_BEGIN | FrameType.SNAPSHOT_CHUNK | FrameType.SNAPSHOT_END:
                 if self._snapshot is None:
@@ -296,17 +289,13 @@ class InboundConnection:
         such a close is recorded as a refusal for that reason.
         """
         if self._snapshot is not None:
-            self._snapshot.on_disconnected(error)
+            self._snapshot.abort()
         if error is not None and not isinstance(error, OSError | Unavailable | Overloaded):
             self._local.report("peer_refused", peer=self.node or 0, error=str(error))
-        if self._unconfirmed_hello is not None and self._local.last_seen.get(
-            self._unconfirmed_hello.identity.node, NEVER_SEEN
-        )[0] not in (
-            0,
-            self.boot_id,
-        ):
+        theirs = self._unconfirmed
+        if theirs is not None and self._local.last_seen.get(theirs.node, NEVER_SEEN)[0] not in (0, self.boot_id):
             self._local.record_refusal(
-                self._unconfirmed_hello.identity.node,
+                theirs.node,
                 f"node {self.node} ended the handshake when it learned where it was last seen: it runs on an old copy of its data directory, and its "
                 "log says what to do",
             )
@@ -321,31 +310,17 @@ class InboundConnection:
         local = self._local
         hello = decode_hello(payload)
         theirs = hello.identity
-        verdict = local.check_hello(hello)
-        if (
-            not isinstance(verdict, HelloRefusal)
-            and hello.purpose is ConnectionPurpose.SNAPSHOT
-            and not self._snapshots.has_capacity
-        ):
-            verdict = HelloRefusal(
-                HelloRefusalReason.BUSY,
-                f"node {local.identity.node} is already receiving its maximum number of snapshots",
-            )
-        if not isinstance(verdict, HelloRefusal) and hello.purpose is ConnectionPurpose.LINK:
-            verdict = local.check_duplicate_node(theirs) or verdict
+        verdict = self._check_hello(hello)
         if isinstance(verdict, HelloRefusal):
             if verdict.reason is not HelloRefusalReason.BUSY or hello.purpose is ConnectionPurpose.SNAPSHOT:
-                local.record_refusal(
-                    theirs.node,
-                    verdict.explanation,
-                    harmless=verdict.reason in (HelloRefusalReason.TARGET, HelloRefusalReason.BUSY),
-                )
+                harmless = verdict.reason in (HelloRefusalReason.TARGET, HelloRefusalReason.BUSY)
+                local.record_refusal(theirs.node, verdict.explanation, harmless=harmless)
             connection.write_frame(FrameType.REFUSE, encode_refusal(verdict))
             connection.close()
             return
         self.node = theirs.node
         self.purpose, self.boot_id = hello.purpose, theirs.boot_position[0]
-        self._outbox.frame_bytes_max = min(theirs.frame_bytes_max, local.settings.limits.frame_bytes_max)
+        connection.outbox.frame_bytes_max = min(theirs.frame_bytes_max, local.settings.limits.frame_bytes_max)
         connection.traffic = local.traffic_of(theirs.node)
         connection.write_frame(FrameType.HELLO_REPLY, HELLO_REPLY.encode(verdict))
         connection.establish(local.settings.limits.frame_bytes_max)
@@ -353,19 +328,29 @@ class InboundConnection:
         if self.bootstrap_only:
             return
         if hello.purpose is ConnectionPurpose.SNAPSHOT:
-            self._snapshot = SnapshotReceiver(self._snapshots, theirs.node, connection)
-        if hello.purpose is ConnectionPurpose.LINK:
-            self._unconfirmed_hello = hello
-        else:
-            self._listener.on_handshake_done(self, hello)
+            self._snapshot = SnapshotReceiver(self._listener.snapshots, theirs.node, connection)
+        elif hello.purpose is ConnectionPurpose.LINK:
+            self._unconfirmed = theirs
 
-    def _on_confirmation(self, node: NodeId, hello: Hello, frame_type: FrameType, payload: bytes) -> None:
+    def _check_hello(self, hello: Hello) -> HelloReply | HelloRefusal:
+        """Returns the reply or the refusal for `hello`, after the checks that depend on the connection's purpose."""
+        verdict = self._local.check_hello(hello)
+        if isinstance(verdict, HelloRefusal):
+            return verdict
+        if hello.purpose is ConnectionPurpose.LINK:
+            return self._local.check_duplicate_node(hello.identity) or verdict
+        if hello.purpose is ConnectionPurpose.SNAPSHOT and not self._listener.snapshots.has_capacity:
+            why = f"node {self._local.identity.node} is already receiving its maximum number of snapshots"
+            return HelloRefusal(HelloRefusalReason.BUSY, why)
+        return verdict
+
+    def _on_confirmation(self, theirs: PeerIdentity, frame_type: FrameType, payload: bytes) -> None:
         """Handles the last frame of the handshake, by which the peer confirms that it is no stale copy."""
         if frame_type is not FrameType.DURABLE:
-            raise ProtocolError(f"node {node} sent a {frame_type.name} frame before the end of the handshake")
-        self._unconfirmed_hello = None
-        self._listener.on_handshake_done(self, hello)
-        self._on_durable(node, payload)
+            raise ProtocolError(f"node {theirs.node} sent a {frame_type.name} frame before the end of the handshake")
+        self._unconfirmed = None
+        self._listener.on_link_confirmed(self, theirs)
+        self._on_durable(theirs.node, payload)
 
     def _on_durable(self, node: NodeId, payload: bytes | memoryview) -> None:
         """Records the peer's durable disk position, so that a stale copy of its data directory can be refused."""
@@ -408,33 +393,29 @@ class InboundConnection:
             return
         self._requests_in_flight -= 1
         assert self._requests_in_flight >= 0, f"request {request_id} of node {self.node} got two responses"
-        waiting = self._outbox.rpc_bytes_waiting
+        outbox = self.connection.outbox
+        waiting = outbox.rpc_bytes_waiting
         congested = (
             waiting > 0 and waiting + len(payload) > self._response_bytes_max and len(payload) > SMALL_RESPONSE_BYTES
         )
         if congested or len(payload) > min(RESPONSE_BYTES_MAX, self._response_bytes_max):
             status, payload = ResponseStatus.TOO_LARGE, b""
-        part_bytes = self._outbox.frame_bytes_max - RPC_HEADER_BYTES
+        part_bytes = outbox.frame_bytes_max - RPC_HEADER_BYTES
         last = max(0, len(payload) - 1) // part_bytes * part_bytes
         parts = [
             encode_response(request_id, ResponseStatus.PART, payload[at : at + part_bytes])
             for at in range(0, last, part_bytes)
         ]
         for frame in (*parts, encode_response(request_id, status, payload[last:] if last else payload)):
-            if not self._outbox.add_rpc_frame(frame, is_urgent=is_urgent and not parts):
+            if not outbox.add_rpc_frame(frame, is_urgent=is_urgent and not parts):
                 self.connection.abort(Overloaded(f"node {self.node} does not read the responses to its requests"))
                 return
-        if self._outbox.rpc_bytes_waiting > self._response_bytes_max:
+        if outbox.rpc_bytes_waiting > self._response_bytes_max:
             self.connection.pause_reading()
         if not self._dirty:
             self._dirty = True
-            self._local.dirty.append(self)
-            self._local.flush_soon()
-
-    @property
-    def response_bytes_waiting(self) -> int:
-        """The bytes of RPC responses that are queued on this connection and not yet written to its socket."""
-        return self._outbox.rpc_bytes_waiting
+            self._local.flush_queue.dirty.append(self)
+            self._local.flush_queue.flush_soon()
 
     @property
     def silent_ms(self) -> int:
@@ -456,7 +437,7 @@ class InboundConnection:
             self.connection.close()
             return
         self._leaving = True
-        self._outbox.add_control(FrameType.GOODBYE, encode_goodbye(self._last_request_id))
+        self.connection.outbox.add_control(FrameType.GOODBYE, encode_goodbye(self._last_request_id))
         self.connection.write_pending()
 
     def housekeep(self) -> None:
@@ -470,7 +451,7 @@ class InboundConnection:
         connection.silent_rounds += 1
         if connection.reading_paused and self._snapshot is None:
             # While reading is paused, silence means nothing. The peer counts as alive if it reads our responses.
-            if self._outbox.rpc_bytes_waiting <= self._response_bytes_max // 2:
+            if connection.outbox.rpc_bytes_waiting <= self._response_bytes_max // 2:
                 connection.resume_reading()
             if connection.traffic.bytes_sent != self._bytes_sent:
                 self._bytes_sent = connection.traffic.bytes_sent
@@ -479,6 +460,5 @@ class InboundConnection:
             timeout_ms = self._snapshot.timeout_ms(settings)
         else:
             timeout_ms = settings.idle_timeout_ms
-        silent_ms = connection.silent_rounds * settings.housekeeping_ms
-        if silent_ms >= timeout_ms:
-            connection.abort(Unavailable(f"node {self.node} was silent for {silent_ms} ms"))
+        if self.silent_ms >= timeout_ms:
+            connection.abort(Unavailable(f"node {self.node} was silent for {self.silent_ms} ms"))

@@ -21,7 +21,7 @@ from raftcache.formats.feature_level import BASE, NEWEST
 from raftcache.model.ids import ClusterId, NodeId, ShardId, cluster_id_in_realm
 from raftcache.net.tls import PeerTls
 from raftcache.raft.messages import Message
-from raftcache.transport.connection import PeerTraffic
+from raftcache.transport.connection import ConnectionOwner, PeerConnection, PeerTraffic
 from raftcache.transport.handshake import (
     NEVER_SEEN,
     NO_CLUSTER,
@@ -38,7 +38,7 @@ from raftcache.transport.handshake import (
     same_cluster,
     stale_copy_message,
 )
-from raftcache.transport.outbox import BULK_BYTES_MAX, RPC_BYTES_MAX
+from raftcache.transport.outbox import BULK_BYTES_MAX, RPC_BYTES_MAX, Outbox
 
 MISSED_PINGS_MAX = 3
 """After this many missed pings, a peer's connection counts as dead, so that another process with the same node id may
@@ -208,6 +208,69 @@ class Flushable(Protocol):
         """Writes the connection's queued frames to its socket."""
 
 
+class FlushQueue:
+    """The connections that have frames to write. Collecting them gives each peer one write for many frames."""
+
+    def __init__(self) -> None:
+        self.dirty: list[Flushable] = []
+        """The connections that the next `flush` writes. Each adds itself, once."""
+        self._flush_scheduled = False
+        self._loop: asyncio.AbstractEventLoop | None = None
+        """The event loop, cached at its first use, because each `get_running_loop` makes a system call."""
+
+    def flush(self) -> None:
+        """Writes the frames of all `dirty` connections. If a socket is full, the rest is written once it has drained."""
+        dirty, self.dirty = self.dirty, []
+        for flushable in dirty:
+            flushable.flush()
+
+    def flush_soon(self) -> None:
+        """Schedules a `flush` for the next event-loop iteration. RPCs need it, because they may be queued when no flush
+        of Raft messages is about to follow.
+        """
+        if not self._flush_scheduled:
+            self._flush_scheduled = True
+            self.call_soon(self._flush_now)
+
+    def _flush_now(self) -> None:
+        self._flush_scheduled = False
+        self.flush()
+
+    def call_soon(self, function: Callable[[], None]) -> None:
+        """Schedules `function` for the next event-loop iteration."""
+        if self._loop is None:
+            self._loop = asyncio.get_running_loop()
+        self._loop.call_soon(function)
+
+
+@dataclass(slots=True)
+class Membership:
+    """What this node needs to handshake as a member of its cluster. The defaults apply until its log is open."""
+
+    boot_ids: OwnBootIds | None = None
+    """The boot ids of this data directory. It is None until the node has a cluster and its log is open; a member
+    refuses links until then.
+    """
+    durable: Callable[[], tuple[int, int]] = lambda: (0, 0)
+    """Returns this node's synced WAL position, and how often it has saved its votes."""
+    feature_level: Callable[[], int] = lambda: BASE
+    """Returns the cluster's feature level. Nodes whose release does not support it are refused."""
+
+    def has_reached(self, last_seen: BootPosition) -> bool:
+        """Returns whether this data directory has reached the boot id and disk position that a peer last saw. If not,
+        it is a stale copy.
+        """
+        if self.boot_ids is None:
+            return True
+        number, log, votes = last_seen
+        if number != self.boot_ids.boot_id:
+            return self.boot_ids.has_reached(last_seen)
+        # A restored snapshot of a virtual machine may continue the running process, with the same boot id but less on
+        # its disk.
+        log_now, votes_now = self.durable()
+        return log <= log_now and votes <= votes_now
+
+
 def identity_of(settings: PeerSettings, cluster: ClusterId, node: NodeId, incarnation: int, realm: str) -> PeerIdentity:
     """Returns the identity that a node presents in handshakes, with its `cluster_id_in_realm`."""
     address = settings.advertise or settings.listen
@@ -245,33 +308,22 @@ class LocalNode:
     inbound_links: dict[NodeId, InboundLink] = field(default_factory=dict)
     """For each peer node, the connection that it has opened to this node, on which its messages arrive."""
     refusals: dict[NodeId, str] = field(default_factory=dict)
-    """For each node id, why the last handshake under that id was refused. A successful handshake removes the entry."""
-    harmless_refusals: set[NodeId] = field(default_factory=set)
-    """The nodes in `refusals` that only meant to dial another node, or found this one busy."""
-    boot_ids: OwnBootIds | None = None
-    """The boot ids of this data directory. It is None until the node has a cluster and its log is open; a member
-    refuses links until then.
+    """For each node id, why the last handshake under that id was refused. A successful handshake removes the entry, and
+    so does a harmless refusal, of a node that only meant to dial another node or found this one busy.
     """
-    durable: Callable[[], tuple[int, int]] = lambda: (0, 0)
-    """Returns this node's synced WAL position, and how often it has saved its votes."""
-    feature_level: Callable[[], int] = lambda: BASE
-    """Returns the cluster's feature level. Nodes whose release does not support it are refused."""
+    membership: Membership = field(default_factory=Membership)
     traffic: dict[NodeId, PeerTraffic] = field(default_factory=dict)
-    dirty: list[Flushable] = field(default_factory=list)
-    """The connections that have frames to write. `flush` empties the list."""
+    flush_queue: FlushQueue = field(default_factory=FlushQueue)
     budget: SharedBudget = field(init=False)
     """The time that all connections together may spend on received frames in one event-loop iteration."""
-    _flush_scheduled: bool = False
-    _loop: asyncio.AbstractEventLoop | None = None
-    """The event loop, cached at its first use, because each `get_running_loop` makes a system call."""
 
     def __post_init__(self) -> None:
-        self.budget = SharedBudget(self.clock, self._call_soon)
+        self.budget = SharedBudget(self.clock, self.flush_queue.call_soon)
 
-    def _call_soon(self, function: Callable[[], None]) -> None:
-        if self._loop is None:
-            self._loop = asyncio.get_running_loop()
-        self._loop.call_soon(function)
+    def new_connection(self, owner: ConnectionOwner, outbox: Outbox, traffic: PeerTraffic) -> PeerConnection:
+        """Returns a connection that has no socket yet, with this node's settings and time budget."""
+        timeout_ms, names = self.settings.idle_timeout_ms, self.settings.node_names
+        return PeerConnection(owner, outbox, traffic, self.budget, idle_timeout_ms=timeout_ms, node_names=names)
 
     def traffic_of(self, node: NodeId) -> PeerTraffic:
         """Returns the traffic counters of the peer `node`, and creates them on first use."""
@@ -281,20 +333,16 @@ class LocalNode:
         """Records a successful handshake with a member, so that a stale copy of it can be refused later."""
         node = theirs.node
         self.refusals.pop(node, None)
-        self.harmless_refusals.discard(node)
         self.incarnations[node] = max(theirs.incarnation, self.incarnations.get(node, 0))
         self.record_position(node, theirs.boot_position)
 
     def record_refusal(self, node: NodeId, why: str, *, harmless: bool = False) -> None:
-        """Records why a peer that claims to be `node` was refused. Each new reason is logged, unless `harmless`."""
+        """Records why a peer that claims to be `node` was refused. It logs each new reason, unless `harmless`."""
         if harmless:
-            self.harmless_refusals.add(node)
-        else:
-            self.harmless_refusals.discard(node)
-        if self.refusals.get(node) != why:
+            self.refusals.pop(node, None)
+        elif self.refusals.get(node) != why:
             self.refusals[node] = why
-            if not harmless:
-                self.report("peer_refused", peer=node, error=why)
+            self.report("peer_refused", peer=node, error=why)
 
     def record_position(self, node: NodeId, position: BootPosition) -> None:
         """Records the boot id and the durable position of `node`, which never decreases under one boot id."""
@@ -308,11 +356,10 @@ class LocalNode:
 
     def current_identity(self) -> PeerIdentity:
         """Returns this node's identity, with its current boot id and disk position."""
-        return (
-            self.identity
-            if self.boot_ids is None
-            else replace(self.identity, boot_position=(self.boot_ids.boot_id, *self.durable()))
-        )
+        boot_ids = self.membership.boot_ids
+        if boot_ids is None:
+            return self.identity
+        return replace(self.identity, boot_position=(boot_ids.boot_id, *self.membership.durable()))
 
     def hello(self, target: NodeId, purpose: ConnectionPurpose) -> Hello:
         """Returns the HELLO message with which this node opens a connection to `target`."""
@@ -322,9 +369,9 @@ class LocalNode:
         """Returns the reply or the refusal for the HELLO of a node that has dialed this one."""
         theirs = hello.identity
         member = self.identity.cluster != NO_CLUSTER and hello.purpose is not ConnectionPurpose.ONE_SHOT
-        if member and self.boot_ids is None:
+        if member and self.membership.boot_ids is None:
             return HelloRefusal(HelloRefusalReason.BUSY, f"node {self.identity.node} is starting")
-        has_reached = self.has_reached if member else lambda last_seen: True
+        has_reached = self.membership.has_reached if member else lambda last_seen: True
         newest, last_seen = self.incarnations.get(theirs.node, 0), self.last_seen.get(theirs.node, NEVER_SEEN)
         if (
             member
@@ -339,7 +386,7 @@ class LocalNode:
             newest,
             last_seen=last_seen,
             has_reached=has_reached,
-            level=self.feature_level(),
+            level=self.membership.feature_level(),
         )
         mistaken = isinstance(verdict, HelloRefusal) and verdict.reason is HelloRefusalReason.TARGET
         if mistaken and theirs.node in self.incarnations and same_cluster(self.identity, theirs):
@@ -378,21 +425,7 @@ class LocalNode:
     def check_hello_reply(self, reply: HelloReply, expected: NodeId) -> RaftCacheError | None:
         """Returns the error if the reply of a dialed node is unacceptable, and otherwise None."""
         newest = self.incarnations.get(reply.identity.node, 0)
-        return check_hello_reply(reply, self.identity, expected, newest, level=self.feature_level())
-
-    def has_reached(self, last_seen: BootPosition) -> bool:
-        """Returns whether this data directory has reached the boot id and disk position that a peer last saw. If not,
-        it is a stale copy.
-        """
-        if self.boot_ids is None:
-            return True
-        number, log, votes = last_seen
-        if number != self.boot_ids.boot_id:
-            return self.boot_ids.has_reached(last_seen)
-        # A restored snapshot of a virtual machine may continue the running process, with the same boot id but less on
-        # its disk.
-        log_now, votes_now = self.durable()
-        return log <= log_now and votes <= votes_now
+        return check_hello_reply(reply, self.identity, expected, newest, level=self.membership.feature_level())
 
     def check_stale_copy(self, last_seen: BootPosition, by: NodeId) -> RaftCacheError | None:
         """Checks whether this data directory is a stale copy. Returns None if it has reached `last_seen`, the position
@@ -401,7 +434,7 @@ class LocalNode:
         Otherwise it calls `on_stale_copy`, which usually ends the process. If that call returns, the peer is the copy,
         and the result is the error with which to refuse the peer.
         """
-        if last_seen == NEVER_SEEN or self.has_reached(last_seen):
+        if last_seen == NEVER_SEEN or self.membership.has_reached(last_seen):
             return None
         self.handler.on_stale_copy(stale_copy_message(self.identity.node, by), by, last_seen[0])
         # The handler let this node live, because it works with a majority. So the peer is the copy.
@@ -419,21 +452,3 @@ class LocalNode:
     def set_address(self, address: Address) -> None:
         """Sets the address at which this node asks to be dialed in later handshakes."""
         self.identity = replace(self.identity, address=address)
-
-    def flush(self) -> None:
-        """Writes the frames of all `dirty` connections. If a socket is full, the rest is written once it has drained."""
-        dirty, self.dirty = self.dirty, []
-        for flushable in dirty:
-            flushable.flush()
-
-    def flush_soon(self) -> None:
-        """Schedules a `flush` for the next event-loop iteration. RPCs need it, because they may be queued when no flush
-        of Raft messages is about to follow.
-        """
-        if not self._flush_scheduled:
-            self._flush_scheduled = True
-            self._call_soon(self._flush_now)
-
-    def _flush_now(self) -> None:
-        self._flush_scheduled = False
-        self.flush()

@@ -18,6 +18,7 @@ neither.
 import asyncio
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from functools import partial
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import Unavailable
@@ -27,11 +28,7 @@ from raftcache.raft.messages import InstallSnapshot, Message
 from raftcache.transport.connection import PeerTraffic
 from raftcache.transport.handshake import ANY_NODE, Address
 from raftcache.transport.inbound import PeerListener
-from raftcache.transport.local_node import (
-    LocalNode,
-    OnReply,
-    OwnBootIds,
-)
+from raftcache.transport.local_node import LocalNode, Membership, OnReply, OwnBootIds
 from raftcache.transport.outbound import LinkState, OutboundLink
 from raftcache.transport.snapshots import BeginSnapshot, IncomingSnapshots, OutgoingSnapshots, RateLimit, SnapshotSource
 
@@ -119,15 +116,12 @@ class PeerNetwork:
 
     def send(self, node: NodeId, shard: ShardId, message: Message) -> None:
         """Queues a Raft message until `flush`, or drops and counts it if the queue is full or `node` unreachable."""
-        link = self._links.get(node)
-        if link is None:
-            link = self._create_link(node)
-        link.send(shard, message)
+        self._link_to(node).send(shard, message)
 
     def flush(self) -> None:
         """Writes the queued messages, with one write per peer. Peers without a connection are dialed."""
-        if self._local.dirty:
-            self._local.flush()
+        if self._local.flush_queue.dirty:
+            self._local.flush_queue.flush()
 
     def request(self, node: NodeId, rpc_number: int, payload: bytes, on_reply: OnReply, deadline_ns: int) -> None:
         """Sends an RPC request to `node`. `on_reply` is called once, later, with the response or an error; a `definite`
@@ -135,10 +129,7 @@ class PeerNetwork:
 
         `deadline_ns` is a time of the node's monotonic clock, and is checked every `housekeeping_ms`.
         """
-        link = self._links.get(node)
-        if link is None:
-            link = self._create_link(node)
-        link.request(rpc_number, payload, on_reply, deadline_ns)
+        self._link_to(node).request(rpc_number, payload, on_reply, deadline_ns)
 
     def request_address(
         self, address: Address, rpc_number: int, payload: bytes, on_reply: OnReply, deadline_ns: int
@@ -181,12 +172,12 @@ class PeerNetwork:
     def is_stopped(self, node: NodeId) -> bool:
         """Returns whether the host of `node` refused the last dial, which shows that its process does not run."""
         link = self._links.get(node)
-        return link is not None and link.refused
+        return link is not None and link.dialer.refused
 
     def is_address_taken(self, node: NodeId) -> bool:
         """Returns whether the last dial of `node` reached a different node, or a node without a cluster."""
         link = self._links.get(node)
-        return link is not None and (link.address_taken or link.bootstrap_only)
+        return link is not None and (link.dialer.address_taken or link.bootstrap_only)
 
     def refusals(self) -> dict[NodeId, str]:
         """Returns the nodes whose last handshake this node refused, each with the reason. It leaves out:
@@ -195,7 +186,7 @@ class PeerNetwork:
         - nodes that have an open link, because the refused handshake then came from an impostor;
         - this node, which dials itself when it has taken over the address of a dead node.
         """
-        fine = {*self._local.inbound_links, *self._local.harmless_refusals, self._local.identity.node}
+        fine = {*self._local.inbound_links, self._local.identity.node}
         return {node: why for node, why in self._local.refusals.items() if node not in fine}
 
     def response_bytes_waiting(self, node: NodeId) -> int:
@@ -208,8 +199,8 @@ class PeerNetwork:
             PeerStatus(
                 node=node,
                 state=link.state,
-                address=link.dialed_address,
-                round_trip_ns=link.round_trip_ns,
+                address=link.dialer.dialed_address,
+                round_trip_ns=link.pings.round_trip_ns,
                 queued_bytes=link.outbox.bytes_waiting,
                 error=link.error,
                 traffic=link.traffic,
@@ -222,13 +213,13 @@ class PeerNetwork:
     def enable_membership(
         self, boot_ids: OwnBootIds, durable: Callable[[], tuple[int, int]], feature_level: Callable[[], int]
     ) -> None:
-        """Lets this node handshake as a member, once its log is open. See `LocalNode` for the arguments."""
-        self._local.boot_ids, self._local.durable, self._local.feature_level = boot_ids, durable, feature_level
+        """Lets this node handshake as a member, once its log is open. See `Membership` for the arguments."""
+        self._local.membership = Membership(boot_ids, durable, feature_level)
 
     def connect_to(self, nodes: Iterable[NodeId]) -> None:
         """Dials the idle links to `nodes`, so that they learn this node's boot id and can refuse a stale copy."""
         for node in nodes:
-            link = self._links.get(node) or self._create_link(node)
+            link = self._link_to(node)
             if link.state is LinkState.IDLE:
                 link.flush()
 
@@ -246,12 +237,14 @@ class PeerNetwork:
 
     # --- Inside -------------------------------------------------------------------------------------------------------
 
-    def _create_link(self, node: NodeId) -> OutboundLink:
-        """Creates and registers the link to `node`, without dialing."""
-        assert node not in (ANY_NODE, self._local.identity.node), (
-            f"node {node} does not talk to itself over the network"
-        )
-        link = self._links[node] = OutboundLink(self._local, node, lambda: self._address_of(node), on_idle=None)
+    def _link_to(self, node: NodeId) -> OutboundLink:
+        """Returns the link to `node`. It creates the link on first use, without dialing."""
+        link = self._links.get(node)
+        if link is None:
+            assert node not in (ANY_NODE, self._local.identity.node), (
+                f"node {node} does not talk to itself over the network"
+            )
+            link = self._links[node] = OutboundLink(self._local, node, partial(self._address_of, node), on_idle=None)
         return link
 
     def _end_one_shot(self, link: OutboundLink) -> None:

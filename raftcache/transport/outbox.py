@@ -69,24 +69,6 @@ class RpcFrame:
 class Outbox:
     """The three send queues of one peer connection: urgent, RPC and bulk."""
 
-    __slots__ = (
-        "_bulk",
-        "_bulk_bytes",
-        "_bulk_bytes_max",
-        "_control",
-        "_heartbeat_replies",
-        "_heartbeats",
-        "_large",
-        "_rpc_bytes",
-        "_rpc_bytes_max",
-        "_rpc_frames",
-        "_urgent",
-        "_urgent_bytes",
-        "_urgent_rpc_frames",
-        "frame_bytes_max",
-        "messages_too_large",
-    )
-
     def __init__(self, *, bulk_bytes_max: int = BULK_BYTES_MAX, rpc_bytes_max: int = RPC_BYTES_MAX) -> None:
         self._heartbeats: dict[tuple[ShardId, ReplicaId], bytes] = {}
         self._heartbeat_replies: dict[tuple[ShardId, ReplicaId], bytes] = {}
@@ -109,7 +91,9 @@ class Outbox:
         self.frame_bytes_max = FRAME_BYTES_MAX
         """The largest frame payload that both ends accept, as the handshake found. Larger messages are refused."""
         self.messages_too_large = 0
-        """The messages dropped for exceeding a frame. Raft would resend them for ever, so the link reports them."""
+        """The messages dropped for exceeding a frame. Raft would resend them for ever, so the link reports them, and then
+        resets this count.
+        """
 
     # --- In -----------------------------------------------------------------------------------------------------------
 

@@ -259,14 +259,10 @@ class SnapshotReceiver:
         """Aborts the transfer, and tells the sender `why`."""
         self._connection.write_frame(FrameType.SNAPSHOT_RESULT, b"\0" + why.encode()[:1024])
         self._connection.close()
-        self._abort_sink()
+        self.abort()
 
-    def on_disconnected(self, error: RaftCacheError | OSError | None) -> None:
-        """Aborts an incomplete transfer, because its connection has closed. A complete snapshot is still verified."""
-        self._abort_sink()
-
-    def _abort_sink(self) -> None:
-        """Aborts and unregisters the transfer, unless it is complete and being verified."""
+    def abort(self) -> None:
+        """Aborts and unregisters an incomplete transfer. A complete snapshot is still verified."""
         sink, self._sink = self._sink, None
         if not self._verifying:
             self._owner.remove(self)

@@ -135,9 +135,9 @@ async def test_node_that_starts_lets_no_member_in() -> None:
     """A starting node accepts no member until its log is open, because it cannot yet tell whether it is a copy."""
     async with rig() as net:
         one, two = await net.node(1), await net.node(2)
-        boot_ids, one.network._local.boot_ids = one.network._local.boot_ids, None
+        boot_ids, one.network._local.membership.boot_ids = one.network._local.membership.boot_ids, None
         await two.beat_until(1, lambda: "node 1 is starting" in two.reported("peer_unreachable"))
-        one.network._local.boot_ids = boot_ids
+        one.network._local.membership.boot_ids = boot_ids
         await two.beat_until(1, lambda: bool(one.messages))
 
 

@@ -20,7 +20,7 @@ from raftcache.server.peer_handler import NodePeerHandler
 from raftcache.storage.boot_ids import BootHistory
 from raftcache.storage.data_directory import DataDirectory
 from raftcache.transport.handshake import NEVER_SEEN, ConnectionPurpose, HelloRefusal, PeerIdentity
-from raftcache.transport.local_node import LocalNode, PeerSettings
+from raftcache.transport.local_node import LocalNode, Membership, PeerSettings
 from tests.framework.fakes.background import run_inline
 from tests.framework.fakes.disk import SimulatedDisk
 from tests.simulation.world.constants import DATA
@@ -65,7 +65,7 @@ class Handshakes:
     def begin_boot(
         self, boot_ids: BootHistory, durable: Callable[[], tuple[int, int]], feature_level: Callable[[], int]
     ) -> None:
-        self.local.boot_ids, self.local.durable, self.local.feature_level = boot_ids, durable, feature_level
+        self.local.membership = Membership(boot_ids, durable, feature_level)
 
     def set_cluster(self, cluster: ClusterId) -> None:
         self.local.set_cluster(cluster)
@@ -90,7 +90,7 @@ class Handshakes:
         if not isinstance(verdict, HelloRefusal):
             verdict = self.local.check_duplicate_node(identity) or verdict
         world = speaker.world
-        if verdict.last_seen != NEVER_SEEN and not theirs.local.has_reached(verdict.last_seen):
+        if verdict.last_seen != NEVER_SEEN and not theirs.local.membership.has_reached(verdict.last_seen):
             world.after(0, partial(theirs.end_as_copy, self._owner.node, verdict.last_seen[0]), node=speaker)
             return False
         if isinstance(verdict, HelloRefusal):
