@@ -78,8 +78,6 @@ class PeerListener:
     def __init__(
         self, local: LocalNode, snapshots: IncomingSnapshots, *, on_inbound_link: Callable[[NodeId], None]
     ) -> None:
-        self.refusals = 0
-        """The number of connections that ended before their handshake had succeeded."""
         self.snapshots = snapshots
         self._local = local
         self._on_inbound_link = on_inbound_link
@@ -122,7 +120,6 @@ class PeerListener:
         return InboundConnection(self, self._local).connection
 
     def _on_tls_refused(self, address: str, certificate: str, reason: str) -> None:
-        self.refusals += 1
         self._local.report("peer_refused", peer=0, address=address, certificate=certificate, error=reason)
 
     def reload_tls(self, tls: PeerTls) -> None:
@@ -196,9 +193,7 @@ class PeerListener:
     def on_closed(self, accepted: "InboundConnection") -> None:
         self._accepted.pop(accepted, None)
         node = accepted.node
-        if node is None:
-            self.refusals += 1
-        elif self._local.inbound_links.get(node) is accepted:
+        if node is not None and self._local.inbound_links.get(node) is accepted:
             del self._local.inbound_links[node]
 
 

@@ -373,21 +373,13 @@ class LocalNode:
             return HelloRefusal(HelloRefusalReason.BUSY, f"node {self.identity.node} is starting")
         has_reached = self.membership.has_reached if member else lambda last_seen: True
         newest, last_seen = self.incarnations.get(theirs.node, 0), self.last_seen.get(theirs.node, NEVER_SEEN)
-        if (
-            member
-            and theirs.boot_position[0] != last_seen[0]
-            and self.handler.must_wait_for_original(theirs.node, theirs.address)
-        ):
+        is_new_process = theirs.boot_position[0] != last_seen[0]
+        if member and is_new_process and self.handler.must_wait_for_original(theirs.node, theirs.address):
             why = f"node {theirs.node} has a new address, and this node has just started: it must wait, because it may be a copy of a node that is still starting"
             return HelloRefusal(HelloRefusalReason.BUSY, why)
-        verdict = check_hello(
-            hello,
-            self.current_identity(),
-            newest,
-            last_seen=last_seen,
-            has_reached=has_reached,
-            level=self.membership.feature_level(),
-        )
+        mine = self.current_identity()
+        level = self.membership.feature_level()
+        verdict = check_hello(hello, mine, newest, last_seen=last_seen, has_reached=has_reached, level=level)
         mistaken = isinstance(verdict, HelloRefusal) and verdict.reason is HelloRefusalReason.TARGET
         if mistaken and theirs.node in self.incarnations and same_cluster(self.identity, theirs):
             # The dialer expected another node at this address. This is how nodes that have swapped addresses find each

@@ -44,8 +44,6 @@ class PeerStatus:
 
     node: NodeId
     state: LinkState
-    address: Address | None
-    """The address that was dialed last, or None if the peer was never dialed."""
     round_trip_ns: int
     """The smoothed round-trip time, or 0 until it is measured."""
     queued_bytes: int
@@ -93,12 +91,11 @@ class PeerNetwork:
         """
         why = "this node is shutting down"
         links = [*self._links.values(), *self._one_shot_links]
-        dialed = (link.connection for link in links)
         self._outgoing_snapshots.stop()
         self._listener.stop()
         for link in links:
             link.close(why)
-        ending = [connection for connection in dialed if connection is not None] + self._listener.connections
+        ending = [link.connection for link in links if link.connection is not None] + self._listener.connections
         try:
             async with asyncio.timeout(timeout_ms / 1000):
                 for connection in ending:
@@ -199,7 +196,6 @@ class PeerNetwork:
             PeerStatus(
                 node=node,
                 state=link.state,
-                address=link.dialer.dialed_address,
                 round_trip_ns=link.pings.round_trip_ns,
                 queued_bytes=link.outbox.bytes_waiting,
                 error=link.error,

@@ -126,13 +126,11 @@ class OutboundLink:
         state = self.state
         if state is LinkState.UP or (state <= LinkState.DIALING and type(message) is not AppendEntries):
             if not self.bootstrap_only and self.outbox.add_message(shard, message):
-                if not self._dirty:
-                    self._mark_dirty()
+                self._mark_dirty()
                 return
         self.traffic.messages_dropped += 1
-        if not self._dropped:
-            self._dropped = True
-            self._mark_dirty()
+        self._dropped = True
+        self._mark_dirty()
 
     def request(self, rpc_number: int, payload: bytes, on_reply: OnReply, deadline_ns: int) -> None:
         """Queues an RPC request. `on_reply` is never called from inside this call."""
@@ -402,8 +400,6 @@ class Dialer:
 
     def __init__(self, local: LocalNode, node: NodeId, peer: str, address: Callable[[], Address | None]) -> None:
         """`peer` names the peer in error messages. `address` is called before each dial."""
-        self.dialed_address: Address | None = None
-        """The address of the last dial, or None if there is none."""
         self.address_taken = False
         """Whether the last dial reached a different node at the peer's address."""
         self.refused = False
@@ -416,6 +412,7 @@ class Dialer:
         self._node = node
         self._peer = peer
         self._address = address
+        self._dialed_address: Address | None = None
         self._handshake: asyncio.Future[None] | None = None
         """The future that resolves when the handshake succeeds or fails. It is None unless `connect` is running."""
         self._reported_error = ""
@@ -433,7 +430,7 @@ class Dialer:
         handshake = self._handshake = loop.create_future()
         try:
             async with asyncio.timeout(local.settings.dial_timeout_ms / 1000):
-                address = self.dialed_address = self._address()
+                address = self._dialed_address = self._address()
                 if address is None:
                     raise Unavailable(f"no address of {self._peer} is known")
                 host, port = address
@@ -496,10 +493,8 @@ class Dialer:
         """
         now_ns = self._local.clock.monotonic_ns()
         self._duplicate_since_ns = self._duplicate_since_ns or now_ns
-        if (
-            now_ns - self._duplicate_since_ns
-            >= DUPLICATE_NODE_IDLE_TIMEOUTS * self._local.settings.idle_timeout_ms * NS_PER_MS
-        ):
+        wait_ns = DUPLICATE_NODE_IDLE_TIMEOUTS * self._local.settings.idle_timeout_ms * NS_PER_MS
+        if now_ns - self._duplicate_since_ns >= wait_ns:
             self._local.handler.on_stale_copy(explanation, self._node, 0)
 
     def fail(self, error: RaftCacheError | OSError) -> None:
@@ -514,7 +509,7 @@ class Dialer:
         # Report each new reason: after a lost connection the dial is refused first, and later another node may answer.
         if reports and reason != self._reported_error:
             self._reported_error = reason
-            address = "unknown" if self.dialed_address is None else format_address(self.dialed_address)
+            address = "unknown" if self._dialed_address is None else format_address(self._dialed_address)
             # Another node at the address is the first step of a repair. The catalog's leader warns if it is not.
             event = "peer_displaced" if self.address_taken else "peer_unreachable"
             self._local.report(event, peer=self._node, address=address, error=reason)

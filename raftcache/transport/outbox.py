@@ -79,7 +79,8 @@ class Outbox:
         """The queued PING, PONG, GOODBYE and DURABLE frames. Their senders queue only a few."""
         self._rpc_frames: deque[RpcFrame] = deque()
         self._urgent_rpc_frames: deque[RpcFrame] = deque()
-        self._rpc_bytes = 0
+        self.rpc_bytes_waiting = 0
+        """The bytes of the queued requests and responses."""
         """The bytes of the RPC frames, including the urgent ones."""
         self._bulk: deque[tuple[int, list[bytes]]] = deque()
         """The size and the buffers of each queued AppendEntries."""
@@ -139,10 +140,10 @@ class Outbox:
     def add_rpc_frame(self, frame: RpcFrame, *, is_urgent: bool = False) -> bool:
         """Queues a frame of a request or response. Returns False, without queueing it, if the RPC queue is full."""
         assert frame.size <= self.frame_bytes_max, f"a call of {frame.size} bytes, at most {self.frame_bytes_max}"
-        if self._rpc_bytes and self._rpc_bytes + frame.size > self._rpc_bytes_max:
+        if self.rpc_bytes_waiting and self.rpc_bytes_waiting + frame.size > self._rpc_bytes_max:
             return False
         (self._urgent_rpc_frames if is_urgent and frame.size <= SECTION_BYTES_MAX else self._rpc_frames).append(frame)
-        self._rpc_bytes += frame.size
+        self.rpc_bytes_waiting += frame.size
         return True
 
     def clear_messages(self) -> int:
@@ -162,7 +163,7 @@ class Outbox:
         self._control.clear()
         self._rpc_frames.clear()
         self._urgent_rpc_frames.clear()
-        self._rpc_bytes, self._large = 0, None
+        self.rpc_bytes_waiting, self._large = 0, None
         return self.clear_messages()
 
     # --- Out ----------------------------------------------------------------------------------------------------------
@@ -182,12 +183,7 @@ class Outbox:
     @property
     def bytes_waiting(self) -> int:
         """The bytes of all queued Raft messages, requests and responses."""
-        return _size_of(self._all_urgent()) + self._rpc_bytes + self._bulk_bytes
-
-    @property
-    def rpc_bytes_waiting(self) -> int:
-        """The bytes of the queued RPC requests and responses."""
-        return self._rpc_bytes
+        return _size_of(self._all_urgent()) + self.rpc_bytes_waiting + self._bulk_bytes
 
     def take(self, bytes_wanted: int) -> bytearray:
         """Removes and returns the bytes to write next: all urgent frames, then others up to about `bytes_wanted`."""
@@ -251,7 +247,7 @@ class Outbox:
             self._take_rpc_frame(writer, self._rpc_frames.popleft())
 
     def _take_rpc_frame(self, writer: FrameWriter, frame: RpcFrame) -> None:
-        self._rpc_bytes -= frame.size
+        self.rpc_bytes_waiting -= frame.size
         if not frame.cancelled:
             frame.sent = True
             self._take_frame(writer, frame.frame_type, frame.buffers, frame.size)

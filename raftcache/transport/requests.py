@@ -221,22 +221,23 @@ class InFlightRequests:
             return
         expired = [n for n, waiting in self._waiting.items() if waiting.deadline_ns <= now_ns]
         for number in expired:
-            waiting = self._waiting.pop(number)
-            if waiting.frame.sent:
-                waiting.on_reply(OutcomeUnknown(f"no response from {self._peer} within the deadline"))
+            if self._waiting[number].frame.sent:
+                self._waiting.pop(number).on_reply(OutcomeUnknown(f"no response from {self._peer} within the deadline"))
             else:
-                waiting.frame.cancelled = True
-                waiting.on_reply(
-                    DeadlineExpired(f"the deadline passed before the request could leave for {self._peer}")
-                )
+                why = f"the deadline passed before the request could leave for {self._peer}"
+                self._withdraw(number, DeadlineExpired(why))
+
+    def _withdraw(self, number: int, error: RaftCacheError) -> None:
+        """Fails the unsent request `number` with `error`, and keeps the outbox from sending it."""
+        request = self._waiting.pop(number)
+        request.frame.cancelled = True
+        request.on_reply(error)
 
     def fail_unsent(self, why: str) -> None:
         """Fails the unsent requests, because the link is closing. The others may still get responses."""
         for number, request in list(self._waiting.items()):
             if not request.frame.sent:
-                del self._waiting[number]
-                request.frame.cancelled = True
-                request.on_reply(Unavailable(f"the request to {self._peer} was not sent: {why}"))
+                self._withdraw(number, Unavailable(f"the request to {self._peer} was not sent: {why}"))
 
     def fail_all(self, why: str, refusal: RaftCacheError | None = None) -> None:
         """Fails all requests, because the connection was lost or could not be made. Sent requests get `OutcomeUnknown`.
@@ -255,18 +256,12 @@ class InFlightRequests:
         `frame_bytes_max`, and its RPC must be in `allowed_rpcs`, unless that is None.
         """
         for number, request in list(self._waiting.items()):
-            error: RaftCacheError
             if request.frame.sent:
                 continue
             if allowed_rpcs is not None and request.rpc_number not in allowed_rpcs:
-                error = Unavailable(f"{self._peer} and this node are not in one initialised cluster")
+                self._withdraw(number, Unavailable(f"{self._peer} and this node are not in one initialised cluster"))
             elif request.frame.size > frame_bytes_max:
-                error = request_too_large(self._peer, request.frame.size, frame_bytes_max)
-            else:
-                continue
-            del self._waiting[number]
-            request.frame.cancelled = True
-            request.on_reply(error)
+                self._withdraw(number, request_too_large(self._peer, request.frame.size, frame_bytes_max))
 
 
 def request_too_large(peer: str, size: int, frame_bytes_max: int) -> BatchTooLarge:

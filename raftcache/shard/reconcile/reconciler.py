@@ -71,7 +71,6 @@ class Reconciler:
         self._leaderships = leaderships
         self._metadata = metadata
         self._splitter = splitter
-        self._timers = env.timers
         self._metadata_updates: dict[ShardId, Callable[[ClusterMetadata], ClusterMetadata]] = {}
         """The updates of the cluster metadata that the last step has requested, by shard. They are written together."""
         self._seen: dict[ShardId, tuple[ShardMetadata, int]] = {}
@@ -85,8 +84,8 @@ class Reconciler:
 
     def start_timers(self) -> None:
         """Starts to reconcile the groups led here, and this node's own entry in the metadata, periodically."""
-        self._timers.every(STEP_EVERY_TICKS, self._begin_step)
-        self._timers.every(OWN_ENTRY_EVERY_TICKS, self._correct_own_entry)
+        self._env.timers.every(STEP_EVERY_TICKS, self._begin_step)
+        self._env.timers.every(OWN_ENTRY_EVERY_TICKS, self._correct_own_entry)
 
     def _begin_step(self) -> None:
         """Asks the catalog to confirm the cached metadata if a shard needs a step, which `_on_confirmed` then takes."""
@@ -147,18 +146,17 @@ class Reconciler:
         change, raft, own = shard.change, replica.raft, replica.replica_id
         if waits_for := membership.pending_configuration(raft):
             return WaitStep(waits_for) if change is not None else None
+        lag_entries_max = self._env.settings.raft.learner_lag_entries_max
         match change:
             case None:
                 next_replica = ReplicaId(self._registry.metadata.next_replica)
                 return membership.next_repair_step(shard, raft, own=own, next_replica=next_replica)
             case ReplicaChange():
-                lag_entries_max = self._env.settings.raft.learner_lag_entries_max
                 now_ms = self._env.clock.wall_ms()
                 return membership.next_step(
                     change, shard.shard, raft, own=own, lag_entries_max=lag_entries_max, now_ms=now_ms
                 )
             case ReplicaCountChange():
-                lag_entries_max = self._env.settings.raft.learner_lag_entries_max
                 return replica_count.next_step(change, shard.shard, raft, lag_entries_max=lag_entries_max)
             case NewShard():
                 step = split.new_shard_step(shard, raft)

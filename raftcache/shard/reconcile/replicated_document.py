@@ -140,7 +140,6 @@ class ReplicatedDocument(Generic[D]):
         self._env = env
         self._registry = registry
         self._submit_to = submit
-        self._timers = env.timers
         self._queue = ChangeQueue(env.clock)
         self._update_count = 0
         self._pushed_epoch = 0
@@ -382,7 +381,7 @@ class ReplicatedDocument(Generic[D]):
         if catalog is not None and catalog.is_leader:
             if self._pushed_epoch < self._cache.newest.epoch:
                 self._push()
-        elif self._timers.is_due(PULL_RETRY_TICKS if self._pull_failed else PULL_EVERY_TICKS):
+        elif self._env.timers.is_due(PULL_RETRY_TICKS if self._pull_failed else PULL_EVERY_TICKS):
             self._pull()
 
     def on_applied(self, catalog: Replica) -> None:
@@ -485,11 +484,9 @@ def _explained(error: RaftCacheError) -> RaftCacheError:
 
 def _as_error(result: object) -> RaftCacheError:
     """Converts the unexpected `result` of a read into `Unavailable`, unless it already is an error."""
-    return (
-        result
-        if isinstance(result, RaftCacheError)
-        else Unavailable(f"a read of the catalog returned the unexpected result {result}")
-    )
+    if isinstance(result, RaftCacheError):
+        return result
+    return Unavailable(f"a read of the catalog returned the unexpected result {result}")
 
 
 def _error_raised_by(action: Callable[[], None]) -> RaftCacheError | None:

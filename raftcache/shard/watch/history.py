@@ -42,6 +42,8 @@ FOLLOWED_KEYS_MAX: Final = 8192
 """The most keys that a history follows beyond its floor, which take about 1 MiB."""
 FOLLOWED_REVISIONS: Final = 10_000_000
 """A history stops following keys when none was added for so many revisions, which is minutes at full load."""
+_PUT_KINDS: Final[tuple[ChangeKind, ChangeKind]] = (ChangeKind.PUT, ChangeKind.TOUCHED)
+"""The kinds of change that `WatchHistory.may_have_put` looks for."""
 
 
 @dataclass(slots=True)
@@ -143,7 +145,7 @@ class WatchHistory:
         if self._floor > self._followed_until:
             self._key_floors.clear()
         for at, key in enumerate(chunk.keys if self._key_floors else []):
-            if hash(key) in self._key_floors and chunk.kinds[at] in (ChangeKind.PUT, ChangeKind.TOUCHED):
+            if hash(key) in self._key_floors and chunk.kinds[at] in _PUT_KINDS:
                 self._key_floors[hash(key)] = chunk.revisions[at]
         self.held_bytes -= _bytes_of(chunk)
         self.large_bytes -= self._large_bytes_by_chunk.pop(0)
@@ -187,11 +189,7 @@ class WatchHistory:
             if chunk.revisions[-1] > after and not keys.isdisjoint(chunk.keys):
                 for change in chunk:
                     ours = change.key in keys and change.namespace == namespace
-                    if (
-                        ours
-                        and change.kind in (ChangeKind.PUT, ChangeKind.TOUCHED)
-                        and change.revision > since[change.key]
-                    ):
+                    if ours and change.kind in _PUT_KINDS and change.revision > since[change.key]:
                         return True
         return False
 
