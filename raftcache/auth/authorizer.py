@@ -40,7 +40,7 @@ from raftcache.errors import (
     Unauthenticated,
     Unavailable,
 )
-from raftcache.model.ids import NO_USER, NODE_ADMIN, UserId
+from raftcache.model.ids import NO_USER, NODE_ADMIN
 
 DEFAULT_USER: Final = "default"
 """The user name that is assumed when a Redis client gives only a password."""
@@ -62,6 +62,9 @@ _NO_CLUSTER: Final = (
     "or bootstrap token (--token-file)"
 )
 _NEVER: Final = 1 << 62
+_ANONYMOUS_PERMISSIONS: Final[Permissions] = Permissions("", NO_USER, BUILTIN_ROLES[ADMIN_ROLE])
+"""The permissions of a client that names no user while access control is off."""
+_NODE_ADMIN_PERMISSIONS: Final[Permissions] = Permissions(NODE_ADMIN_NAME, NODE_ADMIN, BUILTIN_ROLES[ADMIN_ROLE])
 
 
 class TableState(Enum):
@@ -126,10 +129,7 @@ class Authorizer:
         self._users_by_certificate: dict[str, str] = {}
         self._next_expiry_ms = _NEVER
         """The wall-clock time at which the first of the tokens in use expires."""
-        self._subscribers: dict[Callable[[], None], None] = {}
-        self._announced_generation = 0
-        self._unannounced: list[Callable[[], None]] = []
-        """The subscribers that have yet to be told of the last change of rights. The next one is at the end."""
+        self._subscribers: _RightsSubscribers = _RightsSubscribers()
         self._hold_from_ns = 0
         """The monotonic time after which this process counts as having been paused, so that requests are held. Each
         tick moves it ahead. 0 means never.
@@ -137,8 +137,6 @@ class Authorizer:
         self._holding = False
         self._held: deque[tuple[Login, Callable[[], None]]] = deque()
         """The login and the callback of each call of `when_ready` that waits until the hold ends."""
-        self._anonymous = _unrestricted("", NO_USER)
-        self._node_admin = _unrestricted(NODE_ADMIN_NAME, NODE_ADMIN)
 
     # --- Following the table ------------------------------------------------------------------------------------------
 
@@ -181,14 +179,7 @@ class Authorizer:
         if self._clock.wall_ms() >= self._next_expiry_ms:
             self._next_expiry_ms = _NEVER
             self.generation += 1
-        if self._announced_generation != self.generation:
-            self._announced_generation = self.generation
-            self._unannounced = list(self._subscribers)[::-1]
-        # If a subscriber raises, the next tick goes on with the others.
-        while self._unannounced:
-            callback = self._unannounced.pop()
-            if callback in self._subscribers:
-                callback()
+        self._subscribers.announce(self.generation)
 
     def hold_from(self, time_ns: int) -> None:
         """Releases the held requests. Requests are held again once the monotonic clock passes `time_ns`; 0 means never.
@@ -213,11 +204,11 @@ class Authorizer:
 
     def subscribe(self, callback: Callable[[], None]) -> None:
         """Registers `callback`, which `tick` then calls whenever the rights of any client may have changed."""
-        self._subscribers[callback] = None
+        self._subscribers.callbacks[callback] = None
 
     def unsubscribe(self, callback: Callable[[], None]) -> None:
         """Stops the calls that `subscribe` has arranged for `callback`, if there are any."""
-        self._subscribers.pop(callback, None)
+        self._subscribers.callbacks.pop(callback, None)
 
     def preview(self, table: AuthTable) -> "Authorizer":
         """Returns a second authorizer, to test what credentials would allow if `table` were in force. `table` must have
@@ -287,7 +278,7 @@ class Authorizer:
         permissions = login.permissions
         if permissions is None:
             raise self._not_signed_in(login, action)
-        if self.state is not TableState.CURRENT and permissions is not self._node_admin:
+        if self.state is not TableState.CURRENT and permissions is not _NODE_ADMIN_PERMISSIONS:
             raise self._table_unusable()
         return permissions
 
@@ -321,7 +312,7 @@ class Authorizer:
         if not self.enabled:
             login.permissions = self._claimed_permissions(login)
         elif secret and self._is_node_secret(login):
-            login.permissions = self._node_admin
+            login.permissions = _NODE_ADMIN_PERMISSIONS
             self._audit_sign_in(login, "node secret", "ok", "")
         elif self.state is TableState.MISSING:
             return
@@ -396,9 +387,9 @@ class Authorizer:
         token = self.table.tokens.get(login.token_id)
         name = token.user if token is not None else login.user or self._user_of_certificate(login)
         if name not in self.table.users:
-            return self._anonymous
+            return _ANONYMOUS_PERMISSIONS
         if name not in self._permissions:
-            self._permissions[name] = _unrestricted(name, self.table.users[name].id)
+            self._permissions[name] = Permissions(name, self.table.users[name].id, BUILTIN_ROLES[ADMIN_ROLE])
         return self._permissions[name]
 
     def _admit(self, login: Login, method: str, name: str, detail: str) -> None:
@@ -531,9 +522,24 @@ class Authorizer:
         return PermissionDenied(message, metadata={"user": user})
 
 
-def _unrestricted(user: str, user_id: UserId) -> Permissions:
-    """Returns permissions that allow everything, under the given name and id."""
-    return Permissions(user, user_id, BUILTIN_ROLES[ADMIN_ROLE])
+class _RightsSubscribers:
+    """The callbacks that are told when rights may have changed, for example so that a watch is checked again."""
+
+    def __init__(self) -> None:
+        self.callbacks: dict[Callable[[], None], None] = {}
+        self._announced_generation = 0
+        self._unannounced: list[Callable[[], None]] = []
+        """The callbacks that have yet to be told of the last change of rights. The next one is at the end."""
+
+    def announce(self, generation: int) -> None:
+        """Calls each callback that has not been told of `generation`. If one raises, the next call tells the others."""
+        if self._announced_generation != generation:
+            self._announced_generation = generation
+            self._unannounced = list(self.callbacks)[::-1]
+        while self._unannounced:
+            callback = self._unannounced.pop()
+            if callback in self.callbacks:
+                callback()
 
 
 def _same(old: object, new: object) -> bool:
