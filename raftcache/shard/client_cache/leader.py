@@ -37,6 +37,7 @@ from raftcache.shard.replica.replica import Replica
 from raftcache.shard.replica.shard_clock import TRUSTED_PERCENT
 from raftcache.shard.request import CallbackSink, Reply, Request
 from raftcache.shard.routing.internal_proposals import InternalProposals
+from raftcache.statemachine.indexes.memtable import Memtable
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.layout import SYSTEM_NAMESPACE
 from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX
@@ -100,6 +101,49 @@ class _QueuedFetch:
     barrier: Index
 
 
+class _FetchQueue:
+    """The fetches that a leader has accepted and not yet served. They wait for the log, for pages or for their slot."""
+
+    def __init__(self, env: Env, wake: Callable[[], None]) -> None:
+        """`wake` is called when a fetch that had to wait can be served."""
+        self.queued: deque[_QueuedFetch] = deque()
+        self.unrecorded: list[_QueuedFetch] = []
+        """The fetches that wait until their slot is in the replicated list of cached slots."""
+        self._env = env
+        self._wake = wake
+        self._count = 0
+        self._awaits_pages = False
+
+    def add(self, delegation: Delegation, key: bytes, slot: Slot, barrier: Index) -> int:
+        """Queues a fetch, and returns its number, which is positive and tells it apart from earlier fetches of `key`."""
+        self._count += 1
+        self.queued.append(_QueuedFetch(delegation, key, slot, self._count, barrier))
+        return self._count
+
+    def has_pages(self, records: Memtable) -> bool:
+        """Returns whether the next fetch's pages are cached. If not, it requests them and those of later fetches."""
+        if self._awaits_pages:
+            return False
+        if not records.is_cold():
+            return True
+        for position, fetch in enumerate(islice(self.queued, LOOKUPS_AT_ONCE)):
+            if records.request(record_keys_of([fetch.key], fetch.delegation.namespace)[0]) and not position:
+                return True
+        self._awaits_pages = True
+        self._env.prefetcher.wait(self._on_pages_loaded)
+        return False
+
+    def _on_pages_loaded(self) -> None:
+        self._awaits_pages = False
+        self._wake()
+
+    def retry_unrecorded(self) -> None:
+        """Requeues the fetches that waited for their slot to be recorded."""
+        self.queued.extendleft(reversed(self.unrecorded))
+        self.unrecorded = []
+        self._wake()
+
+
 class CacheLeader:
     """Grants the delegations and the copies of one shard, for as long as this node's replica leads it in one term.
 
@@ -121,7 +165,6 @@ class CacheLeader:
         self._machine: StateMachine = replica.machine
         self._term = replica.raft.term
         self._context = context
-        self._awaits_pages = False
         self._wake: Callable[[], None] = partial(wake, self)
         self.copies = CachedKeyTable(context.totals, self._wake)
         self.slots = CachedSlots(self._machine.ownership, context.proposals, elected_ns)
@@ -129,10 +172,7 @@ class CacheLeader:
         self._duration_ms = context.registry.metadata.settings.client_cache_delegation_ms
         self._extensions: dict[Delegation, _Extension] = {}
         self._is_confirming = False
-        self._fetches: deque[_QueuedFetch] = deque()
-        self._unrecorded: list[_QueuedFetch] = []
-        """The fetches that wait until their slot is in the replicated list of cached slots."""
-        self._fetch_count = 0
+        self._fetches = _FetchQueue(context.env, self._wake)
         self._record_at_ns = 0
         """The earliest time to propose the next log entry that adds cached slots. There is at most one per tick."""
         self._shrink_at_ns = elected_ns + SHRINK_EVERY_NS
@@ -157,12 +197,12 @@ class CacheLeader:
 
     def _has_waiting_work(self) -> bool:
         """Returns whether writes, requests for copies or a leader transfer wait for further calls of `advance`."""
-        return self.gate.has_waiting() or bool(self._fetches) or self._start_transfer is not None
+        return self.gate.has_waiting() or bool(self._fetches.queued) or self._start_transfer is not None
 
     def close(self, now_ns: int) -> None:
         """Ends all delegations and removes the `RecallGate`. Call it only if `is_unused`, or no longer `is_current`."""
         self.copies.close(now_ns)
-        for fetch in [*self._fetches, *self._unrecorded]:
+        for fetch in [*self._fetches.queued, *self._fetches.unrecorded]:
             fetch.delegation.client.count(fetches=-1)
         if self.gate.has_waiting():
             self._context.ready_queue.add(self.replica)
@@ -273,10 +313,8 @@ class CacheLeader:
         elif not client.may_fetch(copies_max) or self.copies.is_full(namespace, key):
             client.refuse(delegation.id, key, "limit")
         else:
-            self._fetch_count += 1
             client.count(fetches=1)
-            self.copies.add(delegation, key, self._fetch_count)
-            self._fetches.append(_QueuedFetch(delegation, key, slot, self._fetch_count, self.replica.raft.last_index))
+            self.copies.add(delegation, key, self._fetches.add(delegation, key, slot, self.replica.raft.last_index))
             self._wake()
 
     def _serve_fetches(self, now_ns: int, budget: WorkBudget) -> None:
@@ -284,12 +322,12 @@ class CacheLeader:
 
         Raises: `Corruption` or `StateLost` if the replica's state is damaged or gone.
         """
-        machine, fetches = self._machine, self._fetches
+        machine, fetches = self._machine, self._fetches.queued
         while fetches and fetches[0].barrier <= machine.applied_index and not machine.mid_command:
             if budget.spent():
                 self._wake()
                 return
-            if self._awaits_pages or (machine.table.records.is_cold() and not self._request_fetches()):
+            if not self._fetches.has_pages(machine.table.records):
                 return
             fetch, before_bytes = fetches.popleft(), machine.table.work_bytes
             delegation = fetch.delegation
@@ -300,20 +338,6 @@ class CacheLeader:
                     self.copies.drop(delegation, fetch.key)
                     delegation.client.refuse(delegation.id, fetch.key, reason)
             budget.charge(FETCH_WORK_BYTES + machine.table.work_bytes - before_bytes)
-
-    def _request_fetches(self) -> bool:
-        """Returns whether the next fetch's pages are cached. If not, it requests them and those of later fetches."""
-        records = self._machine.table.records
-        for position, fetch in enumerate(islice(self._fetches, LOOKUPS_AT_ONCE)):
-            if records.request(record_keys_of([fetch.key], fetch.delegation.namespace)[0]) and not position:
-                return True
-        self._awaits_pages = True
-        self._context.env.prefetcher.wait(self._on_pages_loaded)
-        return False
-
-    def _on_pages_loaded(self) -> None:
-        self._awaits_pages = False
-        self._wake()
 
     def _send_copy(self, fetch: _QueuedFetch, now_ns: int) -> str:
         """Sends the copy, or postpones `fetch` until its slot is recorded. Returns "", or the reason to refuse it.
@@ -348,20 +372,14 @@ class CacheLeader:
             return "limit"
         else:
             delegation.client.count(fetches=1)
-            self._unrecorded.append(fetch)
+            self._fetches.unrecorded.append(fetch)
         return ""
 
     def _record_slots(self, slots: set[Slot]) -> None:
         """Proposes `slots` as the cached slots, if that is a change and a proposal is possible now."""
         if not (self.slots.is_proposing or self.slots.has_failed or self.slots.is_exactly(slots)):
             if self._machine.is_open and not self._context.space.delete_refusal(self.replica):
-                self.slots.propose(slots, self._duration_ms, self._retry_unrecorded)
-
-    def _retry_unrecorded(self) -> None:
-        """Requeues the fetches that waited for their slot to be recorded."""
-        self._fetches.extendleft(reversed(self._unrecorded))
-        self._unrecorded = []
-        self._wake()
+                self.slots.propose(slots, self._duration_ms, self._fetches.retry_unrecorded)
 
     # --- Progress -----------------------------------------------------------------------------------------------------
 
@@ -378,11 +396,11 @@ class CacheLeader:
         self._serve_fetches(now_ns, budget)
         if self._start_transfer is not None:
             self._advance_transfer(self._start_transfer, now_ns)
-        elif self._unrecorded and now_ns >= self._record_at_ns:
+        elif self._fetches.unrecorded and now_ns >= self._record_at_ns:
             self._record_at_ns = now_ns + self._context.env.settings.raft.tick_ns
-            self._record_slots(self.slots.recorded.union([fetch.slot for fetch in self._unrecorded]))
+            self._record_slots(self.slots.recorded.union([fetch.slot for fetch in self._fetches.unrecorded]))
             if not self.slots.is_proposing:
-                self._retry_unrecorded()
+                self._fetches.retry_unrecorded()
         return self._has_waiting_work()
 
     def tick(self, now_ns: int) -> None:
@@ -402,7 +420,7 @@ class CacheLeader:
         if not self.slots.inherited and (now_ns >= self._shrink_at_ns or not copies.delegations):
             self._shrink_at_ns = now_ns + SHRINK_EVERY_NS
             self._record_slots(set(copies.slots))
-        if self._unrecorded:
+        if self._fetches.unrecorded:
             self._wake()
 
     def pause_caching(self, now_ns: int) -> bool:
