@@ -139,7 +139,7 @@ class Run:
         node = self.random.choice(self.up())
         replica = self.random.choice(list(node.engine.replicas.values()))
         queues = (
-            node.engine.router._parked,
+            node.engine.router.parked.by_shard,
             replica.writes._queue,
             replica.writes._proposed,
             replica.reads._queue,
@@ -207,7 +207,7 @@ def test_every_request_gets_one_true_reply_in_time(seed: int, forgets: bool) -> 
     for node in run.nodes:
         requests = node.engine.pending
         assert (0, 0) == (len(requests), requests.bytes.total), f"seed {seed}: node {node.node} leaks"
-        assert not any(node.engine.router._parked.values())
+        assert not any(node.engine.router.parked.by_shard.values())
         for replica in node.engine.replicas.values():
             assert 0 == len(replica.writes), f"seed {seed}: {replica.writes._proposed}"
             assert "" == replica.stopped

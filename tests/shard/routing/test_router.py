@@ -201,7 +201,7 @@ def test_writes_of_a_stream_keep_their_order_when_their_replica_loses_leadership
         node.engine.submit([Request(token, put, slot_of(key), deadline_ns, ordered=ordered)], sink)
 
     def parked() -> list[object]:
-        return [request.token for request in node.engine.router._parked.get(SHARD, ())]
+        return [request.token for request in node.engine.router.parked.by_shard.get(SHARD, ())]
 
     # Two puts are on their way to the old leader when leadership comes here.
     nodes.hold_calls = lambda call: call.kind == FORWARD.number and call.origin is node
@@ -699,7 +699,7 @@ def test_refusal_with_a_hint_is_followed_at_once() -> None:
         leader = nodes.lead()
         stranger = next(node for node in nodes if node.engine.local(SHARD) is None)
         wrong = next(node for node in nodes if node not in (leader, stranger))
-        stranger.engine.registry.update_leader_hint(SHARD, wrong.node, stranger.engine.router.retry_soon)
+        stranger.engine.registry.update_leader_hint(SHARD, wrong.node, stranger.engine.router.parked.retry_soon)
         asked = nodes.put(stranger, b"k")
         assert isinstance(asked.result, WriteResult)
 
@@ -714,7 +714,7 @@ def test_circular_leader_hints_cause_no_storm() -> None:
         a, b = [node for node in nodes if node not in (leader, stranger)]
         a.engine.registry.not_leader_error = lambda shard: _hint(shard, b.node)  # type: ignore[method-assign]
         b.engine.registry.not_leader_error = lambda shard: _hint(shard, a.node)  # type: ignore[method-assign]
-        stranger.engine.registry.update_leader_hint(SHARD, a.node, stranger.engine.router.retry_soon)
+        stranger.engine.registry.update_leader_hint(SHARD, a.node, stranger.engine.router.parked.retry_soon)
         forwarded_before = stranger.engine.router.forwarded
         asked = nodes.put(stranger, b"k")
         nodes.tick(10)
@@ -772,7 +772,7 @@ def test_nothing_is_encoded_for_a_leader_that_cannot_be_reached(monkeypatch: pyt
         monkeypatch.setattr(node.engine.network, "is_backing_off", lambda other: other in resting)
         asked = [nodes.put(node, b"k%d" % number) for number in range(20)]
         nodes.tick(5)
-        assert (20, 0) == (len(node.engine.router._parked[SHARD]), node.engine.router.forwarded)
+        assert (20, 0) == (len(node.engine.router.parked.by_shard[SHARD]), node.engine.router.forwarded)
         resting.clear()
         nodes.until(lambda: all(each.replies for each in asked), "all replies")
         assert all(isinstance(each.result, WriteResult) for each in asked)
@@ -1448,5 +1448,5 @@ def test_reads_locally_agrees_with_the_routing() -> None:
     nodes.tick(3)
     router = follower.engine.router
     assert [True, False] == [router.reads_locally(shard, Consistency.LINEARIZABLE) for shard in (SHARD, CATALOG_SHARD)]
-    router._parked[SHARD] = [Request(None, Get(b"k"), slot_of(b"k"), 0)]
+    router.parked.by_shard[SHARD] = [Request(None, Get(b"k"), slot_of(b"k"), 0)]
     assert not router.reads_locally(SHARD, Consistency.LINEARIZABLE)
