@@ -51,7 +51,7 @@ from raftcache.gateway.redis.dispatch.local_reads import LocalReads, _ReadGroup
 from raftcache.gateway.redis.dispatch.slot_queues import SlotQueues, _MergedRequest
 from raftcache.gateway.redis.dispatch.slot_request import MERGED_MAX, SlotRequest
 from raftcache.gateway.redis.state.client_state import ClientState
-from raftcache.gateway.redis.state.pubsub.subscriber_nodes import SubscriberNodes
+from raftcache.gateway.redis.state.pubsub.subscriber_nodes import LeaseServers, SubscriberNodes
 from raftcache.model.ids import NO_REPLICA, Index, NodeId, ReplicaId, Revision, ShardId, Slot, Term
 from raftcache.node.admin import cluster_status
 from raftcache.node.admin.backup import BackupAdmin
@@ -1351,9 +1351,9 @@ def list_undoes_announcement(patch: Patches) -> None:
     patch.set(SubscriberNodes, "_on_announcement", lambda self, holder: self._holders.add(holder))
 
 
-@_bug("a restarted grantor knows of no publisher", "a lease server without a grace period", "tests")
+@_bug("a restarted lease server knows of no publisher", "a lease server without a grace period", "tests")
 def publishers_forgotten(patch: Patches) -> None:
-    original = patch.set(SubscriberNodes, "_on_metadata", lambda self: original(self) or self._publishers.clear())
+    original = patch.set(LeaseServers, "_on_metadata", lambda self: original(self) or self._publishers.clear())
 
 
 @_bug("a script goes on after a call whose reply it does not use has failed", "MongoDB: unacknowledged writes", "tests")

@@ -6,7 +6,7 @@ its command bound it. The polls, the leases and `FIND_CURSOR` have numbers of `U
 
 from typing import Final
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from raftcache.model.ids import NodeId, ShardId
 from raftcache.shard.rpc.declaration import MessageCodec, Rpc
@@ -122,10 +122,12 @@ POLL_SENTINEL: Final = Rpc(225, str, SentinelReport, timeout_ms=500)
 
 
 class SubscriberLeaseRequest(Struct, array_like=True):
-    """A request to a grantor of the leases that allow nodes to have subscribers (see `subscriber_nodes`)."""
+    """A request to a lease server, which grants the leases that allow nodes to have subscribers (see `subscriber_nodes`)."""
 
-    grantors: list[NodeId]
-    """The nodes that grant leases (those of the catalog's voters) as the sender sees them, in order."""
+    lease_servers: list[NodeId] = field(name="grantors")
+    """The lease servers as the sender sees them, in order. No field name is sent, but the recorded formats of earlier
+    releases have the old one.
+    """
     renews: bool
 
 

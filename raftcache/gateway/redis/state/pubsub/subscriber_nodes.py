@@ -1,18 +1,52 @@
 """Knows which nodes may have subscribers, so that a count misses none of them, and still works while a node is dead.
 
-A silent node may be dead, or may still have subscribers. A lease tells the two apart (Gray and Cheriton, 1989):
+**The problem.** Subscriptions exist only in the memory of their clients' nodes. PUBLISH and PUBSUB NUMSUB therefore ask
+other nodes, and add up the responses. Programs rely on these counts: a lock library may take a lock to be free if its
+channel has no subscriber. So a count must never be too low. But a node that does not respond may be dead, or may be cut off
+and still have subscribers, and the node that counts cannot tell which.
 
-- A node has subscribers only while a majority of the *grantors*, the nodes of the catalog's voters, renews its lease.
+**The design.** A lease (Gray and Cheriton, 1989) turns silence into knowledge. A node can have three roles:
+
+- The *lease servers* are the nodes of the catalog's voters. They keep the leases in memory, and need no leader.
+- A *holder* is a node with a lease. A node has subscribers only while a majority of the lease servers renews its lease.
   When the lease ends, it disconnects them.
-- A count leaves a node out only if a majority of the grantors has no lease for it. The two majorities intersect.
-- A node uses the grantors' list of lease *holders* for `LIST_NS`, and sends nothing to other nodes. The grantors remember
-  it as a *publisher*, and name it in each renewal. A renewal takes effect only when the holder has announced itself to
-  these publishers, or their lists have expired. So a list that is in use lacks no node with subscribers.
-- Grants are kept in memory, and need no leader. A grantor that has restarted, or sees other grantors than before, assumes
-  that every node has just got a lease and a list. It responds only to nodes that see the same grantors.
+- A *publisher* is a node that sends messages or counts subscribers. It gets the list of holders from a majority of the
+  lease servers, uses it for `LIST_NS`, and sends nothing to other nodes.
+
+Three invariants keep the counts complete:
+
+- A count leaves a node out only if a majority of the lease servers has no lease for it. That majority intersects the one
+  that renewed the lease, and a lease server remembers a lease for longer (`GRANT_NS`) than its holder relies on it
+  (`LEASE_NS`). So the node has no subscribers any more.
+- A list that is in use lacks no node with subscribers, although it may be older than a lease. The lease servers remember
+  each publisher, and name it in each renewal. A renewal takes effect only when the holder has announced itself to these
+  publishers, or their lists have expired.
+- A lease server that has restarted, or sees other lease servers than before, may not know what was promised. So it
+  assumes that every node has just got a lease and a list. It responds only to nodes that see the same lease servers,
+  because majorities of different sets need not intersect.
+
+**Rejected alternatives.**
+
+- *Leaving out every silent node.* Its subscribers may still be connected, and that gave such a lock library two holders.
+- *Failing a count whenever a node is silent.* Such programs would then stop for as long as one node is dead.
+- *Sending each message to all nodes, and asking for leases only when one is silent.* A slow node then delayed every
+  PUBLISH, even if it had no subscribers. A publisher now sends to all nodes only while it has no valid list.
+
+The price is that a node which is paused or cut off for `LEASE_NS` disconnects its subscribers.
+
+**An example.** Nodes 1, 2 and 3 are the lease servers. Node 3 has a subscriber, and is cut off just after a renewal.
+
+    0.0 s   Node 3 has renewed its lease for the last time.
+    1.0 s   A client of node 1 sends PUBSUB NUMSUB. Nodes 1 and 2 list node 3 as a holder, so node 1 asks it, and waits.
+            While it waits, it requests a new list at each tick.
+    3.0 s   The lease ends at node 3, which disconnects its subscriber.
+    3.5 s   Nodes 1 and 2 forget the lease. The next list lacks node 3, so the client gets the count 0, which is true.
+
+If only the link between nodes 1 and 3 had broken, node 2 would go on renewing the lease. The count would then fail after
+`TIMEOUT_NS`, rather than be too low.
 
 Caveats: a paused node disconnects its subscribers only when it runs again. A partition that begins just as a voter of the
-catalog is replaced can leave a majority of the old grantors on one side, and of the new ones on the other.
+catalog is replaced can leave a majority of the old lease servers on one side, and of the new ones on the other.
 """
 
 from collections import deque
@@ -34,7 +68,7 @@ RENEW_EVERY_NS: Final[int] = 500 * NS_PER_MS
 LEASE_NS: Final[int] = 3 * NS_PER_SECOND
 """How long a lease lets a node keep its subscribers, counted from when the node sent the request for it."""
 GRANT_NS: Final[int] = 3_500 * NS_PER_MS
-"""How long a grantor remembers a lease: `LEASE_NS` plus a tick, plus 11 % for clock drift."""
+"""How long a lease server remembers a lease: `LEASE_NS` plus a tick, plus 11 % for clock drift."""
 LIST_NS: Final[int] = 900 * NS_PER_MS
 """How long a list of holders is valid, counted from the request for it."""
 PUBLISHER_NS: Final[int] = NS_PER_SECOND
@@ -87,8 +121,62 @@ class _NodesRequest:
         """The outcome, if a node has failed. The other nodes still get the message."""
 
 
+class LeaseServers:
+    """Knows the lease servers and sends them requests. If this node is one of them, it also serves such requests."""
+
+    def __init__(self, env: RedisEnv) -> None:
+        self.nodes: list[NodeId] = []
+        """The lease servers according to this node's cluster metadata, in ascending order."""
+        self._env = env
+        self._grants: dict[NodeId, int] = {}
+        """The time at which each lease that this node has granted ends."""
+        self._publishers: dict[NodeId, int] = {}
+        """The time until which each publisher may use the list of lease holders that it got from this node."""
+        env.rpc.serve_deferred(SUBSCRIBER_LEASE, self._on_lease_request)
+        env.node.metadata_subscribers.append(self._on_metadata)
+        self._on_metadata()
+
+    def _on_metadata(self) -> None:
+        """Follows the catalog's voters. At the start and after a change, every node may have a lease and a list."""
+        engine, now_ns = self._env.node.engine, self._env.gateway.clock.monotonic_ns()
+        if engine is not None and CATALOG_SHARD in engine.metadata.shards:
+            servers = sorted([each.node for each in engine.metadata.shards[CATALOG_SHARD].voters()])
+            if servers != self.nodes:
+                self.nodes = servers
+                for node in sorted(engine.metadata.nodes):
+                    self._grants[node], self._publishers[node] = now_ns + GRANT_NS, now_ns + PUBLISHER_NS
+
+    def ask_majority(self, done: Callable[[set[NodeId]], None], *, renews: bool) -> None:
+        """Once a majority responds, `done` gets the publishers if this `renews` the lease, and else the holders."""
+        servers = self.nodes
+        responses: list[list[NodeId]] = []
+
+        def on_response(outcome: list[NodeId] | RaftCacheError) -> None:
+            if not isinstance(outcome, RaftCacheError):
+                responses.append(outcome)
+                if len(responses) == len(servers) // 2 + 1:
+                    done({each for nodes in responses for each in nodes})
+
+        for node in servers:
+            self._env.rpc.call(node, SUBSCRIBER_LEASE, SubscriberLeaseRequest(servers, renews), on_response)
+
+    def _on_lease_request(
+        self, from_node: NodeId, request: SubscriberLeaseRequest, done: OnResponse[list[NodeId]]
+    ) -> None:
+        self._env.node.require_engine()
+        if request.lease_servers != self.nodes:
+            raise Unavailable("the nodes disagree about the voters of the catalog")
+        now_ns = self._env.gateway.clock.monotonic_ns()
+        if request.renews:
+            self._grants[from_node] = now_ns + GRANT_NS
+            done([each for each, ends_ns in self._publishers.items() if now_ns < ends_ns])
+        else:
+            self._publishers[from_node] = now_ns + PUBLISHER_NS
+            done([each for each, ends_ns in self._grants.items() if now_ns < ends_ns or [each] == self.nodes])
+
+
 class SubscriberNodes:
-    """This node's part as a holder, a grantor and a publisher."""
+    """This node's part as a holder and as a publisher."""
 
     def __init__(self, env: RedisEnv, has_subscribers: Callable[[], bool], disconnect_all: Callable[[], None]) -> None:
         self._env = env
@@ -101,11 +189,7 @@ class SubscriberNodes:
         """The deadlines and callbacks of the subscriptions that wait for a lease."""
         self._announcing: deque[tuple[int, int]] = deque()
         """For each recent renewal, when it takes effect even if a publisher is silent, and when it ends."""
-        self._grants: dict[NodeId, int] = {}
-        """The time at which each lease that this node has granted ends."""
-        self._publishers: dict[NodeId, int] = {}
-        """The time until which each publisher may use the list of lease holders that it got from this node."""
-        self._grantors: list[NodeId] = []
+        self._lease_servers = LeaseServers(env)
         self._holders: set[NodeId] = set()
         """The nodes that may have subscribers before `_list_ends_ns`."""
         self._list_ends_ns = 0
@@ -119,10 +203,7 @@ class SubscriberNodes:
         self._pipelined_max = PIPELINED_MIN
         """The limit on each user's pipelined messages. It grows only while the responses to all users are prompt."""
         self._ticking = False
-        env.rpc.serve_deferred(SUBSCRIBER_LEASE, self._on_lease_request)
         env.rpc.serve(ANNOUNCE_SUBSCRIBERS, self._on_announcement)
-        env.node.metadata_subscribers.append(self._on_metadata)
-        self._on_metadata()
 
     # --- This node's lease --------------------------------------------------------------------------------------------
 
@@ -137,15 +218,15 @@ class SubscriberNodes:
         self.start_timer()
 
     def check_lease(self) -> None:
-        """Disconnects this node's subscribers if its lease has ended. A sole grantor needs none: it lists itself."""
+        """Disconnects this node's subscribers if its lease has ended. A sole lease server lists itself without one."""
         has_ended = self._clock.monotonic_ns() >= self._lease_ends_ns
-        if has_ended and self._has_subscribers() and self._grantors != [self._env.node_id]:
+        if has_ended and self._has_subscribers() and self._lease_servers.nodes != [self._env.node_id]:
             self._disconnect_all()
 
     def _maybe_renew(self, now_ns: int) -> None:
         if now_ns >= self._renewal_due_ns:
             self._renewal_due_ns = now_ns + RENEW_EVERY_NS
-            self._ask_grantors(partial(self._announce, now_ns + LEASE_NS), renews=True)
+            self._lease_servers.ask_majority(partial(self._announce, now_ns + LEASE_NS), renews=True)
 
     def _announce(self, ends_ns: int, publishers: set[NodeId]) -> None:
         """Extends the lease to `ends_ns` once all `publishers` know of this node, or their lists have expired."""
@@ -164,45 +245,6 @@ class SubscriberNodes:
         self._lease_ends_ns = max(self._lease_ends_ns, ends_ns)
         while self._waiting and self._clock.monotonic_ns() < ends_ns:
             self._waiting.popleft()[1](None)
-
-    # --- Grantors -----------------------------------------------------------------------------------------------------
-
-    def _on_metadata(self) -> None:
-        engine, now_ns = self._env.node.engine, self._clock.monotonic_ns()
-        if engine is not None and CATALOG_SHARD in engine.metadata.shards:
-            grantors = sorted([each.node for each in engine.metadata.shards[CATALOG_SHARD].voters()])
-            if grantors != self._grantors:
-                self._grantors = grantors
-                for node in sorted(engine.metadata.nodes):
-                    self._grants[node], self._publishers[node] = now_ns + GRANT_NS, now_ns + PUBLISHER_NS
-
-    def _ask_grantors(self, done: Callable[[set[NodeId]], None], *, renews: bool) -> None:
-        """Once a majority responds, `done` gets the publishers if this `renews` the lease, and else the holders."""
-        grantors = self._grantors
-        responses: list[list[NodeId]] = []
-
-        def on_response(outcome: list[NodeId] | RaftCacheError) -> None:
-            if not isinstance(outcome, RaftCacheError):
-                responses.append(outcome)
-                if len(responses) == len(grantors) // 2 + 1:
-                    done({each for nodes in responses for each in nodes})
-
-        for node in grantors:
-            self._env.rpc.call(node, SUBSCRIBER_LEASE, SubscriberLeaseRequest(grantors, renews), on_response)
-
-    def _on_lease_request(
-        self, from_node: NodeId, request: SubscriberLeaseRequest, done: OnResponse[list[NodeId]]
-    ) -> None:
-        self._env.node.require_engine()
-        if request.grantors != self._grantors:
-            raise Unavailable("the nodes disagree about the voters of the catalog")
-        now_ns = self._clock.monotonic_ns()
-        if request.renews:
-            self._grants[from_node] = now_ns + GRANT_NS
-            done([each for each, ends_ns in self._publishers.items() if now_ns < ends_ns])
-        else:
-            self._publishers[from_node] = now_ns + PUBLISHER_NS
-            done([each for each, ends_ns in self._grants.items() if now_ns < ends_ns or [each] == self._grantors])
 
     # --- Messages to the nodes with subscribers -----------------------------------------------------------------------
 
@@ -293,7 +335,7 @@ class SubscriberNodes:
 
     def _request_list(self, now_ns: int) -> None:
         self._list_due_ns = now_ns + LIST_NS // 2
-        self._ask_grantors(partial(self._on_list, now_ns), renews=False)
+        self._lease_servers.ask_majority(partial(self._on_list, now_ns), renews=False)
 
     def _on_announcement(self, holder: NodeId) -> None:
         self._holders.add(holder)

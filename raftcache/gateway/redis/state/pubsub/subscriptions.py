@@ -144,8 +144,7 @@ class PubSub:
             for name in list(names):
                 allowed = access.usable and access.may_subscribe(name, is_pattern=kind == PATTERN)
                 if not allowed and name in client.subscriptions.get(kind, {}):
-                    reason = "the subscriber has lost the right to one of its subscriptions"
-                    self.disconnect(client, reason)
+                    self.disconnect(client, "the subscriber has lost the right to one of its subscriptions")
                     return None
                 yield
         return None

@@ -52,15 +52,15 @@ def test_a_count_without_a_node_that_keeps_its_subscribers_is_an_error() -> None
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("grantors_restart", [False, True])
-def test_a_node_is_left_out_only_after_it_has_disconnected_its_subscribers(grantors_restart: bool) -> None:
+@pytest.mark.parametrize("lease_servers_restart", [False, True])
+def test_a_node_is_left_out_only_after_it_has_disconnected_its_subscribers(lease_servers_restart: bool) -> None:
     """No command fails at the other nodes, and later ones do not wait."""
     servers = RedisServers()
     away, *others = servers.nodes
     holder = servers.connect(away)
     holder.call("SUBSCRIBE lock")
     servers.nodes.isolate(away)
-    for node in others if grantors_restart else []:
+    for node in others if lease_servers_restart else []:
         servers.attach(node)
     wire = servers.connect(others[0])
     assert ([b"lock", 0], True) == (wire.call("PUBSUB NUMSUB lock"), holder.closed)
@@ -100,7 +100,7 @@ def test_a_node_behind_a_broken_link_is_not_left_out() -> None:
 
 
 def without_leases() -> RedisServers:
-    """Returns a cluster whose grantors have run long enough to know that no node has a lease."""
+    """Returns a cluster whose lease servers have run long enough to know that no node has a lease."""
     servers = RedisServers()
     clock = servers.nodes[1].clock
     ended_ns = clock.monotonic_ns() + GRANT_NS
@@ -109,7 +109,7 @@ def without_leases() -> RedisServers:
 
 
 def delay_lists(node: InProcessNode) -> list[Callable[[], None]]:
-    """Holds back the grantors' responses to `node`, and returns a list of the functions that deliver them."""
+    """Holds back the lease servers' responses to `node`, and returns a list of the functions that deliver them."""
     late = []
 
     def delay_response(call: RecordedRpc) -> bool:
@@ -176,7 +176,7 @@ def test_a_missed_message_is_caught(bug: str, fault: str) -> None:
 
 @pytest.mark.slow
 def test_a_list_of_holders_ages_on_its_way() -> None:
-    """It arrives after the grantors have forgotten the publisher, and so no new subscriber announces itself there."""
+    """It arrives after the lease servers have forgotten the publisher, and so no new subscriber announces itself there."""
     servers = without_leases()
     there, _, here = nodes = servers.nodes
     publisher, late = servers.connect(here), delay_lists(here)
