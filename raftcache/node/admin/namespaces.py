@@ -79,12 +79,13 @@ class NamespaceAdmin:
             return old.with_new(name, replace(change, pinned=pinned_by_default) if by_default else change, shards)
 
         listed = await self._update(with_new)
-        number = listed.named(name).number
+        namespace = listed.named(name)
+        number = namespace.number
         if slot is not None and slot != pinned_slot(number):
             raise PreconditionFailed(f"namespace {name} exists, and is pinned to another slot")
         where = f", pinned to shard {min(self._shards_of(number))}" if is_pinned(number) else ""
         return await self._wait_until_propagated(
-            listed, name, f"namespace {name} is created{where}{_policy_note(listed.named(name), settings)}"
+            listed, [namespace], f"namespace {name} is created{where}{_policy_note(namespace, settings)}"
         )
 
     async def change(self, name: str, change: NamespaceChange, before_loss: Callable[[], None] = lambda: None) -> str:
@@ -109,7 +110,7 @@ class NamespaceAdmin:
             held = f"{keys} {'key' if keys == 1 else 'keys'} of {size} bytes"
             excess = f"; with {held} it is over its limit, {_over_limit_outcome(namespace.eviction)}"
         return await self._wait_until_propagated(
-            listed, name, f"namespace {name} is changed{excess}{_policy_note(namespace, change)}"
+            listed, [namespace], f"namespace {name} is changed{excess}{_policy_note(namespace, change)}"
         )
 
     async def drop(self, name: str) -> str:
@@ -120,7 +121,9 @@ class NamespaceAdmin:
         namespace = (await self._peers.read_metadata()).namespaces.by_name.get(name)
         listed = await self._update_names(name, lambda old: old if namespace is None else old.without(namespace))
         outcome = "does not exist: nothing to do" if namespace is None else "is dropped"
-        return await self._wait_until_propagated(listed, name, f"namespace {name} {outcome}", dropped=namespace)
+        # A backup lists the dropped namespace for as long as its shards do. Another may already have taken its name.
+        affected = [each for each in (listed.by_name.get(name), namespace) if each is not None]
+        return await self._wait_until_propagated(listed, affected, f"namespace {name} {outcome}")
 
     async def replace(
         self,
@@ -156,9 +159,10 @@ class NamespaceAdmin:
                 raise RetriesPending(f"{message}, which would apply a second time", metadata={"wait_ms": str(wait_ms)})
 
         listed = await self._update_names(name, change, check)
-        kind = kind_of(listed.named(name).number)
+        namespace = listed.named(name)
+        kind = kind_of(namespace.number)
         earlier = f", and the earlier one is {old_name}" if old_name in listed.by_name else ""
-        return await self._wait_until_propagated(listed, name, f"namespace {name} is {kind} now{earlier}")
+        return await self._wait_until_propagated(listed, [namespace], f"namespace {name} is {kind} now{earlier}")
 
     async def _update_names(
         self,
@@ -248,14 +252,8 @@ class NamespaceAdmin:
         )
         return parts
 
-    async def _wait_until_propagated(
-        self, listed: NamespaceList, name: str, response: str, *, dropped: Namespace | None = None
-    ) -> str:
-        """Waits for the nodes and the shards of `name` to adopt `listed`. Returns `response`, with any warning.
-
-        It also waits for the shards of a `dropped` namespace, because a backup lists it for as long as they do.
-        """
-        namespaces = [each for each in (listed.by_name.get(name), dropped) if each is not None]
+    async def _wait_until_propagated(self, listed: NamespaceList, namespaces: list[Namespace], response: str) -> str:
+        """Waits for the nodes and the shards of `namespaces` to adopt `listed`. Returns `response`, with any warning."""
         try:
             await self._await_adoption(listed, namespaces, by_nodes=True)
         except Unavailable:
