@@ -1,7 +1,7 @@
 """`make zoo`: is each bug of the zoo caught, by which invariant, and how soon? `python -m tests.simulation.zoo_run --help`.
 
-A trial takes fresh seeds, one after the other, until one fails or the budget of CPU time is used up. Five trials per bug;
-a bug counts as caught if all five found it.
+A trial takes fresh seeds, one after the other, until one fails or the budget of CPU time is used up. It tries at
+least `SEEDS_MIN` seeds before it gives up. Five trials per bug; a bug counts as caught if all five found it.
 """
 
 from __future__ import annotations
@@ -131,7 +131,12 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("bugs", nargs="*", help="names; without any, all of them")
     parser.add_argument("--trials", type=int, default=TRIALS)
-    parser.add_argument("--budget", type=float, default=BUDGET_S, help="seconds of CPU time per trial")
+    parser.add_argument(
+        "--budget",
+        type=float,
+        default=BUDGET_S,
+        help=f"seconds of CPU time after which a trial gives up, but not before it has tried {SEEDS_MIN} seeds",
+    )
     parser.add_argument("--first", type=int, default=int(time.time()), help="seeds count from here")
     parser.add_argument(
         "--jobs", type=int, default=len(os.sched_getaffinity(0)), help="processes; the default is one per core"
