@@ -3,7 +3,7 @@
     apply ──► WatchHistory ──pages──► ShardFeed ──► CursorGroup ──► WatchSink
 
 - `hub`: opens and ends the watchers of a node, and schedules all work for them. Start here.
-- `watcher`: a watcher, its filter, and its cursor in each shard.
+- `watcher`: a watcher, its filter, its cursor in each shard, and the barriers that wait for these cursors.
 - `feed`: delivers the changes of one shard to the cursors in it.
 - `history`: the recent changes of each replica, in memory.
 - `history_fetch`: fetches changes from another node when this one does not have them.

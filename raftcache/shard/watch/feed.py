@@ -19,7 +19,7 @@ from raftcache.errors import Compacted, NamespaceNotFound, RaftCacheError
 from raftcache.model.ids import ShardId
 from raftcache.shard.watch.history import HistoryPage, WatchHistories, change_bytes
 from raftcache.shard.watch.history_fetch import HistoryFetcher
-from raftcache.shard.watch.watcher import CursorGroup, WatchCursor, Watcher, WatchEvents
+from raftcache.shard.watch.watcher import CursorGroup, CursorWait, WatchCursor, Watcher, WatchEvents
 from raftcache.statemachine.model.slots import SlotRanges
 
 FETCHES_MAX: Final = 4
@@ -53,6 +53,8 @@ class ShardFeed:
         self.watchers: dict[Watcher, None] = {}
         self.unconfirmed: dict[WatchCursor, None] = {}
         """The new cursors, which cannot start until the shard's current revision has been read for them."""
+        self.waits: list[CursorWait] = []
+        """The parts of barriers that wait for cursors in this shard."""
         self.confirming = False
         self.is_closed = False
         """Whether the shard has refused a read because a split has closed it."""
@@ -97,6 +99,7 @@ class ShardFeed:
         changes are no longer kept, cannot be fetched, or were made under another name of their namespace.
         """
         while True:
+            self.check_waits()
             while self.joining:
                 cursor = self.joining.pop()
                 if not (cursor.watcher.ended or cursor.is_replaced):
@@ -116,6 +119,19 @@ class ShardFeed:
                         if not cursor.is_replaced:
                             end(cursor.watcher, page)
                         yield WATCHER_COST
+
+    def check_waits(self) -> None:
+        """Passes the `waits` whose cursors have reached their revisions, and breaks those whose cursors never will."""
+        if not self.waits:
+            return
+        waits, self.waits = self.waits, []
+        for wait in waits:
+            if wait.cursor.watcher.ended or wait.cursor.is_replaced:
+                wait.barrier.arrive(False)
+            elif wait.revision is not None and wait.cursor.current_revision() >= wait.revision:
+                wait.barrier.arrive(True)
+            else:
+                self.waits.append(wait)
 
     def _ready_pages(self) -> dict[int, HistoryPage | RaftCacheError]:
         """Returns the ready pages or fetch errors by the revision just before each, and requests missing pages."""

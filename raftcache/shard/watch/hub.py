@@ -3,8 +3,8 @@
     open ──► each shard's revision is read ──► created ──► events, progress marks ──► ended, with a position
 
 Rules of this file:
-- "now" is the revision that a linearizable read returns, however far the local replica lags. All waiting watchers of a
-  shard share one read;
+- "now" is the revision that a linearizable read returns, however far the local replica lags. All waiting watchers and
+  barriers of a shard share one read;
 - no events must mean no changes. If that cannot be guaranteed for an election timeout, watchers end with `Unavailable`.
   The time in which a replica applies a long entry does not count, because its changes would outrun a new watcher;
 - a watcher's cursors are in the shards that own its slots now. When a split closes one, cursors in the two new shards
@@ -31,7 +31,7 @@ from raftcache.shard.watch.feed import WATCHER_COST, ShardFeed
 from raftcache.shard.watch.history import WatchHistories
 from raftcache.shard.watch.history_fetch import HistoryFetcher
 from raftcache.shard.watch.supervised_sink import SupervisedSink
-from raftcache.shard.watch.watcher import WatchCursor, Watcher, WatchFilter, WatchSink
+from raftcache.shard.watch.watcher import Barrier, CursorWait, WatchCursor, Watcher, WatchFilter, WatchSink
 from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT, SlotRanges, is_pinned, slot_in
 from raftcache.statemachine.model.watch_position import RevisionSpan, WatchPosition, bad_position_error
 from raftcache.statemachine.operations import ScanResult
@@ -150,11 +150,17 @@ class WatchHub:
         while watcher.paused:
             self._join(watcher.paused.pop())
 
-    def read_revision(self, shard: ShardId, done: Callable[[Reply], None]) -> None:
-        """Reads the shard's revision linearizably, and calls `done` with a `ScanResult` that has it, or with an error."""
-        deadline_ns = self._clock.monotonic_ns() + self._timeout_ns
-        request = Request(None, read_barrier(), SHARD_WIDE, deadline_ns, shard=shard)
-        self._submit([request], CallbackSink(done))
+    def start_barrier(self, watcher: Watcher, done: Callable[[bool], None]) -> None:
+        """Calls `done` with True once the created `watcher` has been sent all changes that are committed now. It gets
+        False if the watcher ends first, or one of its shards is split or cannot be read.
+
+        There is no timeout. `done` is called inside the engine's turn, so it must not raise or call the hub.
+        """
+        barrier = Barrier(len(watcher.cursors), done)
+        for cursor in watcher.cursors:
+            feed = self._feeds[cursor.shard]
+            feed.waits.append(CursorWait(cursor, barrier))
+            self._start_confirming(feed)
 
     def for_each(self, watchers: list[Watcher], act: Callable[[Watcher], None]) -> None:
         """Calls `act` for each watcher: for the first `AT_ONCE_MAX` now, and for the others in later turns."""
@@ -188,8 +194,12 @@ class WatchHub:
         watcher.sink.ended(error, position)
 
     def _detach(self, cursor: WatchCursor) -> ShardFeed:
-        """Removes `cursor` from its feed, and returns the feed. A feed without watchers is dropped."""
+        """Removes `cursor` from its feed, and returns the feed. A feed without watchers is dropped.
+
+        The cursor must be marked as replaced, or its watcher as ended, so that its barriers break.
+        """
         feed = self._feeds[cursor.shard]
+        feed.check_waits()
         cursor.leave_group()
         feed.unconfirmed.pop(cursor, None)
         del feed.watchers[cursor.watcher]
@@ -231,16 +241,33 @@ class WatchHub:
         return self._feeds[shard]
 
     def _start_confirming(self, feed: ShardFeed) -> None:
-        """Starts one linearizable read of the shard's revision for all unconfirmed cursors, unless one is in flight."""
-        if feed.confirming or not feed.unconfirmed:
+        """Starts one linearizable read of the shard's revision for all unconfirmed cursors and new barriers. If a read
+        is in flight, they wait for the next one, because that read may miss writes that preceded them.
+        """
+        if feed.confirming:
             return
-        cursors = list(feed.unconfirmed)
-        feed.unconfirmed, feed.confirming = {}, True
-        self.read_revision(feed.shard, lambda reply: self._queue_work(self._confirm(feed, cursors, reply)))
+        cursors, waits = list(feed.unconfirmed), [wait for wait in feed.waits if wait.revision is None]
+        if cursors or waits:
+            feed.unconfirmed, feed.confirming = {}, True
+            deadline_ns = self._clock.monotonic_ns() + self._timeout_ns
+            request = Request(None, read_barrier(), SHARD_WIDE, deadline_ns, shard=feed.shard)
+            sink = CallbackSink(lambda reply: self._queue_work(self._confirm(feed, cursors, waits, reply)))
+            self._submit([request], sink)
 
-    def _confirm(self, feed: ShardFeed, cursors: list[WatchCursor], reply: Reply) -> Iterator[int]:
-        """Confirms `cursors` with the shard's revision in `reply`, or ends their watchers if the read has failed."""
+    def _confirm(
+        self, feed: ShardFeed, cursors: list[WatchCursor], waits: list[CursorWait], reply: Reply
+    ) -> Iterator[int]:
+        """Gives `cursors` and `waits` the shard's revision in `reply`. If the read has failed, it ends the watchers of
+        `cursors` and breaks the barriers of `waits`.
+        """
         result = reply.result
+        for wait in waits:
+            if isinstance(result, ScanResult):
+                wait.revision = result.revision
+            else:
+                wait.barrier.arrive(False)
+                wait.revision = 0  # Every cursor has reached this, so the feed drops the wait.
+        feed.check_waits()
         if isinstance(result, WrongShard):
             # The cursors move to the new shards as soon as this node hears of the split. The feed reads no more.
             feed.is_closed = True
@@ -318,8 +345,8 @@ class WatchHub:
 
     def _replace(self, old: WatchCursor, spans: dict[ShardId, list[RevisionSpan]]) -> None:
         """Replaces `old`, the cursor of a closed shard, with one in the same state for each shard in `spans`."""
-        watcher, closed = old.watcher, self._detach(old)
         old.is_replaced = True
+        watcher, closed = old.watcher, self._detach(old)
         cursors = [WatchCursor(watcher, shard, part, from_now=old.from_now) for shard, part in spans.items()]
         watcher.cursors.remove(old)
         watcher.cursors += cursors
@@ -382,16 +409,12 @@ class WatchHub:
         if listed.epoch != self._namespaces_epoch:
             self._namespaces_epoch = listed.epoch
             names = {namespace.number: namespace.name for namespace in listed.by_name.values()}
-            for watcher in [
-                each for each in self.watchers if names.get(each.selection.namespace) != each.namespace_name
-            ]:
-                self.end(watcher, NamespaceNotFound("the namespace was dropped with all its keys, or was replaced"))
-                yield WATCHER_COST
+            stale = [each for each in self.watchers if names.get(each.selection.namespace) != each.namespace_name]
+            dropped = NamespaceNotFound("the namespace was dropped with all its keys, or was replaced")
+            yield from self._end_all(stale, dropped)
         for feed in list(self._feeds.values()):
             if feed.shard in self._registry.owners and not feed.tick(self._clock.monotonic_ns()):
-                for watcher in list(feed.watchers):
-                    self.end(watcher, _no_leader_error(feed.shard))
-                    yield WATCHER_COST
+                yield from self._end_all(list(feed.watchers), _no_leader_error(feed.shard))
         now_ns = self._clock.monotonic_ns()
         for watcher in [each for each in self.watchers if each.paused or each.progress_ns]:
             if watcher.paused and now_ns - watcher.paused_ns > PAUSE_NS_MAX:

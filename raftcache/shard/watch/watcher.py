@@ -8,6 +8,7 @@ equal filters share one list of events, which is encoded once.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Protocol
 
@@ -244,3 +245,33 @@ class CursorGroup:
                     if length <= len(change.key) and (prefix := change.key[:length]) in self._by_prefix:
                         shares.setdefault(prefix, []).append(change)
         return [(list(self._by_prefix[prefix].values()), share) for prefix, share in shares.items()]
+
+
+class Barrier:
+    """A wait for several parts, such as the shards of a watcher. It *passes* when all parts have passed, and *breaks* as
+    soon as one fails. Either way it calls `done` once, with whether it has passed.
+    """
+
+    def __init__(self, parts: int, done: Callable[[bool], None]) -> None:
+        assert parts > 0, "a barrier without parts would never pass"
+        self._parts_left = parts
+        self._done: Callable[[bool], None] | None = done
+        """None once it has been called, so that a slow part or a timer does not keep what it refers to in memory."""
+
+    def arrive(self, has_passed: bool) -> None:
+        """Reports the outcome of one part. It does nothing if the barrier has already passed or broken."""
+        self._parts_left -= 1
+        done = self._done
+        if done is not None and not (has_passed and self._parts_left):
+            self._done = None
+            done(has_passed)
+
+
+@dataclass(slots=True)
+class CursorWait:
+    """One shard's part of a barrier. It passes when `cursor` has been served up to `revision`."""
+
+    cursor: WatchCursor
+    barrier: Barrier
+    revision: int | None = None
+    """The shard's revision, by a linearizable read that began after the barrier. It is None until that has ended."""

@@ -9,7 +9,6 @@ Rules of this file:
 
 from collections.abc import Callable
 from contextlib import suppress
-from enum import IntEnum
 from functools import partial
 from typing import Final
 
@@ -17,13 +16,12 @@ from raftcache.clock import NS_PER_MS, NS_PER_SECOND
 from raftcache.errors import NamespaceNotFound, RaftCacheError
 from raftcache.gateway.redis.state.services import RedisServices
 from raftcache.gateway.redis.tracking.client import TrackingClient
-from raftcache.model.ids import ShardId
 from raftcache.redis.runtime.pacing import Steps
 from raftcache.shard.request import CallbackSink, Consistency, Reply, Request, failure_of
 from raftcache.shard.watch.hub import WatchHub
-from raftcache.shard.watch.watcher import WatchCursor, Watcher, WatchEvents, WatchFilter
+from raftcache.shard.watch.watcher import Watcher, WatchEvents, WatchFilter
 from raftcache.statemachine.model.slots import SHARD_WIDE
-from raftcache.statemachine.operations import CountKeys, ScanResult
+from raftcache.statemachine.operations import CountKeys
 from raftcache.statemachine.tables.changes import Change, ChangeKind
 
 START_NS_MAX: Final = 500 * NS_PER_MS
@@ -34,15 +32,6 @@ PROBE_INTERVAL_NS: Final = NS_PER_SECOND
 """The interval at which a live feed checks whether its database was flushed. During a gap, the feed instead reports the
 gap again at this interval. It equals the default election timeout, after which a watch that hears nothing also ends.
 """
-
-
-class BarrierState(IntEnum):
-    """How far a wait for a feed to catch up has come. Of several states, `max` picks the one that decides."""
-
-    PASSED = 0
-    WAITING = 1
-    BROKEN = 2
-    """The feed has a gap, or a shard was split or cannot be read, so waiting longer would not help."""
 
 
 class DatabaseFeed:
@@ -74,6 +63,8 @@ class DatabaseFeed:
         self._watcher: tuple[WatchHub, Watcher] | None = None
         self._busy = False
         """Whether a batch of changes is being handled."""
+        self._after_batch: list[Callable[[], None]] = []
+        """The callbacks of the barriers that wait only until the current batch has been handled."""
         self._starting_until_ns = 0
         self._probe_due_ns = 0
 
@@ -112,28 +103,26 @@ class DatabaseFeed:
             self.close()
             self._databases.refresh(self._namespace, None)
 
-    def start_barrier(self, reads: dict[ShardId, Reply | None]) -> Callable[[], BarrierState]:
-        """Returns a function that tells whether all changes that are committed now have been handled.
-
-        Barriers that start together share `reads`, which gets one read of each shard's revision.
+    def start_barrier(self, done: Callable[[bool], None]) -> None:
+        """Calls `done` with True once all changes that are committed now have been handled. It gets False if the feed
+        has a gap, or a shard is split or cannot be read. The call always comes in a later event-loop iteration.
         """
         if self._watcher is None or not self.is_live:
-            return lambda: BarrierState.PASSED if self._number is None else BarrierState.BROKEN
+            self._env.loop.call_soon(partial(done, self._number is None))
+            return
         hub, watcher = self._watcher
-        cursors = list(watcher.cursors)
-        for shard in [cursor.shard for cursor in cursors if cursor.shard not in reads]:
-            reads[shard] = None
-            hub.read_revision(shard, partial(reads.__setitem__, shard))
 
-        def state_of(cursor: WatchCursor) -> BarrierState:
-            if (reply := reads[cursor.shard]) is None:
-                return BarrierState.WAITING
-            if cursor.is_replaced or not isinstance(reply.result, ScanResult):
-                return BarrierState.BROKEN
-            is_behind = self._busy or cursor.current_revision() < reply.result.revision
-            return BarrierState.WAITING if is_behind else BarrierState.PASSED
+        def on_sent(is_sent: bool) -> None:
+            # If the handling of a batch fails, the watcher has ended by the time that this is called.
+            self._after_batch.append(lambda: done(is_sent and not watcher.ended))
+            if not self._busy:
+                self._release_barriers()
 
-        return lambda: BarrierState.BROKEN if watcher.ended else max(map(state_of, cursors))
+        hub.start_barrier(watcher, on_sent)
+
+    def _release_barriers(self) -> None:
+        while self._after_batch:
+            self._env.loop.call_soon(self._after_batch.pop(0))
 
     def close(self) -> None:
         """Ends the watcher, if any. That begins a gap, which lasts until `maintain` has started a new watcher."""
@@ -165,6 +154,7 @@ class DatabaseFeed:
             self._env.loop.call_soon(self.close)
         elif self._watcher is not None:
             self._watcher[0].resume(self._watcher[1])
+        self._release_barriers()
 
     def progressed(self, position: str) -> None:
         """Does nothing, because the watcher is never resumed from a position."""

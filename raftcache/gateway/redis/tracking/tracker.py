@@ -13,7 +13,7 @@ Rules of this file:
 - While no client tracks, there is no feed and no timer.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import partial
 from itertools import count
 from typing import Final
@@ -22,9 +22,8 @@ from raftcache.auth.permissions import PrefixSet
 from raftcache.gateway.redis.state.client_state import ClientState
 from raftcache.gateway.redis.state.services import RedisServices
 from raftcache.gateway.redis.tracking.client import TrackingClient, TrackingOptions
-from raftcache.gateway.redis.tracking.feed import BarrierState, DatabaseFeed
+from raftcache.gateway.redis.tracking.feed import DatabaseFeed
 from raftcache.gateway.redis.tracking.table import DatabaseKey, TrackingTable
-from raftcache.model.ids import ShardId
 from raftcache.redis.protocol.replies import OK, keyword
 from raftcache.redis.runtime.command_table import (
     STEP_ARGUMENTS_MAX,
@@ -35,15 +34,15 @@ from raftcache.redis.runtime.command_table import (
 )
 from raftcache.redis.runtime.pacing import Steps, run_at_once
 from raftcache.redis.runtime.pausing import AT_ONCE_MAX
-from raftcache.shard.request import Reply
+from raftcache.shard.watch.watcher import Barrier
 from raftcache.statemachine.tables.changes import Change
 
 CHECK_SECONDS: Final = 0.1
 """Broken feeds are reopened, and expired keys invalidated, once in a Raft tick."""
 START_POLL_SECONDS: Final = 0.005
 """How often a waiting command checks whether the feeds have started, which takes about one round trip."""
-BARRIER_POLL_SECONDS: Final = tuple(0.0005 * 2**doublings for doublings in range(10))
-"""The pauses between the checks whether the feeds have caught up for a blocking command, half a second in all."""
+BARRIER_SECONDS_MAX: Final = 0.5
+"""How long the reply of a blocking command waits for the feeds to catch up."""
 LONG_KEY_BYTES: Final = 4 << 10
 """A longer key is not tracked: a read invalidates it at once."""
 EARLY_INVALIDATIONS_MAX: Final = 1024
@@ -237,30 +236,30 @@ class Tracker:
         self._held.append((tracking, done))
 
     def _start_barriers(self) -> None:
+        """Starts a barrier for each held client. Its parts are the client's feeds, each of which is asked only once."""
         held, self._held = self._held, []
-        reads: dict[ShardId, Reply | None] = {}
         self.maintain_feeds()
+        barriers_by_feed: dict[DatabaseFeed, list[Barrier]] = {}
         for tracking, done in held:
-            barriers = [
-                feed.start_barrier(reads)
+            feeds = [
+                feed
                 for namespace, feed in self._feeds.items()
                 if tracking in feed.readers or (tracking.options.bcast and tracking.readable_in(namespace).ranges)
             ]
-            self._poll_barriers(tracking, barriers, iter(BARRIER_POLL_SECONDS), done)
+            if not feeds:
+                self._on_barrier_ended(tracking, done, True)
+                continue
+            barrier = Barrier(len(feeds), partial(self._on_barrier_ended, tracking, done))
+            self._env.loop.call_later(BARRIER_SECONDS_MAX, partial(barrier.arrive, False))
+            for feed in feeds:
+                barriers_by_feed.setdefault(feed, []).append(barrier)
+        for feed, barriers in barriers_by_feed.items():
+            feed.start_barrier(partial(_arrive_at_all, barriers))
 
-    def _poll_barriers(
-        self,
-        tracking: TrackingClient,
-        barriers: list[Callable[[], BarrierState]],
-        pauses: Iterator[float],
-        done: Callable[[], None],
-    ) -> None:
+    def _on_barrier_ended(self, tracking: TrackingClient, done: Callable[[], None], has_passed: bool) -> None:
+        """Sends the client its queued invalidations, or the null invalidation unless `has_passed`, and calls `done`."""
         if tracking.reader:
-            state = max([each() for each in barriers], default=BarrierState.PASSED)
-            if state is BarrierState.WAITING and (pause := next(pauses, 0.0)):
-                self._env.loop.call_later(pause, partial(self._poll_barriers, tracking, barriers, pauses, done))
-                return
-            if state is not BarrierState.PASSED:
+            if not has_passed:
                 self._invalidate_all(tracking)
             tracking.send_invalidations_now(self._env.gateway.clock.monotonic_ns())
         done()
@@ -359,6 +358,11 @@ class Tracker:
             self.table.evict()
             yield
         return None
+
+
+def _arrive_at_all(barriers: list[Barrier], has_passed: bool) -> None:
+    for barrier in barriers:
+        barrier.arrive(has_passed)
 
 
 def _is_plain_set(command: RedisCommand, arguments: list[bytes]) -> bool:

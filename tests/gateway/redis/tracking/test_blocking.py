@@ -2,6 +2,7 @@
 
 import pytest
 
+from raftcache.errors import RaftCacheError
 from tests.framework.auth import password_of, prefix_role
 from tests.framework.gateway.redis_servers import RedisServers, SecuredServers, Wire, assert_nothing_is_held
 from tests.framework.gateway.tracking import CachingWire
@@ -39,6 +40,43 @@ def test_a_job_waits_for_the_feed(options: str, held_ticks: int, expected: list[
     servers.until(lambda: bool(worker.replies))
     assert [JOB] == worker.replies
     assert expected == [key for key in worker.invalidated_before_reply if key != b"jobs"]
+
+
+def test_a_job_is_released_as_soon_as_the_feed_has_caught_up() -> None:
+    """No time passes, so no timer can have found out that the feed has handled the write."""
+    servers = RedisServers()
+    producer = servers.connect(servers.nodes.lead())
+    producer.call("SET k old")
+    worker = blocked_worker(servers.connect())
+    feed = worker.wire.connection.client.tracker._feeds["redis-0"]
+    feed._busy = True
+    producer.send("SET k new", "RPUSH jobs job")
+    servers.nodes.run()
+    assert [] == worker.replies
+    feed._on_handled(None)
+    servers.nodes.run()
+    assert [JOB] == worker.replies
+    assert [b"k"] == [key for key in worker.invalidated_before_reply if key != b"jobs"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("error", "expected"), [(None, [b"k"]), (RaftCacheError("a bug"), [None])])
+def test_a_job_waits_until_the_last_batch_is_handled(error: object, expected: list[bytes | None]) -> None:
+    """The watcher has been sent all changes, but their handling is deferred, and may fail."""
+    servers = RedisServers()
+    producer = servers.connect(servers.nodes.lead())
+    producer.call("SET k old")
+    worker = blocked_worker(servers.connect())
+    feed = worker.wire.connection.client.tracker._feeds["redis-0"]
+    on_handled, feed._on_handled = feed._on_handled, lambda error: None
+    feed.accepts_events = lambda: True
+    producer.send("SET k new", "RPUSH jobs job")
+    servers.nodes.run()
+    assert ([], 1) == (worker.replies, len(feed._after_batch))
+    on_handled(error)
+    servers.nodes.run()
+    assert [JOB] == worker.replies
+    assert expected == [key for key in worker.invalidated_before_reply if key != b"jobs"][-1:]
 
 
 @BOTH_MODES
