@@ -171,6 +171,14 @@ def decide_retry(failure: CallFailure, *, writes: bool, stamped: bool, unknown: 
     )
 
 
+def is_outcome_unknown(decision: RetryDecision, failure: CallFailure, *, writes: bool, unknown: bool) -> bool:
+    """Returns whether an operation may have been applied, after `decide_retry` has made its `decision` about `failure`.
+    The other arguments are those of `decide_retry`.
+    """
+    is_open = decision in (RetryDecision.RETRY, RetryDecision.AMBIGUOUS)
+    return is_open and (unknown or (writes and not failure.definite))
+
+
 class RetryState:
     """The state of one client call. It computes the backoff, and builds the error with which the call ends."""
 
@@ -251,12 +259,12 @@ class RetryState:
         # The node has the same deadline, and may notice it first.
         if failure.timed_out or reason == DeadlineExpired.reason:
             return routes.on_timeout(endpoint, began_ns=self._attempt_ns, now_ns=now_ns)
-        if reason == NotLeader.reason or reason == Unavailable.reason:
-            shard = failure.error.shard if failure.error.shard is not None else self.shard
+        shard = failure.error.shard if failure.error.shard is not None else self.shard
+        if reason in (NotLeader.reason, Unavailable.reason):
             return routes.on_not_leader(shard, endpoint, failure.error.metadata.get("leader_address", ""))
         if reason == WrongShard.reason:
             # Another call may have fetched the newer map already.
-            if routes.lists(failure.error.shard if failure.error.shard is not None else self.shard):
+            if routes.lists(shard):
                 routes.on_newer_map(endpoint)
             return True
         if reason in (SessionExpired.reason, NamespaceChanged.reason) and self._core.options.namespace:

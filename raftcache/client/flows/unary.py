@@ -13,7 +13,7 @@ from typing import Any, TypeVar, cast
 
 from raftcache.client.flows.failure import CallFailure
 from raftcache.client.flows.leader_check import has_same_leaders
-from raftcache.client.flows.retry import ClientCore, RetryDecision, RetryState, decide_retry
+from raftcache.client.flows.retry import ClientCore, RetryDecision, RetryState, decide_retry, is_outcome_unknown
 from raftcache.client.flows.routes import NO_SHARD
 from raftcache.client.flows.sessions import ReservedSequence, WriteSession, WriteSessions
 from raftcache.client.flows.steps import ClientCall, Flow, ParallelCalls, Pause, Step, WaitFor
@@ -109,60 +109,93 @@ def _send_attempts(
     if of_key and core.options.namespace:
         message.namespace = core.options.namespace
     sessions = core.sessions if writes else None
-    by_slot = slot != NO_SLOT and (sessions is not None or core.options.routing == "direct")
     unknown = False
     reserved: ReservedSequence | None = None
     try:
         while True:
-            failure: CallFailure | None = None
-            # The shard map also gives the cluster id, which every request but the first must carry.
-            if routes.needs_refresh and (by_slot or not (routes.cluster or method is SHARD_MAP)):
+            if routes.needs_refresh and _needs_shard_map(core, method, slot, sessions):
                 failure = yield from refresh_shard_map(core, retry)
-            if failure is None:
-                shard = retry.shard = routes.shard_of(slot, of_key=of_key)
-                if sessions is not None and reserved is None:
-                    found = yield from reserve_sequence(core, retry, sessions, shard, slot)
-                    if isinstance(found, CallFailure):
-                        failure = found
-                    else:
-                        reserved = found
-            if failure is None:
-                if reserved is not None:
-                    stamp(message, reserved)
-                retry.attempts += 1
-                outcome = yield route_attempt(core, retry, method, message, shard, writes=writes, stale=stale)
-                if type(outcome) is not CallFailure:
-                    if slot != NO_SLOT:
-                        routes.learn_leader(outcome.header, retry.endpoint, stale=stale)
-                    elif method is not SHARD_MAP:
-                        routes.on_response(retry.endpoint)
-                    return outcome
-                failure = outcome
-                core.authorization.on_failure(failure, retry.authorization)
-                _raise_if_closed(core, retry, failure, writes=writes, unknown=unknown)
-                decision = decide_retry(failure, writes=writes, stamped=reserved is not None, unknown=unknown)
-                if decision is RetryDecision.AMBIGUOUS:
-                    retry.record_failure(failure)  # So that the next call avoids this endpoint.
-                    raise retry.ambiguous_error(failure.error)
-                if decision is RetryDecision.REFUSED:
-                    raise retry.annotate(failure.error)
-                unknown = decision is RetryDecision.RETRY and (unknown or (writes and not failure.definite))
-                if reserved is not None and sessions is not None and decision is not RetryDecision.RETRY:
-                    sessions.release(reserved)
-                    if decision is RetryDecision.REOPEN_SESSION:
-                        sessions.on_expired(reserved.session)
-                    reserved = None
-            elif not failure.retryable:
-                raise retry.ambiguous_error(failure.error) if unknown else retry.annotate(failure.error)
-            pause = retry.backoff(failure, at_once=retry.record_failure(failure))
-            if pause is None:
-                raise retry.final_error(failure, unknown=unknown)
-            if pause:
-                yield Pause(pause)
+                if failure is not None:
+                    yield from _back_off_unsent(retry, failure, unknown=unknown)
+                    continue
+            shard = retry.shard = routes.shard_of(slot, of_key=of_key)
+            if sessions is not None:
+                found = reserved or (yield from reserve_sequence(core, retry, sessions, shard, slot))
+                if isinstance(found, CallFailure):
+                    yield from _back_off_unsent(retry, found, unknown=unknown)
+                    continue
+                reserved = found
+                stamp(message, reserved)
+            retry.attempts += 1
+            outcome = yield route_attempt(core, retry, method, message, shard, writes=writes, stale=stale)
+            if type(outcome) is not CallFailure:
+                if slot != NO_SLOT:
+                    routes.learn_leader(outcome.header, retry.endpoint, stale=stale)
+                elif method is not SHARD_MAP:
+                    routes.on_response(retry.endpoint)
+                return outcome
+            decision = _decide_or_raise(core, retry, outcome, writes=writes, unknown=unknown)
+            unknown = is_outcome_unknown(decision, outcome, writes=writes, unknown=unknown)
+            if reserved is not None and decision is not RetryDecision.RETRY:
+                assert sessions is not None
+                sessions.release(reserved)
+                if decision is RetryDecision.REOPEN_SESSION:
+                    sessions.on_expired(reserved.session)
+                reserved = None
+            yield from _back_off(retry, outcome, unknown=unknown)
     finally:
         if reserved is not None:
             assert sessions is not None
             sessions.release(reserved)
+
+
+def _needs_shard_map(core: ClientCore, method: UnaryMethod, slot: int, sessions: WriteSessions | None) -> bool:
+    """Returns whether a request waits for a current shard map. It does if it needs its slot's shard, for a session in
+    `sessions` or for direct routing. The map also gives the cluster id, which every request but the first must carry.
+    """
+    by_slot = slot != NO_SLOT and (sessions is not None or core.options.routing == "direct")
+    return by_slot or not (core.routes.cluster or method is SHARD_MAP)
+
+
+def _decide_or_raise(
+    core: ClientCore, retry: RetryState, failure: CallFailure, *, writes: bool, unknown: bool
+) -> RetryDecision:
+    """Returns how a request is retried after the attempt that ended with `failure`. `unknown` says that an earlier
+    attempt may have been applied.
+
+    Raises: if it is not retried, `AmbiguousResult` for a write that may have been applied, and otherwise `ClientClosed`
+    or the node's error.
+    """
+    core.authorization.on_failure(failure, retry.authorization)
+    if core.closed:
+        if writes and (unknown or not failure.definite):
+            raise retry.ambiguous_error(failure.error)
+        raise retry.annotate(ClientClosed("the client was closed meanwhile"))
+    decision = decide_retry(failure, writes=writes, stamped=core.sessions is not None, unknown=unknown)
+    if decision is RetryDecision.AMBIGUOUS:
+        retry.record_failure(failure)  # So that the next call avoids this endpoint.
+        raise retry.ambiguous_error(failure.error)
+    if decision is RetryDecision.REFUSED:
+        raise retry.annotate(failure.error)
+    return decision
+
+
+def _back_off_unsent(retry: RetryState, failure: CallFailure, *, unknown: bool) -> Flow[None]:
+    """Is `_back_off` for an attempt that was not sent, because it got no shard map or no sequence number. It also ends
+    the call if no retry can help.
+    """
+    if not failure.retryable:
+        raise retry.ambiguous_error(failure.error) if unknown else retry.annotate(failure.error)
+    yield from _back_off(retry, failure, unknown=unknown)
+
+
+def _back_off(retry: RetryState, failure: CallFailure, *, unknown: bool) -> Flow[None]:
+    """Records `failure`, and waits until the next attempt is due. Raises: the call's final error if `retry` gives up."""
+    pause = retry.backoff(failure, at_once=retry.record_failure(failure))
+    if pause is None:
+        raise retry.final_error(failure, unknown=unknown)
+    if pause:
+        yield Pause(pause)
 
 
 def route_attempt(
@@ -201,18 +234,6 @@ def stamp(message: Any, reserved: ReservedSequence) -> None:
     session, sequence = reserved
     target = message.stamp
     target.session, target.sequence, target.first_unacked = session.id, sequence, session.first_unacked
-
-
-def _raise_if_closed(core: ClientCore, retry: RetryState, failure: CallFailure, *, writes: bool, unknown: bool) -> None:
-    """Ends a failed call if the client was closed meanwhile. `unknown` says that an attempt already has an unknown
-    outcome.
-
-    Raises: `AmbiguousResult` if a write may have been applied, and otherwise `ClientClosed`.
-    """
-    if core.closed:
-        if writes and (unknown or not failure.definite):
-            raise retry.ambiguous_error(failure.error)
-        raise retry.annotate(ClientClosed("the client was closed meanwhile"))
 
 
 # --- Shard map and session --------------------------------------------------------------------------------------------

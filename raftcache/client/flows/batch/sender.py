@@ -22,7 +22,7 @@ from typing import Any
 from raftcache.client.flows.batch.chains import CHUNK_BYTES, CHUNK_OPERATIONS, BatchItem, Chain, ChainQueue
 from raftcache.client.flows.batch.group import FlowGroup
 from raftcache.client.flows.failure import CallFailure, client_closed, failure_from_detail
-from raftcache.client.flows.retry import ClientCore, RetryDecision, RetryState, decide_retry
+from raftcache.client.flows.retry import ClientCore, RetryDecision, RetryState, decide_retry, is_outcome_unknown
 from raftcache.client.flows.sessions import ReservedSequence
 from raftcache.client.flows.steps import POLL_SECONDS, Flow, Pause, Polling, PollingFlow
 from raftcache.client.flows.tracing import operation_name
@@ -222,21 +222,35 @@ class BatchSender:
 
     def _send(self, chunk: _Chunk) -> Flow[dict[Chain, CallFailure]]:
         """Sends as much of a chunk as can go now, and records the results. Returns the failures that hold chains up."""
-        core, routes, retry = self._core, self._core.routes, chunk.retry
-        failure = client_closed(sent=False) if core.closed else None
-        needs_map = routes.needs_refresh and (core.options.routing == "direct" or core.sessions is not None)
-        if failure is None and (needs_map or routes.table is None):
-            failure = yield from refresh_shard_map(core, retry)
-        if failure is not None:
+        if (failure := (yield from self._await_shard_map(chunk.retry))) is not None:
             return dict.fromkeys(chunk.chains, failure)
         chains = chunk.chains
         if self.queue.is_outdated():
             chains = [chain for chain in chains if not self._must_regroup(chain)]
-        failure = yield from self._reserve_sequences(chains, retry, may_wait=len(chunk.shards) == 1)
+        failure = yield from self._reserve_sequences(chains, chunk.retry, may_wait=len(chunk.shards) == 1)
         sent = {chain: items for chain in chains if (items := self._sendable(chain))}
         failures = {chain: failure for chain in chains if chain not in sent} if failure else {}
         if not sent:
             return failures
+        failures |= yield from self._send_request(chunk, sent)
+        if failures and any(items[0].settled for items in sent.values()):
+            # A settled operation frees room in its session and in the response, and no longer holds up its successor.
+            return {chain: each for chain, each in failures.items() if not _lacked_room(chain, each)}
+        return failures
+
+    def _await_shard_map(self, retry: RetryState) -> Flow[CallFailure | None]:
+        """Fetches the shard map if it is missing, or outdated and needed. Returns the failure that prevents sending."""
+        core, routes = self._core, self._core.routes
+        if core.closed:
+            return client_closed(sent=False)
+        needs_map = routes.needs_refresh and (core.options.routing == "direct" or core.sessions is not None)
+        if needs_map or routes.table is None:
+            return (yield from refresh_shard_map(core, retry))
+        return None
+
+    def _send_request(self, chunk: _Chunk, sent: dict[Chain, list[BatchItem]]) -> Flow[dict[Chain, CallFailure]]:
+        """Sends the operations `sent` of a chunk in one request, and records the results. Returns the chains' failures."""
+        core, routes, retry = self._core, self._core.routes, chunk.retry
         request = kv_pb2.BatchRequest(namespace=core.options.namespace)
         for chain, items in sent.items():
             self._fill(request, items, self._ambiguous.get(chain.slot))
@@ -248,13 +262,11 @@ class BatchSender:
         read_only = not any(items[0].writes for items in sent.values())
         response = yield make_attempt(core, retry, BATCH, request, set(shards), read_only=read_only)
         results = iter(_results_per_operation(response, len(request.operations), retry.endpoint))
+        failures = {}
         for (chain, items), shard in zip(sent.items(), shards, strict=True):
             retry.shard = shard
             if (failure := self._on_results(items, results, retry)) is not None:
                 failures[chain] = replace(failure, retryable=True)  # Perhaps in another session or shard.
-        if failures and any(items[0].settled for items in sent.values()):
-            # A settled operation frees room in its session and in the response, and no longer holds up its successor.
-            return {chain: each for chain, each in failures.items() if not _lacked_room(chain, each)}
         return failures
 
     def _reserve_sequences(self, chains: list[Chain], retry: RetryState, *, may_wait: bool) -> Flow[CallFailure | None]:
@@ -348,8 +360,7 @@ class BatchSender:
         reserved = item.reserved
         self._core.authorization.on_failure(failure, retry.authorization)
         decision = decide_retry(failure, writes=item.writes, stamped=reserved is not None, unknown=item.unknown)
-        is_open = decision in (RetryDecision.RETRY, RetryDecision.AMBIGUOUS)
-        item.unknown = is_open and (item.unknown or (item.writes and not failure.definite))
+        item.unknown = is_outcome_unknown(decision, failure, writes=item.writes, unknown=item.unknown)
         is_full = isinstance(failure.error, StorageFull) and retry.remaining() <= STORAGE_RETRY_SECONDS
         if decision is RetryDecision.AMBIGUOUS:
             # While it may still arrive, the writes before it must keep their numbers.
