@@ -19,6 +19,7 @@ from typing import Any, Protocol, TypeVar
 
 from raftcache.client.flows.tracing import current_traceparent
 from raftcache.client.model.ops import UnaryMethod
+from raftcache.client.model.options import PING_AFTER_SECONDS
 from raftcache.errors import RaftCacheError
 
 T = TypeVar("T")
@@ -76,7 +77,9 @@ class ClientCall:
 
 @dataclass(slots=True)
 class ParallelCalls:
-    """The step that sends several requests concurrently."""
+    """The step that sends several requests concurrently. Unlike `Polling`, it may also be yielded by the flows of a
+    `FlowGroup`, which run inside a `Polling` step themselves.
+    """
 
     calls: list[ClientCall]
 
@@ -123,6 +126,12 @@ Flow = Generator[Step, Any, T]
 
 RunFlow = Callable[[Flow[bool]], bool]
 """A function that runs the flow made by a call's `recheck`, and returns whether the call should keep waiting."""
+
+
+def until_all_end(calls: list[ClientCall], outcomes: dict[ClientCall, Any]) -> PollingFlow:
+    """Keeps `calls` in flight until `outcomes` has the outcome of each. A transport polls it to perform `ParallelCalls`."""
+    while waiting := [call for call in calls if call not in outcomes]:
+        outcomes.update((yield waiting, PING_AFTER_SECONDS))
 
 
 def shielded(flow: Flow[None]) -> Flow[None]:

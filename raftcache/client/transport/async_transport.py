@@ -7,7 +7,7 @@ from typing import Any, Generic
 from google.protobuf.message import DecodeError
 
 from raftcache.client.flows.failure import CallFailure
-from raftcache.client.flows.steps import ClientCall, PollingFlow
+from raftcache.client.flows.steps import ClientCall, PollingFlow, until_all_end
 from raftcache.client.model.errors import ClientClosed
 from raftcache.client.model.ops import Request, Response, StreamMethod
 from raftcache.client.model.options import ClientOptions
@@ -83,17 +83,9 @@ class AsyncTransport:
 
     async def call_all(self, calls: list[ClientCall]) -> list[Any]:
         """Sends several calls concurrently, and returns the response message or `CallFailure` of each, in order."""
-        channels = self._channels or await self._open_channels()
-        pending = [TaskCall(call, self._loop.create_future()) for call in calls]
-        for one in pending:
-            channels.start(one)
-        try:
-            # All calls are already running, so they can be awaited in order.
-            return [parse_response(call, await one.future) for call, one in zip(calls, pending, strict=True)]
-        except BaseException:
-            for one in pending:
-                one.abandon()
-            raise
+        outcomes: dict[ClientCall, Any] = {}
+        await self.poll(until_all_end(calls, outcomes))
+        return [outcomes[call] for call in calls]
 
     async def poll(self, flow: PollingFlow) -> None:
         """Performs the step `Polling`."""

@@ -17,7 +17,13 @@ import weakref
 from typing import TYPE_CHECKING, Any, Final
 
 from raftcache.client.flows.failure import attempt_timed_out
-from raftcache.client.flows.steps import POLL_SECONDS, RECHECK_AFTER_SECONDS, RECHECK_EVERY_SECONDS, ClientCall
+from raftcache.client.flows.steps import (
+    POLL_SECONDS,
+    RECHECK_AFTER_SECONDS,
+    RECHECK_EVERY_SECONDS,
+    ClientCall,
+    until_all_end,
+)
 from raftcache.client.model.errors import ClientClosed, InheritedCall
 from raftcache.client.model.options import PING_AFTER_SECONDS, ClientOptions
 from raftcache.client.transport.http2.blocking_connection import BlockingConnection, poll_sockets
@@ -81,12 +87,7 @@ class BlockingTransport:
     def call_all(self, calls: list[ClientCall], run: RunFlow | None = None) -> list[Any]:
         """Sends several calls concurrently, and returns the response message or `CallFailure` of each, in order."""
         outcomes: dict[ClientCall, Any] = {}
-
-        def until_all_end() -> PollingFlow:
-            while waiting := [call for call in calls if call not in outcomes]:
-                outcomes.update((yield waiting, PING_AFTER_SECONDS))
-
-        self.poll(until_all_end(), run)
+        self.poll(until_all_end(calls, outcomes), run)
         return [outcomes[call] for call in calls]
 
     def poll(self, flow: PollingFlow, run: RunFlow | None = None) -> None:
