@@ -312,16 +312,13 @@ class _CheckpointSalvage:
 
     def finish(self, shard: ShardId, metadata: ClusterMetadata, entries: Iterable[LogEntry]) -> SalvagedState:
         """Completes the copy as a state of `shard`, and returns what is missing. The arguments are as for `salvage`."""
-        records, checkpoint, deficits = self._records, self._checkpoint, self.deficits()
-        slots = [slot for slot in range(SLOT_COUNT) if self._group(slot) in deficits]
-        unproven = sum(self._found.of(Slot(slot))[0] for slot in slots) - self._pages_in(set(slots))
-        loss = KeyLoss(sum(count for count, _ in deficits.values()), slots, self._key_gaps() if slots else [], unproven)
+        records, loss = self._records, self._key_loss()
         stored = self._applied_state()
         has_sessions = stored is not None and self._has_sessions(stored)
         # A shard's first state follows from the cluster's metadata.
-        is_first = checkpoint.index == FIRST_INDEX and shard in metadata.shards
+        is_first = self._checkpoint.index == FIRST_INDEX and shard in metadata.shards
         has_results = is_first or (stored is not None and stored.idempotency_hash == self._idempotency_hash())
-        is_exact = not slots and has_results and (has_sessions or is_first)
+        is_exact = not loss.slots and has_results and (has_sessions or is_first)
         result = SalvagedState(loss, is_exact, stored is not None or is_first, has_all_idempotency_keys=has_results)
         if not has_sessions:
             self._delete_where(lambda *_: True, TABLE_SESSIONS)
@@ -333,6 +330,27 @@ class _CheckpointSalvage:
             self._delete_where(lambda *_: True, TABLE_META)
             infer_ownership(shard, metadata, entries, self._found.counts(), is_first=is_first).store(records)
             _store_substitutes(records, metadata, is_first=is_first)
+            self._recount(shard, Revision(0))
+            return result
+        pages = ShardUsage.load(records).page_records()
+        self._recount(shard, stored.revision)
+        # The lost records that were pages of collections are not keys.
+        loss.count = max(0, loss.count - (pages - ShardUsage.load(records).page_records()))
+        _store_applied_state(records, stored, has_sessions=has_sessions, has_results=has_results)
+        return result
+
+    def _key_loss(self) -> KeyLoss:
+        """Returns what the slots that do not add up are lacking. Its count includes pages of collections."""
+        deficits = self.deficits()
+        slots = [slot for slot in range(SLOT_COUNT) if self._group(slot) in deficits]
+        unproven = sum(self._found.of(Slot(slot))[0] for slot in slots) - self._pages_in(set(slots))
+        return KeyLoss(sum(count for count, _ in deficits.values()), slots, self._key_gaps() if slots else [], unproven)
+
+    def _recount(self, shard: ShardId, revision: Revision) -> None:
+        """Writes a new state of `shard` whose counts and hashes match the copied records. It keeps the copy's slots,
+        session limits and wall-clock time.
+        """
+        records, checkpoint = self._records, self._checkpoint
         ownership, limits, usage = SlotOwnership.load(records), SessionLimits.load(records), ShardUsage.load(records)
         for table in (TABLE_HASHES, TABLE_EXPIRY, TABLE_TREE):  # They are built again from the keys.
             self._delete_where(lambda *_: True, table)
@@ -343,24 +361,11 @@ class _CheckpointSalvage:
             index=checkpoint.index,
             term=checkpoint.term,
             configuration=checkpoint.configuration,
-            revision=Revision(0) if stored is None else stored.revision,
+            revision=revision,
         )
         ownership.store(records)
         limits.store(records)
         ShardUsage(usage.time_of_day_ms, ShardUsage.load(records).counts).store(records)
-        if stored is not None:
-            loss.count = max(0, loss.count - (usage.page_records() - ShardUsage.load(records).page_records()))
-            counted = AppliedState.load(records)
-            kept = (
-                stored
-                if has_sessions
-                else replace(stored, session_count=0, session_hash_bytes=counted.session_hash_bytes)
-            )
-            kept.expiry_index = UNSET
-            kept.idempotency_hash = stored.idempotency_hash if has_results else 0
-            kept.tree_root = kept.usage_breakdown = UNSET  # Loading the copy builds them again from its records.
-            replace(kept, record_count=counted.record_count, state_hash_bytes=counted.state_hash_bytes).store(records)
-        return result
 
     def _pages_in(self, slots: set[int]) -> int:
         """Returns how many of the copied records in `slots` are pages of collections, or lists of unused pages."""
@@ -452,6 +457,20 @@ def _is_listed(tree: MerkleTree, key: bytes, record: bytes) -> bool | None:
         return find_entry(tree.entries_for(key), entry_of(key, record)) >= 0
     except Corruption:
         return None
+
+
+def _store_applied_state(records: LmdbRecords, state: AppliedState, *, has_sessions: bool, has_results: bool) -> None:
+    """Stores the checkpoint's applied `state`, after changing its totals to those that were recounted in `records`.
+    `has_sessions` and `has_results` say whether the client sessions and the idempotency keys were kept.
+    """
+    counted = AppliedState.load(records)
+    if not has_sessions:
+        state = replace(state, session_count=0, session_hash_bytes=counted.session_hash_bytes)
+    if not has_results:
+        state.idempotency_hash = 0
+    # Loading the copy builds these again from its records.
+    state.expiry_index = state.tree_root = state.usage_breakdown = UNSET
+    replace(state, record_count=counted.record_count, state_hash_bytes=counted.state_hash_bytes).store(records)
 
 
 def _store_substitutes(records: LmdbRecords, metadata: ClusterMetadata, *, is_first: bool) -> None:

@@ -101,26 +101,7 @@ class UnsafeRecovery:
         self._report = report
         self.notes: list[str] = []
         """Messages for the operator: what is wrong with the directories, and which others would help."""
-        self._survivors: list[StoppedNode] = []
-        paths = list(dict.fromkeys(map(os.path.realpath, paths)))
-        for path in paths:
-            try:
-                self._survivors.append(StoppedNode(path, stack))
-                self.notes += self._survivors[-1].notes
-            except (Corruption, InvalidRequest) as error:
-                self.notes.append(f"not used: {error.message}")
-            unnamed = [
-                quarantined for quarantined in quarantine.list_quarantined(DISK, path) if quarantined not in paths
-            ]
-            self.notes += [
-                f"{quarantined} holds older data: name it too, unless it is a copy that ran elsewhere"
-                for quarantined in unnamed
-            ]
-        if len({survivor.cluster for survivor in self._survivors}) > 1:
-            whose = ", ".join(f"{survivor.path} to {survivor.cluster}" for survivor in self._survivors)
-            raise InvalidRequest(f"the directories belong to different clusters: {whose}")
-        if not self._survivors:
-            raise InvalidRequest("\n  ".join(["none of the directories can be used", *self.notes]))
+        self._survivors = self._open_directories(list(dict.fromkeys(map(os.path.realpath, paths))), stack)
         self.cluster = self._survivors[0].cluster
         self.metadata = max((survivor.metadata for survivor in self._survivors), key=lambda each: each.epoch)
         uninformed = self._read_catalog()
@@ -140,6 +121,27 @@ class UnsafeRecovery:
         self._shards.pop(CATALOG_SHARD, None)
         self._trials: dict[ShardId, RecoveredShard] = {}
         """Each shard's result in `assess_shards`, before overlaps with other shards' slots were resolved."""
+
+    def _open_directories(self, paths: list[str], stack: ExitStack) -> list[StoppedNode]:
+        """Returns the usable data directories among `paths`, and adds `notes` about the others and about quarantined
+        data. Raises: `InvalidRequest` if none is usable, or if they belong to different clusters.
+        """
+        survivors: list[StoppedNode] = []
+        for path in paths:
+            try:
+                survivors.append(StoppedNode(path, stack))
+                self.notes += survivors[-1].notes
+            except (Corruption, InvalidRequest) as error:
+                self.notes.append(f"not used: {error.message}")
+            for older in quarantine.list_quarantined(DISK, path):
+                if older not in paths:
+                    self.notes.append(f"{older} holds older data: name it too, unless it is a copy that ran elsewhere")
+        if len({survivor.cluster for survivor in survivors}) > 1:
+            whose = ", ".join(f"{survivor.path} to {survivor.cluster}" for survivor in survivors)
+            raise InvalidRequest(f"the directories belong to different clusters: {whose}")
+        if not survivors:
+            raise InvalidRequest("\n  ".join(["none of the directories can be used", *self.notes]))
+        return survivors
 
     def _read_catalog(self) -> list[str]:
         """Rebuilds the catalog, and updates `metadata` from it. Returns the data directories whose own copy of the
