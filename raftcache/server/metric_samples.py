@@ -8,6 +8,7 @@ from raftcache.node.status import ROLE_NAMES, disk_used_bytes
 from raftcache.shard.activity import ActivityCounters
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.state.headroom import lacking_headroom
+from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.lease_records import LEASES, LOCKS
 from raftcache.statemachine.tables.namespaces import UNLIMITED
 from raftcache.storage.state.store import StateLost
@@ -114,7 +115,7 @@ def _sample_replica(replica: Replica) -> ShardSample:
 
 def _sample_namespaces(engine: Engine, activity: ActivityCounters) -> dict[str, NamespaceSample]:
     """Returns each namespace's sample by name. Its size covers only the shards that this node leads."""
-    led = [each.machine for each in engine.replicas.values() if each.machine and each.is_leader and each.is_open]
+    led = _led_machines(engine)
     samples, space = {}, engine.space_limiter.own_report()
     for name, namespace in engine.metadata.namespaces.by_name.items():
         used, counted = [each.namespaces.usage(namespace.number) for each in led], activity.of(namespace.number)
@@ -150,5 +151,9 @@ def _sample_peers(network: PeerNetwork) -> list[PeerSample]:
 
 def _count_keys_on_leaders(engine: Engine, namespace: int) -> int:
     """Returns the number of keys in `namespace`, summed over the open shards that this node leads."""
-    led = [each.machine for each in engine.replicas.values() if each.machine and each.is_leader and each.is_open]
-    return sum(machine.keys_in(namespace) for machine in led)
+    return sum(machine.keys_in(namespace) for machine in _led_machines(engine))
+
+
+def _led_machines(engine: Engine) -> list[StateMachine]:
+    """Returns the state machines of the open shards that this node leads."""
+    return [each.machine for each in engine.replicas.values() if each.machine and each.is_leader and each.is_open]

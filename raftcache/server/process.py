@@ -203,10 +203,8 @@ class NodeProcess:
         name = config.node.name or socket.gethostname()
         telemetry = open_telemetry(config, clock, data.identity.node, name)
         node_files = DiskNodeFiles(self._disk, data, wal_config(config), telemetry.fatal)
-        scheduler = LoopScheduler(
-            asyncio.get_running_loop(), lambda error: telemetry.fatal(f"{type(error).__name__}: {error}")
-        )
         loop = asyncio.get_running_loop()
+        scheduler = LoopScheduler(loop, lambda error: telemetry.fatal(f"{type(error).__name__}: {error}"))
 
         def run_blocking(work: Callable[[], None], done: Callable[[], None]) -> None:
             loop.run_in_executor(None, work).add_done_callback(lambda _: done())
@@ -518,9 +516,7 @@ class NodeProcess:
             health.set(serving=is_serving(checks), ready=all(check.ok for check in checks))
             await self._update_shared_listeners(node, shared)
             self._garbage_collector.maybe_collect()
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(HEALTH_SECONDS):
-                    await self._stopping.wait()
+            await self._sleep_unless_stopping(HEALTH_SECONDS)
         health.set(serving=False, ready=False)
 
     async def _shut_down(

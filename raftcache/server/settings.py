@@ -29,17 +29,15 @@ def fit_to_memory(config: Config, memory_bytes: int) -> Config:
         return min(value, max(memory_bytes // part // MIB * MIB, least)) if value == default else value
 
     storage, limits = config.storage, config.limits
+    defaults = LimitsSection()
     value = min(limits.value_bytes_max, memory_bytes // 64 // MIB * MIB)
-    reply = fit(limits.batch_reply_bytes_max, LimitsSection().batch_reply_bytes_max, part=32, least=value)
+    reply = fit(limits.batch_reply_bytes_max, defaults.batch_reply_bytes_max, part=32, least=value)
     transaction = fit(limits.transaction_bytes_max, REQUEST_BYTES_DEFAULT, part=64, least=value + MIB)
     batch = fit(limits.batch_bytes_max, REQUEST_BYTES_DEFAULT, part=64, least=max(transaction, value + MIB))
-    in_flight = fit(limits.in_flight_bytes_max, LimitsSection().in_flight_bytes_max, part=16)
-    call_default = LimitsSection().redis_call_bytes_max
-    call = fit(limits.redis_call_bytes_max, call_default, part=16)
-    if (
-        limits.in_flight_bytes_max != LimitsSection().in_flight_bytes_max
-        and limits.redis_call_bytes_max == call_default
-    ):
+    in_flight = fit(limits.in_flight_bytes_max, defaults.in_flight_bytes_max, part=16)
+    call = fit(limits.redis_call_bytes_max, defaults.redis_call_bytes_max, part=16)
+    is_in_flight_set = limits.in_flight_bytes_max != defaults.in_flight_bytes_max
+    if is_in_flight_set and limits.redis_call_bytes_max == defaults.redis_call_bytes_max:
         call = min(call, max(in_flight // 2, transaction))
     reply, call = min(reply, memory_bytes // 8), min(call, memory_bytes // 8)
     memtable_bytes = fit(storage.memtable_bytes, StorageSection().memtable_bytes, part=32)

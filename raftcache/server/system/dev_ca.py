@@ -58,12 +58,7 @@ class IssuedCertificate:
 
 
 def create_authority(
-    directory: Path,
-    *,
-    name: str = AUTHORITY_NAME,
-    days: int = AUTHORITY_DAYS,
-    force: bool = False,
-    now: datetime | None = None,
+    directory: Path, *, days: int = AUTHORITY_DAYS, force: bool = False, now: datetime | None = None
 ) -> IssuedCertificate:
     """Makes the authority's certificate and key in `directory`, which is created with mode 0700 if it does not exist.
 
@@ -75,7 +70,7 @@ def create_authority(
         [certificate_path, key_path], force=force, loss="every certificate that it signed would stop being accepted"
     )
     key = ec.generate_private_key(ec.SECP256R1())
-    subject = _name(name)
+    subject = _name(AUTHORITY_NAME)
     expires = now + timedelta(days=days)
     certificate = (
         _builder(subject, subject, key.public_key(), now=now, expires=expires)
