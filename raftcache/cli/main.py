@@ -168,14 +168,7 @@ class RootGroup(click.Group):
                 path.append(rest.pop(0))
             elif not rest[0].startswith("-") and not ctx.resilient_parsing:
                 raise _unknown_command(ctx, path, rest)
-        if path in (["help"], ["debug", "version"]) or (shared and _is_in_shell()):
-            # A shell passes its options to every command, also to those that use no cluster.
-            own = {name for parameter in (command.params if command else ()) for name in parameter.opts}
-            shared = [option for option in shared if option[0].partition("=")[0] in own]
-        elif command is not None and all(parameter.name != "namespace" for parameter in command.params):
-            # An alias with a namespace also runs commands that have no keys.
-            shared = [option for option in shared if not option[0].startswith("--namespace")]
-        return [*path, *(word for option in shared for word in option), *rest] if path else rest
+        return [*path, *_applicable_options(shared, path, command), *rest] if path else rest
 
     def invoke(self, ctx: click.Context) -> Any:
         """Runs the subcommand. Errors, a missing optional package and Ctrl-C become a message and an exit code."""
@@ -206,6 +199,20 @@ class RootGroup(click.Group):
         except (KeyboardInterrupt, click.Abort):
             click.echo("raftcache: interrupted", err=True)
             ctx.exit(ExitCode.INTERRUPTED)
+
+
+def _applicable_options(shared: list[list[str]], path: list[str], command: click.Command | None) -> list[str]:
+    """Returns the words of those `shared` options that are passed on to `command`, whose names are `path`. Some options
+    that the command lacks are dropped instead of being rejected, because the user may not have typed them.
+    """
+    if path in (["help"], ["debug", "version"]) or (shared and _is_in_shell()):
+        # A shell passes its options to every command, also to those that use no cluster.
+        own = {name for parameter in (command.params if command else ()) for name in parameter.opts}
+        shared = [option for option in shared if option[0].partition("=")[0] in own]
+    elif command is not None and all(parameter.name != "namespace" for parameter in command.params):
+        # An alias with a namespace also runs commands that have no keys.
+        shared = [option for option in shared if not option[0].startswith("--namespace")]
+    return [word for option in shared for word in option]
 
 
 def _is_in_shell() -> bool:

@@ -9,6 +9,7 @@ import click
 from raftcache.admin.v1 import admin_pb2, auth_pb2
 from raftcache.auth.roles import check_name
 from raftcache.catalog.settings import parse_replica_count
+from raftcache.cli.cluster.status_view import serving_shards
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.endpoints import check_address
 from raftcache.cli.toolkit.exits import CliError, EndpointsFailed, ExitCode
@@ -88,14 +89,7 @@ def init(
     A shard's replicas are spread over zones and racks, and never share a host. Three survive one failure,
     and five survive two; `raftcache cluster set replicas` changes their number later.
     """
-    wanted = [part.strip() for part in (*addresses, *(peers or "").split(",")) if part.strip()]
-    if not wanted:
-        raise click.UsageError("name the peer addresses of all first nodes with --peers, as in --peers n1:7401,n2:7401")
-    for address in wanted:
-        check_address(address, "--peers")
-    twice = [address for address in wanted if wanted.count(address) > 1]
-    if twice:
-        raise click.UsageError(f"{twice[0]} is listed twice among the peers")
+    wanted = _peer_addresses([*addresses, *(peers or "").split(",")])
     one = with_default_timeout(
         ctx, replace(target, endpoints=target.endpoints[:1]), INIT_SECONDS + INIT_SHARD_SECONDS * (shards or SHARDS_MAX)
     )
@@ -116,16 +110,21 @@ def init(
         return
     with AdminClient(as_admin) as admin:
         cluster = _await_leaders(admin)
-    if cluster is not None:
-        _warn_of_few_hosts(cluster)
-    lines = [f"made cluster {identity}{_size_text(cluster)}; `raftcache status` shows it"]
-    if admin_name:
-        lines.append(f"Access control is on: `raftcache auth login --user {admin_name}` signs you in.")
-    if for_restore:
-        lines.append("It refuses clients until `raftcache backup restore` has ended.")
-    if cluster is not None and sum(len(each.replicas) for each in cluster.shards if each.ranges) < len(cluster.nodes):
-        lines.append(FEW_SHARDS_NOTE)
-    show(output, "init", {"cluster": str(identity), "made": True}, "\n".join(lines))
+    _report_created(identity, cluster, request, output)
+
+
+def _peer_addresses(words: list[str]) -> list[str]:
+    """Returns the peer addresses among `words`, which may be blank. Raises: `UsageError` if there is none, or if an
+    address is invalid or repeated.
+    """
+    wanted = [word.strip() for word in words if word.strip()]
+    if not wanted:
+        raise click.UsageError("name the peer addresses of all first nodes with --peers, as in --peers n1:7401,n2:7401")
+    for address in wanted:
+        check_address(address, "--peers")
+    if twice := [address for address in wanted if wanted.count(address) > 1]:
+        raise click.UsageError(f"{twice[0]} is listed twice among the peers")
+    return wanted
 
 
 def _with_first_admin(
@@ -163,6 +162,25 @@ def _create_or_find(target: Target, request: admin_pb2.InitRequest) -> tuple[int
         return existing.cluster, existing
 
 
+def _report_created(
+    identity: int, cluster: admin_pb2.GetClusterResponse | None, request: admin_pb2.InitRequest, output: str
+) -> None:
+    """Prints that `request` has created the cluster `identity`, and what to do next. `cluster` is its status, if known."""
+    size, advice = "", []
+    if request.admin:
+        advice.append(f"Access control is on: `raftcache auth login --user {request.admin}` signs you in.")
+    if request.for_restore:
+        advice.append("It refuses clients until `raftcache backup restore` has ended.")
+    if cluster is not None:
+        _warn_of_few_hosts(cluster)
+        shards = serving_shards(cluster)
+        size = f" of {plural(len(cluster.nodes), 'node')} and {plural(len(shards), 'shard')}"
+        if sum(len(each.replicas) for each in shards) < len(cluster.nodes):
+            advice.append(FEW_SHARDS_NOTE)
+    text = "\n".join([f"made cluster {identity}{size}; `raftcache status` shows it", *advice])
+    show(output, "init", {"cluster": str(identity), "made": True}, text)
+
+
 def _report_existing(cluster: admin_pb2.GetClusterResponse, request: admin_pb2.InitRequest, output: str) -> None:
     """Prints that the nodes form `cluster` already, with notes on how it differs from `request`.
 
@@ -174,7 +192,7 @@ def _report_existing(cluster: admin_pb2.GetClusterResponse, request: admin_pb2.I
             code=ExitCode.PRECONDITION,
             hint=f"`raftcache auth user add {request.admin} --role admin` and `raftcache auth enable` switch it on",
         )
-    found = sum(bool(shard.ranges) for shard in cluster.shards)
+    found = len(serving_shards(cluster))
     if request.shards not in (0, found):
         note(f"the cluster has {plural(found, 'shard')}, not {request.shards}; `raftcache shard split` adds shards")
     if request.replicas not in (0, count := int(cluster.settings.get("replicas", "3"))):
@@ -206,14 +224,6 @@ def _may_be_unfinished(cluster: admin_pb2.GetClusterResponse) -> bool:
     """
     answering = {node.host for node in cluster.nodes if node.alive and node.host}
     return any(node.host in answering for node in cluster.nodes if not node.alive)
-
-
-def _size_text(cluster: admin_pb2.GetClusterResponse | None) -> str:
-    """Returns a phrase such as " of 3 nodes and 8 shards", or an empty string if the cluster's status is unknown."""
-    if cluster is None:
-        return ""
-    nodes, shards = len(cluster.nodes), sum(bool(shard.ranges) for shard in cluster.shards)
-    return f" of {plural(nodes, 'node')} and {plural(shards, 'shard')}"
 
 
 def _await_leaders(admin: AdminClient) -> admin_pb2.GetClusterResponse | None:

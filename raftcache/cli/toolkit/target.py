@@ -12,7 +12,7 @@ Rules of this file:
 
 import os
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     # The client is imported when a command runs, so that `raftcache --help` starts fast.
     from raftcache.client.model.credentials import Credentials, Secret
     from raftcache.client.model.options import Tls
+    from raftcache.client.model.url import ClientUrl
 
 TARGET_PARAMETERS = frozenset(
     {"endpoints", "profile", "timeout", "use_tls", "tls_ca", "tls_cert", "tls_key", "allow_plaintext"}
@@ -114,8 +115,7 @@ def find_target(ctx: click.Context, profiles: Profiles, *, creates_profile: bool
 
     Raises: `UsageError`, `CliError`, `ConfigError`.
     """
-    from raftcache.client.model import options
-    from raftcache.client.model.credentials import Credentials, secret_from_file
+    from raftcache.client.model.options import parse_endpoints_and_url
 
     typed = {name for name in TARGET_PARAMETERS if ctx.get_parameter_source(name) is ParameterSource.COMMANDLINE}
     name = ctx.params.get("profile") or ""
@@ -123,35 +123,43 @@ def find_target(ctx: click.Context, profiles: Profiles, *, creates_profile: bool
         name = ""
     only_typed = bool(name) and "profile" in typed
     given = {each: ctx.params.get(each) for each in (typed if only_typed else TARGET_PARAMETERS)}
-    environ = {} if only_typed else os.environ
     text, origin = _find_endpoints(given.get("endpoints"), name, profiles, creates_profile=creates_profile)
-    endpoints, url = options.parse_endpoints_and_url(text)
+    endpoints, url = parse_endpoints_and_url(text)
     if url.has_secret and "endpoints" in typed:
         raise click.UsageError(
             "--endpoints holds a password or token, which other users of this machine can see in the process list. "
             "Put the URL into RAFTCACHE_ENDPOINTS, or use `raftcache auth login`, --user or --token-file."
         )
-    if name and not set(endpoints) <= set(profiles.require(name).endpoints):
+    if not name or not set(endpoints) <= set(profiles.require(name).endpoints):
         if only_typed and not creates_profile:
             raise click.UsageError(f"--endpoints has addresses that the profile {name!r} does not list")
-        name = ""
-    name = name or profiles.name_for(endpoints)
-    saved = profiles.by_name.get(name) or Profile(endpoints=[])
+        name = profiles.name_for(endpoints)
+    target = Target(endpoints, origin, ctx.params.get("timeout") or 0.0, profile=name)
+    return _with_connection_settings(target, given, url, profiles, {} if only_typed else os.environ)
+
+
+def _with_connection_settings(
+    target: Target, given: dict[str, Any], url: "ClientUrl", profiles: Profiles, environ: Mapping[str, str]
+) -> Target:
+    """Returns `target` with its TLS files, namespace and credentials. The command's options `given` take precedence
+    over the `url` of its endpoints, and that over the target's profile and the environment.
+    """
+    from raftcache.client.model import options
+    from raftcache.client.model.credentials import Credentials, secret_from_file
+
+    saved = profiles.by_name.get(target.profile) or Profile(endpoints=[])
     credentials = Credentials(
         given.get("sign_in_user") or "",
         secret_from_file(given.get("sign_in_password_file"), "--password-file"),
         secret_from_file(given.get("sign_in_token_file"), "--token-file"),
     )
     plaintext = given.get("allow_plaintext") or url.allow_plaintext or saved.allow_plaintext
-    return Target(
-        endpoints,
-        origin,
-        ctx.params.get("timeout") or 0.0,
-        _client_tls(given, saved.tls if url.tls_files is None else url.tls_files),
-        url.namespace or saved.namespace,
-        options.complete_credentials(credentials.or_else(url.credentials), endpoints, environ),
-        bool(plaintext) or options.environment_allows_plaintext(environ),
-        name,
+    return replace(
+        target,
+        tls=_client_tls(given, saved.tls if url.tls_files is None else url.tls_files),
+        namespace=url.namespace or saved.namespace,
+        credentials=options.complete_credentials(credentials.or_else(url.credentials), target.endpoints, environ),
+        allow_plaintext=bool(plaintext) or options.environment_allows_plaintext(environ),
     )
 
 
