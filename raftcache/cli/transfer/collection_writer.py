@@ -35,6 +35,7 @@ from raftcache.rdb.parts import (
     PART_ELEMENTS_MAX,
     CollectionPart,
     Element,
+    PendingState,
     StreamMetadata,
     batch_elements,
     bytes_of,
@@ -53,7 +54,7 @@ BATCH_WORDS_MAX = 6000
 """The most arguments in a batch of small collections. `PART_BYTES_MAX` limits it too, and `PART_ELEMENTS_MAX` its commands."""
 RESTORED_PENDING_MAX = 10_000
 """The most pending entries of a stream that one RESTORE creates, in about a second. The others are claimed one by one.
-That counts as an activity of their consumers. XCLAIM needs the entry, so a deleted one has a placeholder meanwhile.
+That counts as an activity of their consumers.
 """
 SPOOL_MEMORY_BYTES = 16 << 20
 ATTEMPTS_MAX = 3
@@ -280,10 +281,25 @@ def _spooled_elements(spool: IO[bytes]) -> Iterator[Element]:
 def _stream_commands(key: bytes, entries: Iterator[Element], state: StreamMetadata | None) -> Iterator[Command]:
     """Yields the commands that create a stream with its entries, its groups and its counters."""
     first = list(islice(entries, 1))
-    entries = chain(first, entries)
     if state is not None and (state.groups or not first):
         yield _create_command(key, state)
     claims = [(group.name, group.pending[_restored_pending(state) :]) for group in state.groups] if state else []
+    yield from _entry_commands(key, chain(first, entries), claims)
+    if state is not None:
+        added = [] if state.entries_added is None else [b"ENTRIESADDED", b"%d" % state.entries_added]
+        deleted = [] if state.max_deleted_id is None else [b"MAXDELETEDID", state.max_deleted_id]
+        yield [b"XSETID", key, state.last_id, *added, *deleted]
+
+
+def _entry_commands(
+    key: bytes, entries: Iterator[Element], claims: list[tuple[bytes, list[PendingState]]]
+) -> Iterator[Command]:
+    """Yields the commands that add a stream's `entries`, and then make some of them pending. `claims` has the name of
+    each group, with the pending entries that RESTORE has not created.
+
+    XCLAIM ignores an id without an entry. So a pending entry that was deleted from the stream is added as a
+    placeholder, and is removed again after the claims.
+    """
     claimed = [([each.id] for each in pending) for _, pending in claims if pending]
     length, previous_id, deleted_ids = 0, b"", []
     # An entry comes before the claims of its id. Without claims, the ids are left for XADD to check.
@@ -300,10 +316,6 @@ def _stream_commands(key: bytes, entries: Iterator[Element], state: StreamMetada
     yield from ([b"XDEL", key, entry_id] for entry_id in deleted_ids)
     if claimed:  # The placeholders before the first entry are trimmed: XSETID cannot reset the highest deleted id.
         yield [b"XTRIM", key, b"MAXLEN", b"%d" % length]
-    if state is not None:
-        added = [] if state.entries_added is None else [b"ENTRIESADDED", b"%d" % state.entries_added]
-        deleted = [] if state.max_deleted_id is None else [b"MAXDELETEDID", state.max_deleted_id]
-        yield [b"XSETID", key, state.last_id, *added, *deleted]
 
 
 def _restored_pending(state: StreamMetadata) -> int:

@@ -24,15 +24,18 @@ def has_databases(admin: AdminClient) -> bool:
     return any(is_database(each.name) for each in listed.namespaces)
 
 
-def prepare_namespace(admin: AdminClient, name: str, *, yes: bool) -> None:
-    """Prepares the namespace `name` for an import, and creates it if it is a missing Redis database. If the import may
-    evict stored keys, the user must confirm that.
+def prepare_namespace(admin: AdminClient, target: Target, *, yes: bool) -> int:
+    """Prepares the target's namespace for an import, and creates it if it is a missing Redis database. If the import
+    may evict stored keys, the user must confirm that. Returns the count of evictions for `check_no_evictions`.
 
     Raises: `CliError`, `RaftCacheError`.
     """
+    name = target.namespace or "default"
     _create_missing_database(admin, name)
     confirm(losses.of_import(admin.namespaces(name)[0]), yes=yes)
     admin.restart_deadline()
+    # The namespace is fetched again, because evictions while the prompt was waiting are not caused by the import.
+    return _eviction_count(target)
 
 
 def _create_missing_database(admin: AdminClient, name: str) -> None:
@@ -56,7 +59,7 @@ def _create_missing_database(admin: AdminClient, name: str) -> None:
         note(f"created namespace {name} without a limit; for a cache: raftcache namespace set {name} --evict s3fifo")
 
 
-def eviction_count(target: Target) -> int:
+def _eviction_count(target: Target) -> int:
     """Returns how many keys the target's namespace has evicted so far, plus one if it is over its quota and about to
     evict. It returns 0 to a user who may not see the statistics.
     """
@@ -67,7 +70,7 @@ def eviction_count(target: Target) -> int:
 
 
 def check_no_evictions(target: Target, count_before: int) -> None:
-    """Raises `CliError` if the target's namespace has evicted keys since `eviction_count` returned `count_before`."""
-    if eviction_count(target) > count_before:
+    """Raises `CliError` if the target's namespace has evicted keys since `prepare_namespace` returned `count_before`."""
+    if _eviction_count(target) > count_before:
         hint = f"to keep all, raise its limit or turn eviction off with `raftcache namespace set {target.namespace or 'default'}`, and import again"
         raise CliError("the namespace is full, and has evicted keys meanwhile", hint=hint)

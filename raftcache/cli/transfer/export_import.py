@@ -13,13 +13,7 @@ from raftcache.cli.toolkit.exits import CliError
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target, keys_options, text_bytes, yes_option
 from raftcache.cli.toolkit.output import note, output_option, plural, printable, show
-from raftcache.cli.transfer.databases import (
-    check_no_evictions,
-    eviction_count,
-    has_databases,
-    is_database,
-    prepare_namespace,
-)
+from raftcache.cli.transfer.databases import check_no_evictions, has_databases, is_database, prepare_namespace
 from raftcache.cli.transfer.exporter import Exporter
 from raftcache.cli.transfer.importer import Importer
 from raftcache.cli.transfer.lines import KeyLine, encode_line, parse_line
@@ -142,8 +136,7 @@ def _import_lines(lines: Iterable[bytes], target: Target, output: str, *, yes: b
     changed, rejected = _ChangedCollections(), _RejectedLines()
     namespace = target.namespace or "default"
     with translate_errors(writes=True), open_client(target) as client, AdminClient(target) as admin:
-        prepare_namespace(admin, namespace, yes=yes)
-        evicted_before = eviction_count(target)
+        evicted_before = prepare_namespace(admin, target, yes=yes)
         importer = Importer(client, NamespaceCommands(admin, target.namespace), rejected.add)
         importer.run(changed.check(line) if isinstance(line, KeyLine) else line for line in _parse_lines(lines))
         if not is_database(namespace) and (importer.collections or (not target.namespace and has_databases(admin))):

@@ -11,7 +11,7 @@ from raftcache.cli.toolkit.connect import open_client
 from raftcache.cli.toolkit.options import Target
 from raftcache.cli.toolkit.output import note, plural, printable, show
 from raftcache.cli.transfer.collection_writer import CollectionWriter, KeyTtl
-from raftcache.cli.transfer.databases import check_no_evictions, eviction_count, is_database, prepare_namespace
+from raftcache.cli.transfer.databases import check_no_evictions, is_database, prepare_namespace
 from raftcache.cli.transfer.importer import ClusterClock
 from raftcache.cli.transfer.migration.report import MigrationReport
 from raftcache.cli.transfer.namespace_commands import NamespaceCommands
@@ -104,8 +104,8 @@ class DatabaseImport:
         """Prepares the namespace of `database`, yields its loader, and flushes that. Raises: `CliError`, `RaftCacheError`."""
         target = replace(self._target, namespace=self._target.namespace or f"redis-{database}")
         self._admin.restart_deadline()
-        prepare_namespace(self._admin, target.namespace, yes=self._yes)
-        self._evictions_before.setdefault(target.namespace, eviction_count(target))
+        evictions = prepare_namespace(self._admin, target, yes=self._yes)
+        self._evictions_before.setdefault(target.namespace, evictions)
         with open_client(target) as client:
             self._loaders.append(NamespaceLoader(client, NamespaceCommands(self._admin, target.namespace), self.report))
             try:

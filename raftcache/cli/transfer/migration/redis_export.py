@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import click
 
+from raftcache.admin.v1.admin_pb2 import Namespace
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.connect import open_client
 from raftcache.cli.toolkit.exits import CliError, ExitCode
@@ -32,16 +33,15 @@ def export_to_redis(url: str, prefix: bytes | None, target: Target) -> None:
             hint = "export to a single Redis, and move its keys on with `redis-cli --cluster import`"
             raise CliError("this is a node of a Redis Cluster", code=ExitCode.USAGE, hint=hint)
         takes_all = remote.database is None and not target.namespace
-        listed = admin.namespaces("" if takes_all else target.namespace or f"redis-{remote.database}")
-        chosen = [each for each in listed if not takes_all or is_database(each.name)]
-        if others := [each.name for each in listed if each.keys and each not in chosen]:
-            note(f"left out: {join_names(others)}; to export a namespace that is no Redis database, give --namespace")
-        total = sum(each.keys for each in chosen)
+        if takes_all:
+            chosen = _list_databases(admin)
+        else:
+            chosen = {remote.database or 0: admin.namespaces(target.namespace or f"redis-{remote.database}")[0]}
+        total = sum(each.keys for each in chosen.values())
         report.position = lambda: f", of about {plural(total, 'key')}" if total and prefix is None else ""
         writer = CollectionWriter(report.with_progress(remote.write), report.refuse)
         sizes = remote.database_sizes(info) or {}
-        for each in chosen:
-            number = int(each.name.removeprefix("redis-")) if takes_all else remote.database or 0
+        for number, each in chosen.items():
             if size := sizes.get(number):
                 note(f"Redis already has {plural(size, 'key')} in database {number}; keys that are not exported stay")
             remote.select(number)
@@ -63,6 +63,14 @@ def export_to_redis(url: str, prefix: bytes | None, target: Target) -> None:
                 "Redis is full, and has evicted keys meanwhile", hint="raise its maxmemory, and export again"
             )
         report.raise_if_lost()
+
+
+def _list_databases(admin: AdminClient) -> dict[int, Namespace]:
+    """Returns the namespaces that are Redis databases, by database number. It warns if others have keys."""
+    listed = admin.namespaces("")
+    if others := [each.name for each in listed if each.keys and not is_database(each.name)]:
+        note(f"left out: {join_names(others)}; to export a namespace that is no Redis database, give --namespace")
+    return {int(each.name.removeprefix("redis-")): each for each in listed if is_database(each.name)}
 
 
 def _copy_namespace(
