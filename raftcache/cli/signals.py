@@ -6,8 +6,9 @@ just before the call, or on another thread, such as one of grpcio. So a wait her
 
 import signal
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from typing import Any
 
 from raftcache.clock import NS_PER_SECOND, SystemClock
 
@@ -15,19 +16,23 @@ TIMEOUT_SECONDS_MAX = 0.5
 """The longest time that one system call of a wait may block. It bounds the delay before a signal is handled."""
 
 
-@contextmanager
-def interrupt_on_termination() -> Iterator[None]:
+def interrupt_on_termination() -> AbstractContextManager[None]:
     """Lets SIGTERM and SIGHUP raise `KeyboardInterrupt` in the `with` block, as Ctrl-C does, so that a command can clean
     up. A signal that is ignored, as under nohup, stays ignored.
     """
     fatal = [number for number in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(number) is signal.SIG_DFL]
-    for number in fatal:
-        signal.signal(number, signal.default_int_handler)
+    return signal_handlers(fatal, signal.default_int_handler)
+
+
+@contextmanager
+def signal_handlers(numbers: Iterable[int], handler: Callable[[int, Any], object]) -> Iterator[None]:
+    """Installs `handler` for these signals while the block runs. Ignored signals, as under nohup, stay ignored."""
+    before = {each: signal.signal(each, handler) for each in numbers if signal.getsignal(each) != signal.SIG_IGN}
     try:
         yield
     finally:
-        for number in fatal:
-            signal.signal(number, signal.SIG_DFL)
+        for number, previous in before.items():
+            signal.signal(number, previous)
 
 
 def short_timeouts(seconds: float) -> Iterator[float]:

@@ -10,12 +10,13 @@ import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Mapping
+from contextlib import suppress
 from threading import Event
 
 import click
 
+from raftcache.cli.signals import signal_handlers
 from raftcache.cli.toolkit.connect import require_cluster
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.failures import translate_errors
@@ -82,7 +83,7 @@ def lock(
         translate_errors(writes=False),
         Client(**target.client_arguments(), routing="gateway") as client,
         # A waiter that is stopped leaves the queue.
-        _signal_handlers((signal.SIGTERM, signal.SIGHUP), lambda number, _: sys.exit(SIGNAL_EXIT_BASE + number)),
+        signal_handlers((signal.SIGTERM, signal.SIGHUP), lambda number, _: sys.exit(SIGNAL_EXIT_BASE + number)),
     ):
         if not command:
             _print_holder(name, client.lock_holder(name), output)
@@ -139,8 +140,8 @@ def _run_program(command: tuple[str, ...], environ: dict[str, str], name: str, h
 
     # Ctrl-Z would stop the lock's renewals but not a program in another process group.
     with (
-        _signal_handlers(FORWARDED_SIGNALS, lambda number, _: received.append(number)),
-        _signal_handlers([signal.SIGTSTP] if own_process_group else [], lambda *_: None),
+        signal_handlers(FORWARDED_SIGNALS, lambda number, _: received.append(number)),
+        signal_handlers([signal.SIGTSTP] if own_process_group else [], lambda *_: None),
     ):
         try:
             program = subprocess.Popen(
@@ -158,16 +159,3 @@ def _run_program(command: tuple[str, ...], environ: dict[str, str], name: str, h
                 send(signal.SIGKILL)
                 break
         return program.wait()
-
-
-@contextmanager
-def _signal_handlers(numbers: Iterable[int], handler: Callable[[int, object], None]) -> Iterator[None]:
-    """Installs `handler` for these signals while the block runs. Ignored signals, as under nohup, stay ignored."""
-    before = {
-        number: signal.signal(number, handler) for number in numbers if signal.getsignal(number) != signal.SIG_IGN
-    }
-    try:
-        yield
-    finally:
-        for number, previous in before.items():
-            signal.signal(number, previous)

@@ -15,9 +15,9 @@ import signal
 import socket
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Collection, Iterable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 from raftcache.admin.v1 import admin_pb2
@@ -28,9 +28,8 @@ from raftcache.cli.toolkit.dev_state import ADMIN_USER, DevCluster, DevNode
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.options import Target
 from raftcache.cli.toolkit.output import note, plural
-from raftcache.cli.toolkit.pids import ProcessIdentity, identity_of, is_alive, send_signal, wait_gone
+from raftcache.cli.toolkit.pids import ProcessIdentity, identity_of, send_signal, wait_gone, wait_until
 from raftcache.client.model.credentials import Credentials
-from raftcache.clock import NS_PER_SECOND, SystemClock
 from raftcache.config.load import ENVIRONMENT_PREFIX
 from raftcache.config.settings import REDIS_PORTS
 from raftcache.errors import Unavailable
@@ -44,6 +43,8 @@ START_SECONDS = 60.0
 LEADER_SECONDS = 60.0
 STOP_SECONDS = 20.0
 """Timeout for a clean shutdown, in which a node transfers its leaderships for up to 5 s and then closes its state."""
+TERMINATION_SIGNALS = (signal.SIGTERM, signal.SIGCONT)
+"""The signals that shut a node down cleanly. A paused process handles SIGTERM only after SIGCONT."""
 POLL_SECONDS = 0.05
 RESERVED_SECTIONS = ("node", "listen", "tls")
 """The sections of the settings that `raftcache dev` chooses itself, and that users may not set."""
@@ -181,16 +182,21 @@ def reap() -> None:
 def wait_ready(cluster: DevCluster, nodes: Iterable[DevNode]) -> None:
     """Waits until `nodes` listen. Raises: `CliError` with the end of its log if a node exits or times out."""
     for node in nodes:
-        ready_file = _ready_file(cluster, node)
-
-        def listens(node: DevNode = node, ready_file: Path = ready_file) -> bool:
-            reap()
-            if node.state == "dead":
-                raise _start_failure(cluster, node, "ended")
-            return ready_file.exists()
-
-        if not _wait_until(listens, START_SECONDS):
+        if not wait_until(partial(_listens, cluster, node), START_SECONDS, poll_seconds=POLL_SECONDS):
             raise _start_failure(cluster, node, f"does not listen after {START_SECONDS:.0f} s")
+
+
+def _listens(cluster: DevCluster, node: DevNode) -> bool:
+    _require_alive(cluster, [node])
+    return _ready_file(cluster, node).exists()
+
+
+def _require_alive(cluster: DevCluster, nodes: Iterable[DevNode]) -> None:
+    """Raises `CliError` with the end of its log if one of the starting `nodes` has exited."""
+    reap()
+    for node in nodes:
+        if node.state == "dead":
+            raise _start_failure(cluster, node, "ended")
 
 
 def _ready_file(cluster: DevCluster, node: DevNode) -> Path:
@@ -202,23 +208,12 @@ def _start_failure(cluster: DevCluster, node: DevNode, what: str) -> CliError:
     return CliError(f"{node.name} {what}; the last lines of its log:", hint="\n".join(log_tail(cluster.log(node))))
 
 
-def log_tail(log: Path, lines: int = LOG_LINES_SHOWN) -> list[str]:
-    """Returns the last `lines` lines of a log file, or one line that says why it cannot be read."""
+def log_tail(log: Path) -> list[str]:
+    """Returns the last few lines of a log file, or one line that says why it cannot be read."""
     try:
-        return log.read_text(errors="replace").splitlines()[-lines:]
+        return log.read_text(errors="replace").splitlines()[-LOG_LINES_SHOWN:]
     except OSError as error:
         return [f"{log}: {error.strerror}"]
-
-
-def _wait_until(condition: Callable[[], bool], seconds: float) -> bool:
-    """Polls `condition` for up to `seconds`, and returns whether it became true."""
-    clock = SystemClock()
-    give_up_ns = clock.monotonic_ns() + int(seconds * NS_PER_SECOND)
-    while not condition():
-        if clock.monotonic_ns() > give_up_ns:
-            return False
-        time.sleep(POLL_SECONDS)
-    return True
 
 
 # --- The cluster --------------------------------------------------------------------------------------------------
@@ -285,10 +280,7 @@ def wait_leaders(cluster: DevCluster) -> tuple[int, int]:
 
     def all_led() -> bool:
         nonlocal missing, identity, shards
-        reap()
-        for node in cluster.nodes:
-            if node.state == "dead":
-                raise _start_failure(cluster, node, "ended")
+        _require_alive(cluster, cluster.nodes)
         try:
             with AdminClient(_first_node(cluster, 5.0)) as admin:
                 info = admin.cluster()
@@ -303,7 +295,7 @@ def wait_leaders(cluster: DevCluster) -> tuple[int, int]:
         )
         return shards > 0 and not leaderless and not silent
 
-    if not _wait_until(all_led, LEADER_SECONDS):
+    if not wait_until(all_led, LEADER_SECONDS, poll_seconds=POLL_SECONDS):
         raise CliError(
             f"the nodes run, but after {LEADER_SECONDS:.0f} s: {missing}",
             code=ExitCode.UNAVAILABLE,
@@ -314,42 +306,36 @@ def wait_leaders(cluster: DevCluster) -> tuple[int, int]:
 
 def stop(cluster: DevCluster) -> None:
     """Stops all nodes and removes the state file. The nodes shut down cleanly only if their data is kept."""
-    processes = [node.process for node in cluster.nodes if node.process is not None]
-    if not cluster.ephemeral:
-        for process in processes:
-            # A paused process handles SIGTERM only after SIGCONT.
-            send_signal(process, signal.SIGTERM)
-            send_signal(process, signal.SIGCONT)
-        left = wait_gone(processes, STOP_SECONDS)
-        if left:
-            note(f"{len(left)} of the nodes did not end within {STOP_SECONDS:.0f} s and are killed")
-    kill(processes)
+    if not cluster.ephemeral and (left := _signal_and_wait(cluster.nodes, TERMINATION_SIGNALS)):
+        note(f"{len(left)} of the nodes did not end within {STOP_SECONDS:.0f} s and are killed")
+    kill(cluster.nodes)
     dev_state.forget(cluster)
 
 
-def kill(processes: Iterable[ProcessIdentity]) -> None:
-    """Sends SIGKILL to `processes` and waits until they have exited. Raises: `CliError` if some have not."""
-    processes = list(processes)
-    for process in processes:
-        send_signal(process, signal.SIGKILL)
-    left = wait_gone(processes, STOP_SECONDS)
-    reap()
-    if left:
+def kill(nodes: Iterable[DevNode]) -> None:
+    """Sends SIGKILL to `nodes` and waits until they have exited. Raises: `CliError` if some have not."""
+    if left := _signal_and_wait(nodes, [signal.SIGKILL]):
         raise CliError(f"processes {', '.join(str(process.pid) for process in left)} are still running after SIGKILL")
 
 
 def stop_node(node: DevNode) -> None:
     """Shuts one node down cleanly with SIGTERM, and waits for it to exit. Raises: `CliError` on a timeout."""
-    if node.process is None or not is_alive(node.process):
-        return
-    send_signal(node.process, signal.SIGTERM)
-    send_signal(node.process, signal.SIGCONT)
-    if wait_gone([node.process], STOP_SECONDS):
+    if _signal_and_wait([node], TERMINATION_SIGNALS):
         raise CliError(
             f"{node.name} did not end within {STOP_SECONDS:.0f} s",
             hint=f"`raftcache dev kill {node.name}` ends it at once",
         )
+
+
+def _signal_and_wait(nodes: Iterable[DevNode], signals: Collection[signal.Signals]) -> list[ProcessIdentity]:
+    """Sends `signals` to the processes of `nodes`, and returns those that have not exited after `STOP_SECONDS`."""
+    processes = [node.process for node in nodes if node.process is not None]
+    for process in processes:
+        for number in signals:
+            send_signal(process, number)
+    left = wait_gone(processes, STOP_SECONDS)
     reap()
+    return left
 
 
 def ready_document(cluster: DevCluster, identity: int, *, shards: int) -> dict[str, object]:
@@ -366,14 +352,7 @@ def ready_document(cluster: DevCluster, identity: int, *, shards: int) -> dict[s
         "password_file": str(cluster.password_file) if cluster.password_file.exists() else None,
         "pid": os.getpid(),
         "nodes": [
-            {
-                "name": node.name,
-                "client": node.client,
-                "peer": node.peer,
-                "admin": node.admin,
-                **node.redis,
-                "pid": node.process.pid if node.process is not None else None,
-            }
+            {"name": node.name, **node.addresses(), "pid": node.process.pid if node.process is not None else None}
             for node in cluster.nodes
         ],
     }

@@ -168,7 +168,8 @@ def _start_cluster(options: DevOptions, *, detach: bool, ready_file: Path | None
     _check_settings(options.settings)
     if ready_file is not None:
         ready_file.unlink(missing_ok=True)
-    # Treat SIGTERM and SIGHUP during the start like Ctrl-C, so that the nodes are stopped again.
+    # Treat SIGTERM and SIGHUP during the start like Ctrl-C, so that the nodes are stopped again. Unlike
+    # `interrupt_on_termination`, this also replaces an inherited SIG_IGN, which the nodes would inherit in turn.
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.default_int_handler)
     with locked(options.tag):
@@ -182,7 +183,7 @@ def _start_cluster(options: DevOptions, *, detach: bool, ready_file: Path | None
             _announce(cluster, identity, shards=shards, detach=detach, ready_file=ready_file, output=output)
         except BaseException:
             # This includes Ctrl-C and a failure to print the banner. Nobody else would stop the nodes.
-            dev_cluster.kill([node.process for node in cluster.nodes if node.process is not None])
+            dev_cluster.kill(cluster.nodes)
             dev_state.forget(cluster)
             raise
     if ending is not None:
@@ -220,7 +221,7 @@ def _check_settings(settings: list[str]) -> None:
     """Validates `--set` before any node starts. Raises: `ConfigError`; `UsageError` for a reserved setting."""
     from raftcache.cli.dev.cluster import RESERVED_SECTIONS
 
-    flags = dict(parse_assignment(text) for text in settings)
+    flags = dict(map(parse_assignment, settings))
     for path in flags:
         if path.partition(".")[0] in RESERVED_SECTIONS:
             raise click.UsageError(f"--set {path}: a development cluster chooses its names, addresses and TLS itself")
@@ -325,8 +326,8 @@ def _addresses(node: DevNode) -> dict[str, str]:
 def _banner(cluster: DevCluster, identity: int, *, shards: int, detach: bool) -> str:
     """Returns the text that greets the user: the nodes' addresses, where the data is, and commands to try."""
     count = len(cluster.nodes)
-    stop = "raftcache dev stop" + ("" if cluster.tag == DEFAULT_TAG else f" --tag {cluster.tag}")
-    endings = stop if detach else f"Ctrl-C, or {stop}"
+    tag = "" if cluster.tag == DEFAULT_TAG else f" --tag {cluster.tag}"
+    endings = f"raftcache dev stop{tag}" if detach else f"Ctrl-C, or raftcache dev stop{tag}"
     kept = (
         f"TEMPORARY, deleted by {endings}"
         if cluster.ephemeral
@@ -351,7 +352,6 @@ def _banner(cluster: DevCluster, identity: int, *, shards: int, detach: bool) ->
     if others and cluster.tag != DEFAULT_TAG:
         # Without endpoints, commands find only the default cluster, or the only one that runs.
         lines.append(f"    export RAFTCACHE_ENDPOINTS={endpoints}")
-    tag = "" if cluster.tag == DEFAULT_TAG else f" --tag {cluster.tag}"
     password_file, redis_cli = shlex.quote(str(cluster.password_file)), "redis-cli"
     if cluster.password_file.exists():
         lines.append(
@@ -490,8 +490,12 @@ def _is_in_foreground(cluster: DevCluster) -> bool:
     return cluster.supervisor is not None and is_alive(cluster.supervisor)
 
 
+def _live_pid(node: DevNode) -> int | None:
+    return node.process.pid if node.process is not None and node.state != "dead" else None
+
+
 def _pid_text(node: DevNode) -> str:
-    return str(node.process.pid) if node.process is not None and node.state != "dead" else "-"
+    return str(_live_pid(node) or "-")
 
 
 def _cluster_document(cluster: DevCluster) -> dict[str, object]:
@@ -501,15 +505,7 @@ def _cluster_document(cluster: DevCluster) -> dict[str, object]:
         "ephemeral": cluster.ephemeral,
         "foreground": _is_in_foreground(cluster),
         "nodes": [
-            {
-                "name": node.name,
-                "state": node.state,
-                "pid": node.process.pid if node.process is not None and node.state != "dead" else None,
-                "client": node.client,
-                "peer": node.peer,
-                "admin": node.admin,
-                **node.redis,
-            }
+            {"name": node.name, "state": node.state, "pid": _live_pid(node), **node.addresses()}
             for node in cluster.nodes
         ],
     }
@@ -586,10 +582,10 @@ def kill(names: Nodes, tag: str | None, output: str) -> None:
     from raftcache.cli.dev import cluster as dev_cluster
 
     def act(cluster: DevCluster, node: DevNode) -> str:
-        if node.process is None or node.state == "dead":
+        if (pid := _live_pid(node)) is None:
             return f"{node.name} is dead already"
-        dev_cluster.kill([node.process])
-        return f"killed {node.name} (process {node.process.pid})"
+        dev_cluster.kill([node])
+        return f"killed {node.name} (process {pid})"
 
     _for_each_node(tag, names, act, output)
 

@@ -50,6 +50,10 @@ class DevNode:
             return "dead"
         return "paused" if is_paused(self.process) else "running"
 
+    def addresses(self) -> dict[str, str]:
+        """Returns all addresses of the node, by their names in `[listen]`."""
+        return {"client": self.client, "peer": self.peer, "admin": self.admin, **self.redis}
+
 
 @dataclass(slots=True)
 class DevCluster:

@@ -12,8 +12,10 @@ Rules of this file:
 import os
 import signal
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Collection
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from raftcache.clock import NS_PER_SECOND, SystemClock
@@ -52,55 +54,44 @@ def is_paused(process: ProcessIdentity) -> bool:
 
 def send_signal(process: ProcessIdentity, number: signal.Signals) -> bool:
     """Sends a signal to a process. Returns False if it has exited. Raises: `PermissionError`."""
-    try:
-        descriptor = os.pidfd_open(process.pid)
-    except ProcessLookupError:
-        return False
-    except (AttributeError, OSError):
-        # A kernel without pidfds (before Linux 5.3, or not Linux): compare and signal, as closely as can be.
-        return _send_without_descriptor(process, number)
-    try:
-        if not is_alive(process):
-            return False
-        signal.pidfd_send_signal(descriptor, number)
-    except ProcessLookupError:
-        return False
-    finally:
-        os.close(descriptor)
-    return True
-
-
-def _send_without_descriptor(process: ProcessIdentity, number: signal.Signals) -> bool:
-    """Sends a signal on a system without pidfds. Returns False if the process has exited."""
-    if not is_alive(process):
-        return False
-    try:
-        os.kill(process.pid, number)
-    except ProcessLookupError:
-        return False
-    return True
+    with suppress(ProcessLookupError), ExitStack() as stack:
+        try:
+            descriptor = os.pidfd_open(process.pid)
+            stack.callback(os.close, descriptor)
+            send = partial(signal.pidfd_send_signal, descriptor)
+        except (AttributeError, OSError):
+            # The process has exited, or the kernel has no pidfds (before Linux 5.3, or not Linux). In the second case,
+            # compare and signal as closely together as possible.
+            send = partial(os.kill, process.pid)
+        if is_alive(process):
+            send(number)
+            return True
+    return False
 
 
 def set_paused(process: ProcessIdentity, paused: bool) -> bool:
     """Pauses or resumes a process, and waits for that. Returns False if it has exited. Raises: `PermissionError`."""
     if not send_signal(process, signal.SIGSTOP if paused else signal.SIGCONT):
         return False
-    clock = SystemClock()
-    give_up_ns = clock.monotonic_ns() + int(SIGNAL_SECONDS * NS_PER_SECOND)
-    while is_alive(process) and is_paused(process) != paused and clock.monotonic_ns() < give_up_ns:
-        time.sleep(POLL_SECONDS)
+    wait_until(lambda: not is_alive(process) or is_paused(process) == paused, SIGNAL_SECONDS)
     return True
 
 
-def wait_gone(processes: Iterable[ProcessIdentity], seconds: float) -> list[ProcessIdentity]:
+def wait_gone(processes: Collection[ProcessIdentity], seconds: float) -> list[ProcessIdentity]:
     """Waits up to `seconds` for the processes to exit, and returns those that are still alive."""
+    wait_until(lambda: not any(map(is_alive, processes)), seconds)
+    return list(filter(is_alive, processes))
+
+
+def wait_until(condition: Callable[[], bool], seconds: float, *, poll_seconds: float = POLL_SECONDS) -> bool:
+    """Polls `condition` for up to `seconds`, and returns whether it became true."""
     clock = SystemClock()
     give_up_ns = clock.monotonic_ns() + int(seconds * NS_PER_SECOND)
-    left = [process for process in processes if is_alive(process)]
-    while left and clock.monotonic_ns() < give_up_ns:
-        time.sleep(POLL_SECONDS)
-        left = [process for process in left if is_alive(process)]
-    return left
+    while not condition():
+        if clock.monotonic_ns() > give_up_ns:
+            return False
+        time.sleep(poll_seconds)
+    return True
 
 
 def _read_status(pid: int) -> tuple[str, str] | None:
