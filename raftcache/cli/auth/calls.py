@@ -1,7 +1,5 @@
 """Sends the calls of the commands that manage access control, and prints the outcome of a change."""
 
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import Any
 
 import click
@@ -13,23 +11,16 @@ from raftcache.cli.toolkit.options import Target
 from raftcache.cli.toolkit.output import JSON, Document, as_document, note, write_json
 
 
-@contextmanager
-def _connect(target: Target, *, writes: bool) -> Iterator[AdminClient]:
-    """Yields an admin client whose errors become exit codes. `writes` says whether the block may change anything."""
-    with translate_errors(writes=writes), AdminClient(target) as admin:
-        yield admin
-
-
 def fetch(target: Target, request: AdminRequest[Response]) -> Response:
     """Returns the response to a request of `AuthService` that changes nothing. Raises: `CliError`."""
-    with _connect(target, writes=False) as admin:
+    with translate_errors(writes=False), AdminClient(target) as admin:
         return admin.read(request)
 
 
 def fetch_all(target: Target, request: Any, field: str) -> list[Any]:
     """Returns the entries of the repeated field `field` from all pages of a list request. Raises: `CliError`."""
     entries: list[Any] = []
-    with _connect(target, writes=False) as admin:
+    with translate_errors(writes=False), AdminClient(target) as admin:
         while True:
             page = admin.read(request)
             entries += getattr(page, field)
@@ -40,7 +31,7 @@ def fetch_all(target: Target, request: Any, field: str) -> list[Any]:
 
 def send_change(target: Target, request: AdminRequest[Response]) -> Response:
     """Returns the response to a request of `AuthService` that changes something. Raises: `CliError`."""
-    with _connect(target, writes=True) as admin:
+    with translate_errors(writes=True), AdminClient(target) as admin:
         if len(target.endpoints) > 1:
             # A change waits for its node until the deadline, so first find one that responds.
             with translate_errors(writes=False):

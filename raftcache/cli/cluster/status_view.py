@@ -132,15 +132,7 @@ def _totals_text(cluster: Cluster) -> str:
 def _nodes_summary(cluster: Cluster) -> str:
     """Returns the table of nodes in `raftcache status`. It has addresses and labels only if they fit."""
     rows = [
-        (
-            node_name(cluster, node.node),
-            _state_text(node),
-            _version_text(node),
-            node.replicas,
-            node.leaders,
-            node.client_address,
-            _labels_text(node),
-        )
+        (node_name(cluster, node.node), *_node_cells(node), node.client_address, _labels_text(node))
         for node in sorted(cluster.nodes, key=lambda each: (len(each.name), each.name))
     ]
     headings = ("NODE", "STATE", "VERSION", "REPLICAS", "LEADS", "ADDRESS", "LABELS")
@@ -247,10 +239,7 @@ def nodes_text(cluster: Cluster, *, wide: bool) -> str:
         (
             node.name,
             node.node,
-            _state_text(node),
-            _version_text(node),
-            node.replicas,
-            node.leaders,
+            *_node_cells(node),
             "voter" if node.catalog_voter else "-",
             node.client_address,
             node.peer_address,
@@ -261,6 +250,11 @@ def nodes_text(cluster: Cluster, *, wide: bool) -> str:
     headings = ("NODE", "ID", "STATE", "VERSION", "REPLICAS", "LEADS", "CATALOG", "CLIENTS", "PEERS", "LABELS")
     optional = ("PEERS", "CATALOG", "VERSION", "CLIENTS", "LABELS")
     return table(headings, rows, right=("REPLICAS", "LEADS"), optional=optional, fit=not wide)
+
+
+def _node_cells(node: admin_pb2.Node) -> tuple[str, str, int, int]:
+    """Returns the cells STATE, VERSION, REPLICAS and LEADS, which both tables of nodes have."""
+    return _state_text(node), _version_text(node), node.replicas, node.leaders
 
 
 def _state_text(node: admin_pb2.Node) -> str:

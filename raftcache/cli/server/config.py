@@ -54,9 +54,7 @@ def check(path: Path | None, file: Path | None, assignments: tuple[str, ...], ou
     if path is not None and file is not None:
         raise click.UsageError("give the file once, with --config or without")
     try:
-        settings = load(
-            path=path or file, environ=os.environ, flags=dict(parse_assignment(text) for text in assignments)
-        )
+        settings = load(path=path or file, environ=os.environ, flags=dict(map(parse_assignment, assignments)))
         check_certificates(settings)
         check_auth(settings)
     except ConfigError as error:
@@ -113,7 +111,7 @@ def show(path: Path | None, assignments: tuple[str, ...], what: str, output: str
     if what == "default":
         text = default()
     else:
-        flags = dict(parse_assignment(text) for text in assignments)
+        flags = dict(map(parse_assignment, assignments))
         settings = load(path=path, environ=os.environ, flags=flags)
         text = diff(settings) if what == "diff" else effective(settings)
     if output == JSON:

@@ -98,7 +98,7 @@ def serve(
     if ready_file is not None:
         # A file from an earlier run would announce the node too early.
         ready_file.unlink(missing_ok=True)
-    given |= dict(parse_assignment(text) for text in assignments)
+    given |= dict(map(parse_assignment, assignments))
     config = load(path=config_path, environ=os.environ, flags=given)
     check_certificates(config)
 
