@@ -145,6 +145,7 @@ class AdminClient:
         widest = self._read(request)
         self._cluster = str(widest.cluster)
         # `_read` has moved the endpoint that responded to the front. Those that were before it have failed.
+        # This search does not use `_attempts`, because it continues after a response and ignores all failures.
         for endpoint in endpoints[endpoints.index(self._endpoints[0]) + 1 :]:
             if widest.failure_tolerance >= 0:
                 break

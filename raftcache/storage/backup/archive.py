@@ -360,6 +360,12 @@ class BackupArchive:
     # --- Files --------------------------------------------------------------------------------------------------------
 
     def _read_with_retries(self, file: str) -> bytes:
+        """Reads a listed file, and retries if an object store fails for another reason than a denied permission.
+
+        It looks at the error's cause, because `ArchivePermissionError` requires EACCES, which a store's
+        `PermissionError` may lack. Widening that class would make `read_manifests` skip the backups that a store
+        denies, instead of reporting that the store has failed.
+        """
         for seconds in () if isinstance(self._files, LocalFileSystem) else RETRY_SECONDS:
             try:
                 return self._read(file, FILE_BYTES_MAX)
