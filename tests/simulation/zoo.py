@@ -1573,8 +1573,8 @@ def pipeline_shares_old_index(patch: Patches) -> None:
 
 
 @_bug("a pipeline of small reads never checks its time budget", "a turn is bounded", "tests")
-def light_reads_ignore_time(patch: Patches) -> None:
-    patch.set(local_reads, "LIGHT_AT_ONCE", MERGED_MAX)
+def cheap_reads_ignore_time(patch: Patches) -> None:
+    patch.set(local_reads, "COMMANDS_PER_CLOCK_READ", MERGED_MAX)
 
 
 @_bug("a deep pipeline runs on while its client reads no replies", "Redis: unlimited output buffers", "tests")

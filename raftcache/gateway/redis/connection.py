@@ -40,7 +40,7 @@ from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.net.addresses import format_address, host_of
 from raftcache.redis.protocol.parser import RespParser
 from raftcache.redis.protocol.replies import QUEUED, CommandError, encode
-from raftcache.redis.runtime.pacing import LIGHT_AT_ONCE
+from raftcache.redis.runtime.pacing import COMMANDS_PER_CLOCK_READ
 
 READ_AHEAD_BYTES_MAX: Final = 256 << 10
 """The maximum bytes that a connection reads ahead while its earlier commands run. Further input waits in the socket."""
@@ -343,8 +343,8 @@ class RedisConnection(ClientSocket):
                 self.active_ns = now_ns
                 if parser.has_input():
                     client.slot_queues.hold()
-                is_cheap = client.start_command(arguments, now_ns).is_light and len(arguments) <= 3
-                if is_cheap and (count + 1) % LIGHT_AT_ONCE:
+                is_cheap = client.start_command(arguments, now_ns).is_cheap and len(arguments) <= 3
+                if is_cheap and (count + 1) % COMMANDS_PER_CLOCK_READ:
                     continue
             if self._scheduler.budget.spent():
                 break

@@ -16,7 +16,7 @@ from raftcache.flow_control.time_budget import SharedBudget
 from raftcache.redis.protocol.replies import CommandError, EncodedReply
 from raftcache.redis.runtime.pausing import AT_ONCE_MAX
 
-LIGHT_AT_ONCE: Final = 8
+COMMANDS_PER_CLOCK_READ: Final = 8
 """The number of cheap commands between two readings of the clock. A reading adds some percent to such a command."""
 
 Steps = Generator[None, None, object]

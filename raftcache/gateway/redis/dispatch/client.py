@@ -50,9 +50,10 @@ PIPELINE_BYTES_MAX: Final = 4 << 20
 """While the node buffers more bytes than this for a client, the client's next command waits for those in flight to
 finish. It is the size of a full gRPC batch.
 """
-LIGHT_BYTES_MAX: Final = 512 << 10
-"""Below this many buffered bytes, *light* commands do not count against `IN_FLIGHT_MAX`. They are fast, and either have
-small replies or are in a pinned database, where `SlotQueues` bounds the replies. It allows 1,500 SETs of 100 bytes.
+CHEAP_BYTES_MAX: Final = 512 << 10
+"""While a client holds fewer bytes than this, its cheap commands do not count against `IN_FLIGHT_MAX`. A command is
+*cheap* if it is fast, and either has a small reply or uses a pinned database, where `SlotQueues` bounds the replies. The
+limit allows 1,500 SETs of 100 bytes.
 """
 VALIDATED_AT_ONCE_BYTES_MAX: Final = 1 << 20
 """A larger command is started in steps, because finding the slots of so many bytes of keys takes 4 ms."""
@@ -66,7 +67,7 @@ class _SingleKeyRequest(SlotRequest):
         slot = call.slot_of(call.keys[0])
         super().__init__(client, client.slot_queues, slot, [call.arguments], LEADER_CALL_SENDER, writes=command.writes)
         use_fast_path(self, command.fast_path)
-        self.keys, self.is_light = call.keys, pending.is_light
+        self.keys, self.is_cheap = call.keys, pending.is_cheap
         self._client = client
         self._pending = pending
 
@@ -212,8 +213,8 @@ class RedisClient(ClientState):
         if self.access.checking or self.withheld or self._exclusive is not None:
             return False
         return len(self._pending) < IN_FLIGHT_MAX or (
-            len(self._pending) - self._light_count < IN_FLIGHT_MAX
-            and max(self.held_bytes, self._light_bytes) < LIGHT_BYTES_MAX
+            len(self._pending) - self._cheap_count < IN_FLIGHT_MAX
+            and max(self.held_bytes, self._cheap_bytes) < CHEAP_BYTES_MAX
             # Deep pipelines must not bring the user to the point at which all its clients are throttled.
             and not self._has_part_of_calls(4)
         )
@@ -340,9 +341,9 @@ class RedisClient(ClientState):
             monitors.record(self.transaction.selected or self.namespace, self.connection.address, shown)
         # The bookkeeping of CLIENT TRACKING relies on few commands in flight, none of which is held back.
         if command.is_fast and self.tracking is None and (call.pinned or command.has_small_reply(call.arguments)):
-            pending.is_light = True
-            self._light_count += 1
-            self._light_bytes += pending.request_bytes
+            pending.is_cheap = True
+            self._cheap_count += 1
+            self._cheap_bytes += pending.request_bytes
         if self.transaction.open and command.gateway.in_multi != "now":
             return self._queue(call, pending)
         wait = None if command.waits is None else command.parser.call(command.waits, call.arguments)

@@ -30,7 +30,7 @@ from raftcache.redis.protocol.replies import encode
 from raftcache.redis.runtime.batch_view import BatchView
 from raftcache.redis.runtime.command_table import CommandTable, RequiredRight
 from raftcache.redis.runtime.limits import CostMeter
-from raftcache.redis.runtime.pacing import LIGHT_AT_ONCE, SteppedReply
+from raftcache.redis.runtime.pacing import COMMANDS_PER_CLOCK_READ, SteppedReply
 from raftcache.redis.runtime.pausing import AT_ONCE_MAX
 from raftcache.redis.runtime.slot_view import SlotView
 from raftcache.shard.request import Consistency, Reply, Request
@@ -152,7 +152,7 @@ class LocalReads:
                     part.succeed(replies)
                     served += 1
                     is_cheap = part.fast_path is not None and len(replies[0]) <= SMALL_CALL_BYTES
-                    if not (is_cheap and served % LIGHT_AT_ONCE) and self._budget.spent():
+                    if not (is_cheap and served % COMMANDS_PER_CLOCK_READ) and self._budget.spent():
                         break
             except NotCached:
                 for part in parts[served + 1 : served + LOOKUPS_AT_ONCE]:

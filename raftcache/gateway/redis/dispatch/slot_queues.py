@@ -25,7 +25,7 @@ from raftcache.model.ids import Slot
 from raftcache.redis.runtime.command_table import WHOLE_DATABASE
 
 IN_FLIGHT_MAX: Final = 128
-"""The most commands, and slot requests, that a connection has in flight, except light ones (`LIGHT_BYTES_MAX`)."""
+"""The most commands, and slot requests, that a connection has in flight, except cheap ones (`CHEAP_BYTES_MAX`)."""
 MERGED_BYTES_MAX: Final = 1 << 20
 """The most memory of the commands that are merged into one request."""
 
@@ -143,7 +143,7 @@ class SlotQueues(RequestOwner):
     def _start(self, request: SlotRequest) -> None:
         self._busy.add(request.slot)
         if len(self._busy) - len(self._overflow) > IN_FLIGHT_MAX:
-            if self._overflow or not request.is_light:
+            if self._overflow or not request.is_cheap:
                 self._overflow.append(request)
                 return
             request.is_bulk = True

@@ -119,8 +119,8 @@ class SlotRequest:
         """
         self.merged_max = MERGED_MAX
         """The most parts of a merged request that includes this one. With 1 it is sent by itself."""
-        self.is_light = False
-        """See `PendingReply.is_light`."""
+        self.is_cheap = False
+        """See `PendingReply.is_cheap`."""
         self.is_bulk = False
         """Whether the request belongs to a pipeline of more than `IN_FLIGHT_MAX` commands."""
         self.needs_leader = False

@@ -50,7 +50,7 @@ class PendingReply:
         """Whether the client has asked by CLIENT REPLY not to get this reply."""
         self.blocks = False
         """Whether the command blocks, like BLPOP, or waits to run exclusively. Pub/sub messages may overtake its reply."""
-        self.is_light = False
+        self.is_cheap = False
         """Whether only its bytes count against the limits of a pipeline (`RedisClient.is_ready`)."""
         self.is_publish = False
         self.resume: Callable[[], None] | None = None
@@ -135,8 +135,8 @@ class ClientState:
         """The part of `held_bytes` that the replies of finished commands take."""
         self._pending: list[PendingReply] = []
         """The replies that are not written yet, in the order of their commands."""
-        self._light_count = self._light_bytes = 0
-        """The number and the `request_bytes` of the light commands in `_pending`, which keeps their arguments."""
+        self._cheap_count = self._cheap_bytes = 0
+        """The number and the `request_bytes` of the cheap commands in `_pending`, which keeps their arguments."""
         self._has_given_up = False
 
     def is_resp2_subscriber(self) -> bool:
@@ -249,9 +249,9 @@ class ClientState:
             size += len(pending.reply)
             if pending.method:
                 self.reply_bytes -= len(pending.reply)
-            if pending.is_light:
-                self._light_count -= 1
-                self._light_bytes -= pending.request_bytes
+            if pending.is_cheap:
+                self._cheap_count -= 1
+                self._cheap_bytes -= pending.request_bytes
             any_silent = any_silent or pending.silent
         if not replies:
             return b""

@@ -10,7 +10,7 @@ import pytest
 from raftcache.config.settings import RedisSection
 from raftcache.gateway.redis.rpcs import LEADER_CALL
 from raftcache.redis.execution.scheduler import TURN_BYTES_MAX
-from raftcache.redis.runtime.pacing import LIGHT_AT_ONCE
+from raftcache.redis.runtime.pacing import COMMANDS_PER_CLOCK_READ
 from raftcache.shard.request import Consistency
 from raftcache.shard.routing.hot_keys import KeySampler
 from raftcache.shard.rpc.messages import FORWARD
@@ -296,7 +296,7 @@ def test_a_turn_without_time_serves_few_small_reads() -> None:
             node.scheduler.step()
         servers.nodes.deliver_mail()
         most = max(most, stats.hits - before)
-    assert (LIGHT_AT_ONCE, 50) == (most, stats.hits)
+    assert (COMMANDS_PER_CLOCK_READ, 50) == (most, stats.hits)
 
 
 @pytest.mark.slow
@@ -305,7 +305,7 @@ def test_a_turn_without_time_serves_few_small_reads() -> None:
     ("bug", "test", "failure"),
     [
         ("pipeline_shares_old_index", test_a_new_read_does_not_get_the_read_index_of_its_pipeline, "b'new' == b'old'"),
-        ("light_reads_ignore_time", test_a_turn_without_time_serves_few_small_reads, f"{LIGHT_AT_ONCE} != "),
+        ("cheap_reads_ignore_time", test_a_turn_without_time_serves_few_small_reads, f"{COMMANDS_PER_CLOCK_READ} != "),
     ],
 )
 def test_a_build_that_hurries_a_pipeline_is_caught(bug: str, test: Callable[[], None], failure: str) -> None:

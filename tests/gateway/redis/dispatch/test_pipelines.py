@@ -4,7 +4,7 @@ import pytest
 
 from raftcache.config.settings import LimitsSection, RedisSection
 from raftcache.errors import Overloaded
-from raftcache.gateway.redis.dispatch.client import LIGHT_BYTES_MAX
+from raftcache.gateway.redis.dispatch.client import CHEAP_BYTES_MAX
 from raftcache.gateway.redis.dispatch.slot_queues import IN_FLIGHT_MAX
 from raftcache.gateway.redis.rpcs import LEADER_CALL, PUBLISH
 from raftcache.gateway.redis.state.pubsub.subscriber_nodes import (
@@ -61,7 +61,7 @@ def test_a_thousand_sets_are_in_flight_together_and_hold_up_no_other_client(kind
 @pytest.mark.parametrize(
     ("kind", "command", "most"),
     [
-        ("pinned", [b"SET", b"k", bytes(1000)], LIGHT_BYTES_MAX // 1000),
+        ("pinned", [b"SET", b"k", bytes(1000)], CHEAP_BYTES_MAX // 1000),
         ("pinned", script(COUNT, "n"), IN_FLIGHT_MAX),
         ("sharded", "GET k", IN_FLIGHT_MAX),
         ("sharded", "SET k v GET", IN_FLIGHT_MAX),
@@ -188,7 +188,7 @@ def test_finished_commands_behind_a_slow_one_count_for_the_limit() -> None:
     wire = servers.connect()
     wire.send("PUBLISH c m", *[[b"SISMEMBER", b"s", bytes(3000)]] * 400)
     servers.nodes.run()
-    assert IN_FLIGHT_MAX < len(wire.connection.client._pending) <= LIGHT_BYTES_MAX // 3000
+    assert IN_FLIGHT_MAX < len(wire.connection.client._pending) <= CHEAP_BYTES_MAX // 3000
 
 
 @pytest.mark.slow
