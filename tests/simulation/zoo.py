@@ -1542,9 +1542,9 @@ def local_read_reuses_index(patch: Patches) -> None:
     def maybe_add(self: LocalReads, read: SlotRequest) -> bool:
         for attempt in self._context._attempts._in_flight:
             group = attempt.sender
-            if isinstance(group, _ReadGroup) and (attempt.shard, attempt.owner.namespace) == (
-                read.shard,
-                read.namespace,
+            if isinstance(group, _ReadGroup) and (attempt.shard, attempt.owner.delivery.namespace) == (
+                read.delivery.shard,
+                read.delivery.namespace,
             ):
                 group.reads.append(read)
                 return True

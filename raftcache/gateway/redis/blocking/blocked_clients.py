@@ -35,7 +35,7 @@ from raftcache.gateway.redis.dispatch.senders import LEADER_CALL_SENDER
 from raftcache.gateway.redis.dispatch.slot_request import RequestOwner, SlotRequest
 from raftcache.gateway.redis.state.client_state import BlockingCommand, PendingReply
 from raftcache.gateway.redis.state.env import RedisEnv
-from raftcache.model.ids import ShardId, Slot
+from raftcache.model.ids import ShardId
 from raftcache.redis.protocol.replies import NULL_ARRAY, EncodedReply, encode
 from raftcache.redis.runtime.command_table import CommandCall, Wait
 from raftcache.redis.runtime.pacing import Steps
@@ -54,18 +54,8 @@ shard's leader.
 """
 
 _NIL_REPLIES: Final = (b"*-1\r\n", b"$-1\r\n", b"_\r\n")
-
-
-class _Unqueued(RequestOwner):
-    """A `RequestOwner` that does nothing, for the requests of a blocking command. Such a command runs alone on its
-    connection, so there are no queued requests to start when it finishes.
-    """
-
-    def on_finished(self, slot: Slot) -> None:
-        """Does nothing, because no request waits for the slot."""
-
-
-_UNQUEUED: Final = _Unqueued()
+_UNQUEUED: Final = RequestOwner()
+"""The owner of all attempts. A blocking command runs alone on its connection, so no request waits for its slot."""
 
 
 class _BlockedAttempt(SlotRequest):
@@ -78,12 +68,15 @@ class _BlockedAttempt(SlotRequest):
             blocked.client, _UNQUEUED, slot, [blocked.arguments], LEADER_CALL_SENDER, writes=call.command.writes
         )
         self.needs_leader = True
-        self.keys, self.waiter = call.keys, blocked.id
+        self.keys = call.keys
         self._blocked = blocked
         self._wait_hint: list[bytes] | None = None
 
     def is_blocking(self) -> bool:
         return True
+
+    def waiter_id(self) -> int:
+        return self._blocked.id
 
     def on_wait_hint(self, wait_hint: list[bytes]) -> None:
         self._wait_hint = wait_hint
@@ -186,7 +179,7 @@ class _BlockedCommand(BlockingCommand):
         if reply not in _NIL_REPLIES:
             self._finish(EncodedReply(reply))
             return
-        self._answered, self._namespace = True, attempt.namespace
+        self._answered, self._namespace = True, attempt.delivery.namespace
         if wait_hint:
             self._revision = int(wait_hint[0])
             self.arguments = self.arguments[: len(self.arguments) + 1 - len(wait_hint)] + wait_hint[1:]
@@ -288,7 +281,7 @@ class _BlockedCommand(BlockingCommand):
     def end(self, reply: object) -> None:
         if self.client.blocking is not self:
             return
-        if self.attempt is None or self.attempt.session is None:
+        if self.attempt is None or self.attempt.delivery.session is None:
             self._finish(reply)
         elif self.final_reply is None:
             self.final_reply = reply

@@ -45,6 +45,7 @@ from raftcache.gateway.redis.dispatch.local_reads import LocalReads
 from raftcache.gateway.redis.dispatch.senders import GroupedPuts, LeaderCallSender, error_in, fall_back
 from raftcache.gateway.redis.dispatch.slot_request import (
     NO_REPLY_MEMORY,
+    Delivery,
     GatewaySession,
     Sender,
     SenderContext,
@@ -54,7 +55,7 @@ from raftcache.gateway.redis.dispatch.slot_request import (
 from raftcache.gateway.redis.dispatch.write_queue import WriteQueue
 from raftcache.gateway.redis.state.services import RedisServices
 from raftcache.gateway.redis.tracking.tracker import Tracker
-from raftcache.model.ids import REDIS_SERVER, ShardId
+from raftcache.model.ids import REDIS_SERVER, ShardId, Slot
 from raftcache.redis.execution.executor import CallExecutor
 from raftcache.redis.protocol.replies import CommandError, encode
 from raftcache.redis.runtime.command_table import WHOLE_DATABASE, CommandTable
@@ -87,6 +88,7 @@ class Dispatcher(SenderContext):
         env = services.env
         self.transfer: CallTransfer = CallTransfer(env)
         self._gateway = env.gateway
+        self._timeout_ns: int = env.settings.deadline_ns
         self._budget = TimeBudget(env.gateway.clock, env.settings.turn_ns)
         self._now_ns = 0
         """The monotonic time at the start of the current event-loop iteration."""
@@ -165,7 +167,7 @@ class Dispatcher(SenderContext):
             if slot_request.is_withdrawn():
                 self._give_up(slot_request, _WITHDRAWN)
                 continue
-            if slot_request.session is not None:
+            if slot_request.delivery.session is not None:
                 self._send_attempt(slot_request, slot_request.sender)
                 continue
             slot_request.operation = None
@@ -176,13 +178,7 @@ class Dispatcher(SenderContext):
                     self.env.node.require_engine()
                     namespace = self._gateway.routes.namespace(slot_request.client.namespace)
                     name = slot_request.client.namespace
-                _set_namespace(slot_request, namespace)
-                slot_request.namespaces_epoch = namespaces_epoch
-                shard = slot_request.shard = self._owners[slot_request.routed_slot]
-                if shard < 0:
-                    raise Unavailable(f"this node knows no shard that owns slot {slot_request.routed_slot}")
-                while not slot_request.sender.prepare(slot_request, self._gateway.limits):
-                    fall_back(slot_request)
+                self._prepare(slot_request, namespace, namespaces_epoch)
                 if slot_request.client.is_busy_since(admitted_long_ago_ns):
                     slot_request.client.check_rights_again(slot_request.commands)
             except CommandError as error:
@@ -195,6 +191,15 @@ class Dispatcher(SenderContext):
                 elif slot_request.needs_leader or not self.local_reads.maybe_add(slot_request):
                     self._send_attempt(slot_request, slot_request.sender)
 
+    def _prepare(self, slot_request: SlotRequest, namespace: int, namespaces_epoch: int) -> None:
+        """Gives a request its `Delivery`, and lets its sender translate it. Raises: `CommandError`, `RaftCacheError`."""
+        slot = _slot_in_namespace(slot_request, namespace)
+        slot_request.delivery = Delivery(namespace, namespaces_epoch, slot, self._owners[slot])
+        if slot_request.delivery.shard < 0:
+            raise Unavailable(f"this node knows no shard that owns slot {slot}")
+        while not slot_request.sender.prepare(slot_request, self._gateway.limits):
+            fall_back(slot_request)
+
     def _queue_write(self, slot_request: SlotRequest) -> None:
         key = slot_request.write_queue_key()
         queue = self._write_queues.get(key)
@@ -202,7 +207,7 @@ class Dispatcher(SenderContext):
             if len(self._write_queues) >= QUEUES_MAX:
                 # Writes in flight keep their session, and the shard closes it when it needs the room.
                 del self._write_queues[next(iter(self._write_queues))]
-            queue = self._write_queues[key] = WriteQueue(slot_request.shard, self._gateway.limits)
+            queue = self._write_queues[key] = WriteQueue(slot_request.delivery.shard, self._gateway.limits)
         queue.add(slot_request)
         self._nonempty_queues[queue] = None
 
@@ -244,13 +249,16 @@ class Dispatcher(SenderContext):
             self._send_attempt(first, group if len(group.requests) > 1 else first.sender)
 
     def _send_attempt(self, slot_request: SlotRequest, sender: Sender) -> None:
-        stamp = _session_stamp(slot_request)
-        slot_request.oldest_unacked = stamp is not None and stamp.sequence == stamp.first_unacked
-        sender.send(self, slot_request, slot_request.deadline_ns, stamp)
+        delivery, session = slot_request.delivery, slot_request.delivery.session
+        stamp: SessionStamp | None = None
+        if session is not None:
+            delivery.oldest_unacked = delivery.sequence == session.first_unacked
+            stamp = SessionStamp(session.id, delivery.sequence, session.first_unacked, REDIS_SERVER)
+        sender.send(self, slot_request, stamp)
 
     def submit(self, sender: Sender, slot_request: SlotRequest, request: Request) -> None:
-        request.namespaces_epoch = slot_request.namespaces_epoch
-        self._begin_attempt(slot_request, slot_request.shard, request).sender = sender
+        request.namespaces_epoch = slot_request.delivery.namespaces_epoch
+        self._begin_attempt(slot_request, slot_request.delivery.shard, request).sender = sender
 
     def _begin_attempt(self, owner: object, shard: ShardId, request: Request) -> Attempt:
         """Queues `request` for `shard`, with its attempt as the token. `owner` waits for the reply."""
@@ -284,7 +292,7 @@ class Dispatcher(SenderContext):
         self.env.schedule()
 
     def record_reply_size(self, slot_request: SlotRequest, size: int) -> None:
-        if slot_request.session is not None:
+        if slot_request.delivery.session is not None:
             queue = self._write_queues.get(slot_request.write_queue_key())
             if queue is not None:
                 queue.record_reply_size(size)
@@ -320,15 +328,15 @@ class Dispatcher(SenderContext):
         self.on_error(slot_request, response)
 
     def on_error(self, slot_request: SlotRequest, error: RaftCacheError) -> None:
-        session = slot_request.session
-        if session is not None:
-            self._on_write_error(slot_request, session, error)
-        if isinstance(error, NamespaceNotFound) and not slot_request.in_doubt:
+        delivery = slot_request.delivery
+        if delivery.session is not None:
+            self._on_write_error(slot_request, delivery.session, error)
+        if isinstance(error, NamespaceNotFound) and not delivery.in_doubt:
             error = self.services.refresh_database(slot_request.client)
-        if not slot_request.in_doubt and slot_request.sender.on_refused(slot_request, error):
+        if not delivery.in_doubt and slot_request.sender.on_refused(slot_request, error):
             self.send(slot_request)
         elif not _should_retry(slot_request, error):
-            if slot_request.in_doubt and not isinstance(error, SessionExpired):
+            if delivery.in_doubt and not isinstance(error, SessionExpired):
                 slot_request.client.give_up()  # An attempt may still arrive, and later commands would overtake it.
             self.fail(slot_request, error)
         elif slot_request.is_blocking():
@@ -336,44 +344,33 @@ class Dispatcher(SenderContext):
             self._back_off(slot_request)
         elif self._gateway.clock.monotonic_ns() >= slot_request.deadline_ns:
             self._give_up(slot_request, error.message)
-        elif isinstance(error, SessionWindow) and not (slot_request.in_doubt or slot_request.small_reply):
+        elif isinstance(error, SessionWindow) and not (delivery.in_doubt or delivery.small_reply):
             # No delay is needed: the write queue holds the request back until the session has space.
             self.send(slot_request)
-        elif isinstance(error, WrongShard) and self._has_new_owner(slot_request):
+        elif isinstance(error, WrongShard) and self._gateway.routes.slot_owners()[delivery.slot] != delivery.shard:
+            # This node already knows the shard to which a split has moved the slot.
             self.send(slot_request)
         else:
             self._back_off(slot_request)
 
     def _on_write_error(self, slot_request: SlotRequest, session: GatewaySession, error: RaftCacheError) -> None:
         """Decides whether a write is in doubt after `error`, and releases its sequence number if not."""
-        queue = self._write_queues.get(slot_request.write_queue_key())
+        delivery, queue = slot_request.delivery, self._write_queues.get(slot_request.write_queue_key())
         if isinstance(error, SessionExpired) and queue is not None and queue.session is session:
             queue.session = None
-        if isinstance(error, SessionWindow) and not slot_request.small_reply:
-            self.record_reply_size(slot_request, self._gateway.limits.session_reply_bytes_max)
+        if isinstance(error, SessionWindow) and queue is not None and not delivery.small_reply:
+            queue.record_reply_size(self._gateway.limits.session_reply_bytes_max)
         if not error.definite:
-            slot_request.in_doubt = True
-        elif isinstance(error, WrongShard):
-            # The closed shard has no result under this number, and accepts no write any more.
-            slot_request.in_doubt = False
-        elif slot_request.sender.is_session_result(slot_request, error):
-            slot_request.in_doubt = False
-        elif isinstance(error, SessionWindow) and slot_request.oldest_unacked:
-            # Later replies have filled the session. Only an acknowledgement beyond this number frees space, and
-            # that also bars the number for good.
-            slot_request.in_doubt = False
-        if not slot_request.in_doubt:
+            delivery.in_doubt = True
+        elif not delivery.in_doubt or _ends_doubt(slot_request, error):
+            delivery.in_doubt = False
             session.release_sequence(slot_request)
-
-    def _has_new_owner(self, slot_request: SlotRequest) -> bool:
-        """Returns whether this node knows that a split has moved the request's slot since the request was routed."""
-        return self._gateway.routes.slot_owners()[slot_request.routed_slot] != slot_request.shard
 
     def _back_off(self, slot_request: SlotRequest) -> None:
         """Sends a request again after `RETRY_DELAY_SECONDS`, or after `REVIEW_NS` while its shard has no leader."""
         if not self._backing_off:
             self.env.loop.call_later(RETRY_DELAY_SECONDS, self._end_backoff)
-        self._backing_off.setdefault(slot_request.shard, []).append(slot_request)
+        self._backing_off.setdefault(slot_request.delivery.shard, []).append(slot_request)
 
     def _end_backoff(self) -> None:
         now_ns = self._gateway.clock.monotonic_ns()
@@ -407,45 +404,46 @@ class Dispatcher(SenderContext):
             self.tracker.on_written(slot_request.client, slot_request.commands, [])
         if isinstance(error, QuotaExceeded):
             error = self.quota_error(slot_request, error.message)
-        slot_request.fail(OutcomeUnknown(error.message) if slot_request.in_doubt else error)
+        slot_request.fail(OutcomeUnknown(error.message) if slot_request.delivery.in_doubt else error)
         slot_request.owner.on_finished(slot_request.slot)
 
 
-def _set_namespace(slot_request: SlotRequest, namespace: int) -> None:
-    """Addresses a request to `namespace`, the number of the namespace that now stores the request's Redis database.
+def _slot_in_namespace(slot_request: SlotRequest, namespace: int) -> Slot:
+    """Returns the request's slot in `namespace`, the number of the namespace that now stores its Redis database.
 
     Raises: `DatabaseKindChanged` if the database has changed between pinned and sharded, because the request might no
     longer be atomic. A single command on one slot is exempt.
     """
     pinned = is_pinned(namespace)
     if pinned == (slot_request.slot == WHOLE_DATABASE):
-        slot_request.routed_slot = pinned_slot(namespace) if pinned else slot_request.slot
-    elif slot_request.keys and len(set(slots_in(namespace, slot_request.keys))) == 1:
-        slot_request.routed_slot = slot_in(namespace, slot_request.keys[0])
-    else:
-        raise DatabaseKindChanged("the database was converted or created again as another kind")
-    slot_request.namespace = namespace
+        return pinned_slot(namespace) if pinned else slot_request.slot
+    if slot_request.keys and len(set(slots_in(namespace, slot_request.keys))) == 1:
+        return slot_in(namespace, slot_request.keys[0])
+    raise DatabaseKindChanged("the database was converted or created again as another kind")
+
+
+def _ends_doubt(write: SlotRequest, error: RaftCacheError) -> bool:
+    """Returns whether the definite `error` proves that no earlier attempt of `write` has taken effect, or ever will."""
+    # A shard that a split has closed has no result under this number, and accepts no write any more.
+    if isinstance(error, WrongShard) or write.sender.is_session_result(write, error):
+        return True
+    # Later replies have filled the session. Only an acknowledgement beyond this number frees space, and that also bars
+    # the number for good.
+    return isinstance(error, SessionWindow) and write.delivery.oldest_unacked
 
 
 def _should_retry(slot_request: SlotRequest, error: RaftCacheError) -> bool:
-    if isinstance(error, DatabaseKindChanged) or (slot_request.is_blocking() and not slot_request.in_doubt):
+    if isinstance(error, DatabaseKindChanged) or (slot_request.is_blocking() and not slot_request.delivery.in_doubt):
         return False
     if isinstance(error, SessionExpired):
-        return not slot_request.in_doubt
+        return not slot_request.delivery.in_doubt
     if isinstance(error, Contended):
-        return slot_request.in_doubt or len(slot_request.parts()) == 1
+        return slot_request.delivery.in_doubt or len(slot_request.parts()) == 1
     if isinstance(error, (StorageFull, Overloaded)):
-        return slot_request.in_doubt or isinstance(error, MemoryShort)
+        return slot_request.delivery.in_doubt or isinstance(error, MemoryShort)
     return error.retryable or isinstance(error, (OutcomeUnknown, DeadlineExpired, SessionWindow))
 
 
-def _session_stamp(slot_request: SlotRequest) -> SessionStamp | None:
-    session = slot_request.session
-    if session is None:
-        return None
-    return SessionStamp(session.id, slot_request.sequence, session.first_unacked, REDIS_SERVER)
-
-
 def _release_sequence(slot_request: SlotRequest) -> None:
-    if slot_request.session is not None:
-        slot_request.session.release_sequence(slot_request)
+    if slot_request.delivery.session is not None:
+        slot_request.delivery.session.release_sequence(slot_request)

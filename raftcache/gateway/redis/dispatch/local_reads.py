@@ -87,19 +87,19 @@ class LocalReads:
 
     def maybe_add(self, read: SlotRequest) -> bool:
         """Accepts a routed read if this node has a replica that can serve it, and returns whether it did."""
-        parts = read.parts()
+        parts, delivery = read.parts(), read.delivery
         read_index, parts[-1].read_index = parts[-1].read_index, None
-        if read_index is not None and read_index.namespaces_epoch == read.namespaces_epoch:
+        if read_index is not None and read_index.namespaces_epoch == delivery.namespaces_epoch:
             self._make_ready(read, read_index, 0)
             return True
         consistency, deadline_ns = self._context.consistency_of(read), read.deadline_ns
-        name = read.shard, read.namespace, consistency is Consistency.STALE
+        name = delivery.shard, delivery.namespace, consistency is Consistency.STALE
         group = self._groups.get(name)
         if group is None:
-            if not self._env.node.require_engine().router.reads_locally(read.shard, consistency):
+            if not self._env.node.require_engine().router.reads_locally(delivery.shard, consistency):
                 return False
-            check = CheckUnchanged([], read.namespace)
-            request = Request(None, check, read.routed_slot, deadline_ns, read.shard, None, consistency)
+            check = CheckUnchanged([], delivery.namespace)
+            request = Request(None, check, delivery.slot, deadline_ns, delivery.shard, None, consistency)
             group = self._groups[name] = _ReadGroup(self._ready, request)
             check.next_keys = group.keys
         group.reads.append(read)
@@ -142,7 +142,7 @@ class LocalReads:
             if reader is None or reader.read_index is not read_index:
                 self._drop_reader()
                 engine, now_ns = self._env.node.require_engine(), self._env.gateway.clock.monotonic_ns()
-                reader = self._reader = ReplicaReader(engine, read.shard, now_ns, read_index)
+                reader = self._reader = ReplicaReader(engine, read.delivery.shard, now_ns, read_index)
             self._budget.charge(1)
             try:
                 for part in parts:
@@ -157,7 +157,7 @@ class LocalReads:
             except NotCached:
                 for part in parts[served + 1 : served + LOOKUPS_AT_ONCE]:
                     for key in self._keys_of(part)[:1]:
-                        reader.request(key, read.namespace)
+                        reader.request(key, read.delivery.namespace)
                 raise
         except Exception as error:  # noqa: BLE001 - the supervisor of local reads: a bug leaves no client waiting
             if not isinstance(error, (RaftCacheError, _NeedsExecutor)):
@@ -174,17 +174,17 @@ class LocalReads:
     def _run(self, reader: ReplicaReader, read: SlotRequest, part: SlotRequest) -> list[bytes]:
         """Returns the encoded replies of one part of `read`. Raises: `RaftCacheError`, `_NeedsExecutor`."""
         client, fast_path = read.client, part.fast_path
-        operation = read.operation if part is read else fast_path_operation(part, read.namespace)
+        operation = read.operation if part is read else fast_path_operation(part, read.delivery.namespace)
         is_tracking = bool(self._context.tracking) and client in self._context.tracking
         if fast_path is not None and operation is not None:
-            result = reader.read_key(operation, read.routed_slot)
+            result = reader.read_key(operation, read.delivery.slot)
             replies = [encode(fast_path.reply(operation, result), client.protocol)]
             self._budget.charge(len(replies[0]))
             hits, misses, ttl_ms = (0, 1, 0) if result.entry is None else (1, 0, result.entry.ttl_ms)
         else:
             view = self._view
             # A view reports the TTL of a key only to its first reader.
-            if view is None or view.batch.slot != read.routed_slot or is_tracking:
+            if view is None or view.batch.slot != read.delivery.slot or is_tracking:
                 view = self._new_view(reader, read)
             view.call.commands, view.protocol, view.result.hits, view.result.misses = (
                 part.commands,
@@ -196,7 +196,7 @@ class LocalReads:
             hits, misses, ttl_ms = view.result.hits, view.result.misses, view.keys.ttl_ms
         if not reader.is_snapshot:
             raise Unavailable("the read must wait for a log entry")
-        self._env.stats.count_lookups(read.namespace, hits=hits, misses=misses)
+        self._env.stats.count_lookups(read.delivery.namespace, hits=hits, misses=misses)
         if is_tracking and ttl_ms:
             self._context.tracker.on_ttl_read(client, part.commands, ttl_ms)
         return replies

@@ -41,7 +41,6 @@ from raftcache.statemachine.operations import (
     Failure,
     GetResult,
     KeyOperation,
-    Operation,
     Put,
     PutMany,
     PutManyResult,
@@ -58,25 +57,26 @@ class FastPathSender(Sender):
         self._may_group = may_group
 
     def prepare(self, request: SlotRequest, limits: LimitsSection) -> bool:
-        operation = fast_path_operation(request, request.namespace)
+        operation = fast_path_operation(request, request.delivery.namespace)
         if operation is None:
             return False
         if request.writes:
             # Key and value of a put have been checked, and `check` would hash the key again.
             if type(operation) is not Put:
                 operation.check(limits)
-            _measure(request, operation, limits)
+            request.delivery.size = operation.request_bytes()
+            request.delivery.small_reply = operation.reply_bytes_max(limits.value_bytes_max) <= SMALL_REPLY_BYTES_MAX
         request.operation = operation
         return True
 
     def groupable_put(self, request: SlotRequest) -> Put | None:
         return _plain_put(request.operation) if self._may_group else None
 
-    def send(self, context: SenderContext, request: SlotRequest, deadline_ns: int, stamp: SessionStamp | None) -> None:
-        operation = request.operation
+    def send(self, context: SenderContext, request: SlotRequest, stamp: SessionStamp | None) -> None:
+        operation, delivery = request.operation, request.delivery
         assert operation is not None, "the request is not prepared"
         consistency = context.consistency_of(request)
-        built = Request(None, operation, request.routed_slot, deadline_ns, request.shard, stamp, consistency)
+        built = Request(None, operation, delivery.slot, request.deadline_ns, delivery.shard, stamp, consistency)
         context.submit(self, request, built)
 
     def on_reply(self, context: SenderContext, request: SlotRequest, reply: Reply) -> None:
@@ -84,7 +84,7 @@ class FastPathSender(Sender):
         if isinstance(result, (Failure, RaftCacheError)):
             context.on_error(request, error_in(reply))
             return
-        if request.writes and not request.small_reply:
+        if request.writes and not request.delivery.small_reply:
             context.record_reply_size(request, result_bytes(result))
         elif not request.writes and request.must_drop_reply(result_bytes(result)):
             context.on_error(request, MemoryShort(NO_REPLY_MEMORY))
@@ -122,9 +122,9 @@ class _PutManySender(Sender):
         puts.values.append(put.value)
         return True
 
-    def send(self, context: SenderContext, request: SlotRequest, deadline_ns: int, stamp: SessionStamp | None) -> None:
+    def send(self, context: SenderContext, request: SlotRequest, stamp: SessionStamp | None) -> None:
         # `ordered` keeps the node from retrying: it would take `PutResultsDiffer` for a refusal without effect.
-        built = Request(None, self._puts, SHARD_WIDE, deadline_ns, request.shard, stamp, ordered=True)
+        built = Request(None, self._puts, SHARD_WIDE, request.deadline_ns, request.delivery.shard, stamp, ordered=True)
         context.submit(self, request, built)
 
     def on_reply(self, context: SenderContext, request: SlotRequest, reply: Reply) -> None:
@@ -162,14 +162,13 @@ class GroupedPuts(_PutManySender):
 
     def maybe_add(self, request: SlotRequest, put: Put) -> bool:
         """Adds `request` with its `put` if it fits the group, and returns whether it did. The first always fits."""
-        if self.requests and (
-            request.namespaces_epoch != self.requests[0].namespaces_epoch or self._size + request.size > SHARE_BYTES
-        ):
+        epoch, size = request.delivery.namespaces_epoch, self._size + request.delivery.size
+        if self.requests and (epoch != self.requests[0].delivery.namespaces_epoch or size > SHARE_BYTES):
             return False
         if not self._maybe_append(put):
             return False
         self.requests.append(request)
-        self._size += request.size
+        self._size = size
         return True
 
     def _on_applied(self, context: SenderContext, request: SlotRequest, replies: list[bytes]) -> None:
@@ -193,10 +192,10 @@ class MergedPuts(_PutManySender):
             # The node may still hold the operation of the previous attempt.
             self._puts = PutMany([], [], 0, 0)
         for part in self._parts:
-            put = _plain_put(_part_operation(part, request.namespace)) if part.writes else None
+            put = _plain_put(_part_operation(part, request.delivery.namespace)) if part.writes else None
             if put is None or not self._maybe_append(put):
                 return False
-        request.size, request.small_reply = self._puts.request_bytes(), True
+        request.delivery.size, request.delivery.small_reply = self._puts.request_bytes(), True
         return len(self._parts) <= limits.session_window
 
     def sequence_count(self) -> int:
@@ -210,7 +209,7 @@ class MergedPuts(_PutManySender):
             context.on_error(request, error)
             return
         for part in self._parts:
-            part.operation = fast_path_operation(part, request.namespace)
+            part.operation = fast_path_operation(part, request.delivery.namespace)
         request.continue_in_doubt_as(self._parts)
 
 
@@ -222,23 +221,23 @@ class LeaderCallSender(Sender):
 
     def prepare(self, request: SlotRequest, limits: LimitsSection) -> bool:
         if request.writes:
-            request.size, request.small_reply = request.memory(), False
+            request.delivery.size, request.delivery.small_reply = request.memory(), False
         return True
 
-    def send(self, context: SenderContext, request: SlotRequest, deadline_ns: int, stamp: SessionStamp | None) -> None:
-        context.call_leader(request, self.build_call(context, request, deadline_ns, stamp))
+    def send(self, context: SenderContext, request: SlotRequest, stamp: SessionStamp | None) -> None:
+        context.call_leader(request, self.build_call(context, request, request.deadline_ns, stamp))
 
     def build_call(
         self, context: SenderContext, request: SlotRequest, deadline_ns: int, stamp: SessionStamp | None
     ) -> LeaderCall:
         client = request.client
         return LeaderCall(
-            request.shard,
-            request.routed_slot,
-            request.namespace,
-            request.namespaces_epoch,
+            request.delivery.shard,
+            request.delivery.slot,
+            request.delivery.namespace,
+            request.delivery.namespaces_epoch,
             client.protocol,
-            request.in_doubt,
+            request.delivery.in_doubt,
             stamp,
             self._watch_versions,
             request.commands,
@@ -246,7 +245,7 @@ class LeaderCallSender(Sender):
             client.access.call_user,
             client.access.script_rights,
             size=request.memory(),
-            waiter=request.waiter,
+            waiter=request.waiter_id(),
             part_starts=request.part_starts(),
             deadline_ns=deadline_ns,
         )
@@ -259,13 +258,13 @@ class LeaderCallSender(Sender):
         context.record_reply_size(request, len(response))
         result = LEADER_RESULT.decode(response)
         if result.refusal:
-            request.in_doubt = False
+            request.delivery.in_doubt = False
             context.on_error(request, refusal(result.refusal.decode("utf-8", "surrogateescape")))
             return
         if result.lacks_replies:
             context.fail(request, OutcomeUnknown("it has run, but its reply was lost and was too large to be kept"))
             return
-        context.env.stats.count_lookups(request.namespace, hits=result.hits, misses=result.misses)
+        context.env.stats.count_lookups(request.delivery.namespace, hits=result.hits, misses=result.misses)
         if result.forbidden:
             context.env.gateway.authorizer.deny(request.client.connection.login, "redis.eval", result.forbidden)
         if result.flushed_ms:
@@ -300,7 +299,7 @@ def use_fast_path(request: SlotRequest, fast_path: FastPath | None) -> None:
 
 def fall_back(request: SlotRequest) -> None:
     """Makes `request` use a leader call from now on."""
-    assert request.session is None, f"the write still holds sequence number {request.sequence}"
+    assert request.delivery.session is None, f"the write still holds sequence number {request.delivery.sequence}"
     use_fast_path(request, None)
 
 
@@ -331,12 +330,6 @@ def _part_operation(part: SlotRequest, namespace: int) -> KeyOperation | None:
 def _plain_put(operation: KeyOperation | None) -> Put | None:
     """Returns `operation` if a `PutMany` can express it, and otherwise None."""
     return operation if isinstance(operation, Put) and operation.is_plain() else None
-
-
-def _measure(request: SlotRequest, operation: Operation, limits: LimitsSection) -> None:
-    """Notes in `request` how large its write `operation` is, and whether the reply is sure to be small."""
-    request.size = operation.request_bytes()
-    request.small_reply = operation.reply_bytes_max(limits.value_bytes_max) <= SMALL_REPLY_BYTES_MAX
 
 
 def _fast_path_reply(context: SenderContext, request: SlotRequest, result: Result) -> bytes:

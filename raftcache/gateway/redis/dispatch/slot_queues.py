@@ -126,7 +126,7 @@ class SlotQueues(RequestOwner):
             return
         is_held = self._holding or (self._is_backed_up and len(waiting) > IN_FLIGHT_MAX)
         # A write that has a sequence number would hold up all clients of its session.
-        if is_held and slot == WHOLE_DATABASE and waiting[0].session is None:
+        if is_held and slot == WHOLE_DATABASE and waiting[0].delivery.session is None:
             return
         parts = [waiting.popleft()]
         if waiting:

@@ -1,8 +1,8 @@
-"""Defines `SlotRequest`, the unit in which Redis commands travel to a shard, and `GatewaySession`, which numbers the
-writes among them.
+"""Defines `SlotRequest`, the unit in which Redis commands travel to a shard, its `Delivery`, and `GatewaySession`,
+which numbers the writes.
 
 A slot request holds commands of one client on one slot that take effect together. It waits in the client's
-`SlotQueues`, and the `Dispatcher` then sends it by its `Sender`.
+`SlotQueues`. The `Dispatcher` then routes it, which gives it a `Delivery`, and sends it by its `Sender`.
 """
 
 from typing import Final
@@ -43,20 +43,20 @@ class GatewaySession:
         self.first_unacked = 1
         """The lowest sequence number whose result is still needed. The shard may forget the results of lower ones."""
         self.in_flight_bytes = 0
-        """The total `SlotRequest.size` of the writes that hold a sequence number."""
+        """The total `Delivery.size` of the writes that hold a sequence number."""
         self._released: set[int] = set()
         """The sequence numbers of writes that finished out of order, so that `first_unacked` cannot pass them yet."""
 
     def assign_sequence(self, request: "SlotRequest") -> None:
         """Gives a write the next sequence number, or one for each of its puts, and counts its bytes as in flight."""
-        request.session, request.sequence = self, self.next_sequence
+        request.delivery.session, request.delivery.sequence = self, self.next_sequence
         self.next_sequence += request.sender.sequence_count()
-        self.in_flight_bytes += request.size
+        self.in_flight_bytes += request.delivery.size
 
     def release_sequence(self, request: "SlotRequest") -> None:
         """Releases the sequence number of a write that will not be retried, so the shard may forget its result."""
-        sequence, request.session = request.sequence, None
-        self.in_flight_bytes -= request.size
+        sequence, request.delivery.session = request.delivery.sequence, None
+        self.in_flight_bytes -= request.delivery.size
         count = request.sender.sequence_count()
         if sequence != self.first_unacked:
             for each in range(sequence, sequence + count):
@@ -68,6 +68,41 @@ class GatewaySession:
             self.first_unacked += 1
 
 
+class Delivery:
+    """The destination to which the `Dispatcher` has routed a request and, for a write, its place in a session there.
+
+    A request gets a new delivery each time it is routed. A write is not routed again while it holds a sequence number,
+    because the shard recognises a retry only if it has the same session and number. The requests of a pipeline that are
+    merged into one need no delivery of their own.
+    """
+
+    def __init__(self, namespace: int, namespaces_epoch: int, slot: Slot, shard: ShardId) -> None:
+        self.namespace = namespace
+        self.namespaces_epoch = namespaces_epoch
+        """The epoch of the namespace list when `namespace` was looked up."""
+        self.slot = slot
+        """The slot of the request's keys, or the only slot of a pinned namespace."""
+        self.shard = shard
+        """The shard that owned `slot` when the request was routed, or -1 if this node knew none."""
+        self.size = 0
+        """The approximate bytes that a write takes on its way to the leader. `Sender.prepare` sets it."""
+        self.small_reply = False
+        """Whether the write's reply is sure to be small, regardless of the stored data. `Sender.prepare` sets it."""
+        self.session: GatewaySession | None = None
+        """The session with `shard` in which the write holds the number `sequence`, or None while it holds none."""
+        self.sequence = 0
+        self.oldest_unacked = False
+        """Whether this was the session's oldest unacknowledged write when it was last sent. If such a write gets
+        `SessionWindow`, its sequence number can never be applied, so it is no longer in doubt.
+        """
+        self.in_doubt = False
+        """Whether an attempt with the number `sequence` may have taken effect, or may still do so."""
+
+
+_UNROUTED: Final = Delivery(0, 0, Slot(0), ShardId(-1))
+"""The delivery of all requests that have not been routed yet. It is shared, and must never be changed."""
+
+
 class RequestOwner:
     """The interface through which the dispatcher calls the per-slot request queues of a connection (`SlotQueues`).
 
@@ -75,8 +110,7 @@ class RequestOwner:
     """
 
     def on_finished(self, slot: Slot) -> None:
-        """Notes that the request in flight for `slot` has succeeded or failed."""
-        raise NotImplementedError
+        """Notes that the request in flight for `slot` has succeeded or failed. By default, nothing waits for that."""
 
     def requeue(self, requests: list["SlotRequest"], merged_max: int) -> None:
         """Puts parts of a merged request at the head of their slot's queue, to be sent `merged_max` at a time."""
@@ -84,7 +118,7 @@ class RequestOwner:
 
 
 class SlotRequest:
-    """One client's commands on one slot, which take effect atomically. It also tracks their delivery to the shard.
+    """One client's commands on one slot, which take effect atomically.
 
     Each time the request is sent is an *attempt*. A write is *in doubt* if a failed attempt may have taken effect.
 
@@ -125,8 +159,6 @@ class SlotRequest:
         """Whether the request belongs to a pipeline of more than `IN_FLIGHT_MAX` commands."""
         self.needs_leader = False
         """Whether the request must go to the leader even if it only reads."""
-        self.waiter = 0
-        """The `KeyWaiter.id` of the blocked client whose attempt this is, or 0."""
         self.read_index: ReadIndex | None = None
         """The read index that requeued reads keep. Only the last of them holds it, so that no newer read gets it."""
 
@@ -134,31 +166,12 @@ class SlotRequest:
         self.deadline_ns = 0
         """When the request has waited for `redis.deadline_ms`, or 0 before it is routed."""
         self.extensions = 0
-        self.namespace = 0
-        self.namespaces_epoch = 0
-        """The epoch of the namespace list when `namespace` was looked up. Both fields stay fixed while the write is in
-        doubt.
-        """
-        self.routed_slot = slot
-        """The slot that the request is sent to: that of its keys, or the only slot of a pinned namespace."""
-        self.shard = ShardId(-1)
-        """The shard that owned `routed_slot` when the request was last routed. `session` belongs to this shard."""
+        """How often the deadline was extended, because a leader that was running the request was lost."""
+        self.delivery: Delivery = _UNROUTED
         self.operation: KeyOperation | None = None
         """The operation that was built from `fast_path` when the request was last routed, or None."""
-        self.size = 0
-        """The approximate bytes that a write takes on its way to the leader."""
         self.dropped_reply_bytes = 0
         """The size of the last large reply to this read, for which the next attempt needs memory, or 0."""
-        self.small_reply = False
-        """Whether this write's reply is sure to be small, regardless of the stored data."""
-        self.session: GatewaySession | None = None
-        self.sequence = 0
-        self.oldest_unacked = False
-        """Whether this was the session's oldest unacknowledged write when it was last sent. If such a write gets
-        `SessionWindow`, its sequence number can never be applied, so it is no longer in doubt.
-        """
-        self.in_doubt = False
-        """Whether an attempt with the current `sequence` may have taken effect, or may still do so."""
 
     def must_drop_reply(self, size: int) -> bool:
         """Returns whether this read must wait and run again, because its client has no memory for a reply of `size`
@@ -173,14 +186,14 @@ class SlotRequest:
         """Replaces this merged write in doubt with its `parts`, each with one of its sequence numbers. They are sent again
         one by one, before any later request for the slot.
         """
-        session = self.session
-        assert session is not None, "a write in flight has no session"
-        session.in_flight_bytes -= self.size
+        merged = self.delivery
+        assert merged.session is not None, "a write in flight has no session"
+        merged.session.in_flight_bytes -= merged.size
         for position, part in enumerate(parts):
-            part.namespace, part.routed_slot, part.deadline_ns = self.namespace, self.routed_slot, self.deadline_ns
-            part.session, part.sequence, part.size = session, self.sequence + position, 0
-            part.shard, part.namespaces_epoch = self.shard, self.namespaces_epoch
-            part.small_reply, part.is_bulk, part.in_doubt = self.small_reply, self.is_bulk, True
+            part.deadline_ns, part.is_bulk = self.deadline_ns, self.is_bulk
+            delivery = part.delivery = Delivery(merged.namespace, merged.namespaces_epoch, merged.slot, merged.shard)
+            delivery.session, delivery.sequence = merged.session, merged.sequence + position
+            delivery.small_reply, delivery.in_doubt = merged.small_reply, True
         self.owner.requeue(parts, 1)
         self.owner.on_finished(self.slot)
 
@@ -191,8 +204,8 @@ class SlotRequest:
 
     def write_queue_key(self) -> WriteQueueKey:
         """Identifies the `WriteQueue` of a routed write."""
-        kind = "large" if not self.small_reply else "bulk" if self.is_bulk else "small"
-        return self.shard, kind, self.client.namespace, self.client.access.permissions.user_id
+        kind = "large" if not self.delivery.small_reply else "bulk" if self.is_bulk else "small"
+        return self.delivery.shard, kind, self.client.namespace, self.client.access.permissions.user_id
 
     def parts(self) -> list["SlotRequest"]:
         """Returns the requests from which this one was merged, or else only itself."""
@@ -205,6 +218,10 @@ class SlotRequest:
     def is_blocking(self) -> bool:
         """Returns whether the request runs a command such as BLPOP: it is retried only in doubt, and without a deadline."""
         return False
+
+    def waiter_id(self) -> int:
+        """Returns the `KeyWaiter.id` of the blocked client whose attempt this is, or 0."""
+        return 0
 
     def is_withdrawn(self) -> bool:
         """Returns whether the request must not be sent, or not again, because nobody would get its reply."""
@@ -226,9 +243,9 @@ class Sender:
     """One way of sending a `SlotRequest` to its shard, such as a fast path or a leader call. See the module `senders`."""
 
     def prepare(self, request: SlotRequest, limits: LimitsSection) -> bool:
-        """Translates the commands for `request.namespace`, and for a write sets `request.size` and
-        `request.small_reply`. Returns False if this sender cannot express the commands. It is called before each
-        attempt, except to retry a write whose outcome is unknown.
+        """Translates the commands for the namespace of `request.delivery`, and for a write sets its `size` and
+        `small_reply`. Returns False if this sender cannot express the commands. It is called before each attempt,
+        except to retry a write whose outcome is unknown.
 
         Raises: `CommandError` or `RaftCacheError` if a command is invalid or too large.
         """
@@ -242,10 +259,8 @@ class Sender:
         """Returns the request's put if it may be batched with the puts of other requests, and otherwise None."""
         return None
 
-    def send(
-        self, context: "SenderContext", request: SlotRequest, deadline_ns: int, stamp: SessionStamp | None
-    ) -> None:
-        """Sends one attempt to `request.shard`. A read has no `stamp`."""
+    def send(self, context: "SenderContext", request: SlotRequest, stamp: SessionStamp | None) -> None:
+        """Sends one attempt to the shard of `request.delivery`. A read has no `stamp`."""
         raise NotImplementedError
 
     def on_reply(self, context: "SenderContext", request: SlotRequest, reply: Reply) -> None:
@@ -269,7 +284,6 @@ class SenderContext:
     def __init__(self, services: RedisServices, tracker: Tracker) -> None:
         self.services = services
         self.env: RedisEnv = services.env
-        self._timeout_ns: int = services.env.settings.deadline_ns
         self.tracker: Tracker = tracker
         self.tracking: dict[ClientState, TrackingClient] = tracker.clients
         """The clients that have switched CLIENT TRACKING on. While there are none, `tracker` is never called."""

@@ -59,7 +59,7 @@ class WriteQueue:
             or (unacknowledged and unacknowledged + self.waiting[0].sender.sequence_count() > limits.session_window)
             or unacknowledged * self._reply_bytes >= limits.session_reply_bytes_max
             or session.in_flight_bytes >= IN_FLIGHT_BYTES_MAX
-            or (unacknowledged >= LARGE_IN_FLIGHT_MAX and not self.waiting[0].small_reply)
+            or (unacknowledged >= LARGE_IN_FLIGHT_MAX and not self.waiting[0].delivery.small_reply)
         ):
             return None
         request = self.waiting.popleft()
