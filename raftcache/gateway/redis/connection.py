@@ -257,8 +257,10 @@ class RedisConnection(ClientSocket):
         # The commands that the next turn parses join the same request.
         has_more = not (starved or waits) and self._writable and client.is_ready()
         if not has_more:
-            client.slot_queues.release(is_backed_up=client.reply_bytes > PIPELINE_BYTES_MAX or not self._writable)
-        if has_more or releases or client.has_reply():
+            client.slot_queues.release(
+                is_backed_up=client.replies.finished_bytes > PIPELINE_BYTES_MAX or not self._writable
+            )
+        if has_more or releases or client.replies.has_ready():
             self.request_turn()
         if gone and starved:
             client.stop_tracking()
@@ -379,7 +381,7 @@ class RedisConnection(ClientSocket):
     def reserve_for_reply(self, size: int) -> bool:
         if self.lost or self._listener.limiter.try_charge(self, size):
             return True
-        backlog = self.buffered_bytes() + (self.client.reply_bytes if self.client.has_reply() else 0)
+        backlog = self.buffered_bytes() + (self.client.replies.finished_bytes if self.client.replies.has_ready() else 0)
         return backlog <= PIPELINE_BYTES_MAX and self._reserve(size)
 
     def _needs_reservation(self) -> bool:

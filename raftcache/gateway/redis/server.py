@@ -157,7 +157,7 @@ class RedisServer:
         """Creates a connection of the cluster port. `RedisTopology.advertise` must have been called."""
         connection = self.connect(listener)
         client = connection.client
-        client.mode, client.table, client.strict = "cluster", self._cluster_table, True
+        client.mode, client.table = "cluster", self._cluster_table
         client.filters.append(cluster.redirect)
         return connection
 

@@ -225,7 +225,7 @@ class _BlockedCommand(BlockingCommand):
     def _set_waiting(self, change: int) -> None:
         """Counts the client as blocked instead of in flight if `change` is 1, and the reverse if it is -1."""
         self.is_waiting = change > 0
-        self._pending.count_in_flight(-change)
+        self._pending.calls.add(-change)
         self._owner.env.limiter.blocked += change
         self.client.charge(change * WAITED_KEY_BYTES * len(self.call.keys))
 
@@ -298,14 +298,20 @@ class _BlockedCommand(BlockingCommand):
         client, tracking, encoded = self.client, self.client.tracking, encode(reply, self.client.protocol)
         client.blocking = None
         if tracking is None or tracking.options.redirect or not (encoded and isinstance(reply, EncodedReply)):
-            client.complete(self._pending, encoded)
+            self._complete(encoded)
         else:
             client.charge(len(encoded))
             client.tracker.call_after_invalidations(tracking, partial(self._send_held_reply, encoded))
 
     def _send_held_reply(self, encoded: bytes) -> None:
         self.client.charge(-len(encoded))
+        self._complete(encoded)
+
+    def _complete(self, encoded: bytes) -> None:
+        """Passes the reply to the client. The keys of a read such as XREAD are then invalidated for CLIENT TRACKING."""
         self.client.complete(self._pending, encoded)
+        if self.client.tracking is not None and not self.call.command.writes:
+            self.client.tracker.on_blocking_read(self.client.tracking, self.call.keys)
 
     def _stop_idling(self) -> None:
         """Ends the idle time since the last attempt, and leaves that time out of the command's reported latency."""

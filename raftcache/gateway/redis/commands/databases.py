@@ -249,8 +249,7 @@ class _DatabaseSwap(DatabaseChange):
 
 def _select(client: RedisClient, index: bytes) -> object:
     """Runs SELECT, which switches the client to another numbered database. It creates nothing, and needs no right."""
-    client.database = _database_to_select(client.mode, index)
-    client.namespace = namespace_of_database(client.database)
+    client.namespace = namespace_of_database(_database_to_select(client.mode, index))
     return "OK"
 
 

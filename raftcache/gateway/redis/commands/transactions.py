@@ -1,8 +1,8 @@
 """The transaction commands: MULTI, EXEC, DISCARD, WATCH and UNWATCH.
 
 Rules of this file:
-- EXEC is atomic in each slot, and a pinned database has only one. After WATCH, or if the client is `strict`, it is
-  atomic as a whole or refused.
+- EXEC is atomic in each slot, and a pinned database has only one. After WATCH, at the cluster port, or with
+  `redis.strict_multi`, it is atomic as a whole or refused.
 - As in Redis, a command that fails inside EXEC undoes nothing. A refusal that Redis does not have undoes all commands
   of its slot.
 - An error that follows from the arguments alone is reported before any slot is written: when the command is queued, or
@@ -92,7 +92,7 @@ class _RunningExec:
 
     def __init__(self, client: RedisClient, transaction: MultiState, done: Callable[[object], None]) -> None:
         self._client = client
-        self._pending = client.last_served
+        self._pending = client.replies.newest_command()
         self._done = done
         self._calls = transaction.queued
         self._phase_ends = transaction.phase_ends
@@ -259,7 +259,7 @@ def _exec_or_abort(client: RedisClient, transaction: MultiState) -> object:
         client.access.require(CommandCall(_WATCH, [], list(transaction.watched)), client.namespace)
     except PermissionDenied as denied:
         raise execabort_error(denied) from None
-    if transaction.watched or client.strict:
+    if transaction.watched or client.mode == "cluster" or client.env.settings.strict_multi:
         if reason := transaction.why_not_atomic(with_watched=True):
             raise CommandError(reason)
     return DeferredReply(

@@ -96,13 +96,13 @@ class RedisClient(ClientState):
         self.tracker: Tracker = dispatcher.tracker
         self.tracking: TrackingClient | None = None
         """The client's state of CLIENT TRACKING, or None while that is off."""
-        self._blocking_read_keys: list[bytes] | None = None
-        """The keys of the running XREAD BLOCK if CLIENT TRACKING is on, and otherwise None."""
 
         # These depend on the port to which the client is connected.
         self.table = table
-        self.strict: bool = services.env.settings.strict_multi
-        """Whether EXEC refuses a transaction that cannot be atomic as a whole, such as one over several slots."""
+        self.slots_known_at_ns: int = connection.opened_ns
+        """The monotonic time as of which a cluster client's slot map is assumed to be current. If this node's slots
+        change later, the next command that covers all of them gets CLUSTERDOWN, so that the client reloads its map.
+        """
         self.filters: list[Callable[[RedisClient, CommandCall], None]] = []
         """Functions that see each command before it is queued or run, and may reject it by raising `CommandError`."""
 
@@ -113,15 +113,12 @@ class RedisClient(ClientState):
         self._namespaces_epoch = 0
         self._running_count = 0
         """The number of started commands that have no reply yet."""
-        self._is_ordered: bool = services.env.settings.strict_order
         self._exclusive: PendingReply | None = None
         """The pending reply of the command that runs exclusively, or waits to do so."""
         self._waiting_count = 0
         """The number of commands that have a `PendingReply.resume`."""
         self._publishers: set[PendingReply] = set()
         """The unfinished PUBLISHes, and EXECs with one, that are not exclusive."""
-        self.last_served: PendingReply = PendingReply(0, 0, [], 0)
-        """The command whose `serve` was started last. EXEC finds its own place in the pipeline here."""
         self._start_blocking = start_blocking
         self._replies_off = False
         """Whether CLIENT REPLY OFF is in effect."""
@@ -130,9 +127,9 @@ class RedisClient(ClientState):
 
     def reset(self) -> None:
         """Restores the state of a new connection, as the command RESET does. That signs the client out."""
-        self.protocol, self.name, self.database, self.namespace = 2, b"", 0, namespace_of_database(0)
-        self.reads_at_replicas = False
-        self.consistency, self.transaction, self.flag_letters = Consistency.LINEARIZABLE, MultiState(), ""
+        self.protocol, self.namespace, self.transaction = 2, namespace_of_database(0), MultiState()
+        self.info.name, self.info.flag_letters = b"", ""
+        self.reads_at_replicas, self.consistency = False, Consistency.LINEARIZABLE
         self.unsubscribe_all()
         self.stop_tracking()
         self.services.monitors.clients.pop(self, None)
@@ -177,7 +174,7 @@ class RedisClient(ClientState):
         return True
 
     def check_rights_again(self, commands: list[list[bytes]]) -> None:
-        if self.env.gateway.authorizer.enabled and not self.access.is_unchanged_since(self._pending[0].begun_ns):
+        if self.env.gateway.authorizer.enabled and not self.access.is_unchanged_since(self.replies.pending[0].begun_ns):
             for arguments in commands:
                 command = self.table.find(arguments)
                 self.access.require_again(CommandCall(command, arguments, command.keys(arguments)), self.namespace)
@@ -204,7 +201,7 @@ class RedisClient(ClientState):
         the calls that it may have, or is short of memory. So pipelines slow down instead of being refused.
         """
         if self._running_count and (
-            self._is_ordered
+            self.env.settings.strict_order
             or self._has_part_of_calls(2)
             or self.connection.is_throttled()
             or self.held_bytes > PIPELINE_BYTES_MAX
@@ -212,9 +209,9 @@ class RedisClient(ClientState):
             return False
         if self.access.checking or self.withheld or self._exclusive is not None:
             return False
-        return len(self._pending) < IN_FLIGHT_MAX or (
-            len(self._pending) - self._cheap_count < IN_FLIGHT_MAX
-            and max(self.held_bytes, self._cheap_bytes) < CHEAP_BYTES_MAX
+        return len(self.replies.pending) < IN_FLIGHT_MAX or (
+            len(self.replies.pending) - self.replies.cheap_count < IN_FLIGHT_MAX
+            and max(self.held_bytes, self.replies.cheap_bytes) < CHEAP_BYTES_MAX
             # Deep pipelines must not bring the user to the point at which all its clients are throttled.
             and not self._has_part_of_calls(4)
         )
@@ -244,7 +241,7 @@ class RedisClient(ClientState):
         """Validates and starts a command whose reply goes to `pending`, or makes it wait for its database."""
         try:
             command = self.table.find(arguments)
-            pending.method, self.last_command = command.method, command.name
+            pending.method, self.info.last_command = command.method, command.name
             if command.needs is not RequiredRight.NOTHING:
                 self.access.admit(command.method)
             if command.on_keys and not self._update_database_kind():
@@ -342,28 +339,34 @@ class RedisClient(ClientState):
         # The bookkeeping of CLIENT TRACKING relies on few commands in flight, none of which is held back.
         if command.is_fast and self.tracking is None and (call.pinned or command.has_small_reply(call.arguments)):
             pending.is_cheap = True
-            self._cheap_count += 1
-            self._cheap_bytes += pending.request_bytes
+            self.replies.cheap_count += 1
+            self.replies.cheap_bytes += pending.request_bytes
         if self.transaction.open and command.gateway.in_multi != "now":
             return self._queue(call, pending)
         wait = None if command.waits is None else command.parser.call(command.waits, call.arguments)
-        if command.needs is RequiredRight.PUBLISH:
-            pending.is_publish = True
-            self._publishers.add(pending)
-            self.after_earlier(pending, partial(self._run_here, call, None, pending))
-        elif command.gateway.pipelined and self.transaction.can_pipeline():
-            if self.transaction.publishes:
-                self._publishers.add(pending)
-            self._run_here(call, None, pending)
-        elif command.gateway.serve is not None or wait is not None:
-            self._exclusive, pending.blocks = pending, True
-            self.after_earlier(pending, partial(self._run_here, call, wait, pending))
+        if command.gateway.serve is not None or wait is not None:
+            self._run_here_in_order(call, wait, pending)
         elif len(call.keys) == 1 and (command.fast_path is not None or command.multi_slot is None):
             self.before_send(call, 1)
             self.slot_queues.add(_SingleKeyRequest(self, call, pending))
         else:
             return self.multi_slot([call], partial(self._on_multi_slot_done, pending)).start(is_alone=True)
         return None
+
+    def _run_here_in_order(self, call: CommandCall, wait: Wait | None, pending: PendingReply) -> None:
+        """Orders a command that has `serve`, or that blocks, among the client's other commands, and runs it when due."""
+        if call.command.gateway.pipelined and self.transaction.can_pipeline():
+            # MULTI, or the EXEC of a short transaction. The slot's queue keeps its commands in order.
+            if self.transaction.publishes:
+                self._publishers.add(pending)
+            self._run_here(call, wait, pending)
+            return
+        if call.command.needs is RequiredRight.PUBLISH:
+            pending.is_publish = True
+            self._publishers.add(pending)
+        else:
+            self._exclusive, pending.blocks = pending, True
+        self.after_earlier(pending, partial(self._run_here, call, wait, pending))
 
     def _queue(self, call: CommandCall, pending: PendingReply) -> Steps:
         yield from self.transaction.queue(call, self.env.gateway.limits.redis_call_bytes_max)
@@ -411,7 +414,7 @@ class RedisClient(ClientState):
         if not self._waiting_count:
             return
         is_publishing, nodes, user = False, self.services.pubsub.nodes, self.access.permissions.user_id
-        for pending in self._pending.copy():
+        for pending in self.replies.pending.copy():
             resume = pending.resume
             if resume is not None:
                 if is_publishing and not (pending.is_publish and nodes.has_capacity_for(user, pending.request_bytes)):
@@ -427,11 +430,9 @@ class RedisClient(ClientState):
     def _run_here(self, call: CommandCall, wait: Wait | None, pending: PendingReply) -> None:
         """Starts a command that has `serve`, or that blocks."""
         if wait is None:
-            self.last_served, pending.blocks = pending, False
+            pending.blocks = False
             self.serve(call, partial(self._complete_with_value, pending))
         else:
-            if self.tracking is not None and not call.command.writes:
-                self._blocking_read_keys = call.keys
             self._start_blocking(self, call, wait, pending)
 
     def serve(self, call: CommandCall, done: Callable[[object], None]) -> None:
@@ -462,7 +463,7 @@ class RedisClient(ClientState):
     def _reply(self, done: Callable[[object], None], reply: object) -> None:
         """Calls `done` with `reply`. A long array is first encoded in steps."""
         # A timer may end a command a little before its deadline.
-        if isinstance(reply, (DeadlineExpired, OutcomeUnknown, Unavailable)) and self.is_busy_since(
+        if isinstance(reply, (DeadlineExpired, OutcomeUnknown, Unavailable)) and self.replies.is_awaited_since(
             self.env.gateway.clock.monotonic_ns() - self.env.settings.deadline_ns * 9 // 10
         ):
             self.time_out(reply.message)
@@ -485,13 +486,12 @@ class RedisClient(ClientState):
 
     def _add_pending(self, now_ns: int, arguments: list[bytes]) -> PendingReply:
         """Reserves the next position in the order of replies, and counts the command as in flight."""
-        request_bytes = command_memory(arguments)
-        pending = PendingReply(now_ns, request_bytes, arguments, self.access.permissions.user_id)
+        request_bytes, calls = command_memory(arguments), self.connection.user.calls
+        pending = PendingReply(now_ns, request_bytes, arguments, self.access.permissions.user_id, calls)
         pending.silent, self._skips_reply = self._replies_off or self._skips_reply, False
-        self._pending.append(pending)
+        self.replies.pending.append(pending)
         self._running_count += 1
-        pending.calls = self.connection.user.calls
-        pending.count_in_flight(1)
+        calls.add(1)
         self.held_bytes += request_bytes
         return pending
 
@@ -506,17 +506,14 @@ class RedisClient(ClientState):
         elif self.connection.lost:
             reply = b""
         pending.reply = reply
-        self.reply_bytes += len(reply)
+        self.replies.finished_bytes += len(reply)
         self._running_count -= 1
-        pending.count_in_flight(-1)
+        pending.calls.add(-1)
         self.charge(len(reply) - pending.request_bytes)
         if self._publishers:
             self._publishers.discard(pending)
         if pending is self._exclusive:
             self._exclusive = None
-            keys, self._blocking_read_keys = self._blocking_read_keys, None
-            if keys is not None and self.tracking is not None:
-                self.tracker.on_blocking_read(self.tracking, keys)
 
 
 def on_rejected(client: RedisClient, name: bytes, error: CommandError | RaftCacheError) -> object:

@@ -179,7 +179,7 @@ class Dispatcher(SenderContext):
                     namespace = self._gateway.routes.namespace(slot_request.client.namespace)
                     name = slot_request.client.namespace
                 self._prepare(slot_request, namespace, namespaces_epoch)
-                if slot_request.client.is_busy_since(admitted_long_ago_ns):
+                if slot_request.client.replies.is_awaited_since(admitted_long_ago_ns):
                     slot_request.client.check_rights_again(slot_request.commands)
             except CommandError as error:
                 self.succeed(slot_request, [encode(error, slot_request.client.protocol)])

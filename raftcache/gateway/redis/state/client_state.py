@@ -35,7 +35,7 @@ copy is kept, because no memory limit counts the arguments while the reply waits
 class PendingReply:
     """The reply to one command, from the start of the command until the reply is written."""
 
-    def __init__(self, begun_ns: int, request_bytes: int, arguments: list[bytes], user_id: int) -> None:
+    def __init__(self, begun_ns: int, request_bytes: int, arguments: list[bytes], user_id: int, calls: Share) -> None:
         self.method = "redis.unknown"
         """The command's name for metrics, such as `redis.get`. It is empty for a pushed message."""
         self.begun_ns = begun_ns
@@ -44,28 +44,87 @@ class PendingReply:
         """The command's arguments, for the slow log and MONITOR."""
         self.user_id = user_id
         """The user as whom the command was started."""
-        self.calls: Share | None = None
-        """That user's share of the calls in flight, or None for a pushed message."""
+        self.calls = calls
+        """That user's share of the calls in flight, in which a command counts while it runs and is not blocked."""
         self.silent = False
         """Whether the client has asked by CLIENT REPLY not to get this reply."""
         self.blocks = False
         """Whether the command blocks, like BLPOP, or waits to run exclusively. Pub/sub messages may overtake its reply."""
         self.is_cheap = False
-        """Whether only its bytes count against the limits of a pipeline (`RedisClient.is_ready`)."""
+        """Whether the command is so cheap that only its bytes count against the limits of a pipeline."""
         self.is_publish = False
         self.resume: Callable[[], None] | None = None
         """Continues the command when the earlier ones have finished, or is None if it does not wait for them."""
         self.reply: bytes | None = None
         """The encoded reply, or None while the command runs."""
 
-    def count_in_flight(self, change: int) -> None:
-        """Counts the command as in flight if `change` is 1, and stops counting it if it is -1."""
-        if self.calls is not None:
-            self.calls.add(change)
-
     def is_sent(self, reply: bytes) -> bool:
         """Returns whether the client gets `reply`. As in Redis, CLIENT REPLY suppresses no pushed confirmation."""
         return not self.silent or (self.method.endswith("subscribe") and not is_error(reply))
+
+
+class ReplyQueue:
+    """The replies that a client has yet to get, in the order of its commands, and the pushed messages among them.
+
+    Commands may finish in any order, but a reply leaves the queue only when all earlier ones have left.
+    """
+
+    def __init__(self) -> None:
+        self.pending: list[PendingReply] = []
+        self.finished_bytes = 0
+        """The bytes of the replies of finished commands."""
+        self.cheap_count = self.cheap_bytes = 0
+        """The number and the `request_bytes` of the cheap commands in `pending`, which keeps their arguments."""
+
+    def has_ready(self) -> bool:
+        """Returns whether `take` has something to return."""
+        return bool(self.pending) and self.pending[0].reply is not None
+
+    def is_awaited_since(self, time_ns: int) -> bool:
+        """Returns whether the client has been waiting for a reply since the monotonic time `time_ns` or earlier."""
+        for pending in self.pending:
+            if pending.method:
+                return pending.begun_ns <= time_ns
+        return False
+
+    def is_running_since(self, time_ns: int) -> bool:
+        """Returns whether a non-blocking command has been running since the monotonic time `time_ns` or earlier."""
+        return any(each.reply is None and not each.blocks and each.begun_ns <= time_ns for each in self.pending)
+
+    def newest_command(self) -> PendingReply:
+        """Returns the pending reply of the command that was started last. Only pushed messages can follow it."""
+        position = -1
+        while not self.pending[position].method:
+            position -= 1
+        return self.pending[position]
+
+    def take(self) -> list[PendingReply]:
+        """Removes and returns the next replies that are ready, as many as fit into one write to the socket."""
+        count = size = 0
+        for pending in self.pending:
+            if pending.reply is None or (count and size + len(pending.reply) > WRITE_BYTES_MAX):
+                break
+            count += 1
+            size += len(pending.reply)
+            if pending.method:
+                self.finished_bytes -= len(pending.reply)
+            if pending.is_cheap:
+                self.cheap_count -= 1
+                self.cheap_bytes -= pending.request_bytes
+        taken, self.pending = self.pending[:count], self.pending[count:]
+        return taken
+
+
+class ClientInfo:
+    """The attributes of a client that CLIENT LIST and CLIENT INFO show, and that change nothing in how it is served."""
+
+    def __init__(self) -> None:
+        self.name: bytes = b""
+        self.last_command = "NULL"
+        self.flag_letters = ""
+        """The letters for CLIENT NO-EVICT and NO-TOUCH, if they are on."""
+        self.library: dict[bytes, bytes] = {}
+        """The `lib-name` and `lib-ver` that CLIENT SETINFO has set."""
 
 
 class BlockingCommand:
@@ -101,22 +160,12 @@ class ClientState:
         self.mode = "standalone"
         """The kind of port to which the client is connected: `standalone`, `cluster` or `sentinel`."""
         self.protocol: int = 2
-        self.name: bytes = b""
-        self.last_command = "NULL"
-        self.flag_letters = ""
-        """The letters of CLIENT LIST for CLIENT NO-EVICT and NO-TOUCH, if they are on."""
-        self.lib_info: dict[bytes, bytes] = {}
-        """The `lib-name` and `lib-ver` that CLIENT SETINFO has set."""
-        self.database = 0
+        self.info = ClientInfo()
         self.namespace: str = namespace_of_database(0)
         """The name of the namespace that stores the selected database."""
         self.reads_at_replicas = False
         """Whether the client has sent READONLY, so that a follower does not redirect its reads."""
         self.consistency = Consistency.LINEARIZABLE
-        self.slots_known_at_ns: int = connection.opened_ns
-        """The monotonic time as of which a cluster client's slot map is assumed to be current. If this node's slots
-        change later, the next command that covers all of them gets CLUSTERDOWN, so that the client reloads its map.
-        """
         self.transaction = MultiState()
         self.blocking: BlockingCommand | None = None
         """The blocking command that is running, or None."""
@@ -131,12 +180,7 @@ class ClientState:
 
         self.held_bytes = 0
         """The bytes of the client's running commands, its unwritten replies and its subscriptions."""
-        self.reply_bytes = 0
-        """The part of `held_bytes` that the replies of finished commands take."""
-        self._pending: list[PendingReply] = []
-        """The replies that are not written yet, in the order of their commands."""
-        self._cheap_count = self._cheap_bytes = 0
-        """The number and the `request_bytes` of the cheap commands in `_pending`, which keeps their arguments."""
+        self.replies = ReplyQueue()
         self._has_given_up = False
 
     def is_resp2_subscriber(self) -> bool:
@@ -151,14 +195,7 @@ class ClientState:
 
     def is_idle(self) -> bool:
         """Returns whether no command is running and every reply has been taken by `take_replies`."""
-        return not self._pending
-
-    def is_busy_since(self, time_ns: int) -> bool:
-        """Returns whether the client has been waiting for a reply since the monotonic time `time_ns` or earlier."""
-        for pending in self._pending:
-            if pending.method:
-                return pending.begun_ns <= time_ns
-        return False
+        return not self.replies.pending
 
     def has_given_up(self) -> bool:
         """Returns whether the client's unsent commands must be dropped: one has timed out or stays in doubt, or the
@@ -166,7 +203,7 @@ class ClientState:
         those before it.
         """
         if self.connection.hung_up and not self._has_given_up:
-            self._has_given_up = self.is_busy_since(self.env.gateway.clock.monotonic_ns() - HUNG_UP_WAIT_NS)
+            self._has_given_up = self.replies.is_awaited_since(self.env.gateway.clock.monotonic_ns() - HUNG_UP_WAIT_NS)
         return self._has_given_up
 
     def give_up(self) -> None:
@@ -181,10 +218,6 @@ class ClientState:
             self.env.limiter.on_refused(self.connection.address, "", f"a command exceeded redis.deadline_ms: {reason}")
             self.connection.abort()
 
-    def is_running_since(self, time_ns: int) -> bool:
-        """Returns whether a non-blocking command has been running since the monotonic time `time_ns` or earlier."""
-        return any(each.reply is None and not each.blocks and each.begun_ns <= time_ns for each in self._pending)
-
     def before_send(self, call: CommandCall, key_count: int) -> None:
         """Tells CLIENT TRACKING, if it is on, that a command on keys is about to be sent to its shard. The command may
         be one part of a larger one, such as an MGET. `key_count` is the number of keys in all parts.
@@ -195,21 +228,17 @@ class ClientState:
         """Raises `PermissionDenied` if the client has lost the right to run any of these already admitted commands."""
         raise NotImplementedError
 
-    def has_reply(self) -> bool:
-        """Returns whether `take_replies` has something to return."""
-        return bool(self._pending) and self._pending[0].reply is not None
-
     def push(self, data: bytes) -> None:
         """Sends encoded data that no command asked for, such as a pub/sub message. The data is queued after the replies
         of all started commands, but does not wait for a blocking command.
         """
-        pending = PendingReply(0, 0, [], 0)
+        pending, queue = PendingReply(0, 0, [], 0, self.connection.user.calls), self.replies.pending
         pending.method = ""
         pending.reply = reply = b"" if self.connection.lost else data
-        if self._pending and self._pending[-1].blocks and self._pending[-1].reply is None:
-            self._pending.insert(len(self._pending) - 1, pending)
+        if queue and queue[-1].blocks and queue[-1].reply is None:
+            queue.insert(len(queue) - 1, pending)
         else:
-            self._pending.append(pending)
+            queue.append(pending)
         self.charge(len(reply))
 
     def push_message(self, namespace: str, name: bytes, data: bytes) -> None:
@@ -238,65 +267,49 @@ class ClientState:
         self.connection.request_turn()
 
     def take_replies(self, now_ns: int) -> bytes:
-        """Removes the next ready replies, and returns them joined. `has_reply` says whether more are ready."""
-        pending_replies = self._pending
-        replies: list[bytes] = []
-        size, any_silent = 0, False
-        for pending in pending_replies:
-            if pending.reply is None or (replies and size + len(pending.reply) > WRITE_BYTES_MAX):
-                break
-            replies.append(pending.reply)
-            size += len(pending.reply)
-            if pending.method:
-                self.reply_bytes -= len(pending.reply)
-            if pending.is_cheap:
-                self._cheap_count -= 1
-                self._cheap_bytes -= pending.request_bytes
-            any_silent = any_silent or pending.silent
-        if not replies:
+        """Removes the next replies that are ready, and returns them joined. More may be ready than fit into one write."""
+        if not self.replies.has_ready():
             return b""
-        self._pending = pending_replies[len(replies) :]
-        self._record_metrics(pending_replies, replies, now_ns)
-        self.held_bytes -= size
-        if any_silent:
-            replies = [reply for at, reply in enumerate(replies) if pending_replies[at].is_sent(reply)]
-        return b"".join(replies)
+        taken = self.replies.take()
+        self._record_metrics(taken, now_ns)
+        sent: list[bytes] = []
+        for pending in taken:
+            reply = pending.reply
+            assert reply is not None, f"{pending.method} has no reply yet"
+            self.held_bytes -= len(reply)
+            if pending.is_sent(reply):
+                sent.append(reply)
+        return b"".join(sent)
 
-    def _record_metrics(self, pending_replies: list[PendingReply], replies: list[bytes], now_ns: int) -> None:
-        """Records finished commands in the metrics, INFO's counters and the slow log."""
-        on_ended, stats = self.env.limiter.on_ended, self.env.stats
-        first, alike = pending_replies[0], 0
+    def _record_metrics(self, taken: list[PendingReply], now_ns: int) -> None:
+        """Records finished commands in the metrics, INFO's counters and the slow log. Those that are like the first
+        are counted together, because a pipeline often repeats one command.
+        """
+        first, alike = taken[0], 0
         slow_until_ns = now_ns - self.env.slow_log.threshold_ns
-        for at, reply in enumerate(replies):
-            pending = pending_replies[at]
+        for pending in taken:
             if not pending.method:
                 continue
-            if pending.begun_ns <= slow_until_ns:
-                self._log_slow(pending, now_ns)
-            if is_error(reply):
-                on_ended(pending.method, _grpc_code(reply), now_ns - pending.begun_ns)
-                stats.count_calls(pending.method, 1, begun_ns=pending.begun_ns, now_ns=now_ns)
-                stats.count_error(pending.method, reply)
+            if pending.begun_ns <= slow_until_ns and self.access.signed_in:
+                self._log_slow(pending, now_ns - pending.begun_ns)
+            if pending.reply is not None and is_error(pending.reply):
+                self._count_calls(pending, _grpc_code(pending.reply), 1, now_ns)
+                self.env.stats.count_error(pending.method, pending.reply)
             elif pending.method == first.method and pending.begun_ns == first.begun_ns:
                 alike += 1
             else:
-                on_ended(pending.method, "OK", now_ns - pending.begun_ns)
-                stats.count_calls(pending.method, 1, begun_ns=pending.begun_ns, now_ns=now_ns)
+                self._count_calls(pending, "OK", 1, now_ns)
         if alike:
-            on_ended(first.method, "OK", now_ns - first.begun_ns, alike)
-            stats.count_calls(first.method, alike, begun_ns=first.begun_ns, now_ns=now_ns)
+            self._count_calls(first, "OK", alike, now_ns)
 
-    def _log_slow(self, pending: PendingReply, now_ns: int) -> None:
-        """Adds a command whose reply is being written to the slow log, if the client has signed in."""
-        if self.access.signed_in:
-            is_whole = pending.request_bytes <= WHOLE_COMMAND_BYTES_MAX
-            arguments, took_ns = (
-                shortened(pending.arguments) if is_whole else pending.arguments,
-                now_ns - pending.begun_ns,
-            )
-            self.env.slow_log.add(
-                pending.method, arguments, took_ns, pending.user_id, self.connection.address, self.name
-            )
+    def _count_calls(self, pending: PendingReply, code: str, count: int, now_ns: int) -> None:
+        self.env.limiter.on_ended(pending.method, code, now_ns - pending.begun_ns, count)
+        self.env.stats.count_calls(pending.method, count, begun_ns=pending.begun_ns, now_ns=now_ns)
+
+    def _log_slow(self, pending: PendingReply, took_ns: int) -> None:
+        # The arguments of a larger command were shortened when it started.
+        shown = shortened(pending.arguments) if pending.request_bytes <= WHOLE_COMMAND_BYTES_MAX else pending.arguments
+        self.env.slow_log.add(pending.method, shown, took_ns, pending.user_id, self.connection.address, self.info.name)
 
 
 def _grpc_code(error: bytes) -> str:

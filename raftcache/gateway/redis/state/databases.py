@@ -79,19 +79,12 @@ class Databases:
 
     def existing(self) -> dict[int, Namespace]:
         """Returns the namespace of each database in this node's cluster metadata, by database number."""
-        try:
-            listed = self.catalog.cached().by_name
-        except Unavailable:
-            return {}
-        return {
-            number: listed[namespace_of_database(number)]
-            for number in range(DATABASES)
-            if namespace_of_database(number) in listed
-        }
+        found = {number: self.find(name) for number, name in enumerate(DATABASE_NAMESPACES)}
+        return {number: namespace for number, namespace in found.items() if namespace is not None}
 
-    def memory_limit(self, database: int | None) -> tuple[int, str]:
-        """Returns `maxmemory` (bytes, or 0) and `maxmemory-policy` of `database`, or the defaults if that is None."""
-        stored = None if database is None else self.existing().get(database)
+    def memory_limit(self, name: str | None) -> tuple[int, str]:
+        """Returns `maxmemory` (bytes, or 0) and `maxmemory-policy` of the namespace `name`, or the defaults for None."""
+        stored = None if name is None else self.find(name)
         namespace = stored or self._defaults.apply_to(Namespace())
         return 0 if namespace.bytes_max == UNLIMITED else namespace.bytes_max, _POLICIES[namespace.eviction]
 

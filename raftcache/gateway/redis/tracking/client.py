@@ -176,7 +176,7 @@ class TrackingClient:
             if self._sealed is None:
                 self._sealed, self._sealed_ns, self._collecting = message, now_ns, None
             receiver = self._connected.get(self.options.redirect or client.id)
-            if receiver is not client and client.is_running_since(self._sealed_ns):
+            if receiver is not client and client.replies.is_running_since(self._sealed_ns):
                 return
             if receiver is not None and not receiver.access.is_current():
                 self._schedule_retry()

@@ -90,7 +90,7 @@ def _group_of(connection: ServedConnection) -> ClientGroup:
     user_id = NO_USER if login is None or login.permissions is None else login.permissions.user_id
     if isinstance(connection, GrpcConnection):
         return ClientGroup(host, "grpc", user_id, b"")
-    name = connection.client.name or connection.client.lib_info.get(b"lib-name", b"")
+    name = connection.client.info.name or connection.client.info.library.get(b"lib-name", b"")
     return ClientGroup(host, "redis", user_id, name[:NAME_BYTES_MAX])
 
 

@@ -188,7 +188,7 @@ def test_finished_commands_behind_a_slow_one_count_for_the_limit() -> None:
     wire = servers.connect()
     wire.send("PUBLISH c m", *[[b"SISMEMBER", b"s", bytes(3000)]] * 400)
     servers.nodes.run()
-    assert IN_FLIGHT_MAX < len(wire.connection.client._pending) <= CHEAP_BYTES_MAX // 3000
+    assert IN_FLIGHT_MAX < len(wire.connection.client.replies.pending) <= CHEAP_BYTES_MAX // 3000
 
 
 @pytest.mark.slow

@@ -40,7 +40,7 @@ def _sign_in(client: RedisClient, user: bytes, secret: bytes, on_success: Callab
 
 def _hello(client: RedisClient, options: ArgumentReader) -> object:
     """Runs HELLO, which selects RESP2 or RESP3 and describes the server. If it fails, it changes nothing."""
-    protocol, name = client.protocol, client.name
+    protocol, name = client.protocol, client.info.name
     credentials: list[bytes] = []
     if options.left():
         protocol = parse_integer(options.take(), "ERR Protocol version is not an integer or out of range")
@@ -63,7 +63,7 @@ def _hello(client: RedisClient, options: ArgumentReader) -> object:
 
 def _greet(client: RedisClient, protocol: int, name: bytes) -> object:
     """Gives the client the RESP version and the name that its HELLO has asked for, and returns the reply of HELLO."""
-    client.protocol, client.name = protocol, name
+    client.protocol, client.info.name = protocol, name
     return {
         b"server": b"redis",
         b"version": REDIS_VERSION.encode(),

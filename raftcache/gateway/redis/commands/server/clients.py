@@ -14,6 +14,7 @@ from raftcache.gateway.redis.commands.definition import gateway_command
 from raftcache.gateway.redis.commands.server.info import visible_clients
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.state.client_state import ClientState
+from raftcache.gateway.redis.state.databases import DATABASE_NAMESPACES
 from raftcache.gateway.redis.state.pubsub.subscriptions import PATTERN, PLAIN, SHARDED
 from raftcache.gateway.redis.tracking.client import TrackingClient
 from raftcache.redis.commands.arguments import parse_at_least
@@ -38,7 +39,7 @@ _PRINTABLE: Final = bytes(range(0x21, 0x7F))
 
 def _set_name(client: RedisClient, name: bytes) -> object:
     """Runs CLIENT SETNAME, which sets the name under which CLIENT LIST shows the connection."""
-    client.name = check_printable(name, "Client names")
+    client.info.name = check_printable(name, "Client names")
     return "OK"
 
 
@@ -47,7 +48,7 @@ def _set_info(client: RedisClient, option: bytes, value: bytes) -> object:
     attribute = keyword(option).lower()
     if attribute not in (b"lib-name", b"lib-ver"):
         raise CommandError(f"ERR Unrecognized option '{text(option)}'")
-    client.lib_info[attribute] = check_printable(value, text(attribute))
+    client.info.library[attribute] = check_printable(value, text(attribute))
     return "OK"
 
 
@@ -68,7 +69,7 @@ def _set_switch(client: RedisClient, on: bool, letter: str) -> object:
     """Runs CLIENT NO-EVICT or NO-TOUCH, which only set a `letter` among the flags of CLIENT LIST. A client exempt from being
     disconnected could exhaust the node's memory, and a replica does not know whose read it serves.
     """
-    client.flag_letters = client.flag_letters.replace(letter, "") + letter * on
+    client.info.flag_letters = client.info.flag_letters.replace(letter, "") + letter * on
     return "OK"
 
 
@@ -77,7 +78,7 @@ def _flags_of(client: ClientState, tracking: TrackingClient | None) -> str:
     flags = "b" if client.is_blocked() else "x" if client.transaction.open else "P" if client.subscriptions else ""
     if tracking is not None:
         flags += "t" + "R" * tracking.is_redirect_broken + "B" * tracking.options.bcast
-    flags += "r" * client.reads_at_replicas + "".join(sorted(client.flag_letters, reverse=True))
+    flags += "r" * client.reads_at_replicas + "".join(sorted(client.info.flag_letters, reverse=True))
     return flags or "N"
 
 
@@ -89,11 +90,11 @@ def _describe_client(client: ClientState, tracking: TrackingClient | None) -> st
         "addr": connection.address,
         "laddr": connection.local_address,
         "fd": connection.descriptor,
-        "name": client.name.decode(),
+        "name": client.info.name.decode(),
         "age": (now_ns - connection.opened_ns) // NS_PER_SECOND,
         "idle": (now_ns - connection.active_ns) // NS_PER_SECOND,
         "flags": _flags_of(client, tracking),
-        "db": client.database,
+        "db": DATABASE_NAMESPACES.index(client.namespace),
         "sub": len(client.subscriptions.get(PLAIN, {})),
         "psub": len(client.subscriptions.get(PATTERN, {})),
         "ssub": len(client.subscriptions.get(SHARDED, {})),
@@ -110,12 +111,12 @@ def _describe_client(client: ClientState, tracking: TrackingClient | None) -> st
         "omem": connection.buffered_bytes(),
         "tot-mem": connection.held_bytes,
         "events": "rw" if connection.buffered_bytes() else "r",
-        "cmd": client.last_command,
+        "cmd": client.info.last_command,
         "user": client.access.user_name(),
         "redir": -1 if tracking is None else tracking.options.redirect,
         "resp": client.protocol,
-        "lib-name": client.lib_info.get(b"lib-name", b"").decode(),
-        "lib-ver": client.lib_info.get(b"lib-ver", b"").decode(),
+        "lib-name": client.info.library.get(b"lib-name", b"").decode(),
+        "lib-ver": client.info.library.get(b"lib-ver", b"").decode(),
     }
     return " ".join([f"{name}={value}" for name, value in fields.items()]) + "\n"
 
@@ -276,7 +277,9 @@ _FLAGS: Final = "noscript loading stale"
 
 COMMANDS: Final[list[RedisCommand]] = [
     gateway_command("client|id", _FLAGS, NO_ARGUMENTS, lambda client: client.id, RequiredRight.USER),
-    gateway_command("client|getname", _FLAGS, NO_ARGUMENTS, lambda client: client.name or None, RequiredRight.USER),
+    gateway_command(
+        "client|getname", _FLAGS, NO_ARGUMENTS, lambda client: client.info.name or None, RequiredRight.USER
+    ),
     gateway_command("client|setname", _FLAGS, _NAME, _set_name, RequiredRight.USER),
     gateway_command("client|setinfo", _FLAGS, _NAME + _NAME, _set_info, RequiredRight.USER),
     gateway_command("client|no-evict", _FLAGS, _ON + fixed(letter="e"), _set_switch, RequiredRight.USER),

@@ -233,7 +233,7 @@ def visible_memory_limit(client: RedisClient) -> tuple[int, str]:
     nor the privilege `monitor` gets the defaults for a new database instead.
     """
     is_visible = client.access.may_monitor() or client.access.has_right_in(client.namespace)
-    return client.services.databases.memory_limit(client.database if is_visible else None)
+    return client.services.databases.memory_limit(client.namespace if is_visible else None)
 
 
 def _count_databases(client: RedisClient, counts: dict[int, KeyCounts]) -> FanoutRounds:

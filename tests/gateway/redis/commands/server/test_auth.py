@@ -129,7 +129,7 @@ def test_switching_on_in_the_middle_of_a_long_command_causes_no_error() -> None:
     wire = servers.anonymous()
     wire.call(ADA)
     wire.send("EXISTS" + " m:a" * (3 * AT_ONCE_MAX))
-    while wire.connection.client.last_command != "exists":
+    while wire.connection.client.info.last_command != "exists":
         assert servers.nodes[1].scheduler.step()
     servers.switch(on=True)
     assert [0] == wire.replies(1)
