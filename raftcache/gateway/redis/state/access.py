@@ -43,6 +43,8 @@ RETRY_SECONDS: Final = 0.1
 
 _WRONGPASS: Final = "WRONGPASS invalid username-password pair or user is disabled."
 _NOBODY: Final[Permissions] = Permissions("", NO_USER, Role())
+_PRIVILEGES: Final = {RequiredRight.SCRIPTS: Privilege.SCRIPTS, RequiredRight.OPERATE: Privilege.OPERATE}
+"""The rights that are simply a privilege, besides that of an administrator."""
 
 OnSignedIn = Callable[[CommandError | RaftCacheError | None], None]
 """A callback that gets None if a client has signed in, and otherwise the error to reply with."""
@@ -276,36 +278,23 @@ class ClientAccess:
         "user NAME may not ...". It does not check the call's keys and channels.
         """
         permissions, needs = self.permissions, call.command.needs
-        if needs is RequiredRight.SETTINGS:
-            of_database = [text(name).lower() in DATABASE_SETTINGS for name in call.arguments[2::2]]
-            if any(of_database) and not permissions.in_namespace(namespace).admin:
-                return f"administer namespace '{namespace}'"
-            needs = RequiredRight.USER if all(of_database) else RequiredRight.OPERATE
         if needs is RequiredRight.NOTHING or needs is RequiredRight.USER:
             return ""
+        if needs is RequiredRight.EVAL:
+            forbidden = _missing_privilege(permissions, Privilege.SCRIPTS)
+            return forbidden or ("" if self.has_right_in(namespace) else f"use namespace '{namespace}'")
         if needs is RequiredRight.SOME_READ:
             return "" if permissions.in_namespace(namespace).readable.ranges else f"read in namespace '{namespace}'"
-        if needs is RequiredRight.FLUSH_DATABASE or needs is RequiredRight.FLUSH_ALL_DATABASES:
-            for name in [namespace] if needs is RequiredRight.FLUSH_DATABASE else DATABASE_NAMESPACES:
-                if forbidden := permissions.in_namespace(name).forbidden_flush:
-                    return forbidden
-            return ""
+        if needs is RequiredRight.SETTINGS:
+            return _forbidden_settings(permissions, call.arguments[2::2], namespace)
+        if needs is RequiredRight.FLUSH_DATABASE:
+            return permissions.in_namespace(namespace).forbidden_flush
+        if needs is RequiredRight.FLUSH_ALL_DATABASES:
+            reasons = [permissions.in_namespace(name).forbidden_flush for name in DATABASE_NAMESPACES]
+            return next(filter(None, reasons), "")
         if needs is RequiredRight.NAMED_DATABASES:
-            for name in [f"redis-{text(number)}" for number in call.arguments[1:]]:
-                allowed = permissions.in_namespace(name)
-                if not (allowed.readable.everything and allowed.writable.everything):
-                    return f"read and write all keys in namespace '{name}'"
-                if allowed.forbidden_flush:
-                    return allowed.forbidden_flush
-            return ""
-        privilege = Privilege.OPERATE if needs is RequiredRight.OPERATE else Privilege.ADMIN
-        if needs is RequiredRight.SCRIPTS or needs is RequiredRight.EVAL:
-            privilege = Privilege.SCRIPTS
-        if not permissions.has(privilege):
-            return f"do this without the privilege {privilege.value}"
-        return (
-            f"use namespace '{namespace}'" if needs is RequiredRight.EVAL and not self.has_right_in(namespace) else ""
-        )
+            return _forbidden_databases(permissions, call.arguments[1:])
+        return _missing_privilege(permissions, _PRIVILEGES.get(needs, Privilege.ADMIN))
 
     def _rights_in(self, namespace: str) -> KeyRights:
         """Returns what the user may do with the keys of `namespace` and with channels."""
@@ -404,3 +393,28 @@ class ClientAccess:
             result=result,
             detail=detail,
         )
+
+
+def _missing_privilege(permissions: Permissions, privilege: Privilege) -> str:
+    """Like the two functions below, it returns "" or the words that complete "user NAME may not ..."."""
+    return "" if permissions.has(privilege) else f"do this without the privilege {privilege.value}"
+
+
+def _forbidden_settings(permissions: Permissions, names: list[bytes], namespace: str) -> str:
+    """Checks CONFIG SET of `names`. A setting belongs either to the selected database or to the whole cluster."""
+    of_database = [text(name).lower() in DATABASE_SETTINGS for name in names]
+    if any(of_database) and not permissions.in_namespace(namespace).admin:
+        return f"administer namespace '{namespace}'"
+    return "" if all(of_database) else _missing_privilege(permissions, Privilege.OPERATE)
+
+
+def _forbidden_databases(permissions: Permissions, numbers: list[bytes]) -> str:
+    """Checks a command such as SWAPDB, which reveals and replaces all keys of the databases with these `numbers`."""
+    for number in numbers:
+        name = f"redis-{text(number)}"
+        allowed = permissions.in_namespace(name)
+        if not (allowed.readable.everything and allowed.writable.everything):
+            return f"read and write all keys in namespace '{name}'"
+        if allowed.forbidden_flush:
+            return allowed.forbidden_flush
+    return ""
