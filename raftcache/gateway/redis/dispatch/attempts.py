@@ -48,7 +48,8 @@ class AttemptTracker:
         """
         self._env = env
         self._on_call_lost = on_call_lost
-        self._in_flight: dict[Attempt, None] = {}
+        self._in_flight: dict[Attempt, bool] = {}
+        """An ordered set: each value is True."""
         self._leaders: dict[ShardId, NodeId | None] = {}
         """A cache of the shard leaders that were looked up in this event-loop iteration."""
         self._checked_ns = 0
@@ -60,7 +61,7 @@ class AttemptTracker:
 
     def begin(self, owner: object, shard: ShardId) -> Attempt:
         attempt = Attempt(owner, shard, self.leader_of(shard))
-        self._in_flight[attempt] = None
+        self._in_flight[attempt] = True
         if not self._checking:
             self._checking = True
             self._env.loop.call_later(CHECK_INTERVAL_NS / NS_PER_SECOND, self._check)
@@ -69,10 +70,7 @@ class AttemptTracker:
     def end(self, attempt: Attempt) -> bool:
         """Stops tracking `attempt`, and returns whether it was tracked."""
         attempt.request = None
-        if attempt not in self._in_flight:
-            return False
-        del self._in_flight[attempt]
-        return True
+        return self._in_flight.pop(attempt, False)
 
     def leader_of(self, shard: ShardId) -> NodeId | None:
         if shard not in self._leaders:

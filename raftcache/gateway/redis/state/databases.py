@@ -112,7 +112,8 @@ class Databases:
             return old.with_new(name, self._defaults, self.catalog.shard_slots())
 
         def on_updated(failure: RaftCacheError | None) -> None:
-            self._on_refreshed(name, failure)
+            self._refreshing.discard(name)
+            self._refresh_errors[name] = "" if failure is None else failure.message
             if is_missing[0] and on_created is not None:
                 on_created(failure)
 
@@ -130,8 +131,3 @@ class Databases:
         return Unavailable(
             f"namespace {name} is not ready: {self._refresh_errors.get(name) or 'it is new or was flushed'}"
         )
-
-    def _on_refreshed(self, name: str, error: RaftCacheError | None) -> None:
-        """Ends a refresh, and keeps its `error` to tell later commands why the database is not ready."""
-        self._refreshing.discard(name)
-        self._refresh_errors[name] = "" if error is None else error.message

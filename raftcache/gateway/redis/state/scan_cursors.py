@@ -66,9 +66,7 @@ class _CursorEntry:
     def __init__(self, position: ScanPosition | None) -> None:
         self.position = position
         """None if another node has dropped the cursor."""
-        self.size: int = (
-            ENTRY_BYTES if position is None else ENTRY_BYTES + len(position.start) + 8 * len(position.slots)
-        )
+        self.size: int = ENTRY_BYTES + (0 if position is None else len(position.start) + 8 * len(position.slots))
         self.unused = 0
         """How much more often the cursor was issued than used. At 0, only a retry can still need it."""
         self.holders = 0

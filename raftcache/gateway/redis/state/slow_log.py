@@ -51,19 +51,16 @@ class SlowLog:
     """The latest slow commands of one node's Redis clients, with the settings for the threshold and the log's length."""
 
     def __init__(self, node: Node, threshold_us: int) -> None:
-        self.entries: deque[SlowCommand] = deque()
-        """The entries, newest first."""
+        self.entries: deque[SlowCommand] = deque(maxlen=128)
+        """The entries, newest first. Its `maxlen` is Redis' setting `slowlog-max-len`."""
         self.threshold_us = 0
         """Redis' setting `slowlog-log-slower-than`. A negative value switches the log off."""
         self.threshold_ns = 0
         """The shortest duration of a command that is logged, or `NEVER_NS`."""
-        self.entries_max = 0
-        """Redis' setting `slowlog-max-len`: the most entries that the slow log keeps."""
         self._clock = node.clock
         self._next_id = 0
         self._changes = Broadcast(node, SET_SLOW_LOG, lambda change: self._set(change[0], change[1]))
         self._set(THRESHOLD, threshold_us)
-        self._set(LENGTH, 128)
 
     def add(self, method: str, arguments: list[bytes], took_ns: int, user_id: int, address: str, name: bytes) -> None:
         """Logs a slow command, unless the server knows no such command. `arguments` must be shortened already. `name`
@@ -76,11 +73,10 @@ class SlowLog:
             SlowCommand(self._next_id, now_ms, took_ns // 1000, method, arguments, user_id, address, name)
         )
         self._next_id += 1
-        self._trim()
 
     def settings(self) -> dict[str, str]:
         """Returns the settings of the slow log as CONFIG GET shows them."""
-        return {THRESHOLD: str(self.threshold_us), LENGTH: str(self.entries_max)}
+        return {THRESHOLD: str(self.threshold_us), LENGTH: str(self.entries.maxlen)}
 
     def set_on_all_nodes(self, name: str, value: int, done: Callable[[object], None]) -> None:
         """Changes a setting on all running nodes. `done` then gets OK. Raises: `Unavailable` outside a cluster."""
@@ -91,12 +87,7 @@ class SlowLog:
         if name == THRESHOLD:
             self.threshold_us, self.threshold_ns = value, NEVER_NS if value < 0 else min(value * 1000, NEVER_NS)
         else:
-            self.entries_max = value
-            self._trim()
-
-    def _trim(self) -> None:
-        while len(self.entries) > self.entries_max:
-            self.entries.pop()
+            self.entries = deque(list(self.entries)[:value], maxlen=value)
 
 
 def redacted(method: str, arguments: list[bytes]) -> list[bytes]:

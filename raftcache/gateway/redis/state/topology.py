@@ -157,12 +157,10 @@ class RedisTopology:
 
     def _rebuild(self, responses: dict[NodeId, TopologyReport], table: RoutingTable) -> None:
         """Derives the masters, their slots and their replicas from the responses to a poll."""
+        here = table.this_node
         self.members = {}
         leaders: dict[ShardId, TopologyNode] = {}
-        checksums: set[int | None] = set()
         for node, report in sorted(responses.items()):
-            if report.address and node != table.this_node:
-                checksums.add(report.checksum)
             if report.address:
                 self.members[node] = TopologyNode(node, report.address)
                 leaders.update(dict.fromkeys(report.led_shards, self.members[node]))
@@ -171,15 +169,15 @@ class RedisTopology:
         elif self._minority_since_ns is None:
             self._minority_since_ns = self._env.gateway.clock.monotonic_ns()
         _assign_roles(self.members, leaders, self._announced(table.shards))
-        self.leaders = {shard: member for shard, member in leaders.items() if member.node != table.this_node}
-        self.own_shards = {route.shard for route in self.members[table.this_node].shards}
-        self.replica_shards = {route.shard for route in table.shards if table.this_node in route.replica_nodes}
-        slots = _joined(self.members[table.this_node].ranges())
+        self.leaders = {shard: member for shard, member in leaders.items() if member.node != here}
+        self.own_shards = {route.shard for route in self.members[here].shards}
+        self.replica_shards = {route.shard for route in table.shards if here in route.replica_nodes}
+        slots = _joined(self.members[here].ranges())
         if self._checksum is not None and slots != self.own_slots:
             self.settled_ns = self._env.gateway.clock.monotonic_ns() + SETTLE_MS * NS_PER_MS
         masters = [(each.node, each.ranges()) for each in self.members.values() if each.shards]
         self.own_slots, self._checksum = slots, crc32(repr(masters).encode())
-        self._is_agreed = checksums <= {self._checksum}
+        self._is_agreed = all(responses[node].checksum == self._checksum for node in self.members if node != here)
 
     def _announced(self, shards: tuple[ShardRoute, ...]) -> tuple[ShardRoute, ...]:
         """Returns the shards to announce to cluster clients, normally all `shards`. If database 0 is pinned, one shard
