@@ -1,22 +1,58 @@
 """One connection to a Redis port: it reads commands, writes replies, accounts for their memory, and closes the socket.
 
-Rules of this file:
-- Clients resend the commands that a closed connection left without reply. So a connection that closes gracefully first
-  replies to everything that it has received.
-- Complete commands that have arrived are run even if the client has disconnected. The connection counts against the
-  limits of its listener until the last of them has started. Those behind a blocking or stalled one are dropped instead.
-- A blocked client's socket is always read, because its end may come behind any amount of further commands.
-- Many clients send a whole pipeline before they read. While a client reads no replies, its commands are received but
-  not started. `ClientLimiter` evicts the client if they take too much memory.
-- While its user is short of memory, a connection needs a `Reservation` for much input or a large reply. Meanwhile the
-  input waits in TCP.
-- A node that was removed from its cluster starts no command, and closes the connection. An error reply would keep the
-  client from reconnecting to a member. The Sentinel port does the same while the node cannot check logins.
-- Clients send a MULTI again if its EXEC is silent for some seconds. So the last QUEUED replies to a large, pipelined
-  MULTI are held back, and trickle out while the EXEC runs.
-- An idle connection stays open, because pools keep theirs for hours. TCP keepalive detects clients that have vanished.
+The problem
+-----------
+The Redis protocol has no flow control and no request ids. A client may send any number of commands without waiting, and
+may not read any reply until it has sent them all. If its connection closes, it typically sends the unanswered commands
+again. All connections share the node's memory, and share its event loop with Raft. So a connection must bound the time
+and the memory that its client takes, without deadlocking a long pipeline or causing a command to run twice.
+
+The design
+----------
+The transport's callbacks only record what has happened and request a *turn*. The `ConnectionScheduler` then calls
+`RedisConnection.turn` for the connections that have asked, within one time budget per event-loop iteration. Whatever
+else concerns a client, such as a finished command or a change of rights, also just requests a turn. Its stages are:
+
+1. Start the commands that have arrived, as far as memory, time and the `RedisClient` allow.
+2. Collect the output: pub/sub messages, invalidations, and the replies that are ready.
+3. Request another turn if work is left. Otherwise send the commands that were held to be merged into one request.
+4. Write the output to the socket, in one call.
+5. Apply backpressure: stop reading while much input waits, so that TCP slows the client down.
+6. Report the connection's memory (`_ConnectionMemory`), and close the socket if it is finished.
+
+While a user is short of memory, its connections need a `Reservation` for much input or a large reply, and take turns.
+
+Two kinds of signed-in client get no backpressure. A client that reads no replies may be sending a whole pipeline first,
+and would wait for the node while the node waits for it. Its commands are therefore received but not started, and
+`ClientLimiter` evicts it if they take too much memory. A blocked client is always read too, because its hang-up may
+come behind any amount of input.
+
+How a connection ends:
+- A graceful close first replies to everything that has arrived, because the client would send the rest again.
+- If the client disconnects, its complete commands still run, because some clients hang up right after sending. The
+  connection counts against the listener's limits until the last has started. Commands behind a blocking or stalled one
+  are dropped instead.
+- A node that was removed from its cluster starts no command and closes the connection. The Sentinel port does the same
+  while the node cannot check logins.
 - While access control is on, a connection that has not signed in gets little time and memory. It is among
   `ClientLimiter.anonymous`, so it is closed first when connections or memory run out.
+
+Rejected alternatives
+---------------------
+- Running commands in `data_received` would let one deep pipeline stall the event loop, and would send each command to
+  the node separately instead of in one batch per iteration.
+- Disconnecting clients whenever memory is short fails applications that only need to wait. Their input now waits in TCP.
+- Replying with errors on a removed node would keep clients from reconnecting to a member of the cluster.
+- Closing idle connections would break pools, which keep theirs for hours. TCP keepalive detects vanished clients.
+- Writing every reply as soon as it is ready fails for a large, pipelined MULTI: redis-py gives up after 5 s of silence,
+  and sends the transaction again. So the last QUEUED replies are held back, and trickle out while the EXEC runs.
+
+An example
+----------
+A client sends 1,000 short SETs to a pinned database in one write. `data_received` buffers it. The first turn starts
+`TURN_COMMANDS_MAX` of them, or fewer if the time budget runs out. More input follows, so `SlotQueues` holds them, and
+the connection requests another turn. The turn that exhausts the input releases all 1,000 as one request. When that has
+been applied, `RedisClient.complete` stores the replies and requests a turn, which writes them to the socket together.
 """
 
 import os
@@ -33,7 +69,7 @@ from raftcache.flow_control.reservations import SMALL_CALL_BYTES, Reservation
 from raftcache.flow_control.shares import Share
 from raftcache.flow_control.time_budget import ANONYMOUS_BUDGET_NS, SharedBudget, TimeBudget
 from raftcache.gateway.gateway import share_of
-from raftcache.gateway.listener import KEEPALIVE_TIME_MS, KEEPALIVE_TIMEOUT_MS, ClientListener
+from raftcache.gateway.listener import KEEPALIVE_TIME_MS, KEEPALIVE_TIMEOUT_MS, ClientLimiter, ClientListener
 from raftcache.gateway.redis.dispatch.client import PIPELINE_BYTES_MAX, RedisClient
 from raftcache.gateway.redis.state.client_socket import ClientSocket
 from raftcache.gateway.redis.state.env import RedisEnv
@@ -88,43 +124,41 @@ class RedisConnection(ClientSocket):
         new_client: Callable[[ClientSocket], RedisClient],
     ) -> None:
         super().__init__(listener.limiter.clock.monotonic_ns(), listener.limiter.nobody)
-        self._orphaned_bytes = 0
-        """The bytes that running commands still hold after a disconnect. They count in the share `_orphans`."""
-        self._orphans: Share | None = None
-        self._unsent_bytes = 0
-        """The bytes in the transport's write buffer when the connection last reported its memory."""
         self._scheduler = scheduler
         self._env = scheduler.env
         self._listener = listener
         self._tls = False
         self._parser = RespParser(self._env.limiter.limits.redis_call_bytes_max)
         self._turn_requested = False
-        self._reservation: Reservation = listener.limiter.new_reservation(self.user)
-        self._has_replied = False
-        """Whether a reply was written under the reservation."""
-        self._is_stalled = False
-        """Whether no input has arrived since a reservation was revoked."""
-        self._transferred_bytes = 0
         self._held_back = 0
         """The number of QUEUED replies that are ready and not written yet."""
         self._reading = True
-        self._writable = True
+        """Whether the transport reads from the socket."""
+        self.writable = True
+        """Whether the transport's write buffer has room. It fills when the client does not read its replies."""
         self._draining_since_ns = 0
         """The time at which `close_gracefully` was first called, or 0."""
         self._eof_received = False
         """Whether the client has closed its sending side."""
-        self._quitting = False
+        self.quitting = False
         """Whether the connection accepts no further command."""
         self._closed_ns = 0
         """The time at which the last reply was written and the closing of the socket began, or 0."""
-        self._sign_in_deadline_ns = 0
+        self.sign_in_deadline_ns = 0
         """The time at which the connection is closed unless its client has signed in, or 0 if it need not sign in."""
         self._unauthenticated_reply_bytes = 0
         """The bytes of replies written while the client is not signed in. `_require_sign_in` resets the count."""
         self.client: RedisClient = new_client(self)
+        self._memory = _ConnectionMemory(self, listener.limiter)
 
     def unparsed_bytes(self) -> int:
         return self._parser.held_bytes()
+
+    def is_throttled(self) -> bool:
+        return not self._memory.reservation.size and self._listener.limiter.is_short(self.user)
+
+    def reserve_for_reply(self, size: int) -> bool:
+        return self.lost or self._listener.limiter.try_charge(self, size) or self._memory.reserve_for_reply(size)
 
     # --- Called by the transport --------------------------------------------------------------------------------------
 
@@ -144,7 +178,7 @@ class RedisConnection(ClientSocket):
         self.certificate_names = self._listener.certificate_names(transport)
         self.client.access.sign_out()
         self.client.services.connected[self.client.id] = self.client
-        if not (self.client.access.signed_in or self._quitting):
+        if not (self.client.access.signed_in or self.quitting):
             self._require_sign_in(self.opened_ns)
         elif self.certificate_names:
             self.request_turn()  # It counts the connection for the certificate's user.
@@ -156,15 +190,15 @@ class RedisConnection(ClientSocket):
     def data_received(self, data: bytes) -> None:
         """Buffers `data` for the next `turn`. A connection that is closing discards it."""
         self._env.stats.input_bytes += len(data)
-        self._transferred_bytes += len(data)
-        if not self._quitting:
+        self._memory.transferred_bytes += len(data)
+        if not self.quitting:
             self._parser.feed(data)
             self.request_turn()
-            self._is_stalled = False
+            self._memory.is_stalled = False
             if self._parser.waiting_bytes >= UNAUTHENTICATED_READ_AHEAD_BYTES_MAX:
                 # In a flood, its turn may be many iterations away.
-                self._report_memory()
-                if self._sign_in_deadline_ns or self._needs_reservation():
+                self._memory.report()
+                if self.sign_in_deadline_ns or self._memory.needs_reservation():
                     self._reading = False
                     self._transport.pause_reading()
         elif self._closed_ns:
@@ -180,11 +214,11 @@ class RedisConnection(ClientSocket):
 
     def pause_writing(self) -> None:
         """Stops starting the client's commands, because the socket's write buffer is full of unread replies."""
-        self._writable = False
+        self.writable = False
 
     def resume_writing(self) -> None:
         """Starts the client's commands again, because the socket's write buffer has space for replies."""
-        self._writable = True
+        self.writable = True
         self.request_turn()
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -192,9 +226,9 @@ class RedisConnection(ClientSocket):
         unregistered, unless it was quitting anyway.
         """
         self._hang_up()
-        transport, self._transport, self._writable = self._transport, None, True
+        transport, self._transport, self.writable = self._transport, None, True
         self.client.services.connected.pop(self.client.id, None)
-        if transport is None or self._quitting:
+        if transport is None or self.quitting:
             self._unregister()
         elif exc is not None and not self._tls:
             self._read_remaining_input(transport)
@@ -219,13 +253,10 @@ class RedisConnection(ClientSocket):
     def _unregister(self) -> None:
         """Drops the unparsed input, and removes the connection from its listener. A second call does nothing."""
         if not self.lost:
-            self._parser, self._quitting, self.lost = (
-                RespParser(self._env.limiter.limits.redis_call_bytes_max),
-                True,
-                True,
-            )
+            self._parser = RespParser(self._env.limiter.limits.redis_call_bytes_max)
+            self.quitting = self.lost = True
             self._listener.unregister(self)
-            self._reservation.release()
+            self._memory.reservation.release()
             self.client.access.abandon_sign_in()
 
     # --- The turn -----------------------------------------------------------------------------------------------------
@@ -233,106 +264,71 @@ class RedisConnection(ClientSocket):
     def request_turn(self) -> None:
         if not self._turn_requested:
             self._turn_requested = True
-            if self._sign_in_deadline_ns:
+            if self.sign_in_deadline_ns:
                 self._scheduler.add_anonymous(self)
             else:
                 self._scheduler.add(self)
 
     def turn(self, now_ns: int) -> None:
-        """Starts received commands, writes ready replies, applies flow control, and closes the socket when due."""
-        client, transport = self.client, self._transport
-        gone = transport is None or transport.is_closing()
-        waits = self._needs_reservation() and not self._reserve(0, headroom=RECEIVING_BYTES)
+        """Does the connection's work for one event-loop iteration, in the stages that the module describes."""
+        client, is_connected = self.client, self._is_connected()
+
+        # 1. Start commands. Older ones that have waited for their predecessors go first.
+        has_memory = self._memory.reserve_for_input()
         client.resume_waiting()
-        starved = not waits and self._start_commands(now_ns)
+        needs_input = has_memory and self._start_commands(now_ns)
         client.resume_waiting()
-        releases = bool(client.withheld) and client.access.is_current()
-        if releases:
-            client.release_withheld()
-        if client.tracking is not None and not gone:
+
+        # 2. Collect the output.
+        has_released = client.release_withheld()
+        if is_connected and client.tracking is not None:
             client.tracking.send_invalidations(now_ns)
-            gone = transport.is_closing()
+            is_connected = self._is_connected()  # A receiver that is too far behind has been aborted.
         replies = client.take_replies(now_ns)
-        self._turn_requested = False
-        # The commands that the next turn parses join the same request.
-        has_more = not (starved or waits) and self._writable and client.is_ready()
-        if not has_more:
-            client.slot_queues.release(
-                is_backed_up=client.replies.finished_bytes > PIPELINE_BYTES_MAX or not self._writable
-            )
-        if has_more or releases or client.replies.has_ready():
-            self.request_turn()
-        if gone and starved:
-            client.stop_tracking()
-            if transport is None:
-                self._unregister()
-            client.unsubscribe_all()
-            self._orphans = self._orphans or share_of(self._env.gateway.in_flight, self.login)
-            self._orphans.add(client.held_bytes - self._orphaned_bytes)
-            self._orphaned_bytes = client.held_bytes
+
+        # 3. Decide whether there is another turn.
+        self._plan_next_turn(has_commands=has_memory and not needs_input, has_messages=has_released)
+        if needs_input and not is_connected:
+            self._end_disconnected()
             return
-        if self._held_back or len(client.transaction.queued) >= LARGE_MULTI_COMMANDS:
-            replies = self._hold_back(replies, is_busy=not (starved and client.is_idle()))
-        if replies and not gone and not self._closed_ns:
+
+        # 4. Write the output.
+        replies = self._hold_back(replies, needs_input=needs_input)
+        if replies and is_connected and not self._closed_ns:
             self._write(replies)
-        reading = starved or self._parser.waiting_bytes < READ_AHEAD_BYTES_MAX
-        if self._reservation.size or self._reservation.wanted:
-            self._has_replied = self._reservation.size > 0 and (self._has_replied or bool(replies))
-            reading = self._keep_reservation() and starved and client.is_idle()
-        reading = reading or not self._writable or client.blocking is not None
-        if self._sign_in_deadline_ns:
-            reading = starved or self._parser.waiting_bytes < UNAUTHENTICATED_READ_AHEAD_BYTES_MAX
+
+        # 5. Limit the input.
+        self._apply_backpressure(needs_input=needs_input, has_replied=bool(replies))
+        if self.sign_in_deadline_ns:
             self._unauthenticated_reply_bytes += len(replies)
             if self._unauthenticated_reply_bytes > UNAUTHENTICATED_REPLY_BYTES_MAX:
                 self._abort_unauthenticated("it keeps sending commands")
                 return
-        if reading != self._reading and not (self._eof_received or gone):
-            self._reading = reading
-            (transport.resume_reading if reading else transport.pause_reading)()
-        self._report_memory()
-        if starved and (self._eof_received or self._quitting or self._is_drained()) and client.is_idle():
+
+        # 6. Account for the memory, and close the socket when that is due.
+        self._memory.report()
+        if needs_input and self._is_finished():
             self._close(now_ns)
 
-    def _hold_back(self, replies: bytes, *, is_busy: bool) -> bytes:
-        """Returns what to write now of the replies that were held back and the new `replies`."""
-        count = len(replies) // len(QUEUED)
-        if is_busy and replies.count(QUEUED) * len(QUEUED) == len(replies):
-            count += self._held_back
-            self._held_back = min(count, LARGE_MULTI_COMMANDS)
-            return QUEUED * (count - self._held_back)
-        count, self._held_back = self._held_back, 0
-        return QUEUED * count + replies
-
-    def _write(self, replies: bytes) -> None:
-        self._transport.write(replies)
-        self._env.stats.output_bytes += len(replies)
-        self._transferred_bytes += len(replies)
-
-    def _is_drained(self) -> bool:
-        """Returns whether a requested graceful close may happen now. It returns False while a WATCH is active, because
-        a client that reconnects automatically would continue without the watch.
-        """
-        return self._draining_since_ns != 0 and not (self._parser.held_bytes() or self.client.transaction.is_pending())
+    def _is_connected(self) -> bool:
+        return self._transport is not None and not self._transport.is_closing()
 
     def _start_commands(self, now_ns: int) -> bool:
         """Starts as many commands as one event-loop iteration allows. Returns True if there is nothing more to start,
-        because the input holds no complete command or the connection is quitting.
+        because the input holds no complete command or the connection is quitting. `turn` calls that `needs_input`.
         """
-        if self._scheduler.is_node_removed or self.client.has_given_up():
-            self._quitting = True
         parser, client = self._parser, self.client
-        if client.mode == "sentinel" and self._env.gateway.authorizer.state is not TableState.CURRENT:
-            self._quitting = True
+        self.quitting = self._must_quit()
         client.note_namespaces_epoch(self._scheduler.namespaces_epoch)
         left_bytes_min = parser.waiting_bytes - TURN_BYTES_MAX
-        for count in range(UNAUTHENTICATED_TURN_COMMANDS_MAX if self._sign_in_deadline_ns else TURN_COMMANDS_MAX):
-            if self._quitting:
+        for count in range(UNAUTHENTICATED_TURN_COMMANDS_MAX if self.sign_in_deadline_ns else TURN_COMMANDS_MAX):
+            if self.quitting:
                 return True
             if not client.access.is_current():
                 if self._refresh_access(now_ns):
                     continue
                 break
-            if not (self._writable and client.is_ready()) or parser.waiting_bytes < left_bytes_min:
+            if not self._accepts_command() or parser.waiting_bytes < left_bytes_min:
                 break
             try:
                 arguments = parser.next()
@@ -341,16 +337,91 @@ class RedisConnection(ClientSocket):
                 return True
             if arguments is None:
                 return True
-            if arguments:
-                self.active_ns = now_ns
-                if parser.has_input():
-                    client.slot_queues.hold()
-                is_cheap = client.start_command(arguments, now_ns).is_cheap and len(arguments) <= 3
-                if is_cheap and (count + 1) % COMMANDS_PER_CLOCK_READ:
-                    continue
-            if self._scheduler.budget.spent():
+            is_quick = bool(arguments) and self._start_command(arguments, now_ns)
+            if not (is_quick and (count + 1) % COMMANDS_PER_CLOCK_READ) and self._scheduler.budget.spent():
                 break
         return False
+
+    def _must_quit(self) -> bool:
+        """Returns whether the connection may start no further command."""
+        if self._scheduler.is_node_removed or self.client.has_given_up() or self.quitting:
+            return True
+        return self.client.mode == "sentinel" and self._env.gateway.authorizer.state is not TableState.CURRENT
+
+    def _accepts_command(self) -> bool:
+        return self.writable and self.client.is_ready()
+
+    def _start_command(self, arguments: list[bytes], now_ns: int) -> bool:
+        """Starts one command, and returns whether that was so quick that the time budget need not be checked."""
+        self.active_ns = now_ns
+        if self._parser.has_input():
+            self.client.slot_queues.hold()
+        return self.client.start_command(arguments, now_ns).is_cheap and len(arguments) <= 3
+
+    def _plan_next_turn(self, *, has_commands: bool, has_messages: bool) -> None:
+        """Requests another turn if this one may have left commands to start, messages to release or replies to write.
+        Unless more commands follow, which would join the same request, it sends those that were held for merging.
+        """
+        replies = self.client.replies
+        self._turn_requested = False
+        starts_more = has_commands and self._accepts_command()
+        if not starts_more:
+            is_backed_up = replies.finished_bytes > PIPELINE_BYTES_MAX or not self.writable
+            self.client.slot_queues.release(is_backed_up=is_backed_up)
+        if starts_more or has_messages or replies.has_ready():
+            self.request_turn()
+
+    def _end_disconnected(self) -> None:
+        """Ends the connection of a client that has disconnected, now that its last command has started. It is called
+        again whenever one of those commands finishes, which updates the count of their memory.
+        """
+        self.client.stop_tracking()
+        if self._transport is None:
+            self._unregister()
+        self.client.unsubscribe_all()
+        self._memory.report_after_disconnect()
+
+    def _hold_back(self, replies: bytes, *, needs_input: bool) -> bytes:
+        """Returns what to write now. During a large MULTI, it keeps the last QUEUED replies for `check_timeouts`."""
+        if not self._held_back and len(self.client.transaction.queued) < LARGE_MULTI_COMMANDS:
+            return replies
+        is_client_waiting = needs_input and self.client.is_idle()
+        if not is_client_waiting and replies.count(QUEUED) * len(QUEUED) == len(replies):
+            count = self._held_back + len(replies) // len(QUEUED)
+            self._held_back = min(count, LARGE_MULTI_COMMANDS)
+            return QUEUED * (count - self._held_back)
+        count, self._held_back = self._held_back, 0
+        return QUEUED * count + replies
+
+    def _write(self, replies: bytes) -> None:
+        self._transport.write(replies)
+        self._env.stats.output_bytes += len(replies)
+        self._memory.transferred_bytes += len(replies)
+
+    def _apply_backpressure(self, *, needs_input: bool, has_replied: bool) -> None:
+        """Pauses or resumes reading from the socket. While it is paused, TCP makes the client wait."""
+        reading = needs_input or self._parser.waiting_bytes < READ_AHEAD_BYTES_MAX
+        if self._memory.reservation.size or self._memory.reservation.wanted:
+            reading = self._memory.keep_reservation(has_replied=has_replied) and needs_input and self.client.is_idle()
+        if self.sign_in_deadline_ns:
+            reading = needs_input or self._parser.waiting_bytes < UNAUTHENTICATED_READ_AHEAD_BYTES_MAX
+        elif not self.writable or self.client.blocking is not None:
+            reading = True  # The module's docstring says why these two clients must always be read.
+        if reading != self._reading and not self._eof_received and self._is_connected():
+            self._reading = reading
+            (self._transport.resume_reading if reading else self._transport.pause_reading)()
+
+    def _is_finished(self) -> bool:
+        """Returns whether a connection that has nothing to start is to be closed now. A graceful close waits for the end
+        of a transaction, because a client that reconnects automatically would continue without its WATCH.
+        """
+        if self._eof_received or self.quitting:
+            return self.client.is_idle()
+        if not self._draining_since_ns or self._parser.held_bytes():
+            return False
+        return self.client.is_idle() and not self.client.transaction.is_pending()
+
+    # --- Signing in ---------------------------------------------------------------------------------------------------
 
     def _refresh_access(self, now_ns: int) -> bool:
         """Checks the client's credentials again, and applies or lifts the limits for a client that has not signed in.
@@ -361,79 +432,22 @@ class RedisConnection(ClientSocket):
         must_sign_in = self._parser.unauthenticated = not self.client.access.signed_in
         limiter = self._listener.limiter
         user = limiter.shares_of(self.login.permissions)
-        if (user is not self.user or (self._sign_in_deadline_ns and not must_sign_in)) and limiter.assign(self, user):
-            self._reservation.release()
-            self._reservation = limiter.new_reservation(user)
-            self._sign_in_deadline_ns = self._sign_in_deadline_ns if must_sign_in else 0
-        if must_sign_in and not self._sign_in_deadline_ns:
+        if (user is not self.user or (self.sign_in_deadline_ns and not must_sign_in)) and limiter.assign(self, user):
+            self._memory.reservation.release()
+            self._memory.reservation = limiter.new_reservation(user)
+            self.sign_in_deadline_ns = self.sign_in_deadline_ns if must_sign_in else 0
+        if must_sign_in and not self.sign_in_deadline_ns:
             self._require_sign_in(now_ns)
         return True
 
     def _require_sign_in(self, now_ns: int) -> None:
-        self._sign_in_deadline_ns, self._unauthenticated_reply_bytes = now_ns + SIGN_IN_TIMEOUT_NS, 0
+        self.sign_in_deadline_ns, self._unauthenticated_reply_bytes = now_ns + SIGN_IN_TIMEOUT_NS, 0
         self._listener.limiter.anonymous.add(self, host_of(self.address))
-
-    # --- Memory -------------------------------------------------------------------------------------------------------
-
-    def is_throttled(self) -> bool:
-        return not self._reservation.size and self._listener.limiter.is_short(self.user)
-
-    def reserve_for_reply(self, size: int) -> bool:
-        if self.lost or self._listener.limiter.try_charge(self, size):
-            return True
-        backlog = self.buffered_bytes() + (self.client.replies.finished_bytes if self.client.replies.has_ready() else 0)
-        return backlog <= PIPELINE_BYTES_MAX and self._reserve(size)
-
-    def _needs_reservation(self) -> bool:
-        """Returns whether memory is short, and the connection has much input that only the node keeps from running."""
-        return (
-            self._parser.held_bytes() + self.client.transaction.held_bytes > SMALL_CALL_BYTES
-            and (self._reservation.size > 0 or self._listener.limiter.is_short(self.user))
-            and self._writable
-            and self.client.blocking is None
-            and not (self._is_stalled or self._quitting or self.hung_up or self._sign_in_deadline_ns)
-        )
-
-    def _reserve(self, size: int, *, headroom: int = 0) -> bool:
-        """Returns whether the reservation covers what the connection holds and `size` more bytes. If it has to grow for
-        that, it asks for `headroom` too.
-        """
-        # The input of a client that does not read is no call in progress, and must not hide in the overdraft.
-        size += (self._parser.held_bytes() if self._writable else 0) + self.buffered_bytes()
-        size += self.client.held_bytes + self.client.transaction.held_bytes
-        return size <= self._reservation.size or self._reservation.grow(size + headroom, self.request_turn)
-
-    def _keep_reservation(self) -> bool:
-        """Passes the reservation on once its commands have ended and their replies have left. Returns whether it stays."""
-        client = self.client
-        is_done = self._has_replied and not client.transaction.open and self._parser.held_bytes() < RECEIVING_BYTES
-        is_idle = client.is_idle() and self._writable
-        if client.blocking is None and not (is_idle and (is_done or not self._needs_reservation())):
-            return True
-        self._reservation.release()
-        self._has_replied = False
-        self.request_turn()
-        return False
-
-    def _report_memory(self) -> None:
-        """Reports the memory of this connection's buffers, commands and transaction to the `ClientLimiter`."""
-        self._unsent_bytes = self.buffered_bytes()
-        held = self._parser.held_bytes()
-        if held > SMALL_CALL_BYTES and not (self._sign_in_deadline_ns or self.hung_up):
-            # Backpressure begins only after one read. That counts a quarter, since the limit allows for the copies that
-            # a running command needs.
-            held -= min(held, READ_AHEAD_BYTES_MAX) * 3 // 4
-        held += self._unsent_bytes + self.client.held_bytes + self.client.transaction.held_bytes
-        limiter = self._listener.limiter
-        if self._reservation.is_overdraft():
-            held -= min(held, self._reservation.size, 2 * limiter.limits.in_flight_bytes_max)
-        limiter.charge(self.user, held - self.held_bytes)
-        self.held_bytes = held
 
     # --- The end; see `ServedConnection` ------------------------------------------------------------------------------
 
     def quit(self) -> None:
-        self._quitting = True
+        self.quitting = True
         self.request_turn()
 
     def _quit_with(self, error: CommandError) -> None:
@@ -447,7 +461,7 @@ class RedisConnection(ClientSocket):
         """Closes the sending side, and the whole socket after the client's EOF or `LINGER_NS` of silence."""
         if not self._closed_ns:
             self._closed_ns = self.active_ns = now_ns
-            self._quitting = True
+            self.quitting = True
             # Nothing more is written while the socket lingers, so other clients must already see this one as gone.
             self.client.services.connected.pop(self.client.id, None)
             self.client.unsubscribe_all()
@@ -467,25 +481,24 @@ class RedisConnection(ClientSocket):
         if self._held_back and self.is_open():
             self._held_back -= 1
             self._write(QUEUED)
-        if self._reservation.size:
-            awaits_client = not self._writable or (self._reading and self.client.is_idle())
-            transferred = self._transferred_bytes - self.buffered_bytes()
-            self._is_stalled = self._reservation.maybe_revoke(now_ns, transferred, awaits_client=awaits_client)
-            self.request_turn()
+        self._memory.check_progress(now_ns, is_reading=self._reading)
         if self._closed_ns and now_ns - self._closed_ns > KEEPALIVE_TIMEOUT_MS * NS_PER_MS:
             self.abort()
-        elif self._sign_in_deadline_ns and now_ns > self._sign_in_deadline_ns:
+        elif self.sign_in_deadline_ns and now_ns > self.sign_in_deadline_ns:
             self._abort_unauthenticated(f"it has had {SIGN_IN_TIMEOUT_NS // NS_PER_SECOND} s")
         elif self._listener.stopping and now_ns - self._draining_since_ns > DRAIN_TIMEOUT_NS:
             self.quit()
-        elif self._closed_ns or self._unsent_bytes or (self.held_bytes and self.client.blocking is None):
+        elif self._closed_ns or self._memory.unsent_bytes or (self.held_bytes and self.client.blocking is None):
             # The transport does not say when its buffer has drained.
             self.request_turn()
-            if not (self._reading or self.hung_up) and self.is_open():
-                # Nor does it notice a hang-up behind input that it has not read.
-                tcp = self._transport.get_extra_info("socket")
-                if tcp is not None and tcp.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1) != TCP_ESTABLISHED:
-                    self._hang_up()
+            self._probe_for_hang_up()
+
+    def _probe_for_hang_up(self) -> None:
+        """Asks the kernel whether the client has hung up. A transport cannot see that behind unread input."""
+        if not (self._reading or self.hung_up) and self.is_open():
+            tcp = self._transport.get_extra_info("socket")
+            if tcp is not None and tcp.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1) != TCP_ESTABLISHED:
+                self._hang_up()
 
     def _abort_unauthenticated(self, reason: str) -> None:
         self._listener.limiter.on_refused(self.address, "", f"the Redis client has not signed in, and {reason}")
@@ -511,13 +524,110 @@ class RedisConnection(ClientSocket):
 
     def abort(self) -> None:
         self._turn_requested = False  # A turn that raised has left it set.
-        self._quitting = True
+        self.quitting = True
         self._hang_up()
         if self._transport is not None:
             self._transport.abort()
         elif not self.lost:
             self._unregister()
             self.request_turn()
+
+
+class _ConnectionMemory:
+    """Accounts for the memory of one connection, and reserves more for it while its user is short of memory."""
+
+    def __init__(self, connection: RedisConnection, limiter: ClientLimiter) -> None:
+        self.reservation: Reservation = limiter.new_reservation(connection.user)
+        self.transferred_bytes = 0
+        """The bytes received and written so far. They show whether the client makes progress under its reservation."""
+        self.is_stalled = False
+        """Whether no input has arrived since a reservation was revoked."""
+        self.unsent_bytes = 0
+        """The bytes in the transport's write buffer at the last `report`."""
+        self._connection = connection
+        self._client: RedisClient = connection.client
+        self._limiter = limiter
+        self._has_replied = False
+        """Whether a reply was written under the reservation."""
+        self._orphaned_bytes = 0
+        """The bytes that running commands still hold after a disconnect. They count in the share `_orphans`."""
+        self._orphans: Share | None = None
+
+    def needs_reservation(self) -> bool:
+        """Returns whether memory is short, and the connection has much input that only the node keeps from running."""
+        connection = self._connection
+        return (
+            connection.unparsed_bytes() + self._client.transaction.held_bytes > SMALL_CALL_BYTES
+            and (self.reservation.size > 0 or self._limiter.is_short(connection.user))
+            and connection.writable
+            and self._client.blocking is None
+            and not (self.is_stalled or connection.quitting or connection.hung_up or connection.sign_in_deadline_ns)
+        )
+
+    def reserve_for_input(self) -> bool:
+        """Returns whether there is memory to parse the input. If not, the connection gets a turn when there is."""
+        return not self.needs_reservation() or self._reserve(0, headroom=RECEIVING_BYTES)
+
+    def reserve_for_reply(self, size: int) -> bool:
+        """Like `reserve_for_input`, for a reply of `size` bytes. A client that is behind with reading gets nothing."""
+        replies = self._client.replies
+        backlog = self._connection.buffered_bytes() + (replies.finished_bytes if replies.has_ready() else 0)
+        return backlog <= PIPELINE_BYTES_MAX and self._reserve(size)
+
+    def _reserve(self, size: int, *, headroom: int = 0) -> bool:
+        """Returns whether the reservation covers what the connection holds and `size` more bytes. If it has to grow for
+        that, it asks for `headroom` too.
+        """
+        connection = self._connection
+        # The input of a client that does not read is no call in progress, and must not hide in the overdraft.
+        size += (connection.unparsed_bytes() if connection.writable else 0) + connection.buffered_bytes()
+        size += self._client.held_bytes + self._client.transaction.held_bytes
+        return size <= self.reservation.size or self.reservation.grow(size + headroom, connection.request_turn)
+
+    def keep_reservation(self, *, has_replied: bool) -> bool:
+        """Passes the reservation on once its commands have ended and their replies have left. Returns whether it stays.
+        `has_replied` says whether this turn has written a reply.
+        """
+        client, connection = self._client, self._connection
+        self._has_replied = self.reservation.size > 0 and (self._has_replied or has_replied)
+        is_done = self._has_replied and not client.transaction.open and connection.unparsed_bytes() < RECEIVING_BYTES
+        is_idle = client.is_idle() and connection.writable
+        if client.blocking is None and not (is_idle and (is_done or not self.needs_reservation())):
+            return True
+        self.reservation.release()
+        self._has_replied = False
+        connection.request_turn()
+        return False
+
+    def check_progress(self, now_ns: int, *, is_reading: bool) -> None:
+        """Revokes the reservation if others wait for memory while the client neither sends nor reads."""
+        if self.reservation.size:
+            awaits_client = not self._connection.writable or (is_reading and self._client.is_idle())
+            transferred = self.transferred_bytes - self._connection.buffered_bytes()
+            self.is_stalled = self.reservation.maybe_revoke(now_ns, transferred, awaits_client=awaits_client)
+            self._connection.request_turn()
+
+    def report(self) -> None:
+        """Reports the memory of the connection's buffers, commands and transaction to the `ClientLimiter`."""
+        connection = self._connection
+        self.unsent_bytes, held = connection.buffered_bytes(), connection.unparsed_bytes()
+        if held > SMALL_CALL_BYTES and not (connection.sign_in_deadline_ns or connection.hung_up):
+            # Backpressure begins only after one read. That counts a quarter, since the limit allows for the copies that
+            # a running command needs.
+            held -= min(held, READ_AHEAD_BYTES_MAX) * 3 // 4
+        held += self.unsent_bytes + self._client.held_bytes + self._client.transaction.held_bytes
+        if self.reservation.is_overdraft():
+            held -= min(held, self.reservation.size, 2 * self._limiter.limits.in_flight_bytes_max)
+        self._limiter.charge(connection.user, held - connection.held_bytes)
+        connection.held_bytes = held
+
+    def report_after_disconnect(self) -> None:
+        """Counts the commands that still run among the user's requests in flight, because the `ClientLimiter` forgets a
+        connection when it is unregistered.
+        """
+        self._orphans = self._orphans or share_of(self._client.env.gateway.in_flight, self._connection.login)
+        self._orphans.add(self._client.held_bytes - self._orphaned_bytes)
+        self._orphaned_bytes = self._client.held_bytes
 
 
 class ConnectionScheduler:

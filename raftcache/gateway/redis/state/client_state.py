@@ -93,10 +93,7 @@ class ReplyQueue:
 
     def newest_command(self) -> PendingReply:
         """Returns the pending reply of the command that was started last. Only pushed messages can follow it."""
-        position = -1
-        while not self.pending[position].method:
-            position -= 1
-        return self.pending[position]
+        return next(each for each in reversed(self.pending) if each.method)
 
     def take(self) -> list[PendingReply]:
         """Removes and returns the next replies that are ready, as many as fit into one write to the socket."""
@@ -253,13 +250,17 @@ class ClientState:
         else:
             self.push(data)
 
-    def release_withheld(self) -> None:
-        """Sends the next few of `withheld`, as far as the client's rights allow. Those must be known by now."""
-        for _ in range(min(len(self.withheld), RELEASED_AT_ONCE_MAX)):
+    def release_withheld(self) -> bool:
+        """Sends the next few of `withheld`, as far as the client's rights allow. Returns False if it has done nothing,
+        because no message waits or the rights are not known yet.
+        """
+        count = min(len(self.withheld), RELEASED_AT_ONCE_MAX) if self.withheld and self.access.is_current() else 0
+        for _ in range(count):
             namespace, name, data = self.withheld.popleft()
             self.charge(-len(data))
             if self.access.may_receive(namespace, name):
                 self.push(data)
+        return count > 0
 
     def charge(self, size: int) -> None:
         """Adds `size` bytes, which may be negative, to the memory that is counted for this client."""
@@ -267,7 +268,7 @@ class ClientState:
         self.connection.request_turn()
 
     def take_replies(self, now_ns: int) -> bytes:
-        """Removes the next replies that are ready, and returns them joined. More may be ready than fit into one write."""
+        """Removes the next replies that are ready, and returns them joined. If they are large, some are left."""
         if not self.replies.has_ready():
             return b""
         taken = self.replies.take()
