@@ -1,15 +1,55 @@
-"""Runs the blocking commands of this node's clients. Each is a series of attempts, which are ordinary leader calls.
+"""Runs the blocking commands of this node's clients, such as BRPOP and XREAD BLOCK.
+
+The problem
+-----------
+A blocked client may wait for hours, and thousands may wait at once. The element that it waits for arrives at the leader
+of its key's shard, which is usually another node and may change at any time. Each element must go to only one client,
+and should not be removed for a client that has timed out or gone.
+
+The design
+----------
+A blocking command is a series of *attempts*. Each is an ordinary leader call that runs the command without waiting, and
+returns nil if it finds nothing. Between attempts the client is registered at the leader as a *waiter*, through the
+shard's `WaiterFeed`. The leader wakes waiters when their key has elements, and a woken client makes another attempt.
 
     attempt ─┬─ an element or an error ─► reply ◄─ timeout, CLIENT UNBLOCK, hang-up, lost right, stopping node
        ▲     └─ nothing, or no leader ──► wait in a `WaiterFeed`
        └───────────────────────────────── woken
 
-Rules of this file:
-- Between attempts a client holds no sequence number of a session, and does not count as in flight.
-- An attempt that may remove an element is awaited, whatever else ends the command. If it is in doubt, the `Dispatcher`
-  repeats it for as long as the client is connected.
-- No attempt is sent for a client that has hung up.
-- The time for which a client waits does not count as latency.
+Only an attempt removes an element, and its session applies it at most once. A wake-up is merely a hint, so waiters need
+not be replicated: this node registers them again with each new leader. The rules that follow from this are:
+- An attempt that may remove an element is awaited, whatever else ends the command, because the element would otherwise
+  be lost. If it is in doubt, the `Dispatcher` repeats it for as long as the client is connected.
+- No attempt is sent for a client that has hung up, because nobody would receive the element.
+- Between attempts a client holds no sequence number and does not count as in flight, so idle workers use up no limit on
+  calls. That time does not count as latency either.
+
+Rejected alternatives
+---------------------
+- The leader could pop for a waiter by itself, as Redis does. But it would lose every element that it hands to a node
+  whose death it has not noticed yet.
+- Each client could keep its call open at the leader. But two nodes allow only 1,024 RPCs between them, and a sequence
+  number that is held for long blocks its session's window.
+- Polling would cost messages for every idle client, and delay each element by up to the interval. With a feed, 10,000
+  idle waiters cost the same messages as one.
+
+An example
+----------
+A worker sends `BRPOP jobs 5` to a follower while the list is empty.
+
+1. `RedisClient` sees that the command declares a `Wait`. It runs the command exclusively: when the client's earlier
+   commands have finished, it calls `BlockedClients.start`, which notes the timeout and sends the first attempt.
+2. The leader finds no element and returns nil, without a log entry. `_BlockedCommand.on_reply` counts the client as
+   blocked, and `sleep` adds a `KeyWaiter` to the feed. The feed sends it to the leader's `WaiterRegistry`, which looks
+   at the key once more, so that a push since the attempt is not missed. The registry then holds back its response.
+3. A producer sends `LPUSH jobs a` to any node. When the leader has run the push, and before it commits it, the registry
+   wakes the key's oldest waiter by responding to the feed.
+4. `BlockedClients.turn` finds the woken waiter, and `try_again` checks the user's rights and sends a second attempt.
+5. The batch of the push has waited for that attempt, for at most 100 ms. It runs the pop, and commits both together.
+6. `on_reply` gets `jobs` and `a`. `_finish` removes the waiter from the feed, and gives the reply to the client.
+
+If the second attempt finds nothing, the client sleeps again and keeps its place among the waiters. If the 5 s end while
+the client sleeps, it gets nil. If they end while the second attempt is in flight, that attempt's outcome decides.
 """
 
 from collections.abc import Sequence

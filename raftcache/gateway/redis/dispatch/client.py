@@ -1,14 +1,49 @@
 """Starts the commands of one Redis client, and returns their replies in the order of the commands.
 
-Commands on keys run concurrently, as far as `slot_queues` allows, and so do short transactions in a pinned database.
-PUBLISH waits for the earlier commands, and only scripts wait for it, because they may publish too. Every other command,
-and every blocking one, runs *exclusively*: it waits for the replies of the earlier commands, and later commands wait for
-its reply. So it may change the client's state, and it sees the effect of every earlier command.
+The problem
+-----------
+Redis runs a client's commands one after the other, and programs rely on that: a GET sees the SET before it, and SELECT
+changes the database of exactly the later commands. Here a write takes a round trip to a leader and a Raft commit. If
+each command waited for the previous one, a pipeline would be no faster than single commands.
 
-A command with many arguments is started in steps, and later commands wait for its reply too.
+The design
+----------
+A command reserves its place in the `ReplyQueue` when it starts, so commands may finish in any order. `_start` finds and
+validates the command, and `_begin` then chooses one of these ways, each with as little waiting as keeps the order:
 
-How a command on keys is divided and ordered depends on whether its database is pinned. So it waits until this node knows
-the database, which it creates if necessary, and later commands wait behind it.
+- Inside MULTI, the command is only queued in the transaction.
+- A command on keys becomes a `SlotRequest`, or a `MultiSlotRequest` if it has several keys. Such commands run
+  concurrently, because `SlotQueues` keeps their order within each slot. So does a short transaction in a pinned
+  database.
+- PUBLISH waits for the earlier commands, because a subscriber may read what they have written. Of the later commands
+  only scripts wait for it, because they may publish too.
+- Every other command, and every blocking one, runs *exclusively*: it waits for the replies of the earlier commands, and
+  later commands wait for its reply. So it sees the effect of every earlier command, and may change the client's state,
+  such as its database or protocol, without affecting a request in flight.
+
+A command also holds up the later ones while it cannot be started yet, or only in steps. That happens if it has so many
+arguments that validating them at once would stall the event loop, if CLIENT TRACKING does not watch its database yet, or
+if this node does not know the database. The node creates a missing one, and must learn whether it is pinned, because
+that decides how commands are divided and ordered.
+
+`is_ready` bounds the pipeline. When it returns False, the connection stops parsing, so the client slows down instead of
+getting errors.
+
+Rejected alternatives
+---------------------
+- Running one command at a time also keeps the order across slots, but costs a round trip for each command. It is
+  available as `redis.strict_order`.
+- Running every EXEC and PUBLISH exclusively is simpler, but a pipeline of them then needs a commit for each transaction,
+  and for the writes between any two messages.
+- Limiting all commands to `IN_FLIGHT_MAX` divides a deep pipeline of SETs into many round trips. So cheap commands are
+  limited by their bytes instead (`CHEAP_BYTES_MAX`).
+
+An example
+----------
+A client of a sharded database sends `SET a 1`, `GET b`, `SELECT 1` and `GET a` together. The first two start in the same
+turn, each as a request for its slot. SELECT runs exclusively, so it waits, and `is_ready` keeps the last command in the
+parser. `GET b` may finish first, but its reply stays in the queue behind that of the SET. When both have finished, the
+connection's next turn calls `resume_waiting`, which runs SELECT. `GET a` then starts in database 1.
 """
 
 from collections.abc import Callable
@@ -332,10 +367,9 @@ class RedisClient(ClientState):
 
     def _begin(self, call: CommandCall, pending: PendingReply) -> Steps | None:
         """Starts a validated command, or queues it inside MULTI. The caller must run the returned steps, if any."""
-        command, monitors = call.command, self.services.monitors
-        if monitors.recordings and "admin" not in command.flags:
-            shown = redacted(command.method, pending.arguments)
-            monitors.record(self.transaction.selected or self.namespace, self.connection.address, shown)
+        command = call.command
+        if self.services.monitors.recordings and "admin" not in command.flags:
+            self._show_to_monitors(command.method, pending.arguments)
         # The bookkeeping of CLIENT TRACKING relies on few commands in flight, none of which is held back.
         if command.is_fast and self.tracking is None and (call.pinned or command.has_small_reply(call.arguments)):
             pending.is_cheap = True
@@ -352,6 +386,10 @@ class RedisClient(ClientState):
         else:
             return self.multi_slot([call], partial(self._on_multi_slot_done, pending)).start(is_alone=True)
         return None
+
+    def _show_to_monitors(self, method: str, arguments: list[bytes]) -> None:
+        shown = redacted(method, arguments)
+        self.services.monitors.record(self.transaction.selected or self.namespace, self.connection.address, shown)
 
     def _run_here_in_order(self, call: CommandCall, wait: Wait | None, pending: PendingReply) -> None:
         """Orders a command that has `serve`, or that blocks, among the client's other commands, and runs it when due."""

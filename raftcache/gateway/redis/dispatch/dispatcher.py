@@ -1,20 +1,48 @@
 """Sends the commands of all Redis connections to the shards' leaders, and retries them so that each write applies at
 most once.
 
-Rules of this file:
-- The requests of one event-loop iteration are submitted to the node as one list.
-- A read stays at this node's replica if it can (`local_reads`).
-- A request's `Sender` builds each attempt and reads its reply. This module routes, numbers and retries them all alike.
-- Each write has a sequence number in a session of this node. Once the outcome of an attempt is unknown, the write is
-  *in doubt*: it keeps its number, and only a result from the log ends the doubt.
-- A deadline bounds waiting, and not a call that a leader is working on. At the deadline the client's connection is closed,
-  because programs outlive that, and not an error. A blocking command has no deadline: its element would be lost.
-- Nothing more is sent for a client that has given up (`ClientState.has_given_up`).
-- A write in doubt goes to the shard of its session, even after a split has closed that shard. `WrongShard` from its log
-  ends the doubt, and the write then gets a new number in a session with the slot's new owner.
-- A refused write that is not in doubt releases its number, so that it does not block the session's window.
-- A request is sent again only after a refusal without effect, or if its leader is gone (see `attempts`).
-- Overload is reported to the client at once, because retries would add to it.
+The problem
+-----------
+A Redis client expects one server that always answers. It knows nothing of elections, splits or flushed namespaces, and
+many programs exit on an error that they do not know. So its node must retry for it. But when a leader fails, the node
+cannot tell whether a write was committed, and repeating an INCR or an LPOP would apply it twice.
+
+The design
+----------
+Each write gets a sequence number in a session that this node has with the shard. The shard stores the result under that
+number, and returns it to a retry instead of applying the write again (Raft thesis §6.3). A request passes these steps:
+
+1. `send` queues it until `turn`, so that the requests of one event-loop iteration reach the node as one list.
+2. `_route` finds its namespace and shard, which make up its `Delivery`. A read then stays at this node's replica if it
+   can (`local_reads`). A write waits in a `WriteQueue` for its sequence number.
+3. Its `Sender` builds an attempt and later reads the reply. This module routes, numbers and retries all senders alike.
+4. It ends in `succeed` or `fail`, or `on_error` sends it back to the first step, usually after a backoff.
+
+Once the outcome of an attempt is unknown, the write is *in doubt*. These rules keep it from being applied twice:
+- A write in doubt keeps its number, and only proof from the shard ends the doubt (`_ends_doubt`). Any other refusal says
+  only that the latest attempt had no effect.
+- It goes to the shard of its session even after a split has closed that shard, because only that shard has the result.
+  After `WrongShard` from there, the write gets a new number in a session with the slot's new owner.
+- A refused write that is not in doubt releases its number, which would otherwise block the session's window.
+- If a write stays in doubt for good, its client's later commands are dropped, because an attempt may still arrive and
+  take effect after them. Nothing more is sent for a client that has given up (`ClientState.has_given_up`).
+
+Rejected alternatives
+---------------------
+- Repeating an attempt after a timeout mistakes a busy leader for a silent one, and adds to its load. So a request is
+  sent again only after a refusal without effect, or if its leader is gone (see `attempts`).
+- One deadline for both outages and work fails long scripts and large transactions. So the deadline bounds waiting, and
+  not a call that a leader is working on. A blocking command has no deadline at all, because its element would be lost.
+- Replying with an error at the deadline makes workers exit. The connection is closed instead, which programs outlive.
+- Retrying after overload would add to it, so `Overloaded` is reported to the client immediately.
+- With one session for the whole node, the slow or large writes of one database hold up all others (see `write_queue`).
+
+An example
+----------
+An INCR gets number 7. The leader commits it, but crashes before it replies. The attempt ends with `OutcomeUnknown`, so
+the write is in doubt. It backs off until the shard has a new leader, and is sent again with number 7. The new leader
+finds that number in the session, and returns the stored result. `succeed` releases the number and passes the result on.
+The client has noticed only a delay. Its later commands for that slot have waited in its `SlotQueues` in the meantime.
 """
 
 from collections.abc import Sequence
@@ -126,6 +154,13 @@ class Dispatcher(SenderContext):
             self.local_reads.submit()
         if self._nonempty_queues and self._now_ns >= self._review_queues_ns:
             self._review_queues()
+        self._serve_write_queues()
+        if self._requests:
+            requests, self._requests = self._requests, []
+            self._gateway.node.submit(requests, self)
+
+    def _serve_write_queues(self) -> None:
+        """Sends the writes for which their sessions have room, and opens missing sessions. The queues take turns."""
         for queue in list(self._nonempty_queues):
             waiting = len(queue.waiting)
             if queue.session is not None:
@@ -140,9 +175,6 @@ class Dispatcher(SenderContext):
             if len(queue.waiting) < waiting and self._nonempty_queues and self._budget.spent():
                 self.env.schedule()
                 break
-        if self._requests:
-            requests, self._requests = self._requests, []
-            self._gateway.node.submit(requests, self)
 
     def _drop_queues_of_closed_shards(self) -> None:
         """Removes the write queues of closed shards, and routes their unsent writes to the children."""
@@ -301,7 +333,7 @@ class Dispatcher(SenderContext):
         """Gives the opened session to `queue`, or the error to every write that waits there."""
         queue.opening = False
         if isinstance(reply.result, SessionResult):
-            queue.session = GatewaySession(queue.shard, reply.result.session)
+            queue.session = GatewaySession(reply.result.session)
             return
         error = error_in(reply)
         if not error.definite:

@@ -36,8 +36,7 @@ WriteQueueKey = tuple[ShardId, str, str, int]
 class GatewaySession:
     """The Redis server's side of a session with one shard."""
 
-    def __init__(self, shard: ShardId, number: int) -> None:
-        self.shard = shard
+    def __init__(self, number: int) -> None:
         self.id = number
         self.next_sequence = 1
         self.first_unacked = 1
