@@ -1,8 +1,8 @@
 """Makes large calls take turns while memory is short, so that they wait instead of being refused.
 
 A call reserves memory before it takes it, within its user's share. Calls grow, so they could fill the memory and then
-all wait for more. Therefore one reservation, the *overdraft*, may exceed the share, and is not counted in it. The sum is
-at most the limit plus one call, and that call can always end. The users who wait get the overdraft in turn.
+all wait for more. Therefore one reservation at a time may *overcommit*: it may exceed the share, and is not counted in it.
+The sum is at most the limit plus one call, and that call can always end. The users who wait take turns at overcommitting.
 """
 
 from collections.abc import Callable
@@ -19,16 +19,16 @@ PROGRESS_BYTES: Final = 1 << 20
 
 
 class MemoryPool:
-    """The overdraft and the queue of the reservations that compete for the same memory."""
+    """The reservations that compete for the same memory: the one that overcommits, and those that wait."""
 
     def __init__(self) -> None:
-        self.overdraft: Reservation | None = None
+        self.overcommitted: Reservation | None = None
         self.waiting: FairQueue[Reservation] = FairQueue()
-        """The reservations that wait to grow, by user. Invariant: it is empty while there is no overdraft."""
+        """The reservations that wait to grow, by user. Invariant: it is empty while none overcommits."""
 
     def grant(self) -> None:
-        """Passes the overdraft on if it is free, and grants each user's oldest reservations as far as they fit."""
-        while self.overdraft is None and self.waiting:
+        """Lets the next reservation overcommit if none does, and grants each user's oldest reservations as far as they fit."""
+        while self.overcommitted is None and self.waiting:
             self.waiting.pop().grant()
         for of_user in list(self.waiting.groups.values()):
             while of_user and (oldest := next(iter(of_user))).fits(oldest.wanted):
@@ -50,8 +50,8 @@ class Reservation:
         self._progress_ns = 0
         self._progress_bytes = 0
 
-    def is_overdraft(self) -> bool:
-        return self._pool.overdraft is self
+    def is_overcommitted(self) -> bool:
+        return self._pool.overcommitted is self
 
     def fits(self, size: int) -> bool:
         """Returns whether the user's share allows this reservation to have `size` bytes."""
@@ -60,8 +60,8 @@ class Reservation:
 
     def try_grow(self, size: int) -> bool:
         """Raises the reservation to at least `size` bytes if that needs no wait, and returns whether it has them."""
-        overdraft = self._pool.overdraft
-        if size > self.size and (overdraft is None or overdraft is self or self._fits_in_turn(size)):
+        overcommitted = self._pool.overcommitted
+        if size > self.size and (overcommitted is None or overcommitted is self or self._fits_in_turn(size)):
             self._grow(size)
         return size <= self.size
 
@@ -93,8 +93,8 @@ class Reservation:
         """Gives all memory back, and stops waiting for more."""
         if self.wanted:
             self._stop_waiting()
-        if self.is_overdraft():
-            self._pool.overdraft = None
+        if self.is_overcommitted():
+            self._pool.overcommitted = None
         else:
             self._share.add(-self.size)
         self.size = self._progress_ns = 0
@@ -114,10 +114,10 @@ class Reservation:
         return False
 
     def _grow(self, size: int) -> None:
-        if self._pool.overdraft is None and not self.fits(size):
-            self._pool.overdraft = self
+        if self._pool.overcommitted is None and not self.fits(size):
+            self._pool.overcommitted = self
             self._share.add(-self.size)
-        elif not self.is_overdraft():
+        elif not self.is_overcommitted():
             self._share.add(size - self.size)
         self.size = size
 

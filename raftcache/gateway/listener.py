@@ -167,8 +167,6 @@ class ClientLimiter:
         self.on_bug = on_bug
         self.slow_calls = SlowCalls(clock, config.redis.slowlog_threshold_us * 1000)
         self.resources = ClientResources()
-        self.calls: Resource = self.resources.calls
-        self.buffers: Resource = self.resources.buffers
         self._pool = MemoryPool()
         self.nobody: UserShares = self.resources.shares_of(NO_OWNER, True)
         """The shares of the clients that have not signed in or name no user."""

@@ -9,7 +9,6 @@ client learns of the result, the caller must do one of these:
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass
 
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.errors import (
@@ -24,12 +23,12 @@ from raftcache.errors import (
     UnsupportedVersion,
     error_from_reason,
 )
-from raftcache.model.ids import Index, ShardId, Slot
+from raftcache.model.ids import ShardId, Slot
 from raftcache.node.engine import Engine
+from raftcache.shard.request import ReadIndex
 from raftcache.shard.state.commit_space import CommitSize
 from raftcache.statemachine.collections.pager import ReadOnlyPages
 from raftcache.statemachine.indexes.expiry_queues import FIELDS
-from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.collection_records import ID_BYTES, PAGES, id_of_root, page_prefix, page_record_key
 from raftcache.statemachine.model.limits import describe_key
 from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX
@@ -53,20 +52,6 @@ from raftcache.statemachine.operations import (
 from raftcache.statemachine.tables.keys import KeyTable, record_keys_of
 from raftcache.statemachine.tables.namespaces import ANY_EPOCH
 from raftcache.storage.state.engine import StateLost
-
-
-@dataclass(slots=True)
-class ReadIndex:
-    """The applied index, shard time and namespace epoch at which a group of reads may run."""
-
-    index: Index
-    """Any state from this applied index on is fresh enough."""
-    shard_time_ms: int
-    """The leader's shard time, or 0 if it has sent none."""
-    namespaces_epoch: int
-    allows_stale: bool
-    first_machine: StateMachine | None = None
-    """The first reader sets it. Later ones must not see a rebuilt state machine, which may be older."""
 
 
 def _peek(table: KeyTable, key: bytes, namespace: int, is_stored_key: bool) -> KeyEntry | None:

@@ -1,7 +1,8 @@
 """The interface between a gateway and its node: lists of `Request` go in, and lists of `Reply` come out.
 
 Rules of this file:
-- it holds plain data. A gateway never sees a replica, a log or the inside of the cluster metadata;
+- it holds plain data. A gateway never sees a replica, its log or its state machine, and an import contract checks that.
+  What must read a replica directly, such as a Redis transaction, runs in `raftcache.redis`;
 - `submit` is synchronous and cheap, and never raises for an operating error. Every request gets exactly one reply, now
   or later, through the sink that it was submitted with;
 - times are nanoseconds of the node's monotonic clock.
@@ -34,6 +35,10 @@ from raftcache.statemachine.tables.namespaces import ANY_EPOCH
 from raftcache.telemetry.tracing import Span
 
 NO_NAMESPACE: Final = -1
+SHARE_BYTES: Final = 256 << 10
+"""The bytes of unapplied writes that one namespace may have in a shard's log while others write too (`log_share`). That is
+enough for a thousand small writes. The write that reaches this limit may exceed it.
+"""
 
 
 class Consistency(IntEnum):
@@ -61,6 +66,20 @@ class ResponseBudget:
     def has_space(self) -> bool:
         """Whether another read may be done for this response."""
         return self.bytes_left > 0 and not self.is_congested()
+
+
+@dataclass(slots=True)
+class ReadIndex:
+    """The applied index, shard time and namespace epoch at which a group of reads may run."""
+
+    index: Index
+    """Any state from this applied index on is fresh enough."""
+    shard_time_ms: int
+    """The leader's shard time, or 0 if it has sent none."""
+    namespaces_epoch: int
+    allows_stale: bool
+    first_machine: Any = None
+    """The state machine that the first `ReplicaReader` has read. Later ones must not see a rebuilt one, which may be older."""
 
 
 @dataclass(slots=True, eq=False)

@@ -217,8 +217,8 @@ def cost_of(servers: RedisServers, load: Load) -> Cost:
         del scheduler.step
     server = servers.by_node[servers.nodes[1]]
     assert (0, 0, 0) == (
-        server.env.limiter.calls.total,
-        server.env.limiter.buffers.total,
+        server.env.limiter.resources.calls.total,
+        server.env.limiter.resources.buffers.total,
         server.env.gateway.in_flight.total,
     ), load.name
     return cost

@@ -165,7 +165,7 @@ class _Scene:
             reservations = connection.socket.reservations
             promised = sum(each.size for each in reservations.values())
             waiting = [stream for stream, each in reservations.items() if each.wanted]
-            assert not waiting or clients._pool.overdraft is not None, "calls wait for memory that nobody holds"
+            assert not waiting or clients._pool.overcommitted is not None, "calls wait for memory that nobody holds"
             for call in calls:
                 if client.connected and call.reader is not None and call.reader.missing and call.stream not in waiting:
                     assert call.stream.remote_ended or call.stream.receive_window > 0, (
@@ -180,14 +180,14 @@ class _Scene:
                     + len(connection.socket.unparsed)
                     + connection.socket.http2.sender.unsent
                 )
-                held = max(0, held - sum(each.size for each in reservations.values() if each.is_overdraft()))
+                held = max(0, held - sum(each.size for each in reservations.values() if each.is_overcommitted()))
                 assert held == connection.held_bytes, f"{connection.held_bytes} counted, {held} held"
-        assert in_flight == clients.calls.total <= _LIMITS.in_flight_requests_max, (
-            f"{clients.calls.total} counted, {in_flight} in flight"
+        assert in_flight == clients.resources.calls.total <= _LIMITS.in_flight_requests_max, (
+            f"{clients.resources.calls.total} counted, {in_flight} in flight"
         )
         held = sum(client.connection.held_bytes for client in self._clients)
-        assert held == clients.buffers.total <= _LIMITS.in_flight_bytes_max, (
-            f"{clients.buffers.total} counted, {held} held"
+        assert held == clients.resources.buffers.total <= _LIMITS.in_flight_bytes_max, (
+            f"{clients.resources.buffers.total} counted, {held} held"
         )
 
     def finish(self) -> None:
@@ -197,8 +197,12 @@ class _Scene:
         for client in self._clients:
             client.hang_up()
         self._turn()
-        assert (0, 0, {}) == (self.clients.calls.total, self.clients.buffers.total, self.port.connections)
-        assert (0, None) == (self.clients.resources.reserved.total, self.clients._pool.overdraft)
+        assert (0, 0, {}) == (
+            self.clients.resources.calls.total,
+            self.clients.resources.buffers.total,
+            self.port.connections,
+        )
+        assert (0, None) == (self.clients.resources.reserved.total, self.clients._pool.overcommitted)
         assert all(handler.cancelled for handler in self._streams.handlers), (
             "a handler does not know that its stream is over"
         )

@@ -94,7 +94,7 @@ async def test_another_protocol_shares_the_limit_of_bytes(bench: ServerHarness) 
             await reader.read()
     writer.close()
     await lines.stop(0)
-    assert 0 == bench.clients.buffers.total
+    assert 0 == bench.clients.resources.buffers.total
 
 
 async def test_another_protocol_gets_tls_and_a_clean_end(bench: ServerHarness) -> None:

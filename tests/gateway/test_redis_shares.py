@@ -41,7 +41,7 @@ def test_calls_that_grow_wait_for_memory_and_take_effect_once(last: str, monkeyp
         wire.send("MULTI", *[each.replace(" ", f" {{{tag}}}", 1) for each in commands], "EXEC")
     assert [1 if last == "INCR n" else len(VALUE)] * 10 == [wire.replies(6)[-1][-1] for wire in wires]
     assert len(VALUE) < max(peaks) <= LIMIT_BYTES
-    assert (0, None) == (env.in_flight.total, env.call_pool.overdraft)
+    assert (0, None) == (env.in_flight.total, env.call_pool.overcommitted)
 
 
 class SlowReader(Wire):

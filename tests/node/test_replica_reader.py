@@ -5,7 +5,8 @@ from dataclasses import replace
 import pytest
 
 from raftcache.errors import Unavailable
-from raftcache.node.replica_reader import ReadIndex, ReplicaReader
+from raftcache.node.replica_reader import ReplicaReader
+from raftcache.shard.request import ReadIndex
 from raftcache.statemachine.operations import Put
 from raftcache.statemachine.tables.namespaces import ANY_EPOCH
 from tests.framework.nodes.cluster import SHARD, InProcessCluster

@@ -212,6 +212,19 @@ def test_a_cycle_under_type_checking_is_found() -> None:
     assert {"a.one", "a.other"} == set(import_cycle([one, other]))
 
 
+# --- Layers -----------------------------------------------------------------------------------------------------------
+
+REACHES_A_REPLICA = re.compile(
+    r"(engine|engine\(\)|registry)\.(replicas|active|local)\b|\bhistories\.(of|current|running)\("
+)
+
+
+def test_the_gateway_takes_no_replica_from_the_engine() -> None:
+    """The import contract in pyproject.toml cannot see this way to a replica, because it needs no import."""
+    assert [] == [path for path in tracked("raftcache/gateway/*.py") if REACHES_A_REPLICA.search(path.read_text())]
+    assert REACHES_A_REPLICA.search("leads = node.require_engine().local(shard).is_leader")
+
+
 # --- Names ------------------------------------------------------------------------------------------------------------
 
 

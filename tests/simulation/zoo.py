@@ -58,7 +58,7 @@ from raftcache.node.admin.backup import BackupAdmin
 from raftcache.node.admin.namespaces import NamespaceAdmin
 from raftcache.node.engine import Engine
 from raftcache.node.namespace_sync import NamespaceSync
-from raftcache.node.replica_reader import ReadIndex, ReplicaReader
+from raftcache.node.replica_reader import ReplicaReader
 from raftcache.raft import configuration, core, log_repair
 from raftcache.raft.configuration import ConfigurationChange, is_voter
 from raftcache.raft.core import Raft, RaftConfig
@@ -122,7 +122,7 @@ from raftcache.shard.replica.postponed_writes import PostponedWrites
 from raftcache.shard.replica.reads import PendingReads
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.replica.write_gates import SplitGate
-from raftcache.shard.request import Consistency, Reply, Request
+from raftcache.shard.request import Consistency, ReadIndex, Reply, Request
 from raftcache.shard.routing import router
 from raftcache.shard.routing.router import Router
 from raftcache.shard.split.split_copy import SplitCopy

@@ -579,7 +579,7 @@ class _ConnectionMemory:
         that, it asks for `headroom` too.
         """
         connection = self._connection
-        # The input of a client that does not read is no call in progress, and must not hide in the overdraft.
+        # The input of a client that does not read is no call in progress, and must not be overcommitted.
         size += (connection.unparsed_bytes() if connection.writable else 0) + connection.buffered_bytes()
         size += self._client.held_bytes + self._client.transaction.held_bytes
         return size <= self.reservation.size or self.reservation.grow(size + headroom, connection.request_turn)
@@ -616,7 +616,7 @@ class _ConnectionMemory:
             # a running command needs.
             held -= min(held, READ_AHEAD_BYTES_MAX) * 3 // 4
         held += self.unsent_bytes + self._client.held_bytes + self._client.transaction.held_bytes
-        if self.reservation.is_overdraft():
+        if self.reservation.is_overcommitted():
             held -= min(held, self.reservation.size, 2 * self._limiter.limits.in_flight_bytes_max)
         self._limiter.charge(connection.user, held - connection.held_bytes)
         connection.held_bytes = held

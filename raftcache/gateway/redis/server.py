@@ -203,8 +203,8 @@ class RedisServer:
         call = decode_leader_call(message, self.env.gateway.clock.monotonic_ns())
         call.from_node, transfer = from_node, self.dispatcher.transfer
         fetch = None if transfer.maybe_complete(from_node, call) else partial(transfer.fetch, from_node, call)
-        if (engine := self.env.node.engine) is not None and (replica := engine.local(call.shard)) is not None:
-            replica.count_sent(from_node, len(call.commands) or 1)
+        if (engine := self.env.node.engine) is not None:
+            engine.registry.count_sent(call.shard, from_node, len(call.commands) or 1)
         self._executor.start(call, done, fetch=fetch)
 
     def _on_turn(self) -> None:

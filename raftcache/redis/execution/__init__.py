@@ -13,5 +13,6 @@ that waited for a slot as one commit, on the condition that the keys which they 
 - `commit_builder`: turns the changes of a batch into a commit, in parts if it is large.
 - `running_call`: the progress of one leader call through its commands.
 - `read_ahead`: requests the pages that a call on cold keys will need.
+- `inline_reader`: runs short reads at the replica of the client's node, without a batch.
 - `field_expirer`: removes the expired fields of hashes, by leader calls of its own.
 """

@@ -19,7 +19,7 @@ from typing import Final
 from raftcache.clock import NS_PER_MS
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import RaftCacheError
-from raftcache.node.replica_reader import ReadIndex, ReplicaReader
+from raftcache.node.replica_reader import ReplicaReader
 from raftcache.redis.execution.commit_builder import CommitBuilder
 from raftcache.redis.execution.overlap import Overlap
 from raftcache.redis.execution.running_call import RunningCall
@@ -28,7 +28,7 @@ from raftcache.redis.runtime.batch_view import BatchView
 from raftcache.redis.runtime.leader_call import LeaderCall, LeaderResult
 from raftcache.redis.runtime.leader_codec import LEADER_RESULT
 from raftcache.redis.waiters.handoff import Handoff, WaiterId
-from raftcache.shard.request import Latch, Reply
+from raftcache.shard.request import Latch, ReadIndex, Reply
 from raftcache.statemachine.model.limits import COMMAND_VALUE_BYTES_CEILING
 from raftcache.statemachine.operations import CheckUnchanged, DeleteOnlyCommit, Operation, SessionStamp
 from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES

@@ -55,7 +55,7 @@ from raftcache.errors import (
     WrongShard,
 )
 from raftcache.model.ids import NodeId
-from raftcache.node.replica_reader import ReadIndex, ReplicaReader
+from raftcache.node.replica_reader import ReplicaReader
 from raftcache.redis.execution.batch import CallBatch
 from raftcache.redis.execution.handoffs import HandoffCoordinator
 from raftcache.redis.execution.memory_queue import MemoryQueue
@@ -71,7 +71,7 @@ from raftcache.redis.runtime.pacing import DeferredReply, SteppedReply
 from raftcache.redis.runtime.pausing import pause
 from raftcache.redis.runtime.slot_view import SlotView
 from raftcache.redis.waiters.registry import WaiterRegistry
-from raftcache.shard.request import Reply, failure_of
+from raftcache.shard.request import ReadIndex, Reply, failure_of
 from raftcache.shard.routing.router import RESPONSE_BYTES_WAITING_MAX
 from raftcache.shard.rpc.endpoint import OnResponse
 from raftcache.statemachine.operations import (
@@ -290,15 +290,13 @@ class CallExecutor:
 
     def _run_steps(self, batch: CallBatch, run: RunningCall, view: SlotView, steps: SteppedReply) -> bool:
         """Continues a long command until it ends, is suspended or has spent the turn. Returns whether it has ended."""
-        while (reply := steps.step()) is steps:
-            if view.is_suspended:
-                return False
-            if self._budget.time.spent():
-                self._pause(batch)
-                return False
-        run.steps = None
-        run.add_reply(reply)
-        return True
+        reply = steps.run_until(lambda: view.is_suspended or self._budget.time.spent())
+        if reply is not steps:
+            run.steps = None
+            run.add_reply(reply)
+        elif not view.is_suspended:
+            self._pause(batch)
+        return reply is not steps
 
     def _pause(self, batch: CallBatch) -> None:
         """Leaves the rest of a long command or commit to the next turn, which will be a short one."""

@@ -51,6 +51,13 @@ class SteppedReply:
             return error
         return self
 
+    def run_until(self, must_pause: Callable[[], bool], steps_max: int = 1 << 60) -> object:
+        """Like `step`, but continues for up to `steps_max` steps unless `must_pause` returns True between two of them."""
+        count = 1
+        while (reply := self.step()) is self and count < steps_max and not must_pause():
+            count += 1
+        return reply
+
 
 class Pacer:
     """Runs `Steps` over several event-loop iterations. All of them share one time budget per iteration."""

@@ -158,6 +158,15 @@ class ReplicaRegistry:
         """Returns this node's replica of the shard, or None if it has none."""
         return self._by_shard.get(shard)
 
+    def led_shards(self) -> list[ShardId]:
+        """Returns the shards that this node leads."""
+        return [replica.shard for replica in self.replicas.values() if replica.is_leader]
+
+    def count_sent(self, shard: ShardId, sender: NodeId, requests: int) -> None:
+        """Counts requests of `sender` that reach the shard without the router, so that the balancer sees them too."""
+        if (replica := self.local(shard)) is not None:
+            replica.count_sent(sender, requests)
+
     def round_robin(self, tick: int, every: int) -> list[Replica]:
         """Returns the local replicas that are due at `tick`. Each replica is due once in `every` ticks.
 

@@ -16,11 +16,9 @@ from collections import deque
 from typing import Final
 
 from raftcache.clock import NS_PER_SECOND
-from raftcache.shard.request import Request
+from raftcache.shard.request import SHARE_BYTES, Request
 from raftcache.statemachine.operations import OptimisticCommit
 
-SHARE_BYTES: Final = 256 << 10
-"""Enough for a thousand small writes. The write that reaches this limit may exceed it."""
 LARGE_WRITE_BYTES: Final = 768 << 10
 """The size from which a write's time counts. It includes the parts of a large commit, which have just under 1 MiB. The
 time of a smaller write is mostly the round trip and the sync, which delay nobody else.

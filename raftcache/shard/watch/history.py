@@ -260,6 +260,15 @@ class WatchHistories:
         """Returns the shard's history, whatever the state of its replica, or None if there is none."""
         return self._by_shard.get(shard)
 
+    def absent_through(self, shard: ShardId, namespace: int, since: dict[bytes, int]) -> int | None:
+        """Returns the revision up to which the local history proves that no key of `since` was created after its revision
+        there, or None if it cannot prove that.
+        """
+        history = self.of(shard)
+        if history is None or not history.machine.is_open or namespace not in history.machine.namespaces.shares:
+            return None
+        return None if history.may_have_put(namespace, since) else history.revision
+
     def age_ns(self, shard: ShardId) -> int:
         """Returns how long ago the shard's local replica was last known to keep up with a leader."""
         replica = self._registry.local(shard)

@@ -37,5 +37,5 @@ def assert_nothing_waits(servers: RedisServers) -> None:
     servers.until(lambda: not any(each._blocked._feeds or each._waiters._shards for each in running))
     for server in running:
         limiter = server.env.limiter
-        assert (0, 0, 0) == (limiter.calls.total, limiter.blocked, limiter.buffers.total)
+        assert (0, 0, 0) == (limiter.resources.calls.total, limiter.blocked, limiter.resources.buffers.total)
         assert ({}, {}) == (server._blocked._waiting, server._blocked._timeouts)

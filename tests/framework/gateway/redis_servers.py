@@ -335,8 +335,8 @@ def assert_nothing_is_held(servers: RedisServers) -> None:
     for server in servers.by_node.values():
         assert ({}, 0, 0, 0) == (
             server.dispatcher.transfer._outgoing,
-            server.env.limiter.calls.total,
-            server.env.limiter.buffers.total,
+            server.env.limiter.resources.calls.total,
+            server.env.limiter.resources.buffers.total,
             server.env.gateway.in_flight.total,
         )
 

@@ -365,7 +365,7 @@ def test_the_commands_of_a_client_that_has_gone_stay_under_the_memory_limit() ->
     send_held(wire, "DBSIZE", [b"SET", b"k", bytes(50_000)])
     wire.close()
     servers.nodes.run()
-    assert wire.connection.client.env.limiter.buffers.total > 50_000
+    assert wire.connection.client.env.limiter.resources.buffers.total > 50_000
     wire.connection.evict()
     servers.until(wire.connection.client.is_idle)
     assert 0 == servers.connect().call("EXISTS k")

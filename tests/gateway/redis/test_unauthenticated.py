@@ -99,12 +99,12 @@ def test_an_auth_that_waits_does_not_count_as_in_flight(servers: SecuredServers)
     wire, limiter = servers.anonymous(), servers.by_node[servers.nodes[1]].env.limiter
     wire.send("AUTH root guess")
     servers.nodes.run()
-    assert (b"", 0) == (wire.received, limiter.calls.total)
+    assert (b"", 0) == (wire.received, limiter.resources.calls.total)
     wire.connection.abort()
     servers.nodes.run()
-    assert 0 == limiter.calls.total
+    assert 0 == limiter.resources.calls.total
     servers.tick()
-    assert 0 == limiter.calls.total
+    assert 0 == limiter.resources.calls.total
 
 
 def flooded(servers: SecuredServers, count: int) -> list[Wire]:

@@ -178,7 +178,7 @@ def test_pipelines_slow_down_before_connections_are_evicted() -> None:
     clients.nobody.buffers.add(clients.limits.in_flight_bytes_max // 4)
     wire.send("GET a", "GET b", "GET c")
     wire.connection.turn(0)
-    assert (1, [None] * 3) == (clients.calls.total, wire.replies(3))
+    assert (1, [None] * 3) == (clients.resources.calls.total, wire.replies(3))
 
 
 @pytest.mark.slow

@@ -395,14 +395,14 @@ class GrpcConnection(asyncio.Protocol):
 
     # --- Memory -------------------------------------------------------------------------------------------------------
 
-    def _revoke_stalled_overdraft(self, now_ns: int) -> None:
-        """Takes the overdraft from a call whose client is too slow. If the whole connection stands still, it is evicted,
+    def _revoke_stalled_reservation(self, now_ns: int) -> None:
+        """Revokes an overcommitted reservation if its client is too slow. If the whole connection stands still, it is evicted,
         because each of its waiting calls would hold the others up again.
         """
         buffered = self.socket.buffered_bytes + self.socket.http2.sender.unsent
         if self._moved[0] != buffered:
             self._moved = buffered, now_ns
-        for stream, reservation in [each for each in self.socket.reservations.items() if each[1].is_overdraft()]:
+        for stream, reservation in [each for each in self.socket.reservations.items() if each[1].is_overcommitted()]:
             call: Http2Call | None = stream.call
             if call is None:  # It has ended, and its response is on its way.
                 transferred = reservation.size - sum([len(chunk) for chunk in stream.queue or ()])
@@ -423,7 +423,7 @@ class GrpcConnection(asyncio.Protocol):
         """Ends the calls whose deadline has passed, and once a second enforces the connection's own timeouts."""
         if self.socket.http2.streams:
             self._expire(now_ns)
-            self._revoke_stalled_overdraft(now_ns)
+            self._revoke_stalled_reservation(now_ns)
         elif self._ignores_goaway(now_ns):
             self._accept_no_more()
             self.socket.flush()

@@ -119,13 +119,13 @@ class Http2Socket:
             return
         while data := sender.data_to_send():
             transport.write(data)
-        overdraft_bytes = self._release_sent() if self.reservations else 0
+        overcommitted_bytes = self._release_sent() if self.reservations else 0
         if sender.taken:
             self.schedule_flush()
         closes = not self.accepting and not self.http2.streams
         if closes:
             self.unparsed = b""
-        held = max(0, self.buffered_bytes + len(self.unparsed) + sender.unsent - overdraft_bytes)
+        held = max(0, self.buffered_bytes + len(self.unparsed) + sender.unsent - overcommitted_bytes)
         if self.anonymous:
             held += len(self.http2.streams) * ANONYMOUS_CALL_BYTES + transport.get_write_buffer_size()
         if held != self.held_bytes:
@@ -154,10 +154,10 @@ class Http2Socket:
             self.reservations.pop(stream).release()
 
     def _release_sent(self) -> int:
-        """Releases the reservations of the responses that have left. Returns the size of the overdraft, if it is here."""
+        """Releases the reservations of the responses that have left. Returns the bytes that the others overcommit."""
         for stream in [each for each in self.reservations if each.call is None and not each.queue]:
             self.release_reservation(stream)
-        return sum([each.size for each in self.reservations.values() if each.is_overdraft()])
+        return sum([each.size for each in self.reservations.values() if each.is_overcommitted()])
 
     def overflow_status(self) -> ErrorStatus | None:
         """Returns the status that replaces a response if the client has left more than `UNSENT_BYTES_MAX` bytes of

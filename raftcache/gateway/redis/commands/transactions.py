@@ -73,13 +73,11 @@ def _with_current_revisions(client: RedisClient, watched: dict[bytes, bytes]) ->
         return watched
     namespace = namespaces.pop()
     shard = client.env.gateway.routes.slot_owners()[slot_in(namespace, next(iter(tags)))]
-    history = engine.watches.histories.of(shard)
-    if history is None or not history.machine.is_open or namespace not in history.machine.namespaces.shares:
-        return watched
-    if history.may_have_put(namespace, {key: tag.revision for key, tag in tags.items()}):
+    since = {key: tag.revision for key, tag in tags.items()}
+    if (revision := engine.watches.histories.absent_through(shard, namespace, since)) is None:
         return watched
     for tag in tags.values():
-        tag.revision = max(tag.revision, history.revision)
+        tag.revision = max(tag.revision, revision)
     return watched | {key: encode(tag.text(), 2) for key, tag in tags.items()}
 
 

@@ -6,7 +6,7 @@
 
 Rules of this file:
 - A read joins only a read index that is requested after it has arrived.
-- The leader may respond in this replica's place, so `ReplicaReader` checks that the read index is applied here.
+- The leader may respond in this replica's place, so the `InlineReader` checks that the read index is applied here.
 - Each part of a merged request sees one state. If only the first parts can be served, the others return to their queue,
   and keep the read index.
 - A read waits while its client is far behind with reading replies, so that a pipeline may ask for many large values.
@@ -22,29 +22,19 @@ from raftcache.flow_control.reservations import SMALL_CALL_BYTES
 from raftcache.flow_control.time_budget import WorkBudget
 from raftcache.gateway.redis.dispatch.senders import LEADER_CALL_SENDER, error_in, fast_path_operation
 from raftcache.gateway.redis.dispatch.slot_request import NO_REPLY_MEMORY, Sender, SenderContext, SlotRequest
-from raftcache.node.replica_reader import ReadIndex, ReplicaReader
 from raftcache.redis.execution.executor import CallExecutor
+from raftcache.redis.execution.inline_reader import InlineReader, NeedsExecutor, run_inline
 from raftcache.redis.execution.reruns import RESTARTS_MAX
 from raftcache.redis.execution.scheduler import TURN_BYTES_MAX
 from raftcache.redis.protocol.replies import encode
-from raftcache.redis.runtime.batch_view import BatchView
-from raftcache.redis.runtime.command_table import CommandTable, RequiredRight
-from raftcache.redis.runtime.limits import CostMeter
-from raftcache.redis.runtime.pacing import COMMANDS_PER_CLOCK_READ, SteppedReply
-from raftcache.redis.runtime.pausing import AT_ONCE_MAX
-from raftcache.redis.runtime.slot_view import SlotView
-from raftcache.shard.request import Consistency, Reply, Request
+from raftcache.redis.runtime.command_table import CommandTable
+from raftcache.redis.runtime.pacing import COMMANDS_PER_CLOCK_READ
+from raftcache.shard.request import Consistency, ReadIndex, Reply, Request
 from raftcache.statemachine.operations import CheckUnchanged, CheckUnchangedResult
 from raftcache.statemachine.operations.operation import LOOKUPS_AT_ONCE
 
-STEPS_MAX: Final = 16
-"""A command that takes more steps, such as HGETALL of some thousand fields, begins again in the `CallExecutor`."""
 BACKED_UP_POLL_SECONDS: Final = 0.02
 """How often a read checks whether its client has caught up."""
-
-
-class _NeedsExecutor(Exception):
-    """The commands may need more than one turn."""
 
 
 class _ReadGroup(Sender):
@@ -81,9 +71,8 @@ class LocalReads:
         """The groups that have not been submitted, by shard, namespace and whether their reads are stale."""
         self._ready: deque[tuple[SlotRequest, ReadIndex, int]] = deque()
         """The reads that have their read index, each with the number of times that it has waited for the disk."""
-        self._reader: ReplicaReader | None = None
-        self._view: SlotView | None = None
-        """Consecutive reads of a turn share `_reader`, and within a slot this view, which decodes a collection once."""
+        self._reader: InlineReader | None = None
+        """Consecutive reads of a turn share it."""
 
     def maybe_add(self, read: SlotRequest) -> bool:
         """Accepts a routed read if this node has a replica that can serve it, and returns whether it did."""
@@ -130,7 +119,7 @@ class LocalReads:
                 self._env.loop.call_later(BACKED_UP_POLL_SECONDS, partial(self._make_ready, read, read_index, restarts))
             else:
                 self._serve(read, read_index, restarts)
-        self._drop_reader()
+        self._close_reader()
         if self._ready:
             self._env.loop.call_soon(self._env.schedule)
 
@@ -140,9 +129,8 @@ class LocalReads:
         try:
             reader = self._reader
             if reader is None or reader.read_index is not read_index:
-                self._drop_reader()
-                engine, now_ns = self._env.node.require_engine(), self._env.gateway.clock.monotonic_ns()
-                reader = self._reader = ReplicaReader(engine, read.delivery.shard, now_ns, read_index)
+                self._close_reader()
+                reader = self._reader = InlineReader(self._env, read.delivery.shard, read_index)
             self._budget.charge(1)
             try:
                 for part in parts:
@@ -157,12 +145,12 @@ class LocalReads:
             except NotCached:
                 for part in parts[served + 1 : served + LOOKUPS_AT_ONCE]:
                     for key in self._keys_of(part)[:1]:
-                        reader.request(key, read.delivery.namespace)
+                        reader.request_page(key, read.delivery.namespace)
                 raise
         except Exception as error:  # noqa: BLE001 - the supervisor of local reads: a bug leaves no client waiting
-            if not isinstance(error, (RaftCacheError, _NeedsExecutor)):
+            if not isinstance(error, (RaftCacheError, NeedsExecutor)):
                 self._env.limiter.on_bug(error)
-            self._drop_reader()
+            self._close_reader()
             if not served:
                 self._pass_on(read, read_index, restarts, error)
                 return
@@ -171,8 +159,8 @@ class LocalReads:
             parts[-1].read_index = read_index
         read.owner.on_finished(read.slot)
 
-    def _run(self, reader: ReplicaReader, read: SlotRequest, part: SlotRequest) -> list[bytes]:
-        """Returns the encoded replies of one part of `read`. Raises: `RaftCacheError`, `_NeedsExecutor`."""
+    def _run(self, reader: InlineReader, read: SlotRequest, part: SlotRequest) -> list[bytes]:
+        """Returns the encoded replies of one part of `read`. Raises: `RaftCacheError`, `NeedsExecutor`."""
         client, fast_path = read.client, part.fast_path
         operation = read.operation if part is read else fast_path_operation(part, read.delivery.namespace)
         is_tracking = bool(self._context.tracking) and client in self._context.tracking
@@ -182,54 +170,23 @@ class LocalReads:
             self._budget.charge(len(replies[0]))
             hits, misses, ttl_ms = (0, 1, 0) if result.entry is None else (1, 0, result.entry.ttl_ms)
         else:
-            view = self._view
+            view = reader.view
             # A view reports the TTL of a key only to its first reader.
             if view is None or view.batch.slot != read.delivery.slot or is_tracking:
-                view = self._new_view(reader, read)
-            view.call.commands, view.protocol, view.result.hits, view.result.misses = (
-                part.commands,
-                client.protocol,
-                0,
-                0,
-            )
-            replies = [self._run_command(view, position) for position in range(len(part.commands))]
+                view = reader.open_view(LEADER_CALL_SENDER.build_call(self._context, read, 0, None))
+            view.protocol = client.protocol
+            replies = run_inline(self._table, view, part.commands, self._budget)
             hits, misses, ttl_ms = view.result.hits, view.result.misses, view.keys.ttl_ms
-        if not reader.is_snapshot:
-            raise Unavailable("the read must wait for a log entry")
+        reader.check_valid()
         self._env.stats.count_lookups(read.delivery.namespace, hits=hits, misses=misses)
         if is_tracking and ttl_ms:
             self._context.tracker.on_ttl_read(client, part.commands, ttl_ms)
         return replies
 
-    def _run_command(self, view: SlotView, position: int) -> bytes:
-        commands, view.position = view.call.commands, position
-        is_on_keys = self._table.find(commands[position]).needs is RequiredRight.KEYS
-        if not is_on_keys or len(commands) > AT_ONCE_MAX or (position and self._budget.spent()):
-            raise _NeedsExecutor
-        reply = self._table.run(view, commands[position])
-        if isinstance(reply, SteppedReply):
-            paused, count = reply, 1
-            while (reply := paused.step()) is paused:
-                if count == STEPS_MAX or self._budget.spent():
-                    raise _NeedsExecutor
-                count += 1
-        data = view.meter.encode(reply, view.protocol, kept=True)
-        self._budget.charge(len(data))
-        return data
-
-    def _new_view(self, reader: ReplicaReader, read: SlotRequest) -> SlotView:
-        call = LEADER_CALL_SENDER.build_call(self._context, read, 0, None)
-        if self._view is not None:
-            self._view.meter.close()
-        view = self._view = SlotView(BatchView(reader, [call]), call, CostMeter(self._env, call.user, 0))
-        return view
-
-    def _drop_reader(self) -> None:
-        if self._view is not None:
-            self._view.meter.close()
+    def _close_reader(self) -> None:
         if self._reader is not None:
-            self._reader.report_hits()
-        self._reader = self._view = None
+            self._reader.close()
+            self._reader = None
 
     def _pass_on(self, read: SlotRequest, read_index: ReadIndex, restarts: int, error: Exception) -> None:
         """Continues a read that `error` has stopped: after the disk has responded, in the executor, or at the leader."""

@@ -34,8 +34,7 @@ from raftcache.redis.protocol.replies import OK, CommandError, encode, refusal
 from raftcache.redis.runtime.command_table import FastPath
 from raftcache.redis.runtime.leader_call import LeaderCall
 from raftcache.redis.runtime.leader_codec import LEADER_RESULT
-from raftcache.shard.replica.log_share import SHARE_BYTES
-from raftcache.shard.request import Reply, Request, failure_of
+from raftcache.shard.request import SHARE_BYTES, Reply, Request, failure_of
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations import (
     Failure,

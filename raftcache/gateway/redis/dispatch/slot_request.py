@@ -16,11 +16,10 @@ from raftcache.gateway.redis.state.services import RedisServices
 from raftcache.gateway.redis.tracking.client import TrackingClient
 from raftcache.gateway.redis.tracking.tracker import Tracker
 from raftcache.model.ids import ShardId, Slot
-from raftcache.node.replica_reader import ReadIndex
 from raftcache.redis.runtime.command_table import FastPath
 from raftcache.redis.runtime.leader_call import LeaderCall
 from raftcache.redis.runtime.limits import commands_memory
-from raftcache.shard.request import Consistency, Reply, Request
+from raftcache.shard.request import Consistency, ReadIndex, Reply, Request
 from raftcache.statemachine.operations import KeyOperation, Put, SessionStamp
 from raftcache.statemachine.tables.namespaces import Eviction
 

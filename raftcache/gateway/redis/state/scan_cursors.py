@@ -24,6 +24,7 @@ from collections.abc import Callable, Collection
 from functools import partial
 from typing import Final
 
+from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError, Unavailable
 from raftcache.flow_control.fair_queue import FairQueue
@@ -31,7 +32,6 @@ from raftcache.formats.feature_level import KEY_ORDER_SCAN
 from raftcache.gateway.redis.rpcs import FIND_CURSOR, CursorReport, ScanPosition
 from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.model.ids import NodeId
-from raftcache.node.engine import Engine
 from raftcache.redis.protocol.replies import CommandError
 from raftcache.statemachine.model.slots import SLOT_COUNT
 
@@ -232,9 +232,9 @@ class ScanCursors:
         if not _is_marked(cursor) or self._is_known(user, cursor):
             self._end_load(key)
         elif self.in_key_order():
-            self._ask(engine, key, self._lost_at_ns())
+            self._ask(key, self._lost_at_ns())
         else:
-            engine.replicated_metadata.refresh(partial(self._on_level_read, engine, key))
+            engine.replicated_metadata.refresh(partial(self._on_level_read, key))
 
     def _is_known(self, user: int, cursor: int) -> bool:
         return self.table.has(user, cursor) or self.table.has_issued(cursor)
@@ -242,25 +242,31 @@ class ScanCursors:
     def _lost_at_ns(self) -> int:
         return self._env.gateway.clock.monotonic_ns() + LOST_AFTER_MS * NS_PER_MS
 
-    def _on_level_read(self, engine: Engine, key: UserCursor, error: RaftCacheError | None) -> None:
-        if engine.feature_level >= KEY_ORDER_SCAN:
-            self._ask(engine, key, self._lost_at_ns())
+    def _metadata(self) -> ClusterMetadata:
+        """Returns the cluster metadata during a load, which must end even if the node is removed meanwhile."""
+        engine = self._env.node.engine
+        assert engine is not None, "a load has begun outside a cluster"
+        return engine.metadata
+
+    def _on_level_read(self, key: UserCursor, error: RaftCacheError | None) -> None:
+        if self._metadata().feature_level >= KEY_ORDER_SCAN:
+            self._ask(key, self._lost_at_ns())
             return
         if error is None:
             self.table.remember(key[0], key[1], ScanPosition((ALL_SLOTS,), b"", key[1]))
         self._end_load(key)
 
-    def _ask(self, engine: Engine, key: UserCursor, lost_at_ns: int) -> None:
-        nodes = [node for node in engine.metadata.nodes if _prefix_of(node) == key[1] >> SERIAL_BITS]
-        self._env.rpc.call_all(nodes, FIND_CURSOR, key, partial(self._on_reports, engine, key, lost_at_ns))
+    def _ask(self, key: UserCursor, lost_at_ns: int) -> None:
+        nodes = [node for node in self._metadata().nodes if _prefix_of(node) == key[1] >> SERIAL_BITS]
+        self._env.rpc.call_all(nodes, FIND_CURSOR, key, partial(self._on_reports, key, lost_at_ns))
 
     def _on_reports(
-        self, engine: Engine, key: UserCursor, lost_at_ns: int, outcomes: dict[NodeId, CursorReport | RaftCacheError]
+        self, key: UserCursor, lost_at_ns: int, outcomes: dict[NodeId, CursorReport | RaftCacheError]
     ) -> None:
         reports = [each for each in outcomes.values() if isinstance(each, CursorReport)]
         issuers = [each for each in reports if each.was_issued]
         if not issuers and len(reports) < len(outcomes) and self._env.gateway.clock.monotonic_ns() < lost_at_ns:
-            self._env.loop.call_later(RETRY_SECONDS, partial(self._ask, engine, key, lost_at_ns))
+            self._env.loop.call_later(RETRY_SECONDS, partial(self._ask, key, lost_at_ns))
             return
         self.table.remember(key[0], key[1], issuers[0].position if len(issuers) == 1 else ScanPosition((ALL_SLOTS,)))
         self._end_load(key)

@@ -141,8 +141,7 @@ class RedisTopology:
         routes = self._env.gateway.routes
         led: list[ShardId] = []
         with suppress(Unavailable):
-            replicas = self._env.node.require_engine().replicas.values()
-            led = sorted([each.shard for each in replicas if each.is_leader and routes.owns_slots(each.shard)])
+            led = sorted(filter(routes.owns_slots, self._env.node.require_engine().registry.led_shards()))
         return TopologyReport(self._address, self._checksum, led)
 
     def _on_responses(self, responses: dict[NodeId, TopologyReport]) -> None:

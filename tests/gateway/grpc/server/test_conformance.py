@@ -80,7 +80,7 @@ async def test_compressed_requests_that_are_damaged_leave_nothing_behind(bench: 
         fields, _ = await client.answer(stream_id)
         assert "0" != fields["grpc-status"]
     if bench.kind == "http2":
-        assert (0, 0) == (bench.clients.buffers.total, bench.clients.calls.total)
+        assert (0, 0) == (bench.clients.resources.buffers.total, bench.clients.resources.calls.total)
     await client.close()
 
 
@@ -176,7 +176,7 @@ async def test_large_messages_both_ways_at_once(bench: ServerHarness) -> None:
         found = {key: tasks.create_task(put_and_get(key)) for key in values}
     assert values == {key: task.result() for key, task in found.items()}
     if bench.kind == "http2":
-        assert 0 == bench.clients.buffers.total
+        assert 0 == bench.clients.resources.buffers.total
 
 
 async def test_a_deadline_ends_a_call_without_a_response(bench: ServerHarness) -> None:
@@ -185,7 +185,7 @@ async def test_a_deadline_ends_a_call_without_a_response(bench: ServerHarness) -
     with pytest.raises(grpc.aio.AioRpcError) as caught:
         await bench.kv.Get(kv_pb2.GetRequest(key=b"k"), timeout=0.05)
     assert caught.value.code() is grpc.StatusCode.DEADLINE_EXCEEDED
-    await until(lambda: bench.clients.calls.total == 0)
+    await until(lambda: bench.clients.resources.calls.total == 0)
 
 
 async def test_the_blocking_client_of_grpcio_is_served(bench: ServerHarness) -> None:

@@ -108,7 +108,7 @@ async def test_rapid_reset_cve_2023_44487() -> None:
 
     async with scene() as found:
         assert ENHANCE_YOUR_CALM == await flooded(found, flood, count=50_000)
-        assert found.bench.clients.calls.total <= 1
+        assert found.bench.clients.resources.calls.total <= 1
 
 
 @pytest.mark.slow
@@ -159,7 +159,7 @@ async def test_a_call_that_is_reset_in_the_same_read_is_never_started(path: byte
         if found.kind == frames.PING:
             break
     assert [frames.RST_STREAM] * (end == "the server must reset it") == kinds
-    assert ([], 0) == (bench.bugs, bench.clients.calls.total)
+    assert ([], 0) == (bench.bugs, bench.clients.resources.calls.total)
     await client.close()
     await bench.stop()
 
@@ -204,7 +204,7 @@ async def test_zero_length_header_leak_cve_2019_9516() -> None:
         client.send(frames.headers(1, b"\x00\x00\x00" * 5_000, end_stream=True, frame_bytes_max=16_384))
         fields, _ = await client.answer(1)
         assert "8" == fields["grpc-status"]
-        assert found.bench.clients.calls.total <= 1
+        assert found.bench.clients.resources.calls.total <= 1
 
 
 @pytest.mark.slow
@@ -322,7 +322,7 @@ async def test_internal_data_buffering_cve_2019_9517() -> None:
         found.bench.node.hold = False
         found.bench.node.release()
         await until(lambda: len(found.bench.connections) == 1)
-        assert found.bench.clients.buffers.total <= 4 << 20
+        assert found.bench.clients.resources.buffers.total <= 4 << 20
 
 
 def send_data(client: WireClient, stream_id: int, data: bytes, *, end: bool = True) -> None:
@@ -345,7 +345,7 @@ async def test_the_largest_connections_are_closed_at_the_memory_limit() -> None:
             await client.round_trip()
         assert ENHANCE_YOUR_CALM == await clients[-1].goaway()
         assert await clients[0].round_trip()
-        assert found.bench.clients.buffers.total <= 1 << 20
+        assert found.bench.clients.resources.buffers.total <= 1 << 20
         for client in clients:
             await client.close()
 

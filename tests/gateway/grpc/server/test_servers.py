@@ -148,9 +148,9 @@ async def test_a_caller_that_hangs_up_is_forgotten(bench: ServerHarness) -> None
     bench.node.hold = True
     call = bench.kv.Put(kv_pb2.PutRequest(key=b"k", value=b"1"))
     await until(lambda: bool(bench.node.held))
-    assert 1 == bench.clients.calls.total
+    assert 1 == bench.clients.resources.calls.total
     call.cancel()
-    await until(lambda: bench.clients.calls.total == 0)
+    await until(lambda: bench.clients.resources.calls.total == 0)
     bench.node.release()
     bench.node.hold = False
     assert b"1" == (await bench.kv.Get(kv_pb2.GetRequest(key=b"k"))).entry.value
@@ -252,7 +252,7 @@ async def test_a_stream_responds_in_order_and_ends_on_half_close(bench: ServerHa
     found = [(response.request_id, response.results[1].get.entry.value) async for response in call]
     assert [(number, b"%d" % number) for number in range(50)] == found
     assert await call.code() is grpc.StatusCode.OK
-    await until(lambda: bench.clients.calls.total == 0)
+    await until(lambda: bench.clients.resources.calls.total == 0)
 
 
 async def test_a_stream_works_both_ways_at_once(bench: ServerHarness) -> None:
@@ -296,7 +296,7 @@ async def test_a_cancelled_stream_is_cleaned_up(bench: ServerHarness) -> None:
     await call.write(kv_pb2.PipelineRequest(request_id=1, operations=[put_item(b"k", b"1"), get_item(b"k")]))
     await until(lambda: bool(bench.node.held))
     call.cancel()
-    await until(lambda: bench.clients.calls.total == 0)
+    await until(lambda: bench.clients.resources.calls.total == 0)
     bench.node.release()
     assert 1 == len(bench.node.requests), "the read that waited was submitted"
     assert "read /raftcache.v1.KvService/Pipeline" not in {task.get_name() for task in asyncio.all_tasks()}
@@ -317,20 +317,20 @@ async def test_a_client_that_reads_nothing_stops_the_stream_and_may_hang_up(benc
 
     async with asyncio.TaskGroup() as tasks:
         writer = tasks.create_task(write())
-        await until(lambda: bench.clients.calls.total == 1)
+        await until(lambda: bench.clients.resources.calls.total == 1)
         # The server has stopped when round trips of another call no longer find more of the stream's requests.
         before = -1
         while before != len(bench.node.requests):
             before = len(bench.node.requests)
             for _ in range(20):
                 await bench.kv.ShardMap(shard_map_pb2.ShardMapRequest())
-        assert 1 == bench.clients.calls.total
+        assert 1 == bench.clients.resources.calls.total
         # Cancels the call, too, if a write was under way.
         writer.cancel()
     # Responses that the transport's buffers took, and one window.
     assert len(bench.node.requests) < 100
     call.cancel()
-    await until(lambda: bench.clients.calls.total == 0)
+    await until(lambda: bench.clients.resources.calls.total == 0)
     assert "read /raftcache.v1.KvService/Pipeline" not in {task.get_name() for task in asyncio.all_tasks()}
 
 
@@ -348,7 +348,7 @@ async def test_a_bug_leaves_no_caller_waiting(bench: ServerHarness) -> None:
         assert 20 == len(failed)
         assert {(grpc.StatusCode.INTERNAL, "INTERNAL")} == {(error.code(), reason_of(error)) for error in failed}
         assert {"KeyError"} == {type(error).__name__ for error in bench.bugs}
-        assert 0 == bench.clients.calls.total
+        assert 0 == bench.clients.resources.calls.total
         bench.node.fail = lambda _: None
         await put(bench, b"k")
 
@@ -367,7 +367,7 @@ async def test_an_awaited_handler_that_is_cancelled_from_within_is_a_bug(
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             await admin.GetCluster(admin_pb2.GetClusterRequest())
     assert grpc.StatusCode.INTERNAL is caught.value.code()
-    assert (1, 0) == (len(bench.bugs), bench.clients.calls.total)
+    assert (1, 0) == (len(bench.bugs), bench.clients.resources.calls.total)
 
 
 @pytest.mark.slow
@@ -385,7 +385,7 @@ async def test_a_bug_ends_its_stream(where: str, monkeypatch: pytest.MonkeyPatch
                 pass
     assert (grpc.StatusCode.INTERNAL, "") == (caught.value.code(), reason_of(caught.value))
     assert ["KeyError"] == [type(error).__name__ for error in bench.bugs]
-    await until(lambda: bench.clients.calls.total == 0)
+    await until(lambda: bench.clients.resources.calls.total == 0)
 
 
 @pytest.mark.slow
@@ -406,12 +406,12 @@ async def test_every_call_is_counted(monkeypatch: pytest.MonkeyPatch, kind: str)
         bench.node.hold = True
         held = kv.Get(kv_pb2.GetRequest(key=b"k"), timeout=0.3)
         held_code = asyncio.ensure_future(outcome(held))
-        await until(lambda: bench.clients.calls.total == 1)
+        await until(lambda: bench.clients.resources.calls.total == 1)
         seen.append(("Put", await outcome(kv.Put(kv_pb2.PutRequest(key=b"k", value=b"2")))))
         seen.append(("GetCluster", await outcome(admin.GetCluster(admin_pb2.GetClusterRequest()))))
         assert "DEADLINE_EXCEEDED" == await held_code
         seen.append(("Get", "CANCELLED"))
-        await until(lambda: bench.clients.calls.total == 0)
+        await until(lambda: bench.clients.resources.calls.total == 0)
         monkeypatch.setattr(MemoryAdministration, "cluster", None)
         seen.append(("GetCluster", await outcome(admin.GetCluster(admin_pb2.GetClusterRequest()))))
     await bench.stop()
@@ -452,7 +452,7 @@ async def test_stop_finishes_what_is_in_flight(bench: ServerHarness) -> None:
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             await stream.read()
         assert (grpc.StatusCode.UNAVAILABLE, "UNAVAILABLE") == (caught.value.code(), reason_of(caught.value))
-    assert 0 == bench.clients.calls.total
+    assert 0 == bench.clients.resources.calls.total
 
 
 async def test_stop_cuts_off_what_takes_too_long(bench: ServerHarness) -> None:
@@ -463,7 +463,7 @@ async def test_stop_cuts_off_what_takes_too_long(bench: ServerHarness) -> None:
     await bench.server.stop(0.05)
     with pytest.raises((grpc.aio.AioRpcError, asyncio.CancelledError)):
         await call
-    await until(lambda: bench.clients.calls.total == 0)
+    await until(lambda: bench.clients.resources.calls.total == 0)
     bench.node.release()
 
 

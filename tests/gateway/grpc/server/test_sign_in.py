@@ -144,7 +144,7 @@ async def test_all_types_of_calls_wait_for_one_password_check(scene: Scene, kind
         admin_pb2_grpc.AdminServiceStub(bench.channel).GetCluster(admin_pb2.GetClusterRequest(), metadata=metadata),
     ]
     await until(lambda: bool(scene.auth.scheduler.pending))
-    assert ([], [], 0) == (bench.node.requests, bench.administration.asked, bench.clients.calls.total)
+    assert ([], [], 0) == (bench.node.requests, bench.administration.asked, bench.clients.resources.calls.total)
     await scene.hash_until(lambda: all(call.done() for call in calls))
     assert (True, CLUSTER) == ((await calls[0]).succeeded, (await calls[1]).cluster)
     assert ([7], 1) == ([response.request_id async for response in pipeline], scene.auth.scheduler.hashed)
@@ -229,7 +229,7 @@ async def test_parked_calls_keep_order_deadline_and_cancellation(scene: Scene) -
     assert "0" == await status_of(client, ids[3])
     ran = [(each.operation.value, each.deadline_ns) for each in bench.node.requests]  # type: ignore[attr-defined]
     assert [(b"0", 10 * NS_PER_SECOND), (b"3", 10 * NS_PER_SECOND)] == ran
-    assert (0, 0) == (bench.clients.calls.total, bench.clients.buffers.total)
+    assert (0, 0) == (bench.clients.resources.calls.total, bench.clients.resources.buffers.total)
 
 
 def test_the_login_cache_is_bounded_and_tells_certificates_apart() -> None:
@@ -270,7 +270,7 @@ async def test_a_strangers_request_is_neither_read_nor_asked_for(scene: Scene, p
     stream_id = client.open(signed(path, authorization))
     client.send(frames.frame(frames.DATA, 0, stream_id, struct.pack(">BL", 0, 500_000) + bytes(16_000)))
     await until(lambda: bool(scene.auth.scheduler.pending or scene.auth.audit_lines))
-    assert 0 == bench.clients.calls.total
+    assert 0 == bench.clients.resources.calls.total
     scene.auth.scheduler.run()
     first = await client.frame()
     assert first is not None
@@ -354,7 +354,7 @@ async def test_a_stranger_that_reads_no_refusals_is_disconnected(scene: Scene) -
             stranger.call()
     async with asyncio.timeout(30):
         await until(lambda: not bench.connections)
-    assert 0 == bench.clients.buffers.total
+    assert 0 == bench.clients.resources.buffers.total
 
 
 async def test_a_user_does_not_wait_behind_the_calls_of_strangers(scene: Scene) -> None:
@@ -383,7 +383,7 @@ async def test_idle_streams_of_one_user_leave_room_for_others(scene: Scene, kind
     token = "Bearer " + scene.auth.tokens["nobody"].decode()
     client = await scene.connect()
     streams = [client.open(signed(PIPELINE, token)) for _ in range(7)]
-    await until(lambda: bench.clients.calls.total == len(streams))
+    await until(lambda: bench.clients.resources.calls.total == len(streams))
     assert "8" == await status_of(client, client.call(fields=signed(SHARD_MAP, token)))
     assert "0" == await scene.call(await scene.connect())
 

@@ -145,7 +145,7 @@ def test_idle_waiters_hold_nothing_and_send_next_to_nothing(count: int) -> None:
     assert 0 < sum(call.kind in (UPDATE_WAITERS.number, LEADER_CALL.number) for call in requests) <= 6
     assert (index, 0, count) == (
         node.replica().raft.last_index,
-        server.env.limiter.calls.total,
+        server.env.limiter.resources.calls.total,
         server.env.limiter.blocked,
     )
     sessions = [queue.session for queue in server.dispatcher._write_queues.values() if queue.session]

@@ -47,7 +47,7 @@ def deliver(servers: RedisServers, senders: list[Sender]) -> None:
                 data, each.unsent = each.unsent[:READ_BYTES], each.unsent[READ_BYTES:]
                 each.connection.data_received(data)
         limiter = servers.by_node[node].env.limiter
-        assert limiter.buffers.total <= limiter.limits.in_flight_bytes_max
+        assert limiter.resources.buffers.total <= limiter.limits.in_flight_bytes_max
         if not node.scheduler.step():
             return
 
@@ -68,7 +68,7 @@ def test_clients_take_turns(count: int, commands: list[Words]) -> None:
     senders = [connect(servers, data) for _ in range(count)]
     deliver(servers, senders)
     assert not any(isinstance(reply, str) for each in senders for reply in each.replies(len(commands)))
-    assert 0 == servers.by_node[servers.nodes[1]].env.limiter.buffers.total
+    assert 0 == servers.by_node[servers.nodes[1]].env.limiter.resources.buffers.total
 
 
 @pytest.mark.parametrize("disconnect", [False, True])

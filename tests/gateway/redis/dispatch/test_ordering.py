@@ -54,8 +54,8 @@ def test_pipelines_keep_their_order_across_a_failover(kind: str) -> None:
     assert list(range(1, 901)) == sorted(count for each in counts for count in each)
     for server in servers.by_node.values():
         assert (0, 0, 0) == (
-            server.env.limiter.calls.total,
-            server.env.limiter.buffers.total,
+            server.env.limiter.resources.calls.total,
+            server.env.limiter.resources.buffers.total,
             server.env.gateway.in_flight.total,
         )
 

@@ -73,7 +73,7 @@ def test_a_pipeline_is_limited_by_bytes_and_by_its_costly_commands(kind: str, co
     leader = servers.nodes.lead()
     servers.connect(leader).send(*[command] * 1000)
     leader.run_alone()
-    assert most // 2 < servers.by_node[leader].env.limiter.calls.total <= most
+    assert most // 2 < servers.by_node[leader].env.limiter.resources.calls.total <= most
 
 
 @pytest.mark.slow
@@ -238,7 +238,7 @@ def test_a_tracking_client_has_no_deep_pipeline() -> None:
     wire.pipeline("HELLO 3", "CLIENT TRACKING ON", "GET k")
     wire.send(*["GET k"] * 200)
     leader.run_alone()
-    assert IN_FLIGHT_MAX == servers.by_node[leader].env.limiter.calls.total
+    assert IN_FLIGHT_MAX == servers.by_node[leader].env.limiter.resources.calls.total
 
 
 @pytest.mark.slow

@@ -8,9 +8,8 @@ import pytest
 from raftcache.gateway.redis.dispatch import call_transfer
 from raftcache.redis.execution.batch import CallBatch
 from raftcache.shard.reconcile.change_queue import user_author
-from raftcache.shard.replica.log_share import SHARE_BYTES
 from raftcache.shard.replica.postponed_writes import PostponedWrites
-from raftcache.shard.request import CallbackSink, Latch, Request
+from raftcache.shard.request import SHARE_BYTES, CallbackSink, Latch, Request
 from raftcache.statemachine.model.slots import pinned_slot
 from raftcache.statemachine.operations import Operation, OptimisticCommit, Put, PutMany
 from tests.framework.gateway.redis_servers import (

@@ -138,7 +138,7 @@ def test_a_held_reply_counts_as_memory() -> None:
     producer.call([b"RPUSH", b"jobs", bytes(100_000)])
     servers.tick()
     assert [] == worker.replies
-    assert client.env.limiter.buffers.total > 100_000
+    assert client.env.limiter.resources.buffers.total > 100_000
     worker.wire.close()
     worker.take(12)
     assert_nothing_is_held(servers)

@@ -69,5 +69,5 @@ def test_growing_calls_all_end_within_the_limit_plus_one_call(seed: int) -> None
         else:
             del needs[call]
             call.release()
-        assert sum(each.size for each in needs if not each.is_overdraft()) == memory.resource.total <= LIMIT
-    assert (None, 0) == (memory.pool.overdraft, len(memory.pool.waiting))
+        assert sum(each.size for each in needs if not each.is_overcommitted()) == memory.resource.total <= LIMIT
+    assert (None, 0) == (memory.pool.overcommitted, len(memory.pool.waiting))
