@@ -23,17 +23,17 @@ def write(shard: Shard, keys: list[bytes], ttl_ms: Callable[[], int]) -> None:
     table, values = shard.machine.table, [bytes(100)] * BATCH_KEYS
     for at in range(0, len(keys), BATCH_KEYS):
         batch = keys[at : at + BATCH_KEYS]
-        table.clock_ms += 1
-        lifetimes = [Lifetime(ttl and table.clock_ms + ttl) for ttl in [ttl_ms() for _ in batch]]
+        table.clock.time_ms += 1
+        lifetimes = [Lifetime(ttl and table.clock.time_ms + ttl) for ttl in [ttl_ms() for _ in batch]]
         table.write(batch, values, lifetimes=lifetimes, slots=slots_in(0, batch))
     shard.maintain()
 
 
 def expire(shard: Shard) -> None:
     table = shard.machine.table
-    table.clock_ms += 9 * HOUR_MS
-    while table.expiring:
-        Expire(TERM, table.expiries.expired(0, table.clock_ms, BATCH_KEYS)).execute(table)
+    table.clock.time_ms += 9 * HOUR_MS
+    while table.indexes.expiring:
+        Expire(TERM, table.indexes.expiries.expired(0, table.clock.time_ms, BATCH_KEYS)).execute(table)
     shard.maintain()
 
 

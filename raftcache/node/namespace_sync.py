@@ -257,7 +257,7 @@ def _suspended_parts(machine: StateMachine, numbers: list[int]) -> list[Suspende
     table, parts = machine.table, []
     for each in numbers:
         if (stats := table.namespaces.stats.get(each)) is not None:
-            retryable_for_ms = max(0, stats.retryable_until_ms - table.clock_ms)
+            retryable_for_ms = max(0, stats.retryable_until_ms - table.clock.time_ms)
             parts.append(
                 SuspendedPart(each, stats.changes, locked_for_ms(table, each), retryable_for_ms, table.revision)
             )

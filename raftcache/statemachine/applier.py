@@ -239,7 +239,7 @@ class EntryApplier:
         """
         keys = self._keys
         is_owner = 0 <= command.slot < SLOT_COUNT and bool(keys.owned[command.slot])
-        result = keys.idempotency.admit(token, keys.clock_ms) if is_owner else None
+        result = keys.idempotency.admit(token, keys.clock.time_ms) if is_owner else None
         keys.work_bytes += keys.idempotency.take_read_bytes()
         if result is None:
             result = self._executor.execute(command, index, position, self.namespaces_epoch)
@@ -250,7 +250,7 @@ class EntryApplier:
 
     def _store_results(self, tokens: list[IdempotencyToken], results: list[bytes], namespace: int) -> None:
         """Stores encoded results for retries, and records in their namespace until when those may come."""
-        expiry_ms = self._keys.idempotency.store_results(tokens, results, self._keys.clock_ms)
+        expiry_ms = self._keys.idempotency.store_results(tokens, results, self._keys.clock.time_ms)
         if (stats := self._keys.namespaces.stats.get(namespace)) is not None:
             stats.retryable_until_ms = max(stats.retryable_until_ms, expiry_ms)
 
@@ -449,7 +449,7 @@ class EntryApplier:
         session: ShardSession | None = None
         if self._accepts_all(run, slots):
             if stamp is None:
-                has_new_tokens = table.idempotency.admit_run(run.tokens, table.clock_ms)
+                has_new_tokens = table.idempotency.admit_run(run.tokens, table.clock.time_ms)
             else:
                 session = self._sessions.admit_run(stamp, count, index, position)
         if session is None and not has_new_tokens:

@@ -203,7 +203,7 @@ class OperationExecutor:
                         make_plain(self._keys, entry, namespace, with_value=True)
                     if entry.root:
                         return _not_plain_failure(entry)
-                if self._keys.eviction_policies and entry is not None:
+                if self._keys.indexes.eviction_policies and entry is not None:
                     self._keys.count_use(entry, namespace, in_log=False)
                 return GetResult(self._keys.revision, entry)
             assert not operation.writes(), f"{type(operation).__name__} is not a read"

@@ -61,7 +61,7 @@ class ExpiryMaintenance:
 
     def __init__(self, table: KeyTable, stored: dict[int, StoredExpiries] | UnsetType) -> None:
         """`stored` is what the loaded state says about its index. It reads no record."""
-        self.is_stored = table.expiries.is_bounded = stored is not UNSET
+        self.is_stored = table.indexes.expiries.is_bounded = stored is not UNSET
         """Whether the index may be written to the store."""
         self.is_paused = False
         """Whether the last step could not add to the index, because the disk had no room."""
@@ -94,7 +94,7 @@ class ExpiryMaintenance:
 
     @property
     def _index(self) -> ExpiryIndex:
-        return self._table.expiries
+        return self._table.indexes.expiries
 
     def begin_storing(self) -> None:
         """Allows the index to be stored from now on, which needs feature level 2. It may be called again."""
@@ -118,13 +118,14 @@ class ExpiryMaintenance:
         if missing:
             return min(99, 100 * sum(missing.values()) // max(1, sum([usage(number).keys for number in missing])))
         if self.is_stored and not index.is_bounded:
-            return max(0, 99 - 99 * index.buffered // max(1, self._table.expiring + self._table.expiring_hashes))
+            entries = self._table.indexes.expiring + self._table.indexes.expiring_hashes
+            return max(0, 99 - 99 * index.buffered // max(1, entries))
         return 100
 
     @property
     def is_large(self) -> bool:
         """Whether the index needs more entries than a bounded one has in memory."""
-        return self._table.expiring + self._table.expiring_hashes > BUFFERED_MAX
+        return self._table.indexes.expiring + self._table.indexes.expiring_hashes > BUFFERED_MAX
 
     def stored_bytes(self) -> int:
         """Estimates the size of the segments in the store, which includes those of an old generation."""

@@ -66,7 +66,7 @@ class LiveStateCheck:
             if not is_sealed(key, record):
                 if not key.startswith(TABLE_EXPIRY):
                     raise damaged_record_error(key, record)
-                table.expiries.of(namespace_of(key)).set_damaged("a segment fails its checksum")
+                table.indexes.expiries.of(namespace_of(key)).set_damaged("a segment fails its checksum")
             if key < begin:
                 raise damaged_record_error(key, record, "is out of order")
             if count == STEP_RECORDS or size >= STEP_BYTES or (count and late()):
@@ -80,7 +80,7 @@ class LiveStateCheck:
             if key < KEYS_END:
                 keys.append(key)
                 if record[1]:
-                    table.expiries.check(namespace_of(key), record)
+                    table.indexes.expiries.check(namespace_of(key), record)
             else:
                 others.append((key, record))
             if len(record) > 4 * STEP_BYTES:

@@ -1005,7 +1005,7 @@ def sampled_victim_kept(patch: Patches) -> None:
 @_bug("each replica evicts by its own ranking", "Redis with `replica-ignore-maxmemory no`", "evict")
 def victims_chosen_at_apply(patch: Patches) -> None:
     def evict(self: KeyTable, keys: list[bytes], namespace: int, chosen_at: int, space: tuple[int, int]) -> None:
-        ranking = self.eviction_policies.get(namespace)
+        ranking = self.indexes.eviction_policies.get(namespace)
         original(self, keys if ranking is None else ranking.victims(len(keys)), namespace, chosen_at, space)
 
     original = patch.set(KeyTable, "evict", evict)
@@ -1037,7 +1037,7 @@ def renewal_not_logged(patch: Patches) -> None:
 def expiry_index_not_rebuilt(patch: Patches) -> None:
     def load(self: ExpiryMaintenance, table: KeyTable, *stored: Any) -> None:
         original(self, table, *stored)
-        table.expiries.namespaces.clear()
+        table.indexes.expiries.namespaces.clear()
 
     original = patch.set(ExpiryMaintenance, "__init__", load)
 

@@ -113,7 +113,7 @@ class Expiring(RuleBasedStateMachine):
         self.do(Expire(TERM, self.shard.expiring(self.now_ms, 10)))
         machine = self.shard.machine
         expiring = sorted((stored.left_ms, key) for key, stored in self.model.items() if stored.left_ms)
-        assert (len(self.model), len(expiring)) == (machine.record_count, machine.table.expiring)
+        assert (len(self.model), len(expiring)) == (machine.record_count, machine.table.indexes.expiring)
         assert [key for _, key in expiring] == self.shard.expiring(1 << 60, 10)
 
     @rule(key=KEYS, value=DIGITS, ttl=TTLS, inside=st.booleans())

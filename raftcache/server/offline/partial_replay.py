@@ -190,7 +190,7 @@ class _PartialReplay:
     def finish(self, records: LmdbRecords, index: Index) -> None:
         """Deletes the keys whose expiry or pages are lost, lists all lost keys, and stores the log's `index`."""
         machine, state = self._machine, self._state
-        if not state.has_metadata and not machine.time_of_day_ms:
+        if not state.has_metadata and not machine.table.clock.latest_time_of_day_ms:
             # Without the wall-clock time, nobody can tell when a key with a TTL expires.
             stored = records.scan(TABLE_DATA, table_end(TABLE_DATA))
             self.lose(

@@ -203,14 +203,14 @@ class ClockSync:
             # It counts from 0 until it gets the time of the shard that is being split, which may be far behind the wall
             # clocks. A later time would make the copied keys and locks expire early.
             pass
-        elif not machine.time_of_day_ms:
+        elif not machine.table.clock.latest_time_of_day_ms:
             # A shard of a new cluster. No key has a TTL yet.
             time_ms = max(time_ms, earliest_ms)
         elif not time.has_leader_time and not poll.has_continuous_estimate:
             if machine.has_ttls and now_ns < poll.began_ns + machine.ownership.delegation_ms * NS_PER_MS:
                 replica.unquiesce()
                 return
-            outage_ms = earliest_ms - machine.time_of_day_ms
+            outage_ms = earliest_ms - machine.table.clock.latest_time_of_day_ms
             if poll.counted_ms:
                 outage_ms = min(outage_ms, now_ns // NS_PER_MS + max(poll.counted_ms) - machine.clock_ms)
             outage_ms = max(0, outage_ms)

@@ -212,7 +212,7 @@ class KeyExpirer:
         length of an outage is measured from the last logged time.
         """
         now_ns = self._clock.monotonic_ns()
-        carried_ms = machine.time_of_day_ms + replica.clock.now_ms(now_ns) - machine.clock_ms
+        carried_ms = machine.table.clock.latest_time_of_day_ms + replica.clock.now_ms(now_ns) - machine.clock_ms
         earliest_ms, latest_ms = replica.clock.time_of_day(now_ns)
         # If the log were behind the wall clocks, an outage would look longer than it was, and keys would expire early.
         return earliest_ms <= carried_ms + 1 < latest_ms + TIME_OF_DAY_AHEAD_MS_MAX

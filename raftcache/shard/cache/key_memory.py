@@ -29,7 +29,7 @@ class KeyMemory:
 
     def __init__(self, table: KeyTable, *, may_go_back: bool = False) -> None:
         self._namespaces = table.namespaces
-        self._expiries = table.expiries
+        self._expiries = table.indexes.expiries
         self._may_go_back = may_go_back
         self._key_bytes = PREVIOUS_KEY_BYTES if may_go_back else 0 if table.records.tree.is_stored else KEY_BYTES
         self.grows_with_keys = self._key_bytes + self._of_expiries(KeyTotals(keys=1)) > 0

@@ -48,9 +48,9 @@ class ReadGossip:
     def collect(self, replica: Replica) -> None:
         """Moves the keys of the replica's latest cache hits from its state machine into the send buffer."""
         machine = replica.machine
-        if machine is None or not machine.table.hits:
+        if machine is None or not machine.table.indexes.hits:
             return
-        hits = machine.table.hits
+        hits = machine.table.indexes.hits
         for namespace, keys in hits.items():
             sample = keys[: self._sample_keys_left]
             self._sample_keys_left -= len(sample)
@@ -99,7 +99,7 @@ class ReadGossip:
             replica = self._registry.replicas.get(read.replica)
             if replica is None or replica.machine is None:
                 continue
-            policy = replica.machine.table.eviction_policies.get(read.namespace)
+            policy = replica.machine.table.indexes.eviction_policies.get(read.namespace)
             if policy is not None:
                 for key in read.keys:
                     policy.on_reported_read(key)

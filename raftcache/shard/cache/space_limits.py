@@ -175,7 +175,7 @@ class SpaceLimiter:
         report = self._reports[self._registry.node] = SpaceReport(sum([each.used_bytes for each in states.values()]))
         self._limit_disk(report, states, file_bytes=lasting, temporary_bytes=total - lasting)
         self._limit_memory(report, states)
-        policies = [each for state in states.values() for each in state.table.eviction_policies.items()]
+        policies = [each for state in states.values() for each in state.table.indexes.eviction_policies.items()]
         report.sampled = sorted({number for number, policy in policies if policy.order is None})
         for shard, number in report.bytes_max | report.keys_max:
             report.protected[shard, number] = states[shard].table.namespaces.protected(number)

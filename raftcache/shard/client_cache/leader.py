@@ -276,7 +276,7 @@ class CacheLeader:
         self._is_confirming = False
         if isinstance(reply.result, RaftCacheError) or not self.is_current:
             return
-        valid_ms, policies = self._duration_ms * CLIENT_PERCENT // 100, self._machine.table.eviction_policies
+        valid_ms, policies = self._duration_ms * CLIENT_PERCENT // 100, self._machine.table.indexes.eviction_policies
         for extension in extensions:
             delegation = extension.delegation
             if not delegation.is_ending:
@@ -287,10 +287,10 @@ class CacheLeader:
     def count_reads(self, delegation: Delegation, keys: list[bytes]) -> None:
         """Tells the eviction policy that the client of `delegation` has read `keys` from its cache."""
         table = self._machine.table
-        policy = table.eviction_policies.get(delegation.namespace)
+        policy = table.indexes.eviction_policies.get(delegation.namespace)
         if policy is not None:
             used = [key for key in keys if key in delegation.keys and policy.on_reported_read(key)]
-            table.hits.setdefault(delegation.namespace, []).extend(used)
+            table.indexes.hits.setdefault(delegation.namespace, []).extend(used)
 
     # --- Copies -------------------------------------------------------------------------------------------------------
 

@@ -436,7 +436,7 @@ class Replica:
         if self._entry_work_bytes > STEPS_PER_TURN * self._step_bytes:
             self.staleness.on_long_entry()
         self.commands_applied += sum([result.count if type(result) is PutManyResult else 1 for result in results])
-        if machine.table.evicted or machine.table.expired:
+        if machine.namespaces.evicted or machine.namespaces.expired:
             self._count_removals(machine, entry)
         complete = not machine.mid_entry
         if complete:
@@ -459,14 +459,14 @@ class Replica:
 
     def _count_removals(self, machine: StateMachine, entry: LogEntry) -> None:
         """Counts evicted and expired keys, but only at the proposer of `entry`, so that each counts once."""
-        table = machine.table
+        namespaces = machine.namespaces
         if entry.term == self.clock.synced_term:
-            for namespace, count in table.evicted.items():
+            for namespace, count in namespaces.evicted.items():
                 self._activity.of(namespace).evictions += count
-            for namespace, count in table.expired.items():
+            for namespace, count in namespaces.expired.items():
                 self._activity.of(namespace).expirations += count
-        table.evicted.clear()
-        table.expired.clear()
+        namespaces.evicted.clear()
+        namespaces.expired.clear()
 
     def pause_between_entries(self, pause: bool) -> None:
         """Sets whether `apply` returns after each entry, so that a flush can begin."""

@@ -159,5 +159,5 @@ class IndexMaintainer:
 
 def _blocking_window(machine: StateMachine) -> CursorWindow | None:
     """Returns an unfinished window whose memory another scan may be waiting for, or None."""
-    windows = machine.table.cursor_windows if machine.table.window_budget.is_contended else []
+    windows = machine.table.indexes.cursor_windows if machine.table.indexes.window_budget.is_contended else []
     return next((each for each in windows if not each.is_complete()), None)

@@ -1,6 +1,7 @@
 """Structures over a shard's records. None of them is replicated, and each can be rebuilt.
 
 - `memtable`: buffers recent writes in front of the stored records.
+- `local_indexes`: holds a replica's indexes of keys, and updates them when a record is replaced.
 - `expiry`: the keys with a TTL, soonest first, from which the leader picks expired keys to remove.
 - `expiry_queues`: the buffers and stored segments under the expiry index.
 - `leased_expiries`: a cache of the expiries of large values that have a lease.

@@ -96,20 +96,23 @@ KEYS_END: Final = table_end(TABLE_DATA)
 """The exclusive upper bound of the record keys of `TABLE_DATA`."""
 
 
+DEFAULT_PREFIX: Final = TABLE_DATA + _NAMESPACE.pack(DEFAULT_NAMESPACE)
+
+
 def data_prefix(namespace: int) -> bytes:
-    return TABLE_DATA + _NAMESPACE.pack(namespace)
-
-
-DEFAULT_PREFIX: Final = data_prefix(DEFAULT_NAMESPACE)
+    return DEFAULT_PREFIX if namespace == DEFAULT_NAMESPACE else TABLE_DATA + _NAMESPACE.pack(namespace)
 
 
 # --- Checksums --------------------------------------------------------------------------------------------------------
+
+_digest: Final = xxh3_64_digest
+"""Compiled code calls a constant without looking up its name, and this function runs for every record."""
 
 
 def digest_of(record_key: bytes, body: bytes) -> bytes:
     """Returns a record's 8-byte checksum. Its seed is the key's length, so it also covers where the key ends."""
     if len(body) < LARGE_RECORD_BYTES:
-        return xxh3_64_digest(record_key + body, len(record_key))
+        return _digest(record_key + body, len(record_key))
     return digest_in_place(record_key, memoryview(body))
 
 
@@ -123,7 +126,7 @@ def digest_in_place(record_key: bytes, body: memoryview) -> bytes:
 def is_sealed(record_key: bytes, record: bytes) -> bool:
     """Returns whether the record ends in the hash of its key and body."""
     if len(record) < LARGE_RECORD_BYTES:
-        return record[-HASH_BYTES:] == xxh3_64_digest(record_key + record[:-HASH_BYTES], len(record_key))
+        return record[-HASH_BYTES:] == _digest(record_key + record[:-HASH_BYTES], len(record_key))
     return record[-HASH_BYTES:] == digest_in_place(record_key, memoryview(record)[:-HASH_BYTES])
 
 

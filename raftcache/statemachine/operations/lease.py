@@ -289,9 +289,9 @@ def _live_members(table: KeyTable, lease: int, progress: LeaseReadProgress) -> l
         for namespace, key in members
         if namespaces.usage(namespace).expiring > namespaces.usage(namespace).volatile.keys
     }
-    expiries_ms, read_bytes = table.leased_expiries.read(list(may_expire), progress)
+    expiries_ms, read_bytes = table.indexes.leased_expiries.read(list(may_expire), progress)
     table.work_bytes += read_bytes
-    expired = {may_expire[key] for key, expiry_ms in expiries_ms.items() if expiry_ms and table.has_passed(expiry_ms)}
+    expired = {may_expire[key] for key, at_ms in expiries_ms.items() if at_ms and table.clock.has_passed(at_ms)}
     return [each for each in members if each not in expired]
 
 

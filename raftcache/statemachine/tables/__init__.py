@@ -1,6 +1,7 @@
 """The replicated state of a shard, table by table. Operations read and change it through these classes.
 
 - `keys`: `KeyTable`, the only code that reads and writes the records of keys.
+- `log_clock`: the shard time that the applied entries have set, by which keys expire.
 - `write_set`: buffers the writes of one command, so that a refused command changes nothing.
 - `changes`: the list of changed keys that watches and other subscribers receive.
 - `pages`: writes and deletes the pages of collections.

@@ -1,35 +1,69 @@
 """The keys of one shard: the only code that reads and writes their records.
 
-Rules of this file:
-- Every change of a record goes through `_replace`. It also updates everything that depends on the records: the state
-  hash, the usage of namespaces, the expiry index, the eviction policies, the cursor windows, the key lists of leases,
-  the pages of collections, and the list of changes for subscribers.
-- A `key` is the whole key unless it is called a stored key. The two differ for long keys (`model/long_keys.py`), and
-  all indexes hold stored keys.
-- An expired key is absent for every reader and writer, although its record stays until the leader has it removed.
-- A stored record is verified before it is overwritten. Its hash is subtracted from the state hash, and must be the one
-  that was added.
+The problem
+-----------
+Much depends on a key's record besides its value. The state hash, the usage and statistics of its namespace, the key list
+of its lease and the pages of its collection are replicated state, so they must come out the same on every replica. The
+expiry index, the eviction policy, the cursor windows and a running split must learn of the change, and subscribers such
+as watches must get it exactly once. There are also many ways to change a record: a put, a delete, an expiry, an
+eviction, the end of a lease, a new TTL, a restore and the copy of a split. If one of them forgot one consequence, a quota
+would drift, pages would leak or a watcher would miss an event, and nothing would fail at that moment.
 
-Invariant: `revision` rises by 1 with each write, and once for all writes of one transaction. Only a restore and the
-copy of a split make it jump.
+The design
+----------
+Every change of a record goes through `KeyTable._replace`, which gets the old and the new record and derives all
+consequences from these two. The public methods only decide which records to write, and at which revision. Three further
+rules hold throughout:
+
+- A stored record is verified before it is overwritten. Its checksum is subtracted from the state hash, and must be the
+  one that was added. A record in the active memtable is not verified, because it has not been stored yet.
+- An expired key is absent for every reader and writer, although its record stays until the leader has it removed. Expiry
+  is judged by the time in the log (`log_clock`), so all replicas agree on it, whenever the removal comes.
+- A `key` is the whole key unless it is called a stored key. The two differ for keys that are too long for the storage
+  engine (`model/long_keys.py`). All indexes hold stored keys, whereas leases and subscribers get whole keys.
+
+Invariant: `revision` rises by 1 with each write, and once for all writes of one transaction, so that a watcher sees them
+as one change. Only a restore and the copy of a split make it jump.
+
+Rejected alternatives
+---------------------
+- Each replica could remove expired keys by its own clock. The replicas would then differ at the same log index, and a new
+  leader with a slower clock could bring a key back. So the leader names the keys to remove in a log entry.
+- A write could skip reading the record that it replaces. But only the old record says what to subtract from the state
+  hash and the quota, and whether the key had a lease or pages.
+- Removing a collection could delete its pages immediately. The cost of one small command would then grow with the
+  collection. So it writes one garbage record, and the leader has the pages deleted later, in entries of bounded size.
+- The counters and indexes could subscribe to the list of changes, as watches do. But that list is delivered at the end
+  of a step of apply, and the next command in the same step already needs the new usage for its quota check.
+
+An example
+----------
+The key `k` was written with a TTL that ended at shard time 900, and has not been removed yet. At shard time 1000 and
+revision 7, a client puts `k` again, without a TTL.
+
+1. `write` takes revision 8, and reads and verifies the old record.
+2. The record has expired, so `_remove_if_expired` replaces it by nothing. That subtracts it from the state hash and the
+   usage, tells the expiry index, counts an expiration, and adds an `EXPIRED` change.
+3. `write` builds a record with version 1 and create revision 8, as for any new key, and `_replace` adds it to the state
+   hash, the usage and the eviction policy, with a `PUT` change.
+
+Subscribers get both changes at revision 8. The client cannot tell from the new record whether the old one had been
+removed before.
 """
 
 from collections.abc import Iterator, Sequence
 from struct import Struct
 from typing import Final
 
-from xxhash import xxh3_64_digest
-
 from raftcache.config.settings import KEY_BYTES_CEILING
 from raftcache.errors import RecordDamaged
 from raftcache.model.ids import Revision, Slot
 from raftcache.statemachine.idempotency.index import IdempotencyIndex
 from raftcache.statemachine.idempotency.table import IdempotencyTable
-from raftcache.statemachine.indexes.cursor_windows import CursorWindow, WindowBudget
+from raftcache.statemachine.indexes.cursor_windows import WindowBudget
 from raftcache.statemachine.indexes.eviction_policy import EvictionPolicy
 from raftcache.statemachine.indexes.expiry import ExpiryIndex
-from raftcache.statemachine.indexes.expiry_queues import LEASED, VOLATILE
-from raftcache.statemachine.indexes.leased_expiries import LeasedExpiries
+from raftcache.statemachine.indexes.local_indexes import LocalIndexes
 from raftcache.statemachine.indexes.memtable import Memtable
 from raftcache.statemachine.indexes.split_copy_tracker import SplitCopyTracker
 from raftcache.statemachine.model.collection_records import (
@@ -49,10 +83,8 @@ from raftcache.statemachine.model.layout import (
     COLLECTION,
     DATA_PREFIX_BYTES,
     DEFAULT_NAMESPACE,
-    DEFAULT_PREFIX,
     HAS_LIFETIME,
     HASH_BYTES,
-    LARGE_RECORD_BYTES,
     LONG_KEY,
     RECORD_BYTES_MIN,
     RECORD_HEAD,
@@ -65,8 +97,6 @@ from raftcache.statemachine.model.layout import (
     encode_lifetime,
     encode_long_key,
     expiry_of,
-    field_times_of,
-    is_recreated,
     is_sealed,
     lease_of,
     long_key_of,
@@ -94,10 +124,11 @@ from raftcache.statemachine.model.lease_records import (
 from raftcache.statemachine.model.limits import MAINTENANCE_RECORD_BYTES_MAX
 from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX, stored_key
 from raftcache.statemachine.model.results import Failure, KeyEntry
-from raftcache.statemachine.model.slots import SLOT_COUNT, SlotRanges, is_pinned, slot_in, slots_in
-from raftcache.statemachine.model.ttl import FOREVER, FieldTimes, Lifetime
+from raftcache.statemachine.model.slots import SLOT_COUNT, SlotRanges, slot_in, slots_in
+from raftcache.statemachine.model.ttl import FOREVER, Lifetime
 from raftcache.statemachine.tables.changes import ChangeKind, ChangeList
 from raftcache.statemachine.tables.lease_terms import LEASE_TERMS
+from raftcache.statemachine.tables.log_clock import LogClock
 from raftcache.statemachine.tables.namespace_table import NamespaceTable, QuotaCharge
 from raftcache.statemachine.tables.state_hash import StateHash
 from raftcache.statemachine.tables.state_indexes import StateIndexes
@@ -111,9 +142,8 @@ NO_PAUSE: Final = 1 << 60
 """A work limit that `KeyTable.work_bytes` never reaches, for callers that do not want to pause."""
 
 _ALL_SLOTS: Final = b"\1" * SLOT_COUNT
-_digest: Final = xxh3_64_digest
-"""This function and those below are constants for speed, because this file takes most of a node's CPU time."""
 _pack_head: Final = RECORD_HEAD.pack
+"""This function and those below are constants for speed, because this file takes most of a node's CPU time."""
 _unpack_head: Final = RECORD_HEAD.unpack_from
 _pack_next_head: Final = Struct(">BB8sQQ").pack
 _unpack_old_head: Final = Struct(">2x8s8xQ").unpack_from
@@ -153,7 +183,8 @@ class KeyTable:
         hashes: StateHash,
         revision: Revision,
         usage: dict[int, NamespaceUsage],
-        indexes: StateIndexes,
+        loaded: StateIndexes,
+        clock: LogClock,
         window_budget: WindowBudget,
     ) -> None:
         self.records = records
@@ -166,38 +197,15 @@ class KeyTable:
         """
         self.usage = usage
         """The keys and bytes that each namespace holds, by namespace number."""
-        for number in usage.keys() & indexes.usage.keys():
-            usage[number].set_breakdown(indexes.usage[number])
+        for number in usage.keys() & loaded.usage.keys():
+            usage[number].set_breakdown(loaded.usage[number])
         self.namespaces = NamespaceTable(usage)
         self.namespaces.load(records.stored)
-        self.idempotency = IdempotencyTable(records, indexes.idempotency, self._on_segment_written)
-        self.expiries = ExpiryIndex(records)
-        self.expiring = sum([used.expiring for used in usage.values()])
-        """The number of keys with a TTL, in all namespaces."""
-        self.expiring_hashes = sum([used.expiring_hashes.keys for used in usage.values()])
-        """The number of hashes whose fields have TTLs, in all namespaces."""
-        self.leased_expiries = LeasedExpiries(records)
-        self.eviction_policies: dict[int, EvictionPolicy] = {}
-        """The policy of each namespace that evicts by LRU or S3-FIFO. The node adds and removes them."""
-        self.evicted: dict[int, int] = {}
-        """The number of keys evicted from each namespace since the node last collected these counts for its metrics."""
-        self.expired: dict[int, int] = {}
-        """The number of expired keys removed from each namespace since the node last collected these counts."""
-        self.hits: dict[int, list[bytes]] = {}
-        """The local hits in each namespace with an `EvictionPolicy`, until the node sends them to the other replicas."""
-        self.cursor_windows: list[CursorWindow] = []
-        """The windows of the clients that are scanning in slot order. `window_budget` adds and removes them."""
-        self.window_budget = window_budget
-        self.clock_ms = 0
-        """The shard time in milliseconds, as of the last applied entry."""
-        self.time_of_day_ms = 0
-        """The earliest Unix time at which the current entry can have been proposed."""
-        self.ahead_ms = 0
-        """During a read, the reader's estimate of how far shard time is past `clock_ms`. It is 0 during apply."""
-        self.read_hid_expired_key = False
-        """Whether the current read has treated a key as expired although the log's time, `clock_ms`, has not reached
-        its expiry. Such an expiry is not final: a new leader could bring the key back.
-        """
+        self.idempotency = IdempotencyTable(records, loaded.idempotency, self._on_segment_written)
+        expiring = sum([used.expiring for used in usage.values()])
+        expiring_hashes = sum([used.expiring_hashes.keys for used in usage.values()])
+        self.indexes = LocalIndexes(records, window_budget, expiring=expiring, expiring_hashes=expiring_hashes)
+        self.clock = clock
         self.changed_locks: dict[bytes, None] = {}
         """The `lock_key` of each lock whose queue has changed. The state machine's owner clears it."""
         self.owned = _ALL_SLOTS
@@ -247,7 +255,7 @@ class KeyTable:
         keep the table itself until the garbage collector runs.
         """
         self.records.tree.free()
-        self.expiries, self.eviction_policies = ExpiryIndex(self.records), {}
+        self.indexes.expiries, self.indexes.eviction_policies = ExpiryIndex(self.records), {}
         self.idempotency.index = IdempotencyIndex()
 
     def _on_segment_written(self, record_key: bytes, size: int, is_new: bool) -> None:
@@ -272,7 +280,7 @@ class KeyTable:
 
     def get_by_stored_key(self, key: bytes, namespace: int) -> KeyEntry | None:
         """Returns the entry under the stored key `key` even if it has expired, or None. It raises as `get` does."""
-        record_key = (DEFAULT_PREFIX if namespace == DEFAULT_NAMESPACE else data_prefix(namespace)) + key
+        record_key = data_prefix(namespace) + key
         record = self.records.get(record_key)
         self.work_bytes += RECORD_WORK_BYTES if record is None else RECORD_WORK_BYTES + len(record)
         return None if record is None else decode_record(record_key, record)
@@ -313,19 +321,12 @@ class KeyTable:
         if entry.lease and not self.is_lease_alive(entry.lease):
             return None
         if entry.expiry_ms:
-            entry.ttl_ms = entry.expiry_ms - self.clock_ms - self.ahead_ms
-            if self.has_passed(entry.expiry_ms):
+            entry.ttl_ms = entry.expiry_ms - self.clock.time_ms - self.clock.ahead_ms
+            if self.clock.has_passed(entry.expiry_ms):
                 return None
         if entry.root and (times := field_times_of_root(entry.root)) is not None and times.last_ms:
-            return None if self.has_passed(times.shard_time_of(times.last_ms)) else entry
+            return None if self.clock.has_passed(times.shard_time_of(times.last_ms)) else entry
         return entry
-
-    def has_passed(self, expiry_ms: int) -> bool:
-        """Returns whether a key with this expiry, in shard time, is expired for the current read or command."""
-        passed = expiry_ms <= self.clock_ms + self.ahead_ms
-        if passed and expiry_ms > self.clock_ms:
-            self.read_hid_expired_key = True
-        return passed
 
     def is_expired(self, key: bytes, namespace: int) -> bool:
         """Returns whether the stored key `key` is expired and its record has not been removed yet."""
@@ -349,7 +350,7 @@ class KeyTable:
         """Returns the lifetime of a key that is written now with a fixed TTL. 0 means the namespace's default TTL."""
         if not ttl_ms:
             ttl_ms = self.namespaces.default_ttls_ms.get(namespace, 0)
-        return Lifetime(self.clock_ms + ttl_ms) if ttl_ms else FOREVER
+        return Lifetime(self.clock.time_ms + ttl_ms) if ttl_ms else FOREVER
 
     # --- Quotas -------------------------------------------------------------------------------------------------------
 
@@ -395,7 +396,7 @@ class KeyTable:
                     charge.evictable_bytes += after
                     charge.sets_evictable_value |= not is_root
             if after > max(before, namespaces.shares[namespace].namespace.bytes_max):
-                return namespaces.refuse(namespace, QuotaCharge(added_bytes=after), self.clock_ms)
+                return namespaces.refuse(namespace, QuotaCharge(added_bytes=after), self.clock.time_ms)
             charge.added_bytes += after - before
             charge.added_keys += int(old is None) - int(value is None)
             if old is not None and namespaces.may_evict(namespace, expiry_ms=expiry_of(old), lease=lease_of(old)):
@@ -408,7 +409,7 @@ class KeyTable:
         table = self.namespaces
         if namespace not in table.limited or table.admit(namespace, charge):
             return None
-        return table.refuse(namespace, charge, self.clock_ms)
+        return table.refuse(namespace, charge, self.clock.time_ms)
 
     def has_quota_for_all(self, keys: list[bytes], values: list[bytes], namespace: int) -> bool:
         """Returns whether the namespace exists and has quota for these puts even if all are new. It reads no record."""
@@ -427,21 +428,21 @@ class KeyTable:
         """Returns the namespace's eviction policy, unless it has none or the settings now protect other keys. The next
         tick replaces such a policy.
         """
-        policy = self.eviction_policies.get(namespace)
+        policy = self.indexes.eviction_policies.get(namespace)
         return policy if policy is not None and policy.is_volatile == (namespace in self.namespaces.volatile) else None
 
     def count_use(self, entry: KeyEntry, namespace: int, *, in_log: bool) -> None:
         """Tells the namespace's eviction policy that `entry` was read.
 
         `in_log` says that a logged command read it, so every replica sees the read. Otherwise the key is also added to
-        `hits`, to be sent to the other replicas.
+        `LocalIndexes.hits`, to be sent to the other replicas.
         """
-        policy = self.eviction_policies.get(namespace)
+        policy = self.indexes.eviction_policies.get(namespace)
         if policy is not None and is_tracked_by(policy, entry):
             key = stored_key(entry.key)
             policy.on_use(key)
             if not in_log:
-                self.hits.setdefault(namespace, []).append(key)
+                self.indexes.hits.setdefault(namespace, []).append(key)
 
     def evict(self, keys: list[bytes], namespace: int, chosen_at: Revision, space: tuple[int, int]) -> None:
         """Evicts the stored `keys` in order, at one revision, until the namespace fits its `NamespaceTable.limits`.
@@ -467,14 +468,14 @@ class KeyTable:
                 namespace, expiry_ms=expiry_ms, lease=lease_of(old)
             ):
                 self.revision = revision
-                kind = ChangeKind.EXPIRED if 0 < expiry_ms <= self.clock_ms else ChangeKind.EVICTED
+                kind = ChangeKind.EXPIRED if 0 < expiry_ms <= self.clock.time_ms else ChangeKind.EVICTED
                 self._replace(kind, namespace, key, record_key, slot_in(namespace, key), old, None)
                 size = record_footprint(len(key), old)
                 self.namespaces.demand[namespace].record_victim(size)
                 if size > share.bytes_max or not share.keys_max:
                     # Quota shares follow usage, and a key above the share is evicted too soon to count. So record its
                     # demand.
-                    self.namespaces.demand[namespace].record_demand(size=size, keys=1, now_ms=self.clock_ms)
+                    self.namespaces.demand[namespace].record_demand(size=size, keys=1, now_ms=self.clock.time_ms)
 
     # --- Writing ------------------------------------------------------------------------------------------------------
 
@@ -510,10 +511,9 @@ class KeyTable:
         `collections` are the roots of collections, which requires `together`. The writes of the keys in `unversioned`
         count neither in their version nor in their namespace's.
         """
-        prefix = DEFAULT_PREFIX if namespace == DEFAULT_NAMESPACE else data_prefix(namespace)
         lifetime, flags, after_head = FOREVER, 0, b""
         revision: int = self.revision + 1
-        record_keys = [prefix + (key if len(key) <= PLAIN_KEY_BYTES_MAX else stored_key(key)) for key in keys]
+        record_keys = record_keys_of(keys, namespace)
         if slots is None:
             slots = slots_in(namespace, keys)
         if len(keys) > 1:
@@ -538,26 +538,26 @@ class KeyTable:
                 if is_long:
                     own_flags, value = own_flags | LONG_KEY, encode_long_key(key) + value
                     self.work_bytes += LONG_KEY_WORK * len(key)
-                if old is None:
-                    head = _pack_head(RECORD_VERSION, own_flags, revision, revision, 1)
-                else:
-                    created, writes = _unpack_old_head(old)
-                    if unversioned is not None and key in unversioned:
-                        writes -= 1
-                        if (stats := self.namespaces.stats.get(namespace)) is not None:
-                            stats.changes -= 1
-                    head = _pack_next_head(RECORD_VERSION, own_flags, created, revision, writes + 1)
-                if len(value) < LARGE_RECORD_BYTES:
-                    body = head + after_head + value if flags else head + value
-                    record = body + _digest(record_key + body, len(record_key))
-                else:
-                    record = seal_large(record_key, head=head + after_head, value=value)
+                is_unversioned = unversioned is not None and key in unversioned
+                head = self._next_head(namespace, old, own_flags, is_unversioned=is_unversioned)
+                record = seal_large(record_key, head=head + after_head if flags else head, value=value)
                 self._replace(ChangeKind.PUT, namespace, stored, record_key, slot, old, record)
             if not together:
                 if self.work_bytes >= pause_at or self.pending_work is not None:
                     return position + 1
                 revision += 1
         return len(keys)
+
+    def _next_head(self, namespace: int, old: bytes | None, flags: int, *, is_unversioned: bool) -> bytes:
+        """Returns the head of the record that replaces `old` at the current revision."""
+        if old is None:
+            return _pack_head(RECORD_VERSION, flags, self.revision, self.revision, 1)
+        created, writes = _unpack_old_head(old)
+        if is_unversioned:
+            writes -= 1
+            if (stats := self.namespaces.stats.get(namespace)) is not None:
+                stats.changes -= 1
+        return _pack_next_head(RECORD_VERSION, flags, created, self.revision, writes + 1)
 
     def _remove_if_expired(self, key: bytes, namespace: int, record: bytes) -> bool:
         """Removes `key` if it has expired, and returns whether it did so. It is called before a key is overwritten.
@@ -569,7 +569,7 @@ class KeyTable:
         if lease and not self.is_lease_alive(lease):
             self._expired_leases[lease] = None
             self.pending_work = self._end_expired_leases()
-        elif not 0 < expiry_of(record) <= self.clock_ms:
+        elif not 0 < expiry_of(record) <= self.clock.time_ms:
             return False
         self.discard(key, namespace, ChangeKind.EXPIRED)
         return True
@@ -603,15 +603,8 @@ class KeyTable:
         flags |= COLLECTION if is_root else 0
         head = _pack_head(RECORD_VERSION, flags, self.revision, self.revision, version)
         record = seal_large(record_key, head=head + after_head, value=value)
-        self._replace(
-            ChangeKind.PUT,
-            namespace,
-            key,
-            record_key,
-            slot_in(namespace, key),
-            self._verified_record(record_key),
-            record,
-        )
+        old = self._verified_record(record_key)
+        self._replace(ChangeKind.PUT, namespace, key, record_key, slot_in(namespace, key), old, record)
 
     def import_record(self, record_key: bytes, record: bytes | None) -> None:
         """Stores a verified record that a split copies from the parent, or deletes the key if it is None."""
@@ -633,9 +626,8 @@ class KeyTable:
         """Removes a key that has a record, at the current revision. Raises: `Corruption`, `UnsupportedVersion`."""
         key = stored_key(key)
         record_key = data_prefix(namespace) + key
-        self._replace(
-            kind, namespace, key, record_key, slot_in(namespace, key), self._verified_record(record_key), None
-        )
+        old = self._verified_record(record_key)
+        self._replace(kind, namespace, key, record_key, slot_in(namespace, key), old, None)
 
     def discard_page(self, key: bytes) -> int:
         """Removes a page if it is stored, and returns its bytes. It reads the page only once, and raises as `discard`."""
@@ -646,17 +638,6 @@ class KeyTable:
             return 0
         self._replace(ChangeKind.DELETED, PAGES, key, record_key, slot_in(PAGES, key), old, None)
         return len(old) - value_offset(old) - HASH_BYTES
-
-    def remove(self, keys: list[bytes], namespace: int, kind: ChangeKind) -> None:
-        """Removes the stored `keys`, of any slots, at one new revision. Each must have a record and be listed once."""
-        if keys:
-            self.revision = Revision(self.revision + 1)
-        prefix = data_prefix(namespace)
-        for key in keys:
-            record_key = prefix + key
-            self._replace(
-                kind, namespace, key, record_key, slot_in(namespace, key), self._verified_record(record_key), None
-            )
 
     def expire(self, keys: list[bytes], namespace: int) -> None:
         """Removes those of the stored `keys` that have expired, at one new revision, and reads each record only once.
@@ -745,107 +726,60 @@ class KeyTable:
         used = self.usage.get(namespace)
         if used is None:
             used = self.usage[namespace] = NamespaceUsage()
-        added = old_expiry_ms = new_expiry_ms = old_lease = new_lease = 0
-        old_times: FieldTimes | None = None
-        new_times: FieldTimes | None = None
+        added = flags = size = old_ms = new_ms = old_lease = new_lease = 0
         if old is None:
             assert new is not None, f"{key[:80]!r} is removed, and was not there"
             added = 1
         else:
             slot_hash.subtract(old)
-            if old[1]:
-                old_expiry_ms, old_lease, old_times = expiry_of(old), lease_of(old), field_times_of(old)
-                if old[1] & COLLECTION and not self.is_filling:
-                    self._maybe_release_pages(slot, old, new)
-            used.count(len(key), old, -1, old_expiry_ms, old_lease)
+            if flags := old[1]:
+                old_ms, old_lease = expiry_of(old), lease_of(old)
+                self._maybe_release_pages(slot, old, new)
+            used.count(len(key), old, -1, old_ms, old_lease)
         if new is None:
             added = -1
-            self._count_removal(kind, namespace)
         else:
             slot_hash.add(new)
+            size = len(new)
             if new[1]:
-                new_expiry_ms, new_lease, new_times = expiry_of(new), lease_of(new), field_times_of(new)
-            used.count(len(key), new, 1, new_expiry_ms, new_lease)
+                flags, new_ms, new_lease = new[1], expiry_of(new), lease_of(new)
+            used.count(len(key), new, 1, new_ms, new_lease)
         if self.split_copy_tracker is not None:
-            self.split_copy_tracker.on_changed(record_key, 0 if new is None else len(new), old is None)
+            self.split_copy_tracker.on_changed(record_key, size, old is None)
         self.records.set(record_key, new, old)
-        self.work_bytes += RECORD_WORK_BYTES if new is None else RECORD_WORK_BYTES + len(new)
+        self.work_bytes += RECORD_WORK_BYTES + size
+        indexes = self.indexes
         if added:
-            if added > 0 and is_pinned(namespace) and (stats := self.namespaces.stats.get(namespace)) is not None:
-                stats.creations += 1
-            for window in self.cursor_windows:
-                if window.namespace == namespace:
-                    window.update(key, exists=added > 0)
-        if (old_expiry_ms or old_times is not None) and old is not None and new is not None and is_recreated(old, new):
-            # A rebuild of the expiry index skips the keys that were created since it began.
-            self._reindex(namespace, key, old_expiry_ms, 0, old_lease != 0, False)
-            self._reindex_fields(namespace, key, old_times, None)
-            old_expiry_ms, old_times = 0, None
-        if old_expiry_ms or new_expiry_ms:
-            self._reindex(namespace, key, old_expiry_ms, new_expiry_ms, old_lease != 0, new_lease != 0)
-        if old_times is not None or new_times is not None:
-            self._reindex_fields(namespace, key, old_times, new_times)
-        if old_lease or new_lease:
-            self.leased_expiries.update(record_key, old if old_lease else None, new if new_lease else None)
-        if self.eviction_policies and (policy := self.eviction_policies.get(namespace)) is not None:
-            if kind is ChangeKind.EVICTED:
-                policy.on_evicted(key)
-            elif new is None or not policy.tracks(expiry_ms=new_expiry_ms, lease=new_lease):
-                policy.discard(key)
-            else:
-                policy.on_use(key, old is None)
-        if self.is_filling:
-            return
-        if kind is not ChangeKind.EXPIRED and (stats := self.namespaces.stats.get(namespace)) is not None:
-            stats.changes += 1
-        if len(key) > PLAIN_KEY_BYTES_MAX:
-            key = long_key_of(old or new or b"")  # Leases and subscribers get the whole key.
-        if old_lease != new_lease:
-            self._move_leased_key((namespace, key), old=old_lease, new=new_lease)
+            indexes.update_windows(namespace, key, exists=added > 0)
+        if flags:  # Two records without flags have neither a TTL nor a lease.
+            indexes.update_expiries(namespace, key, record_key, old, new, old_ms, new_ms, old_lease, new_lease)
+        if indexes.eviction_policies:
+            indexes.update_policy(namespace, key, added, new_ms, new_lease, evicted=kind is ChangeKind.EVICTED)
+        self.namespaces.count_change(kind, namespace, is_created=added > 0, is_copied=self.is_filling)
+        if not self.is_filling:
+            if len(key) > PLAIN_KEY_BYTES_MAX:
+                key = long_key_of(old or new or b"")  # Leases and subscribers get the whole key.
+            if old_lease != new_lease:
+                self._move_leased_key((namespace, key), old=old_lease, new=new_lease)
+            self.report(kind, namespace, key, old, new)
+
+    def report(self, kind: ChangeKind, namespace: int, key: bytes, old: bytes | None, new: bytes | None) -> None:
+        """Tells subscribers of a change of `key` at the current revision, with its note if `notes` has one."""
         # Subscribers get neither the key lists of leases nor the pages of collections: they change only with a key.
         if self.changes is not None and namespace not in (MEMBERS, PAGES, GARBAGE):
             self.changes.add(kind, namespace, key, self.revision, old, new, self.notes.get(key) if self.notes else None)
 
-    def report_transient(self, key: bytes, namespace: int, note: bytes) -> None:
-        """Tells subscribers that the current command has created and deleted `key`."""
-        if self.changes is not None:
-            self.changes.add(ChangeKind.TOUCHED, namespace, key, self.revision, None, None, note)
-
-    def _count_removal(self, kind: ChangeKind, namespace: int) -> None:
-        if (stats := self.namespaces.stats.get(namespace)) is not None:
-            if kind is ChangeKind.EVICTED:
-                stats.evictions += 1
-                self.evicted[namespace] = self.evicted.get(namespace, 0) + 1
-            elif kind is ChangeKind.EXPIRED:
-                stats.expirations += 1
-                self.expired[namespace] = self.expired.get(namespace, 0) + 1
-
-    def _reindex(self, namespace: int, key: bytes, old_ms: int, new_ms: int, was_leased: bool, is_leased: bool) -> None:
-        """Moves a key in the expiry index from the expiry `old_ms` to `new_ms`, where 0 means no TTL."""
-        if (old_ms == 0) != (new_ms == 0):
-            self.expiring += 1 if new_ms else -1
-            self.expiries.added += 1 if new_ms else 0
-        if was_leased != is_leased:
-            self.expiries.move(namespace, LEASED if was_leased else VOLATILE, key, old_ms=old_ms, new_ms=0)
-            old_ms = 0
-        if old_ms != new_ms:
-            self.expiries.move(namespace, LEASED if is_leased else VOLATILE, key, old_ms=old_ms, new_ms=new_ms)
-
-    def _reindex_fields(self, namespace: int, key: bytes, old: FieldTimes | None, new: FieldTimes | None) -> None:
-        self.expiries.update_hash(namespace, key, old=old, new=new)
-        self.expiring_hashes += int(old is None) - int(new is None)
-
     # --- Collections --------------------------------------------------------------------------------------------------
 
     def _maybe_release_pages(self, slot: int, old: bytes, new: bytes | None) -> None:
-        """Marks all pages of the collection in the record `old` as garbage, unless that collection lives on in the
-        record `new` or under another key. It takes constant time, because the leader has the pages deleted later.
+        """If the record `old` holds a collection, marks all its pages as garbage, unless it lives on in the record
+        `new` or under another key. It takes constant time, because the leader has the pages deleted later.
         """
-        head = root_head_of(old)
-        collection_id = id_of_root(head)
-        if collection_id in self.written_collections or collection_id == id_of_root(root_head_of(new)):
-            return
-        self.release_pages(slot, head)
+        if old[1] & COLLECTION and not self.is_filling:
+            head = root_head_of(old)
+            collection_id = id_of_root(head)
+            if collection_id not in self.written_collections and collection_id != id_of_root(root_head_of(new)):
+                self.release_pages(slot, head)
 
     def release_pages(self, slot: int, root: bytes) -> None:
         """Marks all pages of the collection in `slot` with this encoded root as garbage."""

@@ -105,7 +105,7 @@ def restart(table: KeyTable, lease: int, terms: LeaseTerms) -> None:
 
 def begin_lifetime(table: KeyTable, terms: LeaseTerms) -> Lifetime:
     """Returns the lifetime of a lease from now. A claim to a lock extends its namespace's `locked_until_ms`."""
-    expiry_ms = table.clock_ms + terms.ttl_ms
+    expiry_ms = table.clock.time_ms + terms.ttl_ms
     if terms.is_claim and (stats := table.namespaces.stats.get(terms.namespace)) is not None:
         stats.locked_until_ms = max(stats.locked_until_ms, expiry_ms)
     return Lifetime(expiry_ms)
@@ -154,7 +154,7 @@ def locked_for_ms(table: KeyTable, namespace: int) -> int:
     """Returns an upper bound on how long the locks of a namespace stay held without a renewal, or 0 if no lock is
     held.
     """
-    remaining_ms = table.namespaces.stats[namespace].locked_until_ms - table.clock_ms
+    remaining_ms = table.namespaces.stats[namespace].locked_until_ms - table.clock.time_ms
     if remaining_ms <= 0:
         return 0
     locks = table.records.keys(data_prefix(LOCKS), data_prefix(LOCKS + 1), SEARCHED_LOCKS_MAX)
@@ -190,4 +190,4 @@ def check_fence(table: KeyTable, slot: Slot, namespace: int, name: bytes, token:
 
 def store_fence(table: KeyTable, key: bytes, value: bytes) -> None:
     """Stores a lock's highest fencing token, as `check_fence` returned it, so that the slot refuses lower tokens."""
-    table.put_record(key, FENCES, value, Lifetime(table.clock_ms + FENCE_TTL_MS))
+    table.put_record(key, FENCES, value, Lifetime(table.clock.time_ms + FENCE_TTL_MS))

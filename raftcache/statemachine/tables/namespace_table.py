@@ -27,6 +27,7 @@ from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, FIRST_NAMED_N
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.model.results import Failure
 from raftcache.statemachine.model.slots import is_pinned, serial_of
+from raftcache.statemachine.tables.changes import ChangeKind
 from raftcache.statemachine.tables.meta import NAMESPACES_KEY, ShardNamespaces
 from raftcache.statemachine.tables.namespaces import (
     ANY_EPOCH,
@@ -130,6 +131,10 @@ class NamespaceTable:
         """The eviction policy of each namespace that has one, by number."""
         self.volatile: set[int] = set()
         """The numbers of the namespaces that evict only keys with a TTL."""
+        self.evicted: dict[int, int] = {}
+        """The number of keys evicted from each namespace since the node last collected these counts for its metrics."""
+        self.expired: dict[int, int] = {}
+        """The number of expired keys removed from each namespace since the node last collected these counts."""
         self.adopt(FIRST_ALLOCATION)
 
     def adopt(self, allocation: QuotaAllocation) -> None:
@@ -162,6 +167,20 @@ class NamespaceTable:
     def usage(self, number: int) -> NamespaceUsage:
         """Returns the keys and bytes that this shard holds of the namespace `number`."""
         return self._usage.get(number) or NamespaceUsage()
+
+    def count_change(self, kind: ChangeKind, number: int, *, is_created: bool, is_copied: bool) -> None:
+        """Counts the change of a key in its namespace's statistics. `is_copied` says that a split's copy has made it."""
+        if (stats := self.stats.get(number)) is not None:
+            if kind is ChangeKind.EVICTED:
+                stats.evictions += 1
+                self.evicted[number] = self.evicted.get(number, 0) + 1
+            elif kind is ChangeKind.EXPIRED:
+                stats.expirations += 1
+                self.expired[number] = self.expired.get(number, 0) + 1
+            elif is_created and is_pinned(number):
+                stats.creations += 1
+            if kind is not ChangeKind.EXPIRED and not is_copied:
+                stats.changes += 1
 
     def may_evict(self, number: int, *, expiry_ms: int, lease: int) -> bool:
         """Returns whether the namespace's policy may evict a key with this expiry and lease, where 0 means none."""

@@ -98,7 +98,7 @@ class WriteSet:
 
     def lifetime(self, ttl_ms: int, kind: TtlKind, entry: KeyEntry | None) -> Lifetime:
         """Converts a write's TTL to an expiry in shard time. `TtlKind.KEEP` takes it from the current `entry`."""
-        now_ms = self._keys.clock_ms
+        now_ms = self._keys.clock.time_ms
         if kind is TtlKind.FIXED or (kind is TtlKind.KEEP and entry is None):
             return self._keys.fixed_lifetime(ttl_ms, self._namespace)
         if kind is TtlKind.KEEP and entry is not None:
@@ -106,7 +106,7 @@ class WriteSet:
         if kind is TtlKind.SLIDING:
             return Lifetime(now_ms + ttl_ms, ttl_ms)
         if kind is TtlKind.UNTIL:
-            return Lifetime(max(1, now_ms + ttl_ms - self._keys.time_of_day_ms))
+            return Lifetime(max(1, now_ms + ttl_ms - self._keys.clock.time_of_day_ms))
         return FOREVER
 
     def leased_lifetime(self, ttl_ms: int, kind: TtlKind, entry: KeyEntry | None, lease: int) -> Lifetime:
@@ -200,7 +200,7 @@ class WriteSet:
         self._check_leases()
         writes, lifetimes = self.writes, self.lifetimes
         self._keys.notes = self._notes
-        if self._keys.eviction_policies:
+        if self._keys.indexes.eviction_policies:
             for key, entry in self._stored.items():
                 if entry is not None and key not in lifetimes:
                     self._keys.count_use(entry, self._namespace, in_log=True)
@@ -217,25 +217,32 @@ class WriteSet:
             )
         elif self.touches:
             self._keys.next_revision()
+        self._write_pages()
+        self._write_lifetimes()
+        if self._notes is not None and self.touches:
+            for key in self._notes:
+                if key not in lifetimes:  # The command has created and deleted this key.
+                    self._keys.report(ChangeKind.TOUCHED, self._namespace, key, None, None)
+        self._keys.notes = None
+        if self._fence is not None:
+            leases.store_fence(self._keys, *self._fence)
+
+    def _write_pages(self) -> None:
+        """Stores the changed pages of collections, and deletes the pages that they no longer use."""
         for key, page in self._pages:
             self._keys.put_record(key, PAGES, page)
         if self._freed:
             deleter = PageDeleter(self._keys, DELETED_AT_ONCE_MAX)
             for prefix, numbers in self._freed:
                 deleter.free(prefix, numbers)
-        for key, lifetime in lifetimes.items():
-            if key not in writes:
-                kind = (
-                    ChangeKind.TOUCHED if self._touched_keys and key in self._touched_keys else ChangeKind.TTL_CHANGED
-                )
+
+    def _write_lifetimes(self) -> None:
+        """Rewrites the records of the keys that keep their values, and only get another TTL or lease."""
+        for key, lifetime in self.lifetimes.items():
+            if key not in self.writes:
+                is_touched = self._touched_keys is not None and key in self._touched_keys
+                kind = ChangeKind.TOUCHED if is_touched else ChangeKind.TTL_CHANGED
                 self._keys.set_lifetime(key, self._namespace, lifetime, kind)
-        self._keys.notes = None
-        if self._notes is not None and self.touches:
-            for key, note in self._notes.items():
-                if key not in lifetimes:
-                    self._keys.report_transient(key, self._namespace, note)
-        if self._fence is not None:
-            leases.store_fence(self._keys, *self._fence)
 
     def _check_leases(self) -> None:
         """Checks that each lease that gains keys can hold them. Raises: `InvalidRequest`."""

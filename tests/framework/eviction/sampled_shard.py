@@ -22,7 +22,7 @@ class SampledShard:
 
     def forget_uses(self) -> None:
         """Replaces the policy by a new one, as a restart of all nodes does."""
-        self.policy = self.table.eviction_policies[CACHE] = EvictionPolicy(
+        self.policy = self.table.indexes.eviction_policies[CACHE] = EvictionPolicy(
             1 + self._sketch_bytes // CHUNK_BYTES,
             is_s3fifo=self._name.endswith("s3fifo"),
             is_volatile=self._name.startswith("volatile"),

@@ -27,7 +27,7 @@ def entries(table: KeyTable) -> list[tuple[int, int, bytes, int]]:
     """Returns the namespace, the kind, the stored key and the time of every entry, in memory or in a segment."""
     buffered = [
         (namespace, kind, key, time_ms)
-        for namespace, each in table.expiries.namespaces.items()
+        for namespace, each in table.indexes.expiries.namespaces.items()
         for kind in KINDS
         for time_ms, key in each.queues[kind].buffer.since(0)
     ]
@@ -40,7 +40,7 @@ def entries(table: KeyTable) -> list[tuple[int, int, bytes, int]]:
 
 def unindexed(table: KeyTable) -> list[bytes]:
     """Returns the record keys that lack an entry by their expiry, although their namespace counts as complete."""
-    namespaces = table.expiries.namespaces
+    namespaces = table.indexes.expiries.namespaces
     first_ms = {
         (namespace, kind, key): time_ms
         for namespace, kind, key, time_ms in sorted(entries(table), reverse=True)
@@ -50,7 +50,7 @@ def unindexed(table: KeyTable) -> list[bytes]:
         key
         for key, record in table.records.scan(TABLE_DATA, KEYS_END)
         for kind in KINDS
-        if table.expiries.is_complete(namespace_of(key))
+        if table.indexes.expiries.is_complete(namespace_of(key))
         and 0 < time_in_queue(kind, record) < first_ms.get((namespace_of(key), kind, key[DATA_PREFIX_BYTES:]), 1 << 64)
     ]
 

@@ -264,7 +264,7 @@ def test_a_key_that_only_a_transaction_saw_is_not_ranked() -> None:
     asked.request.slot = transaction.check(CEILINGS)
     cache.nodes.run()
     assert isinstance(asked.result, QuotaExceeded)
-    assert [] == cache.table.eviction_policies[CACHE].victims(1)
+    assert [] == cache.table.indexes.eviction_policies[CACHE].victims(1)
 
 
 @pytest.mark.slow
@@ -304,7 +304,7 @@ def test_namespaces_that_do_not_evict_are_neither_ranked_nor_told() -> None:
     nodes.tick(4)
     cache.read(HOT)
     nodes.tick()
-    assert ([], [{}] * 3) == (nodes.held, [table_of(node).eviction_policies for node in nodes])
+    assert ([], [{}] * 3) == (nodes.held, [table_of(node).indexes.eviction_policies for node in nodes])
 
 
 @pytest.mark.slow
@@ -353,10 +353,10 @@ def test_a_copied_eviction_order_takes_no_key_with_a_lease() -> None:
     lease = nodes.ask(nodes.lead(), GrantLease(b"k", 600_000)).result.lease
     nodes.ask(nodes.lead(), Put(b"k", b"v", lease=lease, namespace=CACHE))
     nodes.tick(2)
-    cache.table.eviction_policies[CACHE].on_use(b"k")
-    table_of(late).eviction_policies.clear()
+    cache.table.indexes.eviction_policies[CACHE].on_use(b"k")
+    table_of(late).indexes.eviction_policies.clear()
     nodes.tick(2)
-    assert [] == table_of(late).eviction_policies[CACHE].victims(1)
+    assert [] == table_of(late).indexes.eviction_policies[CACHE].victims(1)
 
 
 @pytest.mark.parametrize("policy", ["volatile_lru", "volatile_s3fifo"])
@@ -380,7 +380,7 @@ def test_a_volatile_order_holds_exactly_the_keys_with_a_ttl() -> None:
     def ordered() -> list[bytes]:
         cache.read([b"a", b"b"])
         nodes.tick(4)
-        return sorted(cache.table.eviction_policies[CACHE].victims(9))
+        return sorted(cache.table.indexes.eviction_policies[CACHE].victims(9))
 
     cache.put([b"a"])
     cache.put([b"b"], ttl_ms=900_000)

@@ -81,7 +81,7 @@ def settle(nodes: InProcessCluster) -> None:
 
 def assert_indexed(node: InProcessNode) -> None:
     table = table_of(node)
-    assert KEYS[10:] + KEYS[:10] == table.eviction_policies[CACHE].victims(100)
+    assert KEYS[10:] + KEYS[:10] == table.indexes.eviction_policies[CACHE].victims(100)
     scrub = LiveStateCheck(table)
     scrub.step()
     assert scrub.is_complete
@@ -104,7 +104,7 @@ def test_loaded_replica_reads_no_record(monkeypatch: pytest.MonkeyPatch, load: L
         settle(cache.nodes)
     assert [] == [key for key in read if key.startswith(data_prefix(CACHE))]
     cache.nodes.hold_calls = lambda call: False
-    cache.nodes.until(lambda: table_of(node).eviction_policies[CACHE].has_complete_order, "the warm-up")
+    cache.nodes.until(lambda: table_of(node).indexes.eviction_policies[CACHE].has_complete_order, "the warm-up")
     assert_indexed(node)
 
 
@@ -156,7 +156,10 @@ def test_replaced_indexes_are_freed(monkeypatch: pytest.MonkeyPatch, load: Load,
     node.observer.events.clear()
     monkeypatch.setattr(node.replica().state, "begin_verification", lambda *_: None)
     table = table_of(node)
-    indexes = [weakref.ref(each) for each in (table.expiries, table.records.tree._root, table.eviction_policies[CACHE])]
+    indexes = [
+        weakref.ref(each)
+        for each in (table.indexes.expiries, table.records.tree._root, table.indexes.eviction_policies[CACHE])
+    ]
     load(cache.nodes, node)
     cache.nodes.tick(3)
     assert [None] * 3 == [each() for each in indexes]
@@ -173,7 +176,7 @@ def test_loaded_order_follows_the_log_and_waits_for_its_peer(monkeypatch: pytest
     nodes.hold_calls = lambda call: call.kind in (EVICTION_ORDER.number, USE_SKETCH.number)
     restart(nodes, node)
     nodes.until(lambda: bool(nodes.held), "the request for the order")
-    order = table_of(node).eviction_policies[CACHE]
+    order = table_of(node).indexes.eviction_policies[CACHE]
     assert [] == order.victims(100)
     nodes.until(lambda: order.has_complete_order, "the requests to time out")
     victims = order.victims(100)

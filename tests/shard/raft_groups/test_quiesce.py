@@ -202,9 +202,9 @@ def test_a_key_is_removed_in_the_tick_in_which_it_is_due() -> None:
     machine = leader.replica().machine
     assert machine is not None
     nodes.tick(79)
-    assert (True, 1) == (all_quiesced(nodes), machine.table.expiring)
+    assert (True, 1) == (all_quiesced(nodes), machine.table.indexes.expiring)
     nodes.tick()
-    assert 0 == machine.table.expiring
+    assert 0 == machine.table.indexes.expiring
 
 
 @pytest.mark.slow
@@ -216,7 +216,7 @@ def test_the_log_of_a_quiesced_replica_learns_of_clocks_that_were_set() -> None:
     for node in nodes:
         node.clock.jump_wall_ms(3_600_000)
     set_ms = leader.clock.wall_ms()
-    nodes.until(lambda: machine.time_of_day_ms >= set_ms, "an entry with the new time")
+    nodes.until(lambda: machine.table.clock.latest_time_of_day_ms >= set_ms, "an entry with the new time")
 
 
 @pytest.mark.slow

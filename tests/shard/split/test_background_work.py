@@ -37,7 +37,7 @@ def test_children_inherit_the_eviction_order(policy: str, monkeypatch: pytest.Mo
     for child in (LOWER, UPPER):
         cold = {key for key in keys[20:] if (slot_of(key) < MIDDLE) == (child == LOWER)}
         for node in nodes:
-            order = node.replica(child).machine.table.eviction_policies[CACHE]
+            order = node.replica(child).machine.table.indexes.eviction_policies[CACHE]
             assert (True, 10) == (order.has_complete_order, len(cold.intersection(order.victims(10))))
 
 

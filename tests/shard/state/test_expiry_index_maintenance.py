@@ -49,8 +49,8 @@ def test_keys_expire_after_all_nodes_have_restarted(level: int) -> None:
     restart_all(nodes)
     nodes.lead()
     table = table_of(nodes[1])
-    assert (level == NEWEST) == bool(segments(table)) == (0 == table.expiries.memory_bytes(keys=1, key_bytes=1))
-    assert KeyMemory(table).total(0) >= table.expiries.memory_bytes(keys=21, key_bytes=125)
+    assert (level == NEWEST) == bool(segments(table)) == (0 == table.indexes.expiries.memory_bytes(keys=1, key_bytes=1))
+    assert KeyMemory(table).total(0) >= table.indexes.expiries.memory_bytes(keys=21, key_bytes=125)
     until_left(nodes, 1)
     nodes.tick(2)
     assert [[b"later"]] * 3 == [[entry[2] for entry in entries(table_of(node))] for node in nodes]
@@ -83,7 +83,7 @@ def test_work_on_the_index_waits_for_no_page(level: int) -> None:
     for node in nodes:
         checkpoint(nodes, node)
     with cold_pages(nodes):
-        table_of(nodes[2]).expiries.of(0).set_damaged("a test")
+        table_of(nodes[2]).indexes.expiries.of(0).set_damaged("a test")
         until_left(nodes, len(KEYS) // 2)
         assert all(100 == machine_of(node).expiry_maintenance.percent for node in nodes)
 
@@ -111,10 +111,10 @@ def test_raising_the_level_converts_the_index_and_a_snapshot_carries_it() -> Non
     short.disk_free = short.settings.storage.disk_free_bytes_min * 33 // 32
     administer(nodes, leader.administration.raise_feature_level(dry_run=False))
     nodes.until(lambda: "checkpoint_taken" in leader.observer.names(), "the conversion")
-    assert table_of(leader).expiries.is_bounded
+    assert table_of(leader).indexes.expiries.is_bounded
     assert ({}, 0) == (segments(table_of(short)), machine_of(short).expiry_maintenance.percent)
     short.disk_free = leader.disk_free
-    nodes.until(lambda: table_of(short).expiries.is_bounded, "the other conversion")
+    nodes.until(lambda: table_of(short).indexes.expiries.is_bounded, "the other conversion")
     nodes.isolate(absent)
     nodes.tick(25)
     put(nodes, [b"missed"], HOUR_MS)
@@ -123,7 +123,7 @@ def test_raising_the_level_converts_the_index_and_a_snapshot_carries_it() -> Non
     nodes.heal()
     nodes.until(lambda: "snapshot_installed" in absent.observer.names(), "the snapshot")
     assert segments(table_of(leader)) == segments(table_of(absent))
-    assert (True, []) == (table_of(absent).expiries.is_complete(0), unindexed(table_of(absent)))
+    assert (True, []) == (table_of(absent).indexes.expiries.is_complete(0), unindexed(table_of(absent)))
 
 
 @pytest.mark.interpreted
@@ -133,7 +133,7 @@ def test_rebuild_that_ends_during_a_checkpoint_gets_another(monkeypatch: pytest.
     node, engine = nodes[1], nodes[1].engine
     put(nodes, KEYS[:20], HOUR_MS)
     monkeypatch.setattr(type(machine_of(node).expiry_maintenance), "is_large", True)
-    table_of(node).expiries.of(0).set_damaged("a test")
+    table_of(node).indexes.expiries.of(0).set_damaged("a test")
     machine_of(node).expiry_maintenance.begin_rebuilds()
     before = engine.checkpointer.checkpoints
     engine.checkpointer.begin(node.replica())

@@ -80,5 +80,7 @@ def _recount(table: KeyTable, number: int) -> Iterator[tuple[str, object, object
     yield "the protected part", namespaces.protected(number), (protected.record_bytes, protected.keys)
     if not totals(evictable).paged_bytes:
         memory = 0 if table.records.tree.is_stored else KEY_BYTES * len(evictable)
-        memory += 0 if table.expiries.is_bounded else sum(ENTRY_BYTES + len(key) for key in evictable & expiring)
+        memory += (
+            0 if table.indexes.expiries.is_bounded else sum(ENTRY_BYTES + len(key) for key in evictable & expiring)
+        )
         yield "the evictable memory", KeyMemory(table).evictable(number), memory

@@ -65,7 +65,7 @@ class EvictionWorkload(Feature):
                 continue
             if machine.namespaces.is_over_share(self._number) and machine.namespaces.evictable(self._number).keys:
                 left.append(f"replica {replica.replica_id} is beyond its share")
-            policy = machine.table.eviction_policies.get(self._number)
+            policy = machine.table.indexes.eviction_policies.get(self._number)
             if policy is not None and policy.order is not None:
                 if not policy.has_complete_order or sorted(policy.victims(KEYS)) != self._evictable(machine, policy):
                     left.append(f"replica {replica.replica_id} ranks other keys than it has")
@@ -135,7 +135,7 @@ class EvictionWorkload(Feature):
         if not evicted:
             return
         self.world.checker.count("evictions applied")
-        policy = machine.table.eviction_policies.get(self._number)
+        policy = machine.table.indexes.eviction_policies.get(self._number)
         if policy is not None and policy.order is None:
             self.world.checker.count("evictions without an order")
             if stale := [each.key for each in evicted if each is not None and each.key in policy.sampled_victims]:

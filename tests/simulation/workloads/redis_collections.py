@@ -267,7 +267,7 @@ class FieldWorkload(ScenarioWorkload):
         super().record(op)
 
     def unfinished(self) -> list[str]:
-        left = [each.shard for each in self._machines() if each.is_open and each.table.expiring_hashes]
+        left = [each.shard for each in self._machines() if each.is_open and each.table.indexes.expiring_hashes]
         return super().unfinished() + [f"shard {shard} has fields with a TTL" for shard in left]
 
 

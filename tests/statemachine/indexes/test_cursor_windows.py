@@ -30,7 +30,7 @@ def shard(monkeypatch: pytest.MonkeyPatch) -> Shard:
 def read(shard: Shard, cursor: int, limit: int = 10) -> ListKeysResult:
     page = shard.machine.read(ListKeys(cursor, CURSOR_END, limit, 0), SHARD_WIDE)
     assert isinstance(page, ListKeysResult), page
-    assert sum(window.keys.count for window in shard.machine.table.cursor_windows) <= 40
+    assert sum(window.keys.count for window in shard.machine.table.indexes.cursor_windows) <= 40
     return page
 
 
@@ -43,7 +43,7 @@ def test_concurrent_scans_take_turns_at_the_budget(shard: Shard) -> None:
             page = read(shard, cursors[number])
             cursors[number] = page.next_cursor
             found[number] += page.keys
-        shard.machine.table.window_budget.tick()
+        shard.machine.table.indexes.window_budget.tick()
         if cursors == [CURSOR_END] * 2:
             break
     assert [KEYS[100:], KEYS[200:]] == found
@@ -53,7 +53,7 @@ def test_a_window_follows_the_writes(shard: Shard) -> None:
     """A later scan that reuses it gets the new keys, also if those make it shrink."""
     while not read(shard, 1).keys:
         pass
-    (window,) = shard.machine.table.cursor_windows
+    (window,) = shard.machine.table.indexes.cursor_windows
     before = window.hi
     created = [key for number in range(600) if cursor_of(key := b"n%0200d" % number) < before]
     shard.run(Delete(KEYS[0]), *[Put(key, b"v") for key in created])

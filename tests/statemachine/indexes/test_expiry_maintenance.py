@@ -107,7 +107,7 @@ def test_key_that_is_created_anew_during_a_rebuild_is_indexed() -> None:
     shard.pass_time(10)
     shard.ask(KeepAlive(lease, Requester(7, LeaseScope.UNOWNED)))  # The new owner's record replaces the old one.
     shard.maintain()
-    assert ([], 1) == (unindexed(shard.machine.table), shard.machine.table.expiring)
+    assert ([], 1) == (unindexed(shard.machine.table), shard.machine.table.indexes.expiring)
 
 
 def test_leased_key_is_expired_but_never_offered_for_eviction() -> None:
@@ -476,4 +476,4 @@ def test_random_history_loses_no_key(monkeypatch: pytest.MonkeyPatch, seed: int)
         assert index.buffered == sum(queue.buffer.count for each in index.namespaces.values() for queue in each.queues)
         assert [] == unindexed(shard.machine.table)
     expire_all(shard, 2 * DAY_MS)
-    assert (0, []) == (shard.machine.table.expiring, entries(shard.machine.table))
+    assert (0, []) == (shard.machine.table.indexes.expiring, entries(shard.machine.table))

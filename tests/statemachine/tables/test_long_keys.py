@@ -108,7 +108,7 @@ def test_long_keys_are_evicted_in_order_and_purged() -> None:
     nodes.tick(2)
     cache.set("lru", keys_max=3)
     nodes.tick(4)
-    assert sorted(map(stored_key, keys[:3])) == sorted(cache.table.eviction_policies[CACHE].victims(9))
+    assert sorted(map(stored_key, keys[:3])) == sorted(cache.table.indexes.eviction_policies[CACHE].victims(9))
     cache.readers = [node for node in nodes if not node.leads()]
     for key in (keys[1], keys[2], keys[0]):
         cache.read([key])

@@ -23,4 +23,4 @@ def test_eviction_by_ttl_gets_no_order_and_knows_the_leased_keys() -> None:
     table = reloaded("ttl").machine.table
     scrub = LiveStateCheck(table)
     scrub.step()
-    assert (True, {}) == (scrub.is_complete, table.eviction_policies)
+    assert (True, {}) == (scrub.is_complete, table.indexes.eviction_policies)

@@ -70,7 +70,7 @@ class EvictionBudget:
         """Creates and drops the replica's policies, so that they match the settings of its namespaces. `tick` must
         follow.
         """
-        namespaces, policies = table.namespaces, table.eviction_policies
+        namespaces, policies = table.namespaces, table.indexes.eviction_policies
         wanted = {
             number: (eviction in _S3FIFO, number in namespaces.volatile)
             for number, eviction in namespaces.evicting.items()
@@ -102,7 +102,7 @@ class EvictionBudget:
             _SizedPolicy(replica, replica.machine.table, number, policy)
             for replica in self._registry.replicas.values()
             if replica.machine is not None and not replica.stopped
-            for number, policy in replica.machine.table.eviction_policies.items()
+            for number, policy in replica.machine.table.indexes.eviction_policies.items()
         ]
         created, self._created = self._created, []
         sketch_bytes = self._size_sketches(sized_policies, {each.policy for each in created})

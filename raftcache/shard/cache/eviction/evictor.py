@@ -132,7 +132,7 @@ class Evictor:
             if (
                 machine is not None
                 and not replica.stopped
-                and (machine.namespaces.evicting or machine.table.eviction_policies)
+                and (machine.namespaces.evicting or machine.table.indexes.eviction_policies)
             ):
                 try:
                     self._budget.sync_policies(replica, machine.table)
@@ -246,7 +246,7 @@ class Evictor:
             # Nothing can be evicted, so writes must not wait for that.
             progress.base_keys, progress.base_bytes = used.keys, used.record_bytes
             behind = progress.lacked_victims = False
-        elif by_ttl and behind and table.expiries.is_complete(namespace):
+        elif by_ttl and behind and table.indexes.expiries.is_complete(namespace):
             # The search has met only stale entries, or waits for their pages.
             progress.in_flight = True
             self._prefetcher.wait_to_write(partial(self._on_evicted, replica, progress, None))
@@ -258,7 +258,7 @@ class Evictor:
         """Chooses up to `most` keys to evict, expired ones first. Returns `(keys, whether all keys of the namespace were
         considered)`. While another replica may still say which keys are hot, it samples only if eviction `is_urgent`.
         """
-        keys = table.expiries.soonest(namespace, VOLATILE, table.clock_ms, most)[0]
+        keys = table.indexes.expiries.soonest(namespace, VOLATILE, table.clock.time_ms, most)[0]
         policy = table.policy_for_victims(namespace)
         if policy is None:
             return keys, False
@@ -307,7 +307,7 @@ def _choose_soonest(table: KeyTable, namespace: int, most: int, *, is_behind: bo
     While the expiry index is incomplete or is catching up with renewed keys, it cannot tell which key expires soonest.
     If eviction `is_behind` meanwhile, so that writes stall, the soonest known keys are chosen.
     """
-    is_complete = table.expiries.is_complete(namespace)
-    through_ms = NEVER if is_complete or is_behind else table.clock_ms
-    keys, is_finished = table.expiries.soonest(namespace, VOLATILE, through_ms, most, may_sample=is_behind)
+    is_complete = table.indexes.expiries.is_complete(namespace)
+    through_ms = NEVER if is_complete or is_behind else table.clock.time_ms
+    keys, is_finished = table.indexes.expiries.soonest(namespace, VOLATILE, through_ms, most, may_sample=is_behind)
     return keys, is_complete and is_finished

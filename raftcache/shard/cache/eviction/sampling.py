@@ -111,7 +111,8 @@ class VictimSampler:
 
     def _expiring_keys(self) -> list[bytes]:
         """Returns some of the evictable keys that expire soonest. Raises: `NotCached`, `Corruption`, `StateLost`."""
-        keys, is_finished = self.table.expiries.soonest(self.namespace, VOLATILE, NEVER, EXPIRING_KEYS, may_sample=True)
+        expiries = self.table.indexes.expiries
+        keys, is_finished = expiries.soonest(self.namespace, VOLATILE, NEVER, EXPIRING_KEYS, may_sample=True)
         require_cached(is_finished or bool(keys))
         return keys
 
@@ -250,7 +251,7 @@ class BackgroundSampling:
 
     def request(self, replica: Replica, table: KeyTable, namespace: int, count: int) -> None:
         """Samples in the background until the namespace's policy has `count` victims, or all evictable keys."""
-        policy = table.eviction_policies[namespace]
+        policy = table.indexes.eviction_policies[namespace]
         task = self._tasks.get(policy)
         if task is None:
             task = self._tasks[policy] = _SamplingTask(replica, VictimSampler(table, namespace, policy))

@@ -121,7 +121,7 @@ class EvictionWarmup:
 
     def begin(self, replica: Replica, table: KeyTable, namespace: int) -> None:
         """Starts to warm up a policy that is new or has a new order. Without evictable keys there is nothing to learn."""
-        policy = table.eviction_policies.get(namespace)
+        policy = table.indexes.eviction_policies.get(namespace)
         if policy is None or policy in self._policies:
             return
         if not table.namespaces.evictable(namespace).keys:
@@ -155,7 +155,7 @@ class EvictionWarmup:
         replica, table = task.replica, task.table
         if replica.machine is None or not self._registry.is_running(replica):
             return False
-        return replica.machine.table is table and table.eviction_policies.get(task.namespace) is task.policy
+        return replica.machine.table is table and table.indexes.eviction_policies.get(task.namespace) is task.policy
 
     def _step(self) -> None:
         """Advances the first warm-up by one request or one batch of keys. The next step is then scheduled."""
@@ -257,7 +257,7 @@ class EvictionWarmup:
     def _policy_of(self, replica_id: ReplicaId, namespace: int) -> EvictionPolicy | None:
         replica = self._registry.replicas.get(replica_id)
         machine = replica.machine if replica is not None else None
-        return machine.table.eviction_policies.get(namespace) if machine is not None else None
+        return machine.table.indexes.eviction_policies.get(namespace) if machine is not None else None
 
     def on_sketch_request(self, request: SketchRequest) -> SketchPage | None:
         """Serves `USE_SKETCH`."""

@@ -56,4 +56,4 @@ class Renew(MaintenanceOperation):
         for key in table.limit_by_record_bytes(self.keys, self.namespace):
             entry = table.get_by_stored_key(key, self.namespace)
             if entry is not None and entry.sliding_ms and table.if_alive(entry) is not None:
-                table.set_lifetime(entry.key, self.namespace, lifetime_after_use(entry, table.clock_ms))
+                table.set_lifetime(entry.key, self.namespace, lifetime_after_use(entry, table.clock.time_ms))

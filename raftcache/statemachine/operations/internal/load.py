@@ -147,7 +147,7 @@ class LoadKeys(LoadRecords):
     def load(self, table: KeyTable, slots: list[Slot]) -> None:
         table.next_revision()
         namespace, prefix, since = self.namespace, data_prefix(self.namespace), _first_revision(self.revision)
-        shift_ms = self.day_offset_ms + table.clock_ms - table.time_of_day_ms
+        shift_ms = self.day_offset_ms + table.clock.time_ms - table.clock.time_of_day_ms
         head_flags, head = -1, b""
         for position, key in enumerate(self.keys):
             record, slot = self.records[position], slots[position]
@@ -156,7 +156,7 @@ class LoadKeys(LoadRecords):
                 head_flags, head = flags, _pack_head(RECORD_VERSION, flags, table.revision, table.revision)
             if not record[1]:
                 rest = record[_VERSION_AT:-HASH_BYTES]
-            elif flags & HAS_LIFETIME and _u64_at(record, _EXPIRY_AT) + shift_ms <= table.clock_ms:
+            elif flags & HAS_LIFETIME and _u64_at(record, _EXPIRY_AT) + shift_ms <= table.clock.time_ms:
                 continue
             else:
                 rest = _shifted_fields(record, shift_ms)

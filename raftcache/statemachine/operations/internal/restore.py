@@ -77,22 +77,21 @@ class Restore(Operation):
             return InternalResult(table.revision, succeeded=False)
         if table.revision < self.revision:
             table.revision = table.compacted_revision = Revision(self.revision)
-        relevant = [saved for saved in self.keys if saved.is_root or not saved.has_expired(table.time_of_day_ms)]
+        relevant = [saved for saved in self.keys if saved.is_root or not saved.has_expired(table.clock.time_of_day_ms)]
         if relevant:
             table.next_revision()
+        shift_ms = table.clock.time_ms - table.clock.time_of_day_ms
         for saved in relevant:
-            if saved.has_expired(table.time_of_day_ms):
+            if saved.has_expired(table.clock.time_of_day_ms):
                 self._drop_collection(table, saved)
                 continue
             if saved.is_root:
                 self._keep_pages(table, saved)
-            lifetime = FOREVER
-            if saved.expire_at_ms:
-                lifetime = Lifetime(table.clock_ms + saved.expire_at_ms - table.time_of_day_ms, saved.sliding_ms)
+            lifetime = Lifetime(saved.expire_at_ms + shift_ms, saved.sliding_ms) if saved.expire_at_ms else FOREVER
             # A fence loses the number of its namespace, which is another one in the restored cluster.
             value = saved.value[:FENCE_TOKEN_BYTES] if self.namespace == FENCES else saved.value
             if saved.is_root:
-                value = shift_field_times(value, table.clock_ms - table.time_of_day_ms)
+                value = shift_field_times(value, shift_ms)
             table.put_record(saved.key, self.namespace, value, lifetime, saved.version, is_root=saved.is_root)
         return InternalResult(table.revision)
 

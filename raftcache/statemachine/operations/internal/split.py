@@ -217,7 +217,7 @@ class OpenShard(SplitOperation):
         if ownership.phase is ShardPhase.FILLING:
             ownership.phase, ownership.ranges, ownership.parent = ShardPhase.OPEN, (self.slots,), self.parent
             ownership.first_revision = table.revision = table.compacted_revision = self.revision
-            table.clock_ms = max(table.clock_ms, self.clock_ms)
+            table.clock.time_ms = max(table.clock.time_ms, self.clock_ms)
             self._inherit_namespaces(table)
         return InternalResult(table.revision)
 

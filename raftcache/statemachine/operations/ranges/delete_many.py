@@ -11,7 +11,6 @@ from raftcache.formats.struct_format import U32
 from raftcache.model.ids import Revision, Slot
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 from raftcache.statemachine.model.limits import check_lookup_key, check_namespace
-from raftcache.statemachine.model.long_keys import stored_key
 from raftcache.statemachine.model.results import DeleteManyResult
 from raftcache.statemachine.model.slots import SHARD_WIDE, slot_in
 from raftcache.statemachine.operations.operation import KEY_OVERHEAD_BYTES, REQUEST_OVERHEAD_BYTES, KeyAccess, Operation
@@ -36,8 +35,11 @@ class DeleteMany(Operation):
         """Deletes the keys, but skips those in slots that the shard does not own."""
         owned = [key for key in dict.fromkeys(self.keys) if table.owned[slot_in(self.namespace, key)]]
         found = [table.get(key, self.namespace) for key in owned]
-        keys = [stored_key(entry.key) for entry in found if entry is not None and entry.create_revision <= self.as_of]
-        table.remove(keys, self.namespace, ChangeKind.DELETED)
+        keys = [entry.key for entry in found if entry is not None and entry.create_revision <= self.as_of]
+        if keys:
+            table.next_revision()
+        for key in keys:
+            table.discard(key, self.namespace, ChangeKind.DELETED)
         return DeleteManyResult(table.revision, len(keys))
 
     @staticmethod

@@ -91,7 +91,7 @@ class ListKeys(KeyspaceRead):
         if not key_count or self.lo >= min(self.hi, CURSOR_END):
             page.next_cursor = self.hi
             return page
-        window = table.window_budget.window_at(table.cursor_windows, self.namespace, self.lo, key_count)
+        window = table.indexes.window_budget.window_at(table.indexes.cursor_windows, self.namespace, self.lo, key_count)
         if window is not None:
             window.extend(table.records)
             if window.is_complete() and self.lo < window.hi:

@@ -49,7 +49,7 @@ def full_cache(policy: str, nodes: InProcessCluster | None = None) -> Cache:
 
 
 def has_order(node: InProcessNode) -> bool:
-    return table_of(node).eviction_policies[CACHE].has_complete_order
+    return table_of(node).indexes.eviction_policies[CACHE].has_complete_order
 
 
 def hot_survivors(cache: Cache) -> list[bytes]:
@@ -84,7 +84,7 @@ def test_an_order_comes_back_well_below_the_budget_and_knows_the_hot_keys(policy
         cache.nodes.ask(node, DeleteMany(gone, as_of=cache.table.revision, namespace=CACHE), shard=SHARD)
         cache.nodes.tick(2 * DIVIDE_EVERY_TICKS)
         assert expected == has_order(node)
-    assert set(cache.table.eviction_policies[CACHE].victims(25)) < set(COLD[:30])
+    assert set(cache.table.indexes.eviction_policies[CACHE].victims(25)) < set(COLD[:30])
     assert 1 == len(node.observer.of("eviction_sampling_ended"))
 
 
@@ -118,7 +118,7 @@ def test_the_children_of_a_split_inherit_the_sketch() -> None:
     nodes.split()
     nodes.tick(3)
     for child in (LOWER, UPPER):
-        sketch = nodes[1].replica(child).machine.table.eviction_policies[CACHE].sketch
+        sketch = nodes[1].replica(child).machine.table.indexes.eviction_policies[CACHE].sketch
         hot, cold = ([key for key in keys if (slot_of(key) < MIDDLE) == (child == LOWER)] for keys in (HOT, COLD))
         assert min(map(sketch.credit, hot)) > median(map(sketch.credit, cold))
 
@@ -132,7 +132,7 @@ def test_no_sketch_is_requested_during_an_upgrade() -> None:
     nodes.hold_calls = lambda call: call.kind == USE_SKETCH.number
     nodes[1].crash()
     nodes[1].start()
-    nodes.until(lambda: CACHE in table_of(nodes[1]).eviction_policies, "the policy")
+    nodes.until(lambda: CACHE in table_of(nodes[1]).indexes.eviction_policies, "the policy")
     nodes.tick(3)
     assert [] == nodes.held
 
@@ -149,7 +149,7 @@ def test_a_restart_reads_no_key_to_find_that_they_do_not_fit(monkeypatch: pytest
     scan = Memtable.scan
     monkeypatch.setattr(Memtable, "scan", lambda *args: read.append(args[1]) or scan(*args))
     nodes.tick(3 * DIVIDE_EVERY_TICKS)
-    assert table_of(node).eviction_policies[CACHE].is_sketch_complete
+    assert table_of(node).indexes.eviction_policies[CACHE].is_sketch_complete
     assert ([], []) == (nodes.held, [key for key in read if key.startswith(data_prefix(CACHE))])
 
 
@@ -233,10 +233,10 @@ def test_a_dropped_order_is_freed_in_steps(monkeypatch: pytest.MonkeyPatch) -> N
     monkeypatch.setattr(budget, "FREED_KEYS_PER_TICK", 80)
     cache = Cache(InProcessCluster(1), "lru")
     cache.put(HOT + COLD)
-    queues = weakref.ref(cache.table.eviction_policies[CACHE].order.queues)
+    queues = weakref.ref(cache.table.indexes.eviction_policies[CACHE].order.queues)
     cache.set("none")
     cache.nodes.tick()
-    assert ({}, True) == (cache.table.eviction_policies, queues() is not None)
+    assert ({}, True) == (cache.table.indexes.eviction_policies, queues() is not None)
     cache.nodes.tick(4)
     assert queues() is None
 
@@ -269,7 +269,7 @@ def test_a_sketch_follows_the_keys_up_to_the_budget(monkeypatch: pytest.MonkeyPa
     """It grows in steps, stops at three quarters of the budget, and shrinks when keys are removed."""
     monkeypatch.setattr(budget, "GROWN_CHUNKS_PER_TICK", 1)
     cache, sizes = Cache(InProcessCluster(1, eviction_bytes_max=4 * CHUNK_BYTES - 8), "lru"), []
-    sketch = cache.table.eviction_policies[CACHE].sketch
+    sketch = cache.table.indexes.eviction_policies[CACHE].sketch
     cache.put(named("k", 3 * CHUNK_BYTES // BYTES_PER_KEY + 200))
     for _ in range(2 * DIVIDE_EVERY_TICKS):
         cache.nodes.tick()

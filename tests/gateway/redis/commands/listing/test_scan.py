@@ -64,7 +64,7 @@ def test_the_first_call_returns_keys_and_builds_no_index(kind: str) -> None:
     wire = servers.connect(servers.nodes[1])
     store(wire)
     assert KEYS[:3] == wire.call("SCAN 0 COUNT 3")[1]
-    assert [] == servers.nodes[1].replica().machine.table.cursor_windows
+    assert [] == servers.nodes[1].replica().machine.table.indexes.cursor_windows
 
 
 @pytest.mark.slow
@@ -341,7 +341,7 @@ def test_the_keys_of_a_slot_are_found_without_an_index() -> None:
     tagged, slot = [b"a{t}", b"session:1{t}", b"z{t}"], slot_of(b"t")
     store(servers.connect(servers.nodes[1]), KEYS + tagged)
     assert [3, tagged[:2]] == wire.pipeline(f"CLUSTER COUNTKEYSINSLOT {slot}", f"CLUSTER GETKEYSINSLOT {slot} 2")
-    assert [] == servers.nodes[1].replica().machine.table.cursor_windows
+    assert [] == servers.nodes[1].replica().machine.table.indexes.cursor_windows
 
 
 # --- The cursors of release 0.5.0 -------------------------------------------------------------------------------------
@@ -403,9 +403,9 @@ def test_the_replicas_of_a_node_share_one_budget_for_slot_order(monkeypatch: pyt
     held = []
 
     def measure(turn: int) -> None:
-        held.append(sum(400 * window.keys.count for table in tables for window in table.cursor_windows))
+        held.append(sum(400 * window.keys.count for table in tables for window in table.indexes.cursor_windows))
         servers.tick()
 
     assert keys == scan([wire], between=measure)
     assert 0 < max(held) <= 16 << 10
-    servers.until(lambda: not any(table.cursor_windows for table in tables))
+    servers.until(lambda: not any(table.indexes.cursor_windows for table in tables))
