@@ -122,21 +122,18 @@ class EntryApplier:
                 yield from self._pause_resumably(EntryProgress(at))
             elif keys.work_bytes >= self.pause_at:
                 yield
-            if at >= loaded and self.pause_at < NO_PAUSE and (keys.records.is_cold() or self._is_sample_cold(command)):
+            if at >= loaded and self._may_be_cold(command):
                 loaded = yield from self._load_commands(commands, at)
             keys.work_bytes += RECORD_WORK_BYTES
             if isinstance(command, PutRun):
                 yield from self._apply_run(command, index, position, results)
-                position += _positions_of(command)
-                continue
-            operation, stamp = command.operation, command.stamp
-            if isinstance(operation, PutMany):
-                yield from self._apply_puts_once(operation, stamp, index, position, results)
-            elif stamp is not None:
-                results.append(self._execute_once(command, stamp, index, position))
+            elif isinstance(command.operation, PutMany):
+                yield from self._apply_puts_once(command.operation, command.stamp, index, position, results)
+            elif command.stamp is not None:
+                results.append(self._execute_once(command, command.stamp, index, position))
             elif command.idempotency is not None:
                 results.append(self._execute_idempotent(command, command.idempotency, index, position))
-            elif isinstance(operation, OptimisticCommit):
+            elif isinstance(command.operation, OptimisticCommit):
                 yield from self._commit_once(command, index, position, results, at, commit_step)
                 commit_step = None
             else:
@@ -146,8 +143,7 @@ class EntryApplier:
                 if type(result := results[-1]) is InternalResult:
                     result.revision = keys.revision  # Each lease that expires takes a revision.
             position += _positions_of(command)
-        if self._cached:
-            self._cached = set()
+        self._cached.clear()
 
     def _pause_resumably(self, progress: EntryProgress) -> Iterator[None]:
         self.progress = progress
@@ -180,10 +176,16 @@ class EntryApplier:
             return None
         return found if command.idempotency is None else found + self._keys.idempotency.lookups([command.idempotency])
 
-    def _is_sample_cold(self, command: Command | PutRun) -> bool:
-        """Returns whether `command` reads many records in one step, and a sample of them is not cached. It may be the
-        first to miss, as when a cache has filled and evicts its oldest keys.
+    def _may_be_cold(self, command: Command | PutRun) -> bool:
+        """Returns whether the records of `command` must be loaded first, provided that the caller allows pauses.
+
+        That is so while the store is cold. It is also so if the command reads many records in one step, and a sample of
+        them is not cached. It may be the first to miss, as when a cache has filled and evicts its oldest keys.
         """
+        if self.pause_at >= NO_PAUSE:
+            return False
+        if self._keys.records.is_cold():
+            return True
         if isinstance(command, PutRun) or command.operation.step_records() <= LOOKUPS_AT_ONCE:
             return False
         found = self.lookups(command)

@@ -107,6 +107,11 @@ class OperationExecutor:
                 return keys.namespaces.refusal(operation.key_namespace(), namespaces_epoch) or operation.execute(keys)
         except (InvalidRequest, LeaseExpired, Fenced) as refusal:
             return Failure(refusal.reason, refusal.message)
+        return self._execute_internal(operation, index, position, namespaces_epoch)
+
+    def _execute_internal(self, operation: Operation, index: Index, position: int, namespaces_epoch: int) -> Result:
+        """Executes a checked command that a node has made itself, in the background or as one step of a client's call."""
+        keys = self._keys
         match operation:
             case DeleteMany() | LoadRecords() | Restore():
                 return keys.namespaces.refusal(operation.namespace, namespaces_epoch) or operation.execute(keys)
@@ -197,26 +202,31 @@ class OperationExecutor:
             if failure := self._keys.namespaces.refusal(namespace, namespaces_epoch):
                 return failure
             if type(operation) is Get:
-                entry = self._keys.get(key, namespace)
-                if entry is not None and entry.root and not operation.any_type:
-                    if entry.value_type is ValueType.BITMAP:
-                        make_plain(self._keys, entry, namespace, with_value=True)
-                    if entry.root:
-                        return _not_plain_failure(entry)
-                if self._keys.indexes.eviction_policies and entry is not None:
-                    self._keys.count_use(entry, namespace, in_log=False)
-                return GetResult(self._keys.revision, entry)
+                return self._get(operation)
             assert not operation.writes(), f"{type(operation).__name__} is not a read"
             result = operation.evaluate(WriteSet(self._keys, namespace))
             result.revision = self._keys.revision
             return result
-        if not self.is_open:
-            return self._not_open_failure()
-        if type(operation) is CheckUnchanged:
-            if not self._keys.owned[slot]:
-                return self._wrong_shard(slot)
-            return self._keys.namespaces.refusal(operation.namespace, namespaces_epoch) or operation.read(self._keys)
-        if isinstance(operation, KeyspaceRead):
+        return self._read_many(operation, slot, namespaces_epoch) if self.is_open else self._not_open_failure()
+
+    def _get(self, operation: Get) -> Result:
+        """Executes a checked `Get`. Unlike `Get.evaluate`, it needs no write set, and turns a bitmap into a plain value."""
+        entry = self._keys.get(operation.key, operation.namespace)
+        if entry is not None:
+            if entry.root and not operation.any_type:
+                if entry.value_type is ValueType.BITMAP:
+                    make_plain(self._keys, entry, operation.namespace, with_value=True)
+                if entry.root:
+                    return _not_plain_failure(entry)
+            if self._keys.indexes.eviction_policies:
+                self._keys.count_use(entry, operation.namespace, in_log=False)
+        return GetResult(self._keys.revision, entry)
+
+    def _read_many(self, operation: Operation, slot: Slot, namespaces_epoch: int) -> Result:
+        """Checks and executes a read of several keys, of a lease or of a lock, in an open shard."""
+        if type(operation) is CheckUnchanged and not self._keys.owned[slot]:
+            return self._wrong_shard(slot)
+        if isinstance(operation, (CheckUnchanged, KeyspaceRead)):
             return self._keys.namespaces.refusal(operation.namespace, namespaces_epoch) or operation.read(self._keys)
         if isinstance(operation, LeaseOperation):
             assert not operation.writes(), f"{type(operation).__name__} is not a read"
@@ -224,14 +234,11 @@ class OperationExecutor:
         assert isinstance(operation, Scan), f"{type(operation).__name__} is not a read"
         if slot != SHARD_WIDE and not (0 <= slot < SLOT_COUNT and self._keys.owned[slot]):
             return self._wrong_shard(slot)
-        if (
-            max(len(operation.lo), len(operation.hi or b"")) > KEY_BYTES_CEILING + 1
-            or SYSTEM_NAMESPACE < operation.namespace < FIRST_NAMED_NAMESPACE
-        ):
+        bound_bytes = max(len(operation.lo), len(operation.hi or b""))
+        if bound_bytes > KEY_BYTES_CEILING + 1 or SYSTEM_NAMESPACE < operation.namespace < FIRST_NAMED_NAMESPACE:
             return _failed_check(operation)
-        return self._keys.namespaces.refusal(operation.namespace, namespaces_epoch) or scan(
-            self._keys, operation, self._limits
-        )
+        refusal = self._keys.namespaces.refusal(operation.namespace, namespaces_epoch)
+        return refusal or scan(self._keys, operation, self._limits)
 
     def _wrong_shard(self, slot: Slot) -> Failure:
         if not self.is_open:

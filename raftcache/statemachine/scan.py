@@ -45,52 +45,68 @@ SKIPPED_BYTES_MAX = 8 << 20
 def scan(keys: KeyTable, operation: Scan, limits: LimitsSection) -> ScanResult:
     """Returns one page within the operation's and the node's limits. Raises: `Corruption`, `UnsupportedVersion`."""
     prefix = data_prefix(operation.namespace)
-    lo, hi = operation.lo, operation.hi
-    stored_lo, stored_hi = stored_range(lo, hi)
-    has_long_bound = max(len(lo), len(hi or b"")) > PLAIN_KEY_BYTES_MAX
+    stored_lo, stored_hi = stored_range(operation.lo, operation.hi)
+    begin = prefix + max(stored_lo, operation.start)
     # The end of the namespace is the next one's prefix.
     end = data_prefix(operation.namespace + 1) if stored_hi is None else prefix + stored_hi
     entries_max = max(1, min(operation.limit, limits.scan_entries_max))
     bytes_max = min(operation.bytes_max, limits.scan_bytes_max)
+    omits_values = operation.keys_only or operation.count_only
+    expected_bytes = SKIPPED_BYTES_MAX if omits_values else 2 * bytes_max + 1
     entries: list[KeyEntry] = []
-    visited = count = size = skipped = skipped_bytes = 0
+    count = size = skipped = skipped_bytes = 0
     is_cached = True
-    begin = prefix + max(stored_lo, operation.start)
-    expected_bytes = SKIPPED_BYTES_MAX if operation.keys_only or operation.count_only else 2 * bytes_max + 1
-    for record_key, record in keys.records.scan(begin, end, entries_max + 1, expected_bytes):
+    for visited, (record_key, record) in enumerate(keys.records.scan(begin, end, entries_max + 1, expected_bytes)):
         key = record_key[DATA_PREFIX_BYTES:]
-        entry = None
-        if count < entries_max:
-            stored = decode_record(record_key, record)
-            if not has_long_bound or (lo <= stored.key and (hi is None or stored.key < hi)):
-                try:
-                    entry = keys.if_alive(stored)
-                except NotCached:
-                    entry, is_cached = stored, False  # Go on, to request the other leases too.
-            keys.work_bytes += RECORD_WORK_BYTES + len(record)
-            if entry is None or operation.keys_only or operation.count_only:
-                skipped_bytes += len(record)
-            if entry is None:
-                skipped += 1
-            elif not operation.count_only:
-                size += len(entry.key) if operation.keys_only else len(entry.key) + string_bytes(entry)
-        skipped_enough = skipped > SKIPPED_KEYS_MAX or (visited > 0 and skipped_bytes > SKIPPED_BYTES_MAX)
-        if count >= entries_max or (count and size > bytes_max) or skipped_enough:
-            require_cached(is_cached)
-            return ScanResult(keys.revision, entries, count, True, key)
-        visited += 1
+        if count >= entries_max:
+            break
+        stored = decode_record(record_key, record)
+        try:
+            entry = keys.if_alive(stored) if _is_in_range(stored.key, operation) else None
+        except NotCached:
+            entry, is_cached = stored, False  # Go on, to request the other leases too.
+        keys.work_bytes += RECORD_WORK_BYTES + len(record)
+        if entry is None or omits_values:
+            skipped_bytes += len(record)
         if entry is None:
-            continue
-        count += 1
-        if operation.count_only:
-            continue
+            skipped += 1
+        else:
+            size += _returned_bytes(entry, operation)
+        skipped_enough = skipped > SKIPPED_KEYS_MAX or (visited > 0 and skipped_bytes > SKIPPED_BYTES_MAX)
+        if (count and size > bytes_max) or skipped_enough:
+            break
+        if entry is not None:
+            count += 1
+            _add_entry(entries, entry, keys, operation)
+    else:
+        require_cached(is_cached)
+        return ScanResult(keys.revision, entries, count)
+    require_cached(is_cached)
+    return ScanResult(keys.revision, entries, count, True, key)
+
+
+def _is_in_range(key: bytes, operation: Scan) -> bool:
+    """Returns whether a whole key lies in the scan's range, given that its stored key lies in the `stored_range`."""
+    lo, hi = operation.lo, operation.hi
+    has_long_bound = max(len(lo), 0 if hi is None else len(hi)) > PLAIN_KEY_BYTES_MAX
+    return not has_long_bound or (lo <= key and (hi is None or key < hi))
+
+
+def _returned_bytes(entry: KeyEntry, operation: Scan) -> int:
+    """Returns the bytes that an entry adds to the page."""
+    if operation.count_only:
+        return 0
+    return len(entry.key) if operation.keys_only else len(entry.key) + string_bytes(entry)
+
+
+def _add_entry(entries: list[KeyEntry], entry: KeyEntry, keys: KeyTable, operation: Scan) -> None:
+    """Appends `entry` in the form that the scan asks for, unless the scan only counts."""
+    if not operation.count_only:
         if operation.keys_only:
             entry.value = b""
         if entry.value_type is ValueType.BITMAP:
             make_plain(keys, entry, operation.namespace, with_value=not operation.keys_only)
         entries.append(entry)
-    require_cached(is_cached)
-    return ScanResult(keys.revision, entries, count)
 
 
 def string_bytes(entry: KeyEntry) -> int:
