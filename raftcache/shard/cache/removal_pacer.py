@@ -56,7 +56,7 @@ class RemovalPacer:
 
     def is_urgent(self, replica: Replica) -> bool:
         """Returns whether a node of the leader's shard is short of space, or the shard is close to its size limit."""
-        if replica.writes.is_paced:
+        if replica.writes.gates.is_paced:
             # A snapshot or a backup retains the pages, so removals would only use up the allowance of the clients.
             return False
         if 0 < replica.space.free_bytes < replica.space.state_bytes:
@@ -67,12 +67,12 @@ class RemovalPacer:
     def begin(self, replica: Replica, remover: object) -> None:
         """Gives the next step of `remover` priority over the shard's writes, if it is urgent. `end` must follow."""
         if replica.machine is not None and self.is_urgent(replica):
-            usage, gate = replica.machine.table.usage.values(), replica.writes.removal_gate
+            usage, gate = replica.machine.table.usage.values(), replica.writes.gates.removal
             gate.begin(remover, keys=sum(each.keys for each in usage), size=sum(each.record_bytes for each in usage))
-            replica.writes.add_gate(gate)
+            replica.writes.gates.add(gate)
 
     def end(self, replica: Replica, remover: object) -> None:
         """Lets the writes continue that have waited for `remover`, unless it begins another step immediately."""
-        replica.writes.removal_gate.end(remover)
+        replica.writes.gates.removal.end(remover)
         if replica.writes.has_queued:
             self._ready_queue.add(replica)

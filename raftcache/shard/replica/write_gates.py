@@ -2,7 +2,7 @@
 
     enqueue ──► queue ──► every gate in force lets the first write pass ──► log entry
 
-Whoever needs writes to wait passes a `WriteGate` to `PendingWrites.add_gate`. It stays in that list until it is no
+Whoever needs writes to wait passes a `WriteGate` to `WriteGates.add`. It stays in that list until it is no
 longer in force, so the usual case, an empty list, costs one test. The gates are:
 
     `ClockGate`       a new leader proposes nothing until it has agreed the shard's time with the voters
@@ -187,3 +187,36 @@ class PaceGate(WriteGate):
             self._bytes_left -= request.cost_bytes
             self._passed = request
         return request is not self._passed and not isinstance(request.operation, SplitOperation)
+
+
+class WriteGates:
+    """The gates of one replica that may be in force, and the three gates that every replica has."""
+
+    def __init__(self, raft: Raft, clock: ShardClock, timers: Timers) -> None:
+        self.clock = ClockGate(raft, clock)
+        self.eviction = EvictionGate()
+        self.removal = RemovalGate(timers)
+        self._listed: list[WriteGate] = [self.clock]
+        """The gates that may be in force. It is empty at a leader that holds nothing back."""
+
+    def add(self, gate: WriteGate) -> None:
+        """Lets `gate` block queued writes until it is no longer in force. Adding it twice does nothing."""
+        if gate not in self._listed:
+            self._listed.append(gate)
+
+    def set_evictions_only(self, behind: bool) -> None:
+        """Sets whether eviction has fallen behind, so that other writes wait."""
+        self.eviction.behind = behind
+        self.add(self.eviction)
+
+    @property
+    def is_paced(self) -> bool:
+        """Whether a `PaceGate` limits the writes."""
+        return any(type(gate) is PaceGate and gate.is_in_force() for gate in self._listed)
+
+    def block(self, request: Request) -> bool:
+        """Returns whether a gate blocks `request`. Gates that are no longer in force are dropped first."""
+        if not self._listed:
+            return False
+        self._listed = [gate for gate in self._listed if gate.is_in_force()]
+        return any(gate.blocks(request) for gate in self._listed)

@@ -2,12 +2,49 @@
 
     enqueue ──► queue ──gates, propose──► one entry of many commands ──on_applied──► one reply each
 
-Rules of this file:
-- no timer holds a batch back. While the limit of entries in flight is reached, the queue fills the next one;
-- whatever else keeps a write out of the log for a while is a gate (`write_gates`), or postpones it;
-- a write gets its reply when its entry is applied. Only a keep-alive may get it earlier (`cache.early_renewals`);
-- a write that was proposed in an older term waits until some entry is committed at its index. Only if that is a
-  different entry has the write certainly had no effect.
+The problem
+-----------
+A log entry costs messages to all followers and a sync on a majority, almost regardless of its size. So a busy leader must
+put many writes into each entry, whereas a lone write should not wait for others. Some writes must also stay out of the
+log for a while, for example until eviction has caught up. Finally, the leader may be deposed at any moment, and must
+then never tell a client that a write had no effect if it can still be applied.
+
+The design
+----------
+Writes wait in one queue, and `propose` turns as many as fit into one entry. It does so whenever fewer entries than the
+limit are in flight (`InFlightLimit`). While the limit is reached, the queue fills the next entry, so batches grow with
+the load. Consecutive plain puts that are alike are merged into one `PutRun`, which replicas apply in bulk.
+
+Whatever else keeps a write out of the log is a gate (`write_gates`), or postpones it (`postponed_writes`). Evictions, the
+commands of a split and urgent removals are queued ahead of ordinary writes, because these may be waiting for them.
+
+A write gets its reply when its entry is applied, because its result depends on the state at that index. Only a
+keep-alive may get it earlier (`cache.early_renewals`).
+
+Proposals are kept by index *and* term. A write that was proposed in an older term waits until some entry is committed at
+its index. Only if that is a different entry has the write certainly had no effect. If it cannot wait for that, it fails
+with an unknown outcome.
+
+Rejected alternatives
+---------------------
+- A timer could hold each batch back until it has filled. That would delay every write on an idle shard, and a busy shard
+  needs no timer, because its queue fills during the round trip.
+- The limit could be fixed at two entries. With a long round trip, a write then often finds both in flight, and waits for
+  up to one more round trip. So the limit follows the shortest recent round trip.
+- Each reason to wait could have its own test in this file, as it once had. With a list of gates, a new reason is one
+  class, and a leader that holds nothing back pays for one test.
+- A deposed leader could refuse its proposals as soon as it steps down. But the next leader may have their entries and
+  commit them, so a client that trusted the refusal could apply its write twice.
+
+An example
+----------
+A leader in term 3 may have two entries in flight. The puts A and B arrive one after the other, and become the entries 10
+and 11. C, D and E arrive while both are in flight, and wait in the queue. Entry 10 is committed and applied, so A gets
+its reply, and C, D and E become entry 12.
+
+Then another replica wins term 4. It has entry 11 but not entry 12, and appends its own first entry at index 12. As a
+follower, the old leader applies entry 11 of term 3, and B gets its ordinary result. It then applies an entry 12 of term
+4, which proves that C, D and E had no effect. They are refused with `NotLeader`, and the router may retry them.
 """
 
 from collections import deque
@@ -35,7 +72,7 @@ from raftcache.shard.replica.pending_requests import PendingRequests
 from raftcache.shard.replica.postponed_writes import PostponedWrites
 from raftcache.shard.replica.shard_clock import ShardClock
 from raftcache.shard.replica.tracing import EntryTraces
-from raftcache.shard.replica.write_gates import ClockGate, EvictionGate, KeyGate, PaceGate, RemovalGate, WriteGate
+from raftcache.shard.replica.write_gates import KeyGate, WriteGates
 from raftcache.shard.request import Request
 from raftcache.statemachine.codec import PutRun, encode_batch, put_run_of
 from raftcache.statemachine.idempotency.budget import IdempotencyBudget
@@ -86,7 +123,7 @@ class PendingWrites:
         """The number of writes that Raft refused, or whose entry another leader replaced. It feeds a metric."""
         self.idempotency_budget = IdempotencyBudget()
         """The node's budget for idempotency keys. It is unlimited until `SpaceGuard` first sees this replica."""
-        self.removal_gate = RemovalGate(env.timers)
+        self.gates = WriteGates(raft, shard_clock, env.timers)
         self._settings = env.settings
         self._observer = env.observer
         self._pending = pending
@@ -95,10 +132,6 @@ class PendingWrites:
         self._traces = traces
         self._queue: deque[Request] = deque()
         self._postponed = PostponedWrites(env.timers, env.clock, env.settings.raft.tick_ns)
-        self._clock_gate = ClockGate(raft, shard_clock)
-        self._eviction_gate = EvictionGate()
-        self._gates: list[WriteGate] = [self._clock_gate]
-        """The gates that may be in force. It is empty at a leader that holds nothing back."""
         self._key_gate: KeyGate | None = None
         """The gate of the client cache, or None if no client can have a key of this shard in its cache."""
         self._proposed: dict[tuple[Index, Term], list[Request]] = {}
@@ -114,11 +147,6 @@ class PendingWrites:
         return len(self._queue) + len(self._postponed.writes) + sum(map(len, self._proposed.values()))
 
     # --- Gates --------------------------------------------------------------------------------------------------------
-
-    def add_gate(self, gate: WriteGate) -> None:
-        """Lets `gate` block queued writes until it is no longer in force. Adding it twice does nothing."""
-        if gate not in self._gates:
-            self._gates.append(gate)
 
     def set_key_gate(self, gate: KeyGate | None) -> None:
         """Installs or removes the key gate. The writes that the previous one has set aside return to the queue."""
@@ -155,27 +183,8 @@ class PendingWrites:
 
     def on_role_change(self) -> None:
         """Reinstalls the `ClockGate`, so that after the next election writes wait until the shard time is set."""
-        self.add_gate(self._clock_gate)
+        self.gates.add(self.gates.clock)
         self._postponed.forget_proposals()
-
-    @property
-    def evictions_only(self) -> bool:
-        """Whether all writes but evictions wait, because eviction has fallen behind."""
-        return self._eviction_gate.behind
-
-    def set_evictions_only(self, behind: bool) -> None:
-        self._eviction_gate.behind = behind
-        self.add_gate(self._eviction_gate)
-
-    @property
-    def is_paced(self) -> bool:
-        """Whether a `PaceGate` limits the writes."""
-        return any(type(gate) is PaceGate and gate.is_in_force() for gate in self._gates)
-
-    def _is_blocked(self, request: Request) -> bool:
-        """Returns whether a gate blocks `request`. Gates that are no longer in force are dropped first."""
-        self._gates = [gate for gate in self._gates if gate.is_in_force()]
-        return any(gate.blocks(request) for gate in self._gates)
 
     # --- From the queue to the log ------------------------------------------------------------------------------------
 
@@ -193,7 +202,7 @@ class PendingWrites:
         operation = request.operation
         if isinstance(operation, SplitOperation):
             return ()
-        if isinstance(operation, (Purge, CollectGarbage, Expire)) and self.removal_gate.is_in_force():
+        if isinstance(operation, (Purge, CollectGarbage, Expire)) and self.gates.removal.is_in_force():
             return SplitOperation, Evict, SetWriteLimit
         return (SplitOperation,) if type(operation) is Evict or type(operation) is SetWriteLimit else None
 
@@ -224,7 +233,7 @@ class PendingWrites:
             self.resume([])
         while self._queue and self._postponed.maybe_add(self._queue[0]):
             self._queue.popleft()
-        return bool(self._queue) and not (self._gates and self._is_blocked(self._queue[0]))
+        return bool(self._queue) and not self.gates.block(self._queue[0])
 
     def propose(self, machine: StateMachine, now_ns: int) -> None:
         """Proposes queued writes, as many in each log entry as fit, until the queue is empty or must wait."""
@@ -278,30 +287,17 @@ class PendingWrites:
 
     def _next_batch(self, machine: StateMachine, now_ns: int) -> tuple[list[Request], list[Command | PutRun], int]:
         """Takes the writes for one entry. Returns their requests, their commands, and their epoch of namespaces."""
-        settings, key_gate = self._settings, self._key_gate
+        bytes_max, commands_max = self._settings.raft.entry_bytes_max, self._settings.raft.entry_commands_max
         batch: list[Request] = []
         commands: list[Command | PutRun] = []
         size = returned = opened = 0
         epoch = ANY_EPOCH
-        while (
-            self._has_next() and size < settings.raft.entry_bytes_max and len(batch) < settings.raft.entry_commands_max
-        ):
-            if returned >= REPLY_BYTES_PER_ENTRY:
-                break
+        while self._has_next() and size < bytes_max and len(batch) < commands_max and returned < REPLY_BYTES_PER_ENTRY:
             request = self._queue.popleft()
             if request.namespaces_epoch != epoch and max(request.namespaces_epoch, epoch) != ANY_EPOCH:
                 self._queue.appendleft(request)
                 break
-            if request.idempotency is not None and request.deadline_ns <= now_ns:
-                # A node may have been paused for so long that another attempt was applied, and its key has expired.
-                self._pending.reply(request, DeadlineExpired("the deadline passed before the write was proposed"))
-            if request.replied or (key_gate is not None and key_gate.try_defer(request)):
-                continue
-            if request.precondition is not None and not request.precondition(self._unapplied_operations(batch)):
-                self._pending.reply(request, Contended("an earlier write conflicts with this one"))
-                continue
-            if (damaged := machine.damage_refusal(request.operation)) is not None:
-                self._pending.reply(request, damaged)
+            if not self._admit(request, machine, batch, now_ns):
                 continue
             # If a bug stops the replica from here on, this write may be the cause, and must not reach the next leader.
             request.started = True
@@ -313,15 +309,7 @@ class PendingWrites:
                 _close_sessions(machine, batch, commands, opening=opened, user=operation.requester.user)
             elif type(operation) is KeepAlive:
                 request.shard_time_ms = self._shard_clock.now_ms(now_ns)
-            if (token := request.idempotency) is not None:
-                index = machine.table.idempotency.index
-                token = self.idempotency_budget.with_limit(token, index, returns_values=request.returns_values())
-            # The run of a `PutMany` shares its lists with the request, so it must not grow.
-            follows_put = bool(batch) and type(batch[-1].operation) is Put
-            if request.stamp is not None and type(operation) is PutMany:
-                commands.append(put_run_of(operation, request.stamp))
-            elif not (follows_put and join_run(commands, operation, request.stamp, token)):
-                commands.append(Command(operation, request.slot, request.stamp, token))
+            self._add_command(commands, request, machine, follows_put=bool(batch) and type(batch[-1].operation) is Put)
             batch.append(request)
             epoch = min(epoch, request.namespaces_epoch)
             size += request.cost_bytes
@@ -329,6 +317,35 @@ class PendingWrites:
         if batch:
             _close_sessions(machine, batch, commands, opening=0, user=NO_USER)
         return batch, commands, epoch
+
+    def _admit(self, request: Request, machine: StateMachine, batch: list[Request], now_ns: int) -> bool:
+        """Returns whether a write may follow `batch` into the log. If not, it has its reply, or the key gate keeps it."""
+        if request.idempotency is not None and request.deadline_ns <= now_ns:
+            # A node may have been paused for so long that another attempt was applied, and its key has expired.
+            self._pending.reply(request, DeadlineExpired("the deadline passed before the write was proposed"))
+        if request.replied or (self._key_gate is not None and self._key_gate.try_defer(request)):
+            return False
+        if request.precondition is not None and not request.precondition(self._unapplied_operations(batch)):
+            self._pending.reply(request, Contended("an earlier write conflicts with this one"))
+            return False
+        if (damaged := machine.damage_refusal(request.operation)) is not None:
+            self._pending.reply(request, damaged)
+        return damaged is None
+
+    def _add_command(
+        self, commands: list[Command | PutRun], request: Request, machine: StateMachine, *, follows_put: bool
+    ) -> None:
+        """Appends the command of a write, or merges it into the last command if the write `follows_put`. It never joins
+        the run of a `PutMany`, which shares its lists with the request and so must not grow.
+        """
+        operation = request.operation
+        if (token := request.idempotency) is not None:
+            index = machine.table.idempotency.index
+            token = self.idempotency_budget.with_limit(token, index, returns_values=request.returns_values())
+        if request.stamp is not None and type(operation) is PutMany:
+            commands.append(put_run_of(operation, request.stamp))
+        elif not (follows_put and join_run(commands, operation, request.stamp, token)):
+            commands.append(Command(operation, request.slot, request.stamp, token))
 
     def unapplied_batches(self) -> list[tuple[Index, list[Request]]]:
         """Returns the index and the unapplied writes of each entry that was proposed in this term, in order."""

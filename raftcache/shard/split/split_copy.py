@@ -232,7 +232,7 @@ class SplitCopy:
         """Begins to track the shard's changes and to send its records. Both children must have all their voters."""
         self.is_started = True
         self._machine.table.split_copy_tracker = self._tracker
-        self.replica.writes.add_gate(self._gate)
+        self.replica.writes.gates.add(self._gate)
         self.advance()
 
     def stop(self) -> None:

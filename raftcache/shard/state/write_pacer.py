@@ -248,6 +248,6 @@ class WritePacer:
             if replica is not None and replica.is_leader:
                 gate = self._gates.setdefault((sender, replica), PaceGate(replica.raft, self._env.timers))
                 gate.allow(limit)
-                replica.writes.add_gate(gate)
+                replica.writes.gates.add(gate)
                 if replica.writes.has_queued:
                     self._ready_queue.add(replica)

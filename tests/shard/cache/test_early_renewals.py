@@ -218,7 +218,7 @@ def test_a_keep_alive_that_a_gate_blocks_stays_queued() -> None:
     with cluster.stalled():
         gate = PaceGate(replica.raft, cluster.leader.server.env.timers)
         gate.allow(0)
-        replica.writes.add_gate(gate)
+        replica.writes.gates.add(gate)
         asked = cluster.keep_alive()
         assert not asked.replies
         cluster.nodes.tick(PACE_TICKS)

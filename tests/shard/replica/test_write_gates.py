@@ -29,7 +29,7 @@ def test_gate_holds_back_a_write_and_those_behind_it() -> None:
     """A gate holds back a write and all later ones in order, while earlier writes and reads pass."""
     nodes = InProcessCluster(1)
     leader, gate = nodes.lead(), KeyGate(b"b")
-    leader.replica().writes.add_gate(gate)
+    leader.replica().writes.gates.add(gate)
     before, blocked, behind = (nodes.put(leader, key) for key in (b"a", b"b", b"c"))
     nodes.tick(2)
     assert isinstance(before.result, WriteResult)
@@ -47,7 +47,7 @@ def test_blocked_write_fails_definitely_at_its_deadline() -> None:
     """A write that a gate blocks until its deadline fails definitely, and the writes behind it proceed."""
     nodes = InProcessCluster(1)
     leader = nodes.lead()
-    leader.replica().writes.add_gate(KeyGate(b"b"))
+    leader.replica().writes.gates.add(KeyGate(b"b"))
     blocked, behind = nodes.put(leader, b"b", timeout_ns=150 * NS_PER_MS), nodes.put(leader, b"c")
     nodes.tick(3)
     assert isinstance(blocked.result, DeadlineExpired)
@@ -60,7 +60,7 @@ def test_each_of_several_gates_holds_back_a_write() -> None:
     nodes = InProcessCluster(1)
     leader = nodes.lead()
     for key in (b"a", b"b", b"c"):
-        leader.replica().writes.add_gate(KeyGate(key))
+        leader.replica().writes.gates.add(KeyGate(key))
     assert [] == nodes.put(leader, b"b").replies
 
 
@@ -70,11 +70,11 @@ def test_eviction_gate_is_listed_once_and_holds_back_a_put() -> None:
     leader = nodes.lead()
     writes = leader.replica().writes
     for _ in range(2):
-        writes.set_evictions_only(True)
-    assert len(set(writes._gates)) == len(writes._gates)
+        writes.gates.set_evictions_only(True)
+    assert len(set(writes.gates._listed)) == len(writes.gates._listed)
     writes.enqueue(Request(None, Put(b"k", b"v"), slot_of(b"k"), 0))
     assert not writes.can_propose()
-    writes.set_evictions_only(False)
+    writes.gates.set_evictions_only(False)
     assert writes.can_propose()
 
 
@@ -83,11 +83,11 @@ def test_gates_leave_the_list_when_they_are_lifted() -> None:
     nodes = InProcessCluster(1)
     leader = nodes.lead()
     writes = leader.replica().writes
-    writes.set_evictions_only(True)
-    assert writes.evictions_only
-    writes.set_evictions_only(False)
+    writes.gates.set_evictions_only(True)
+    assert writes.gates.eviction.behind
+    writes.gates.set_evictions_only(False)
     assert isinstance(nodes.put(leader, b"k").result, WriteResult)
-    assert [] == writes._gates
+    assert [] == writes.gates._listed
 
 
 def test_leader_that_is_elected_again_waits_for_its_clock_again() -> None:

@@ -170,8 +170,8 @@ class Evictor:
                     progress.space_limits = self._limiter.limits_of(replica.shard, namespace, protected)
                     self._maybe_set_write_limit(replica, machine.table, namespace, progress)
                 behind |= self._maybe_evict(replica, machine.table, namespace, progress, at_once=at_once)
-        if replica.writes.evictions_only != behind:
-            replica.writes.set_evictions_only(behind)
+        if replica.writes.gates.eviction.behind != behind:
+            replica.writes.gates.set_evictions_only(behind)
             self.stalls += behind
             self._ready_queue.add(replica)
 
@@ -287,7 +287,7 @@ class Evictor:
         self, replica: Replica, progress: EvictionProgress, outcome: Result | RaftCacheError | None
     ) -> None:
         progress.in_flight, progress.failed = False, isinstance(outcome, RaftCacheError)
-        if progress.evict_again or replica.writes.evictions_only:
+        if progress.evict_again or replica.writes.gates.eviction.behind:
             self._ready_queue.add(replica)
 
 
