@@ -474,8 +474,8 @@ class Engine:
                     self.ready_queue.after_sync[replica.replica_id] = replica
                 if not replica.is_clock_synced:
                     self.clock_sync.begin(replica)
-            if replica.reads.has_queued:
-                replica.reads.start_round(now_ns, by_lease=self.registry.metadata.settings.read_leases)
+            if replica.reads.rounds.has_queued:
+                replica.reads.rounds.start(now_ns, by_lease=self.registry.metadata.settings.read_leases)
             if not leads or replica.needs_reroute:
                 self.router.reroute_queued(replica)
             if not leads or replica.raft.log.defers_apply:
@@ -542,7 +542,7 @@ class Engine:
         can_read = replica.reads.can_serve() and replica.machine is not None and not replica.machine.mid_command
         if self._is_parked(replica):
             return (
-                can_read or replica.reads.can_start_round() or (replica.writes.can_propose() and not self.log.syncing)
+                can_read or replica.reads.rounds.can_start() or (replica.writes.can_propose() and not self.log.syncing)
             )
         has_entries = bool(replica.unapplied) or replica.raft.log.can_apply()
         return has_entries or can_read or replica.can_make_progress()

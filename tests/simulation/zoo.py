@@ -119,7 +119,7 @@ from raftcache.shard.replica.in_flight_limit import InFlightLimit
 from raftcache.shard.replica.parked_reads import ParkedReads
 from raftcache.shard.replica.pending_requests import PendingRequests
 from raftcache.shard.replica.postponed_writes import PostponedWrites
-from raftcache.shard.replica.reads import PendingReads
+from raftcache.shard.replica.reads import ReadRounds
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.replica.write_gates import SplitGate
 from raftcache.shard.request import Consistency, ReadIndex, Reply, Request
@@ -795,13 +795,13 @@ def stale_leader_reads(patch: Patches) -> None:
 
 
 def _read_without_a_round(patch: Patches, role: RaftRole) -> None:
-    def start_round(self: PendingReads, now_ns: int, *, by_lease: bool) -> None:
+    def start_round(self: ReadRounds, now_ns: int, *, by_lease: bool) -> None:
         if self._raft.role is role:
             self._readable.extend(self.take_queued())
         else:
             original(self, now_ns, by_lease=by_lease)
 
-    original = patch.set(PendingReads, "start_round", start_round)
+    original = patch.set(ReadRounds, "start", start_round)
 
 
 @_bug("a new leader serves reads before it has committed in its term", "pitfall 13; etcd #7331", "failovers")
@@ -869,7 +869,7 @@ def follower_reads_without_asking(patch: Patches) -> None:
 
 @_bug("reads are served as soon as they have a read index", "pitfall 15", "followers")
 def read_before_its_index_is_applied(patch: Patches) -> None:
-    on_applied = patch.set(PendingReads, "on_applied", lambda self, through: on_applied(self, Index(1 << 62)))
+    on_applied = patch.set(ReadRounds, "on_applied", lambda self, through: on_applied(self, Index(1 << 62)))
 
 
 @_bug("a pipelined read passes one that waits for the disk, and is accepted", "order of a pipeline", "cold pages")
@@ -881,7 +881,7 @@ def pipelined_read_passes_parked_one(patch: Patches) -> None:
 @_bug("reads do not wait for an entry that waits for the disk", "thesis §6.4", "cold pages")
 def read_passes_parked_entry(patch: Patches) -> None:
     def request_later_entries(self: Replica, machine: StateMachine) -> None:
-        self.reads.on_applied(self.unapplied[0].index)
+        self.reads.rounds.on_applied(self.unapplied[0].index)
 
     patch.set(Replica, "_request_later_entries", request_later_entries)
 
@@ -905,11 +905,11 @@ def read_ignores_outgoing_voters(patch: Patches) -> None:
 
 @_bug("a follower's read takes the read index that an earlier read has asked for", "thesis §6.4", "followers")
 def read_joins_request_in_flight(patch: Patches) -> None:
-    def enqueue(self: PendingReads, request: Request) -> None:
+    def enqueue(self: ReadRounds, request: Request) -> None:
         joins = self._rounds and self._raft.role is RaftRole.FOLLOWER
         (self._rounds[max(self._rounds)] if joins else self._queue).append(request)
 
-    patch.set(PendingReads, "enqueue", enqueue)
+    patch.set(ReadRounds, "enqueue", enqueue)
 
 
 @_bug("a new leader sends a follower a read index before its first commit", "etcd #7331", "reads during transfers")

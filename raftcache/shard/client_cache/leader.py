@@ -268,7 +268,7 @@ class CacheLeader:
             )
             read.replica = self.replica.replica_id
             self._context.pending.add(read, CallbackSink(partial(self._on_confirmed, due)))
-            self.replica.reads.enqueue(read)
+            self.replica.reads.rounds.enqueue(read)
             self._context.ready_queue.add(self.replica)
 
     def _on_confirmed(self, extensions: list[_Extension], reply: Reply) -> None:

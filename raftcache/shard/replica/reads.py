@@ -1,7 +1,7 @@
 """The read path of one replica: it queues reads, gets a read index for the linearizable ones, and serves them when
 the state is recent enough.
 
-    enqueue ──► queue ──start_round──► round ──read index──► confirmed ──applied──► readable ──serve──► replies
+    enqueue ──► queue ─────start─────► round ──read index──► confirmed ──applied──► readable ──serve──► replies
     enqueue_stale ─────────────────────────────────────────────────────────────────────┘
 
 Rules of this file:
@@ -80,53 +80,31 @@ def _is_lease_check(request: Request) -> bool:
     return type(request.operation) is GetLease and request.consistency is Consistency.STALE
 
 
-class PendingReads:
-    """The reads that wait at one replica: for a read index, for that index to be applied, or to be served."""
+class ReadRounds:
+    """The linearizable reads at one replica that wait for a read index, or for that index to be applied."""
 
     def __init__(
-        self,
-        env: Env,
-        pending: PendingRequests,
-        raft: Raft,
-        shard: ShardId,
-        staleness: Staleness,
-        shard_clock: ShardClock,
-        committed_at_start: Index,
-        wake: Callable[[], None],
+        self, env: Env, pending: PendingRequests, raft: Raft, shard: ShardId, staleness: Staleness, out: deque[Request]
     ) -> None:
-        """`committed_at_start` is the last index known to be committed when the replica was opened, or the log's last
-        index if none is known. Until the replica has applied it or caught up with a leader, it serves no stale scans.
-        `wake` must have `serve` called soon.
-        """
+        """Each read is appended to `out` once its read index is applied."""
         self.needs_reroute = False
         """Whether Raft has refused a round for lack of a leader, so that the queued reads must go to the next."""
         self._limit = InFlightLimit(batches_min=env.settings.read_rounds_in_flight_max, batches_per_ms=ROUNDS_PER_MS)
         self._backoff_ns = env.settings.raft.election_timeout_ns
         self._backoff_until_ns = 0
         """Until this time a follower accepts no linearizable reads, because some have waited too long."""
-        self._clock = env.clock
-        self._observer = env.observer
-        self._activity = env.activity
+        self._env = env
         self._pending = pending
         self._raft = raft
         self._shard = shard
         self._staleness = staleness
-        self._shard_clock = shard_clock
-        self._committed_at_start = committed_at_start
-        self.deferred: dict[tuple[int, bytes] | None, list[Request]] = {}
-        """Reads that wait for a log entry to renew a sliding TTL, by `(namespace, key)`. The reads under None wait for
-        any new entry, because they only need the shard time to advance.
-        """
         self._queue: list[Request] = []
-        """Linearizable reads that wait for the next read-index round to start."""
+        """The reads that wait for the next round to start."""
         self._rounds: dict[int, list[Request]] = {}
-        """Reads that wait for their read index, by the context number of their round."""
+        """The reads that wait for their read index, by the context number of their round."""
         self._confirmed: deque[tuple[ReadState, list[Request]]] = deque()
         """The `ReadState` and the reads of each confirmed round whose read index is not applied yet, oldest first."""
-        self._readable: deque[Request] = deque()
-        """Reads that can be served now."""
-        self._parked = ParkedReads(env.prefetcher, self._retry)
-        self._wake = wake
+        self._readable = out
         self._next_context = STALENESS_CONTEXT + 1
         self._context_at_tick = self._next_context
         """The value of `_next_context` at the last check in `tick`. Rounds with a lower number began before it."""
@@ -134,13 +112,10 @@ class PendingReads:
         self._timed_round: tuple[int, int] = (STALENESS_CONTEXT, 0)
         """The context number and start time of the one round whose latency is being measured."""
 
-    def __bool__(self) -> bool:
-        """Returns whether any read waits at this replica."""
-        return bool(
-            self._queue or self._rounds or self._confirmed or self._readable or self.deferred or self._parked.by_slot
-        )
-
-    # --- Getting the read index ---------------------------------------------------------------------------------------
+    @property
+    def has_waiting(self) -> bool:
+        """Whether any read waits here, at any stage."""
+        return bool(self._queue or self._rounds or self._confirmed)
 
     def accepts_as_follower(self, now_ns: int) -> bool:
         """Returns whether the replica is a follower that can expect to serve a linearizable read soon."""
@@ -161,33 +136,26 @@ class PendingReads:
         """Queues a linearizable read for the next round."""
         self._queue.append(request)
 
-    def enqueue_stale(self, request: Request) -> None:
-        """Queues a stale read. It needs no read index, so the next `serve` takes it up."""
-        if _is_lease_check(request):
-            self._readable.appendleft(request)
-        else:
-            self._readable.append(request)
-
     @property
     def has_queued(self) -> bool:
         """Whether any linearizable reads wait for a read-index round to start."""
         return bool(self._queue)
 
-    def can_start_round(self) -> bool:
+    def can_start(self) -> bool:
         """Returns whether reads wait for a read-index round, and fewer rounds than allowed are in flight."""
         return bool(self._queue) and len(self._rounds) < self._limit.batches
 
-    def start_round(self, now_ns: int, *, by_lease: bool) -> None:
+    def start(self, now_ns: int, *, by_lease: bool) -> None:
         """Requests one read index from Raft for all queued reads, unless too many rounds are in flight. With
         `by_lease`, a leader whose lease holds skips the round of heartbeats.
         """
-        if not self.can_start_round():
+        if not self.can_start():
             return
         context = self._next_context
         self._next_context += 1
         try:
             # Not `now_ns`: the lease must be checked at a time after the last of these reads arrived.
-            self._raft.read_index(context, lease_at_ns=self._clock.monotonic_ns() if by_lease else 0)
+            self._raft.read_index(context, lease_at_ns=self._env.clock.monotonic_ns() if by_lease else 0)
         except Overloaded as refusal:
             for request in self.take_queued():
                 self._pending.refuse(request, refusal, self._shard)
@@ -198,7 +166,7 @@ class PendingReads:
                 self._timed_round = (context, now_ns)
             self._rounds[context], self._queue = self._queue, []
 
-    def on_rounds_dropped(self, contexts: list[int]) -> None:
+    def on_dropped(self, contexts: list[int]) -> None:
         """Refuses the reads of rounds that Raft has dropped, as after a change of leader. The router may retry them."""
         for context in contexts:
             if context == STALENESS_CONTEXT:
@@ -207,14 +175,14 @@ class PendingReads:
                 lost = NotLeader(f"shard {self._shard}: the leader was lost before the read was confirmed")
                 self._pending.refuse(request, lost, self._shard)
 
-    def on_rounds_confirmed(self, read_states: list[ReadState], now_ns: int) -> None:
+    def on_confirmed(self, read_states: list[ReadState], now_ns: int) -> None:
         """Lets the reads wait until their read index is applied. A follower that lags redirects them instead."""
         for read_state in read_states:
             if read_state.context == STALENESS_CONTEXT:
                 self._staleness.on_read_index(read_state.index)
             elif read_state.context == self._timed_round[0]:
                 self._round_trip_ns = now_ns - self._timed_round[1]
-                self._observer.confirmed(self._round_trip_ns)
+                self._env.observer.confirmed(self._round_trip_ns)
                 self._limit.on_round_trip(began_ns=self._timed_round[1], now_ns=now_ns)
             reads = self._rounds.pop(read_state.context, None)
             if reads:
@@ -244,8 +212,6 @@ class PendingReads:
         self._confirmed.clear()
         self._rounds.clear()
 
-    # --- Serving ------------------------------------------------------------------------------------------------------
-
     def on_applied(self, through: Index) -> None:
         """Marks reads as ready to be served if their read index is at most `through`, the applied index."""
         while self._confirmed and self._confirmed[0][0].index <= through:
@@ -253,6 +219,72 @@ class PendingReads:
             for request in reads:
                 request.shard_time_ms = read_state.time_ms
             self._readable.extend(reads)
+
+    def take_queued(self) -> list[Request]:
+        """Removes and returns the reads that wait for a read-index round to start."""
+        released = [request for request in self._queue if not request.replied]
+        self._queue = []
+        self.needs_reroute = False
+        return released
+
+    def waiting(self) -> list[list[Request]]:
+        """Returns the lists in which the reads wait, oldest first. The caller may remove reads from them."""
+        return [reads for _, reads in self._confirmed] + list(self._rounds.values()) + [self._queue]
+
+    def clear(self) -> None:
+        """Forgets all reads without replying to them."""
+        self._queue.clear()
+        self._rounds.clear()
+        self._confirmed.clear()
+
+
+class PendingReads:
+    """The reads that wait at one replica. It serves them once they are ready, which linearizable ones become in `rounds`."""
+
+    def __init__(
+        self,
+        env: Env,
+        pending: PendingRequests,
+        raft: Raft,
+        shard: ShardId,
+        staleness: Staleness,
+        shard_clock: ShardClock,
+        committed_at_start: Index,
+        wake: Callable[[], None],
+    ) -> None:
+        """`committed_at_start` is the last index known to be committed when the replica was opened, or the log's last
+        index if none is known. Until the replica has applied it or caught up with a leader, it serves no stale scans.
+        `wake` must have `serve` called soon.
+        """
+        self._activity = env.activity
+        self._pending = pending
+        self._raft = raft
+        self._shard = shard
+        self._staleness = staleness
+        self._shard_clock = shard_clock
+        self._committed_at_start = committed_at_start
+        self.deferred: dict[tuple[int, bytes] | None, list[Request]] = {}
+        """Reads that wait for a log entry to renew a sliding TTL, by `(namespace, key)`. The reads under None wait for
+        any new entry, because they only need the shard time to advance.
+        """
+        self._readable: deque[Request] = deque()
+        """Reads that can be served now."""
+        self.rounds = ReadRounds(env, pending, raft, shard, staleness, self._readable)
+        self._parked = ParkedReads(env.prefetcher, self._retry)
+        self._wake = wake
+
+    def __bool__(self) -> bool:
+        """Returns whether any read waits at this replica."""
+        return self.rounds.has_waiting or bool(self._readable or self.deferred or self._parked.by_slot)
+
+    # --- Serving ------------------------------------------------------------------------------------------------------
+
+    def enqueue_stale(self, request: Request) -> None:
+        """Queues a stale read. It needs no read index, so the next `serve` takes it up."""
+        if _is_lease_check(request):
+            self._readable.appendleft(request)
+        else:
+            self._readable.append(request)
 
     def resume(self, reads: list[Request]) -> None:
         """Makes deferred reads ready to be served again, now that their log entry is applied."""
@@ -406,28 +438,14 @@ class PendingReads:
 
     # --- Requests that end without a result ---------------------------------------------------------------------------
 
-    def take_queued(self) -> list[Request]:
-        """Removes and returns the reads that wait for a read-index round to start."""
-        released = [request for request in self._queue if not request.replied]
-        self._queue = []
-        self.needs_reroute = False
-        return released
-
     def drop_replied(self) -> None:
         """Forgets the waiting reads that have had their reply, such as a timeout."""
-        for reads in (
-            self._queue,
-            *self._rounds.values(),
-            *self.deferred.values(),
-            *(reads for _, reads in self._confirmed),
-        ):
+        for reads in [*self.rounds.waiting(), *self.deferred.values()]:
             reads[:] = [request for request in reads if not request.replied]
 
     def clear(self) -> None:
         """Forgets all reads without replying to them."""
-        self._queue.clear()
-        self._rounds.clear()
-        self._confirmed.clear()
+        self.rounds.clear()
         self._readable.clear()
         self._parked.by_slot.clear()
         self.deferred.clear()

@@ -3,7 +3,7 @@
 A replica is a synchronous object that the engine steps. It has no task, no lock and no timer of its own. In one turn of
 the engine (one iteration of the event loop) it goes through:
 
-    enqueue() ─► propose(), reads.start_round() ─► [engine: log, network] ─► on_ready(), apply(), serve_reads()
+    enqueue() ─► propose(), reads.rounds.start() ─► [engine: log, network] ─► on_ready(), apply(), serve_reads()
 
 `writes` and `reads` hold the waiting requests, and their modules explain them.
 
@@ -204,7 +204,7 @@ class Replica:
             self.writes.fail_idempotent_proposals()
         self.raft.tick(now_ns)
         self.staleness.tick(now_ns)
-        self.reads.tick(now_ns)
+        self.reads.rounds.tick(now_ns)
 
     def set_push_commits(self, push: bool) -> None:
         """Sets whether this replica, as leader, tells its followers of each commit at once; see `RaftConfig`."""
@@ -268,10 +268,10 @@ class Replica:
 
     def serves_follower_reads(self, now_ns: int) -> bool:
         """Returns whether this is a running follower of an open shard that can serve a linearizable read soon."""
-        return self.is_open and not self.stopped and self.reads.accepts_as_follower(now_ns)
+        return self.is_open and not self.stopped and self.reads.rounds.accepts_as_follower(now_ns)
 
     def enqueue(self, requests: list[Request]) -> None:
-        """Queues linearizable reads for `reads.start_round` and, at a leader, writes for `propose`."""
+        """Queues linearizable reads for `reads.rounds.start` and, at a leader, writes for `propose`."""
         self.slot_sampler.observe(requests)
         for request in requests:
             request.replica = self.replica_id
@@ -280,7 +280,7 @@ class Replica:
                 self.writes.enqueue(request)
             else:
                 self.requests_received += request.operation.operation_count()
-                self.reads.enqueue(request)
+                self.reads.rounds.enqueue(request)
 
     def count_sent(self, sender: NodeId, requests: int) -> None:
         self.requests_by_sender[sender] = self.requests_by_sender.get(sender, 0) + requests
@@ -308,12 +308,12 @@ class Replica:
 
     def can_make_progress(self) -> bool:
         """Returns whether the replica could now propose queued writes or start a read-index round for queued reads."""
-        return self.writes.can_propose() or self.reads.can_start_round()
+        return self.writes.can_propose() or self.reads.rounds.can_start()
 
     @property
     def needs_reroute(self) -> bool:
         """Whether Raft has refused the queued requests, for lack of a leader or during a transfer."""
-        return self.writes.needs_reroute or self.reads.needs_reroute
+        return self.writes.needs_reroute or self.reads.rounds.needs_reroute
 
     def take_queued(self) -> list[Request]:
         """Removes and returns the requests that are queued and not yet started, so that they can go to another leader.
@@ -323,7 +323,7 @@ class Replica:
         if not (self.writes.has_queued or self.writes.has_set_aside or refused):
             # The fast path: the engine calls this whenever it steps a follower.
             return []
-        released = self.writes.take_queued() + (self.reads.take_queued() if refused else [])
+        released = self.writes.take_queued() + (self.reads.rounds.take_queued() if refused else [])
         for request in released:
             request.replica = NO_REPLICA
         return released
@@ -376,9 +376,9 @@ class Replica:
             self.unapplied.extend(ready.committed)
             self.unapplied_bytes += data_bytes_of(ready.committed)
         if ready.reads_dropped:
-            self.reads.on_rounds_dropped(ready.reads_dropped)
+            self.reads.rounds.on_dropped(ready.reads_dropped)
         if ready.read_states:
-            self.reads.on_rounds_confirmed(ready.read_states, now_ns)
+            self.reads.rounds.on_confirmed(ready.read_states, now_ns)
             self._on_applied()
 
     def apply(self, now_ns: int, budget: WorkBudget) -> None:
@@ -417,19 +417,8 @@ class Replica:
         """Applies the next entry, or a part of it if it is costly, and replies to the writes that this completes."""
         entry, before_bytes = self.unapplied[0], machine.table.work_bytes
         probed_before_bytes = machine.probe_work_bytes
-        results: list[Result] = []
         spans = self.traces.start_apply(entry) if self.traces is not None else None
-        if machine.is_paused:
-            held_reads = machine.mid_command and self.reads.can_serve()
-            results = machine.resume(self._step_bytes)
-            if held_reads and not machine.mid_command:
-                budget.exhaust()  # The next command might hold them up again.
-        elif entry.kind is EntryKind.COMMANDS:
-            results = machine.apply(entry.index, entry.term, entry.data, self._step_bytes)
-        elif entry.kind is EntryKind.CONFIGURATION:
-            machine.apply_configuration(entry.index, entry.term, entry.data)
-        else:
-            machine.apply_empty(entry.index, entry.term)
+        results = self._step_machine(machine, entry, budget)
         work_bytes = RECORD_WORK_BYTES + machine.table.work_bytes - before_bytes
         budget.charge(work_bytes)
         self._entry_work_bytes += work_bytes
@@ -456,6 +445,22 @@ class Replica:
                 span.end()
             if complete:
                 self.traces.finish(entry.index)
+
+    def _step_machine(self, machine: StateMachine, entry: LogEntry, budget: WorkBudget) -> list[Result]:
+        """Lets the state machine begin or resume `entry`, and returns the results of the commands that it completes."""
+        results: list[Result] = []
+        if machine.is_paused:
+            held_reads = machine.mid_command and self.reads.can_serve()
+            results = machine.resume(self._step_bytes)
+            if held_reads and not machine.mid_command:
+                budget.exhaust()  # The next command might hold them up again.
+        elif entry.kind is EntryKind.COMMANDS:
+            results = machine.apply(entry.index, entry.term, entry.data, self._step_bytes)
+        elif entry.kind is EntryKind.CONFIGURATION:
+            machine.apply_configuration(entry.index, entry.term, entry.data)
+        else:
+            machine.apply_empty(entry.index, entry.term)
+        return results
 
     def _count_removals(self, machine: StateMachine, entry: LogEntry) -> None:
         """Counts evicted and expired keys, but only at the proposer of `entry`, so that each counts once."""
@@ -489,7 +494,7 @@ class Replica:
         self.unapplied_bytes = self._entry_work_bytes = self.checkpoint_log_bytes = 0
 
     def _on_applied(self) -> None:
-        self.reads.on_applied(self.raft.applied)
+        self.reads.rounds.on_applied(self.raft.applied)
         self._update_staleness()
 
     def on_leader_commit(self, commit: Index, term: Term, now_ns: int) -> None:

@@ -374,7 +374,7 @@ class InProcessNode:
     def forward_all_reads(self) -> None:
         """Makes the node's followers accept no linearizable reads from now on, so that the node forwards them."""
         for replica in self.engine.replicas.values():
-            replica.reads._backoff_until_ns = 1 << 61
+            replica.reads.rounds._backoff_until_ns = 1 << 61
 
     def start(self) -> None:
         self.generation += 1

@@ -266,7 +266,7 @@ def test_a_leader_that_is_too_busy_to_confirm_its_leadership_grants_no_time(lead
     """A refused read does not prove that there is no newer leader."""
     client = SteppedCachingClient(leader)
     client.ask(b"k")
-    [confirmation] = leader.replica().reads.take_queued()
+    [confirmation] = leader.replica().reads.rounds.take_queued()
     leader.engine.pending.refuse(confirmation, Overloaded("too many reads are pending"))
     client.step()
     assert ["copy"] == [each.WhichOneof("notice") for each in client.responses]

@@ -290,9 +290,9 @@ def test_follower_that_is_about_to_install_a_snapshot_accepts_no_reads(nodes: In
     """A follower leaves reads to the leader from the moment at which it has accepted a snapshot."""
     replica, now_ns = nodes[FOLLOWER].replica(), nodes[FOLLOWER].clock.monotonic_ns()
     raft = replica.raft
-    assert replica.reads.accepts_as_follower(now_ns)
+    assert replica.reads.rounds.accepts_as_follower(now_ns)
     raft.log.restore(SnapshotMeta(Index(raft.last_index + 1), raft.term, raft.configuration))
-    assert not replica.reads.accepts_as_follower(now_ns)
+    assert not replica.reads.rounds.accepts_as_follower(now_ns)
 
 
 def test_read_that_waits_at_the_leader_is_not_redirected(nodes: InProcessCluster) -> None:

@@ -80,8 +80,8 @@ def test_lease_is_checked_by_the_clock_after_the_read_has_come(nodes: InProcessC
     began_ns = leader.clock.monotonic_ns()
     leader.clock.advance_ns(nodes.settings.raft.election_timeout_ns)
     read, reads = nodes.get(leader, b"k", run=False), leader.replica().reads
-    assert reads.has_queued
-    reads.start_round(began_ns, by_lease=True)
+    assert reads.rounds.has_queued
+    reads.rounds.start(began_ns, by_lease=True)
     nodes.run()
     assert not read.replies
 

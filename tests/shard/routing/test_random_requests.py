@@ -142,9 +142,9 @@ class Run:
             node.engine.router.parked.by_shard,
             replica.writes._queue,
             replica.writes._proposed,
-            replica.reads._queue,
-            replica.reads._rounds,
-            replica.reads._confirmed,
+            replica.reads.rounds._queue,
+            replica.reads.rounds._rounds,
+            replica.reads.rounds._confirmed,
             replica.reads._readable,
         )
         self.random.choice(queues).clear()  # type: ignore[attr-defined]

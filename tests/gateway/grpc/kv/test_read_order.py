@@ -79,7 +79,7 @@ def test_a_read_at_the_follower_does_not_overtake_a_forwarded_one(nodes: InProce
     follower.forward_all_reads()
     with patch.object(nodes, "call", calls.append):
         pipeline.get(KEY)
-        follower.replica().reads._backoff_until_ns = 0
+        follower.replica().reads.rounds._backoff_until_ns = 0
         pipeline.get(KEY)
         nodes.run()
     nodes.put(nodes[1], KEY, b"new")
