@@ -1,7 +1,16 @@
 """Runs all replicas of one node, with one write-ahead log and one fdatasync for all of them.
 
-The engine works in *turns*. A turn is one callback of the event loop, and does this (the order is that of Raft Figure 2
-and Thesis §10.2.1):
+The problem
+-----------
+A node has one event loop and one disk, but may have a thousand replicas. Each must make its entries and votes durable
+before it promises anything, and a sync takes about as long for one entry as for many. Each may also have far more to
+apply than the loop can afford at once, while the others need their heartbeats sent in time. In addition, every order of
+events that can occur in production should be reproducible in a test.
+
+The design
+----------
+The engine works in *turns*. A turn is one callback of the event loop. It steps only the replicas that have work, which
+are in the `ReadyQueue`, and does this (the order is that of Raft Figure 2 and Thesis §10.2.1):
 
     1. Each replica in the ready queue proposes its queued writes, and requests a read index for its queued reads.
     2. Each yields its `Ready`. Its messages are sent at once, so a leader replicates while it writes.
@@ -11,13 +20,35 @@ and Thesis §10.2.1):
        budget per turn; replicas that got none of it go first in the next turn.
     6. Replies leave as one list per sink, and Raft messages as one frame per peer.
 
-Rules of this file:
-- nothing here awaits. The event loop, or the simulator, calls `tick`, `turn`, `on_messages` and `submit`;
-- each concern has a component of its own. The engine builds them and decides their order; none of them knows the
-  engine;
-- a failed fsync ends the process (`Env.fatal`). A replica whose state is lost is rebuilt, and any other exception (a
-  bug) stops only the replica that raised it;
-- after `close`, every call does nothing.
+Four rules keep this simple:
+
+- Nothing here awaits. The event loop, or the simulator, calls `tick`, `turn`, `on_messages` and `submit`. So no state
+  changes in the middle of a decision, and the simulator runs the same code as production.
+- Each concern, such as expiry or checkpoints, has a component of its own. The engine builds them and decides their order.
+  None of them knows the engine, so a constructor shows all that its component can touch.
+- A failed fsync ends the process (`Env.fatal`), because the kernel may have dropped the data. A replica whose state is
+  lost is rebuilt. Any other exception is a bug, and stops only the replica that raised it, so other shards keep serving.
+- After `close`, every call does nothing, because callbacks that were scheduled earlier may still arrive.
+
+Rejected alternatives
+---------------------
+- Each replica could have its own task and its own log. Every busy replica would then need its own sync, and would have to
+  check its term and role again after each `await`.
+- The sync could always run on the event loop, which saves a hop to a thread. But the first time that the disk hangs, the
+  whole node would stop. So `LogWriter` syncs on the loop only while the disk is fast and no other request waits.
+- A turn could apply all committed entries. But a small entry can cause much work, and a replica that replays its log
+  would hold up all others. So the state machine can pause inside an entry, and continues in the next turn.
+
+An example
+----------
+A node leads the shards 1 and 2, and follows in shard 3. In one iteration of the event loop, it receives two puts for shard
+1, one for shard 2, and an `AppendEntries` for shard 3. `submit` and `on_messages` put the three replicas into the ready
+queue, and schedule one turn.
+
+In that turn, the two leaders propose one entry each and send it to their followers. Their two entries and the one of shard
+3 are written together, and share one fdatasync. When it returns, `_on_persisted` lets each leader count its own copy, and
+sends the acknowledgement of shard 3. Later a follower acknowledges the entry of shard 1, which commits it. The next turn
+applies that entry, and both puts get their replies.
 """
 
 from __future__ import annotations
@@ -460,27 +491,7 @@ class Engine:
         if not self.registry.is_running(replica):
             return None
         try:
-            if replica.is_quiesced:
-                replica.unquiesce()
-            replica.staleness.detect_pause(now_ns)
-            if self.router.lock_waits.unchecked and replica.machine is not None:
-                self.router.lock_waits.check(replica.machine)
-            leads = replica.is_leader
-            if leads:
-                self.evictions.propose(replica)
-                if not self.log.syncing:
-                    replica.propose(now_ns)
-                elif replica.writes.has_queued:
-                    self.ready_queue.after_sync[replica.replica_id] = replica
-                if not replica.is_clock_synced:
-                    self.clock_sync.begin(replica)
-            if replica.reads.rounds.has_queued:
-                replica.reads.rounds.start(now_ns, by_lease=self.registry.metadata.settings.read_leases)
-            if not leads or replica.needs_reroute:
-                self.router.reroute_queued(replica)
-            if not leads or replica.raft.log.defers_apply:
-                listed = self.metadata.shards.get(replica.shard)
-                replica.maybe_defer_apply(now_ns, is_changing=listed is None or listed.change is not None)
+            self._start_requests(replica, now_ns)
             if replica.raft.has_ready():
                 takes_entries = not replica.unapplied and self._unapplied_bytes < UNAPPLIED_BYTES_MAX
                 ready = replica.raft.ready(apply=takes_entries)
@@ -506,6 +517,30 @@ class Engine:
         except Exception as error:  # noqa: BLE001 - the supervisor of replicas
             self.lifecycle.on_error(replica, error)
         return ready
+
+    def _start_requests(self, replica: Replica, now_ns: int) -> None:
+        """Does step 1 of a turn for one replica, and passes on the requests that it cannot serve because of its role."""
+        if replica.is_quiesced:
+            replica.unquiesce()
+        replica.staleness.detect_pause(now_ns)
+        if self.router.lock_waits.unchecked and replica.machine is not None:
+            self.router.lock_waits.check(replica.machine)
+        leads = replica.is_leader
+        if leads:
+            self.evictions.propose(replica)
+            if not self.log.syncing:
+                replica.propose(now_ns)
+            elif replica.writes.has_queued:
+                self.ready_queue.after_sync[replica.replica_id] = replica
+            if not replica.is_clock_synced:
+                self.clock_sync.begin(replica)
+        if replica.reads.rounds.has_queued:
+            replica.reads.rounds.start(now_ns, by_lease=self.registry.metadata.settings.read_leases)
+        if not leads or replica.needs_reroute:
+            self.router.reroute_queued(replica)
+        if not leads or replica.raft.log.defers_apply:
+            listed = self.metadata.shards.get(replica.shard)
+            replica.maybe_defer_apply(now_ns, is_changing=listed is None or listed.change is not None)
 
     def _apply_and_read(self, replica: Replica, ready: Ready | None, now_ns: int, read_bytes_max: int) -> bool:
         """Applies one replica's committed entries, and serves up to `read_bytes_max` of its reads. Returns False if the
@@ -648,23 +683,13 @@ class Engine:
             if replica is None or replica.shard != shard or not self.registry.check_sender(message.from_, from_node):
                 self.misaddressed_messages += 1
                 continue
-            if replica.stopped or (message.to in self.log.backlogged and type(message) is AppendEntries):
+            if self._ignores(replica, message):
                 continue
-            if replica.raft.snapshot_wanted and type(message) is AppendEntries and replica.state.was_outdated:
-                continue  # See `snapshot_space`.
-            if replica.is_quiesced:
-                if type(message) is HeartbeatReply and message.term == replica.raft.term:
-                    continue  # a late reply to the last heartbeat before it quiesced
+            # A group whose followers serve reads is not idle.
+            if replica.is_quiesced or type(message) is ReadIndexRequest:
                 replica.unquiesce()
-            elif type(message) is ReadIndexRequest:
-                replica.unquiesce()  # A group whose followers serve reads is not idle.
             try:
-                replica.raft.step(message, now_ns)
-                if (type(message) is AppendEntries and message.commit) or (
-                    type(message) is Heartbeat and message.caught_up
-                ):
-                    if replica.raft.leader == message.from_:
-                        replica.on_leader_commit(message.commit, message.term, now_ns)
+                replica.step(message, now_ns)
             except Corruption as damage:
                 self._fatal(f"the log of shard {shard}: {damage}")
             except Exception as error:  # noqa: BLE001 - the supervisor of replicas
@@ -676,6 +701,16 @@ class Engine:
             if not (is_response and replica.is_leader) or replica.raft.has_ready():
                 self.ready_queue.now[replica.replica_id] = replica
                 self.ready_queue.schedule_turn()
+
+    def _ignores(self, replica: Replica, message: Message) -> bool:
+        """Returns whether a correctly addressed message is dropped. Raft tolerates that, as it does a lost message."""
+        if replica.stopped:
+            return True
+        if type(message) is AppendEntries:
+            # `snapshot_space` explains why a replica with an outdated state takes no entries.
+            return message.to in self.log.backlogged or (replica.raft.snapshot_wanted and replica.state.was_outdated)
+        # A late reply to the last heartbeat before the group quiesced must not unquiesce it.
+        return type(message) is HeartbeatReply and replica.is_quiesced and message.term == replica.raft.term
 
     def on_disconnected(self, node: NodeId) -> None:
         """Tells every leader on this node that its followers on `node` may have missed messages."""

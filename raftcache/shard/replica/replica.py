@@ -24,7 +24,7 @@ from raftcache.flow_control.time_budget import WorkBudget
 from raftcache.model.ids import CATALOG_SHARD, NO_REPLICA, Index, NodeId, Term
 from raftcache.raft.core import Raft
 from raftcache.raft.log import APPLY_ENTRIES_MAX
-from raftcache.raft.messages import EntryKind, LogEntry
+from raftcache.raft.messages import AppendEntries, EntryKind, Heartbeat, LogEntry, Message
 from raftcache.raft.ready import RaftRole, Ready, data_bytes_of
 from raftcache.shard.env import Env
 from raftcache.shard.replica.bookkeeping import ElectionHistory, ReplicaSpace, TransferAttempts
@@ -496,6 +496,13 @@ class Replica:
     def _on_applied(self) -> None:
         self.reads.rounds.on_applied(self.raft.applied)
         self._update_staleness()
+
+    def step(self, message: Message, now_ns: int) -> None:
+        """Passes a message to Raft, and notes the commit index in it if that tells how far behind this replica is."""
+        self.raft.step(message, now_ns)
+        if (type(message) is AppendEntries and message.commit) or (type(message) is Heartbeat and message.caught_up):
+            if self.raft.leader == message.from_:
+                self.on_leader_commit(message.commit, message.term, now_ns)
 
     def on_leader_commit(self, commit: Index, term: Term, now_ns: int) -> None:
         """Records the leader's commit index. Once that is applied, the replica counts as caught up as of `now_ns`."""
