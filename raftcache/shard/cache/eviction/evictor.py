@@ -37,7 +37,9 @@ from raftcache.shard.routing.internal_proposals import InternalProposals
 from raftcache.statemachine.indexes.expiry_queues import NEVER, VOLATILE
 from raftcache.statemachine.operations import Evict, Result, SetWriteLimit
 from raftcache.statemachine.tables.keys import KeyTable
+from raftcache.statemachine.tables.namespace_table import NamespaceTable
 from raftcache.statemachine.tables.namespaces import NO_SPACE_LIMIT, UNLIMITED, Eviction
+from raftcache.statemachine.tables.usage import NamespaceUsage
 
 SLACK_KEYS: Final = 4096
 """A shard's writes stall when a namespace has grown this many keys beyond the shard's share of its quota."""
@@ -90,6 +92,11 @@ class EvictionProgress:
     """Whether all keys last chosen for eviction were in client caches. If so, eviction waits for the next tick."""
     lacked_victims: bool = False
     """Whether the last `Evict` found fewer victims than it needed."""
+
+    def is_behind(self, used: NamespaceUsage) -> bool:
+        """Returns whether writes outrun eviction: the namespace has grown beyond the slack, or victims are scarce."""
+        has_grown = used.keys - self.base_keys > SLACK_KEYS or used.record_bytes - self.base_bytes > SLACK_BYTES
+        return has_grown or self.lacked_victims
 
 
 class Evictor:
@@ -205,25 +212,26 @@ class Evictor:
         if not (exhausted or is_over) or self._space.delete_refusal(replica):
             progress.evict_again = progress.lacked_victims = progress.awaits_caches = False
             return False
-        grown_keys, grown_bytes = used.keys - progress.base_keys, used.record_bytes - progress.base_bytes
-        behind = not exhausted and (grown_keys > SLACK_KEYS or grown_bytes > SLACK_BYTES or progress.lacked_victims)
-        capacity, evictable = namespaces.capacity(namespace, progress.space_limits), namespaces.evictable(namespace)
-        excess = max(0, evictable.keys - capacity)
+        behind = not exhausted and progress.is_behind(used)
+        capacity = namespaces.capacity(namespace, progress.space_limits)
+        excess = max(0, namespaces.evictable(namespace).keys - capacity)
         can_share_entry = replica.writes.has_queued and excess >= min(VICTIMS_MIN, capacity // 100)
         due = at_once or (not progress.failed and (behind or progress.evict_again or can_share_entry))
         if progress.awaits_caches and not at_once:
             return False
         if progress.in_flight or not due:
             return behind
+        return self._evict(replica, table, namespace, progress, excess, behind)
 
-        # Averages only size the batch. `KeyTable.evict` counts the real bytes, and stops when the namespace fits.
-        mean_bytes, needed = 1 + evictable.record_bytes // max(1, evictable.keys), excess
-        if 0 < 4 * (victim_bytes := namespaces.demand[namespace].victim_bytes) < mean_bytes:
-            # One huge collection can raise the mean far above the size of the keys that are evicted.
-            mean_bytes, needed = victim_bytes, max(excess, (used.record_bytes - bytes_max) // victim_bytes)
-        grown = max(0, grown_keys, grown_bytes // mean_bytes)
-        # More than the excess, because victims may be smaller than the mean. Those that are not needed stay.
-        wanted = min(needed + needed // 8, grown + BACKLOG_VICTIMS, VICTIMS_MAX, 1 + VICTIMS_BYTES_MAX // mean_bytes)
+    def _evict(
+        self, replica: Replica, table: KeyTable, namespace: int, progress: EvictionProgress, excess: int, behind: bool
+    ) -> bool:
+        """Chooses victims for a namespace that has `excess` keys too many, and proposes them. Returns whether other
+        writes must stall, which they do if eviction is `behind` and waiting can help.
+        """
+        namespaces = table.namespaces
+        used, exhausted = namespaces.usage(namespace), namespaces.stats[namespace].exhausted
+        wanted, mean_bytes = _size_batch(namespaces, namespace, progress, excess)
         if by_ttl := namespaces.evicting[namespace] is Eviction.TTL:
             keys, knows_all = _choose_soonest(table, namespace, wanted, is_behind=behind)
         else:
@@ -289,6 +297,23 @@ class Evictor:
         progress.in_flight, progress.failed = False, isinstance(outcome, RaftCacheError)
         if progress.evict_again or replica.writes.gates.eviction.behind:
             self._ready_queue.add(replica)
+
+
+def _size_batch(namespaces: NamespaceTable, namespace: int, progress: EvictionProgress, excess: int) -> tuple[int, int]:
+    """Returns how many victims the next `Evict` should name, and their expected size in bytes.
+
+    Averages only size the batch. `KeyTable.evict` counts the real bytes, and stops when the namespace fits.
+    """
+    used, evictable = namespaces.usage(namespace), namespaces.evictable(namespace)
+    mean_bytes, needed = 1 + evictable.record_bytes // max(1, evictable.keys), excess
+    if 0 < 4 * (victim_bytes := namespaces.demand[namespace].victim_bytes) < mean_bytes:
+        # One huge collection can raise the mean far above the size of the keys that are evicted.
+        excess_bytes = used.record_bytes - namespaces.limits(namespace, progress.space_limits)[0]
+        mean_bytes, needed = victim_bytes, max(excess, excess_bytes // victim_bytes)
+    grown = max(0, used.keys - progress.base_keys, (used.record_bytes - progress.base_bytes) // mean_bytes)
+    # More than the excess, because victims may be smaller than the mean. Those that are not needed stay.
+    wanted = min(needed + needed // 8, grown + BACKLOG_VICTIMS, VICTIMS_MAX, 1 + VICTIMS_BYTES_MAX // mean_bytes)
+    return wanted, mean_bytes
 
 
 def _next_write_limit(present: int, *, space: int, protected: int) -> int:
