@@ -374,14 +374,14 @@ class EntryApplier:
         self, puts: PutMany, stamp: SessionStamp | None, index: Index, position: int, results: list[Result]
     ) -> Iterator[None]:
         """Applies `puts` unless their session has seen `stamp` before."""
-        admitted = None if stamp is None else self._admit(stamp, index, position)
-        if stamp is not None and admitted is not None and not isinstance(admitted, ShardSession):
-            results.append(self._reply_to_retry(puts, stamp, admitted))
-            return
         # Even a shard that is not open refuses each put by itself, because they may belong to several requests.
-        yield from self._apply_puts(puts, results)
-        if stamp is not None and isinstance(admitted, ShardSession):
+        if stamp is None:
+            yield from self._apply_puts(puts, results)
+        elif isinstance(admitted := self._admit(stamp, index, position), ShardSession):
+            yield from self._apply_puts(puts, results)
             self._cache_reply(admitted, puts, stamp, results[-1])
+        else:
+            results.append(self._reply_to_retry(puts, stamp, admitted))
 
     def _apply_puts(self, puts: PutMany, results: list[Result]) -> Iterator[None]:
         """Applies each put of a `PutMany` as if it were sent alone, and appends their combined result to `results`."""

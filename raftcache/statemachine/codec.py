@@ -18,7 +18,7 @@ Rules of this file:
 - A new tag, flag or field needs a new version, so a release that knows a version knows all of it.
 - Encoding a value that does not fit its field raises `ValueError`. `Operation.check` refuses such values earlier.
 
-All integers are big-endian. The codec of results is in `model/result_codec.py`, and is re-exported here.
+All integers are big-endian. The codec of results is in `model/result_codec.py`.
 """
 
 from collections.abc import Sequence
@@ -31,7 +31,6 @@ from raftcache.formats.dataclass_format import DataclassFormat
 from raftcache.formats.struct_format import MalformedBytes, newer_version_error
 from raftcache.statemachine.idempotency.records import TOKEN_BYTES, IdempotencyToken, pack_run_tokens, unpack_run_tokens
 from raftcache.statemachine.model.limits import INTEGER_MAX
-from raftcache.statemachine.model.result_codec import decode_outcome, decode_result, encode_outcome, encode_result
 from raftcache.statemachine.model.slots import SHARD_WIDE, slots_in
 from raftcache.statemachine.operations import (
     OPERATION_BY_TAG,
@@ -44,18 +43,6 @@ from raftcache.statemachine.operations import (
     TtlKind,
 )
 from raftcache.statemachine.tables.namespaces import ANY_EPOCH
-
-__all__ = [
-    "MalformedBytes",
-    "decode_batch",
-    "decode_operation",
-    "decode_outcome",
-    "decode_result",
-    "encode_batch",
-    "encode_operation",
-    "encode_outcome",
-    "encode_result",
-]
 
 BATCH_VERSION = 7
 

@@ -18,7 +18,8 @@ from itertools import islice
 from typing import Final
 
 from raftcache.errors import BatchTooLarge, InvalidRequest, Unavailable
-from raftcache.statemachine.codec import MalformedBytes, decode_operation
+from raftcache.formats.struct_format import MalformedBytes
+from raftcache.statemachine.codec import decode_operation
 from raftcache.statemachine.model.collection_records import PAGES, page_prefix, page_record_key
 from raftcache.statemachine.model.limits import CEILINGS, COMMAND_VALUE_BYTES_CEILING
 from raftcache.statemachine.model.results import CommitResult, Failure

@@ -29,6 +29,7 @@ from raftcache.shard.rpc.declaration import Rpc
 from raftcache.statemachine import codec
 from raftcache.statemachine.idempotency.records import TOKEN_BYTES
 from raftcache.statemachine.model import limits
+from raftcache.statemachine.model.result_codec import encode_outcome
 from raftcache.statemachine.model.watch_position import WatchPosition
 from raftcache.statemachine.operations import Command, Put, SessionStamp, WriteResult
 from raftcache.storage.boot_ids import BootHistoryFile
@@ -274,7 +275,7 @@ def _other_encodings() -> dict[str, bytes]:
     return {
         "a coalesced heartbeat": leaders.encode_heartbeat(),
         "a log entry": codec.encode_batch(commands, proposed_ms=8, time_of_day=(9, 10), namespaces_epoch=11),
-        "a plain result": codec.encode_outcome(WriteResult(1)),
+        "a plain result": encode_outcome(WriteResult(1)),
         "the head of a forwarded list": encode_requests(1, [], 0),
         "a configuration": encode_configuration(_MEMBERS),
         "a watch position": WatchPosition(1, [(2, 3, 4)], 5).encode().encode(),

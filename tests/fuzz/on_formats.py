@@ -24,7 +24,8 @@ from raftcache.gateway.grpc.kv.page_tokens import decode_delete_range_token, dec
 from raftcache.redis.runtime.key_rights import decode_key_rights
 from raftcache.redis.runtime.leader_codec import decode_leader_call
 from raftcache.shard.routing.forwarding import decode_requests
-from raftcache.statemachine.codec import decode_batch, decode_operation, decode_outcome, encode_batch
+from raftcache.statemachine.codec import decode_batch, decode_operation, encode_batch
+from raftcache.statemachine.model.result_codec import decode_outcome
 from raftcache.statemachine.operations import Command, SessionStamp
 from raftcache.transport.codec import decode_section
 from tests.fuzz.program import Program

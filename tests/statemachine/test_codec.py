@@ -8,20 +8,11 @@ from hypothesis import strategies as st
 
 from raftcache import errors
 from raftcache.errors import NotLeader, OutcomeUnknown, RaftCacheError, Unavailable, UnsupportedVersion
+from raftcache.formats.struct_format import MalformedBytes
 from raftcache.model.ids import Revision, Slot, UserId
-from raftcache.statemachine.codec import (
-    MalformedBytes,
-    decode_batch,
-    decode_operation,
-    decode_outcome,
-    decode_result,
-    encode_batch,
-    encode_operation,
-    encode_outcome,
-    encode_result,
-    put_run_of,
-)
+from raftcache.statemachine.codec import decode_batch, decode_operation, encode_batch, encode_operation, put_run_of
 from raftcache.statemachine.model.limits import INTEGER_MAX
+from raftcache.statemachine.model.result_codec import decode_outcome, decode_result, encode_outcome, encode_result
 from raftcache.statemachine.model.results import TEXT_BYTES_MAX
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import (

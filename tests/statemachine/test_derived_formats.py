@@ -10,14 +10,8 @@ from msgspec import msgpack
 from raftcache.formats.dataclass_format import DataclassFormat
 from raftcache.formats.struct_format import MalformedBytes
 from raftcache.statemachine import operations as op
-from raftcache.statemachine.codec import (
-    decode_batch,
-    decode_operation,
-    decode_result,
-    encode_batch,
-    encode_operation,
-    encode_result,
-)
+from raftcache.statemachine.codec import decode_batch, decode_operation, encode_batch, encode_operation
+from raftcache.statemachine.model.result_codec import decode_result, encode_result
 from raftcache.statemachine.model.results import LeaseResult
 from raftcache.statemachine.tables.namespaces import FIRST_ALLOCATION, Namespace, QuotaShare
 from raftcache.statemachine.tables.session_record import SESSION_RECORD, SessionRecord

@@ -466,7 +466,7 @@ def test_entries_are_applied_once_and_in_order(shard: Shard) -> None:
         machine.applied_index,
         machine.applied_term,
         machine.configuration,
-        machine.configuration_index,
+        machine._configuration.index,
     )
 
 

@@ -127,11 +127,9 @@ class Staleness:
     def unquiesce(self, *, running_ns: int, now_ns: int) -> None:
         """Resumes tracking. The process last ran at `running_ns`, so the quiesced time is not taken for a pause."""
         assert self._quiesced_caught_up_ns is not None, f"replica {self._raft.id} is not quiesced"
-        self.caught_up_ns, self._quiesced_caught_up_ns, self._running_ns = (
-            self._quiesced_caught_up_ns(),
-            None,
-            running_ns,
-        )
+        self.caught_up_ns = self._quiesced_caught_up_ns()
+        self._quiesced_caught_up_ns = None
+        self._running_ns = running_ns
         self.detect_pause(now_ns)
 
     def detect_pause(self, now_ns: int) -> None:

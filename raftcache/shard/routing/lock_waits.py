@@ -86,11 +86,11 @@ class LockWaits:
         Raises: `Corruption` or `StateLost` if the replica's state is damaged or gone.
         """
         machine = replica.machine
-        if machine is not None and machine.changed_locks:
+        if machine is not None and machine.table.changed_locks:
             self.unchecked.setdefault(replica.shard, {}).update(
-                {lock: None for lock in machine.changed_locks if lock in self._waiters}
+                {lock: None for lock in machine.table.changed_locks if lock in self._waiters}
             )
-            machine.changed_locks.clear()
+            machine.table.changed_locks.clear()
             self.check(machine)
             if replica.is_leader:
                 # Otherwise waiters at followers would learn of the change only with the next heartbeat.

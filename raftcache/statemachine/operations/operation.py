@@ -137,6 +137,20 @@ def check_internal(operation: Operation, *, internal: bool) -> None:
         raise InvalidRequest(f"{type(operation).__name__} is a command of the cluster itself; clients cannot send it")
 
 
+class ReadOperation(Operation):
+    """The base class of the reads that concern neither a single key nor a lease."""
+
+    __slots__ = ()
+
+    @staticmethod
+    def writes() -> bool:
+        return False
+
+    @staticmethod
+    def grows() -> bool:
+        return False
+
+
 class KeyOperation(Operation):
     """The base class of operations on one key. Only these can be part of a transaction."""
 

@@ -34,6 +34,7 @@ from raftcache.statemachine.operations.operation import (
     KeyAccess,
     KeyOperation,
     Operation,
+    ReadOperation,
 )
 from raftcache.statemachine.tables.keys import KeyTable, record_keys_of
 from raftcache.statemachine.tables.sessions import SessionStamp
@@ -246,7 +247,7 @@ class DeleteOnlyPart(CommitPart):
 
 
 @dataclass(slots=True)
-class CheckUnchanged(Operation):
+class CheckUnchanged(ReadOperation):
     """A read that tells whether every key in `seen` is unchanged. `seen` pairs each key with its `version_tag_of` at an
     earlier time, and all keys lie in the slot of the request.
 
@@ -259,14 +260,6 @@ class CheckUnchanged(Operation):
     """One key of each read that the caller will do next. They only feed the statistics of load and hot keys."""
     key_set: KeySetTag = b""
     """A tag that detects created or removed keys, like `OptimisticCommit.key_set`. b"" skips the check."""
-
-    @staticmethod
-    def writes() -> bool:
-        return False
-
-    @staticmethod
-    def grows() -> bool:
-        return False
 
     def accesses(self) -> Sequence[KeyAccess]:
         return _reads_of(self.seen, self.namespace)

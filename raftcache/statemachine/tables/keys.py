@@ -207,7 +207,9 @@ class KeyTable:
         self.indexes = LocalIndexes(records, window_budget, expiring=expiring, expiring_hashes=expiring_hashes)
         self.clock = clock
         self.changed_locks: dict[bytes, None] = {}
-        """The `lock_key` of each lock whose queue has changed. The state machine's owner clears it."""
+        """The `lock_key` of each lock whose queue has changed. The state machine's owner wakes the requests that wait for
+        these locks, and clears it.
+        """
         self.owned = _ALL_SLOTS
         """One byte for each slot, which is 1 if the shard owns that slot."""
         self.is_filling = False

@@ -99,10 +99,10 @@ class WriteSet:
     def lifetime(self, ttl_ms: int, kind: TtlKind, entry: KeyEntry | None) -> Lifetime:
         """Converts a write's TTL to an expiry in shard time. `TtlKind.KEEP` takes it from the current `entry`."""
         now_ms = self._keys.clock.time_ms
-        if kind is TtlKind.FIXED or (kind is TtlKind.KEEP and entry is None):
-            return self._keys.fixed_lifetime(ttl_ms, self._namespace)
         if kind is TtlKind.KEEP and entry is not None:
             return lifetime_after_use(entry, now_ms)
+        if kind is TtlKind.FIXED or kind is TtlKind.KEEP:
+            return self._keys.fixed_lifetime(ttl_ms, self._namespace)
         if kind is TtlKind.SLIDING:
             return Lifetime(now_ms + ttl_ms, ttl_ms)
         if kind is TtlKind.UNTIL:

@@ -2,7 +2,8 @@
 
 from typing import Any
 
-from raftcache.statemachine.codec import decode_operation, decode_result, encode_operation, encode_result
+from raftcache.statemachine.codec import decode_operation, encode_operation
+from raftcache.statemachine.model.result_codec import decode_result, encode_result
 from raftcache.statemachine.operations import Condition, ConditionKind, Expire, Failure, Operation
 from tests.framework.statemachine.shard import TERM, Shard, slot_for
 

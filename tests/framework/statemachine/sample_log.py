@@ -10,8 +10,9 @@ from hashlib import sha256
 
 from raftcache.config.settings import LimitsSection
 from raftcache.model.ids import Slot
-from raftcache.statemachine.codec import encode_batch, encode_result
+from raftcache.statemachine.codec import encode_batch
 from raftcache.statemachine.machine import StateMachine
+from raftcache.statemachine.model.result_codec import encode_result
 from raftcache.statemachine.operations import (
     AbortSplit,
     CloseSession,

@@ -9,14 +9,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from raftcache.statemachine.codec import (
-    decode_operation,
-    decode_result,
-    encode_batch,
-    encode_operation,
-    encode_result,
-)
+from raftcache.statemachine.codec import decode_operation, encode_batch, encode_operation
 from raftcache.statemachine.model.footprint import footprint
+from raftcache.statemachine.model.result_codec import decode_result, encode_result
 from raftcache.statemachine.model.slots import PINNED, SHARD_WIDE, slot_in, slot_of
 from raftcache.statemachine.operations import (
     Append,

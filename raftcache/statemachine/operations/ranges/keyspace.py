@@ -22,7 +22,7 @@ from raftcache.statemachine.model.results import (
     Result,
 )
 from raftcache.statemachine.model.slots import SHARD_WIDE
-from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES, KeyAccess, Operation
+from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES, KeyAccess, ReadOperation
 from raftcache.statemachine.tables.keys import KeyTable
 from raftcache.statemachine.tables.namespaces import NamespaceStats
 
@@ -33,7 +33,7 @@ PAGE_KEY_BYTES_MAX: Final = 128 << 10
 """A page ends at this many bytes of keys, because the caller matches them all against a pattern in one step."""
 
 
-class KeyspaceRead(Operation):
+class KeyspaceRead(ReadOperation):
     """The base class of reads that count, list or sample the keys of one namespace in one shard."""
 
     __slots__ = ()
@@ -43,14 +43,6 @@ class KeyspaceRead(Operation):
     def read(self, table: KeyTable) -> Result:
         """Executes the read on the shard's keys, and returns its result. Raises: `Corruption`."""
         raise NotImplementedError
-
-    @staticmethod
-    def writes() -> bool:
-        return False
-
-    @staticmethod
-    def grows() -> bool:
-        return False
 
     def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
         check_namespace(self.namespace, internal=internal)

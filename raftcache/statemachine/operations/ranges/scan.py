@@ -11,11 +11,11 @@ from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, SYSTEM_NAMESP
 from raftcache.statemachine.model.limits import check_namespace, limit_metadata
 from raftcache.statemachine.model.long_keys import FOLDED_KEY_BYTES
 from raftcache.statemachine.model.slots import SHARD_WIDE
-from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES, KeyAccess, Operation
+from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES, KeyAccess, ReadOperation
 
 
 @dataclass(slots=True)
-class Scan(Operation):
+class Scan(ReadOperation):
     """An operation that reads one page of the keys in `[lo, hi)`, ascending: at most `limit` entries and `bytes_max`
     bytes. Long keys with the same beginning come in no useful order (`model/long_keys.py`).
 
@@ -31,14 +31,6 @@ class Scan(Operation):
     namespace: U32 = DEFAULT_NAMESPACE
     start: bytes = b""
     """The stored key at which the page begins, from the `next_key` of the previous page. It is empty at first."""
-
-    @staticmethod
-    def writes() -> bool:
-        return False
-
-    @staticmethod
-    def grows() -> bool:
-        return False
 
     def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
         # One byte more than a key may have: `key + b"\0"` is how to start after a key.
