@@ -11,14 +11,7 @@ from collections.abc import Generator, Iterator, Sequence
 from functools import partial
 from typing import Final
 
-from raftcache.errors import (
-    BatchTooLarge,
-    InvalidRequest,
-    NamespaceChanged,
-    NotCached,
-    SessionWindow,
-    Unavailable,
-)
+from raftcache.errors import BatchTooLarge, InvalidRequest, NamespaceChanged, NotCached, SessionWindow, Unavailable
 from raftcache.model.ids import Index, ShardId, Slot
 from raftcache.statemachine.codec import PutRun
 from raftcache.statemachine.executor import OperationExecutor

@@ -5,19 +5,10 @@ A command is first evaluated, and written only when nothing can refuse it any mo
 """
 
 from raftcache.config.settings import KEY_BYTES_CEILING, LimitsSection
-from raftcache.errors import (
-    Fenced,
-    InvalidRequest,
-    LeaseExpired,
-    Unavailable,
-    WrongShard,
-    WrongType,
-)
+from raftcache.errors import Fenced, InvalidRequest, LeaseExpired, Unavailable, WrongShard, WrongType
 from raftcache.model.ids import Index, Slot, Term
 from raftcache.statemachine.model.collection_records import wrong_type_error
-from raftcache.statemachine.model.layout import (
-    FIRST_NAMED_NAMESPACE,
-)
+from raftcache.statemachine.model.layout import FIRST_NAMED_NAMESPACE
 from raftcache.statemachine.model.limits import CEILINGS, LOOKUP_KEY_BYTES_MAX, describe_key
 from raftcache.statemachine.model.restore_revisions import session_number_min
 from raftcache.statemachine.model.results import KeyEntry, ValueType
@@ -57,10 +48,7 @@ from raftcache.statemachine.operations import (
 )
 from raftcache.statemachine.scan import ASSEMBLED_BYTES_MAX, make_plain, scan, string_bytes
 from raftcache.statemachine.tables.keys import NO_PAUSE, KeyTable
-from raftcache.statemachine.tables.meta import (
-    ShardPhase,
-    SlotOwnership,
-)
+from raftcache.statemachine.tables.meta import ShardPhase, SlotOwnership
 from raftcache.statemachine.tables.sessions import SessionTable
 from raftcache.statemachine.tables.write_set import WriteSet
 

@@ -17,11 +17,7 @@ from raftcache.statemachine.model.collection_records import (
     page_prefix,
     page_record_key,
 )
-from raftcache.statemachine.model.layout import (
-    DATA_PREFIX_BYTES,
-    data_prefix,
-    decode_record,
-)
+from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, data_prefix, decode_record
 from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX, stored_range
 from raftcache.statemachine.model.records import require_cached
 from raftcache.statemachine.model.results import ValueType

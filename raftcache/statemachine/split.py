@@ -7,13 +7,7 @@ from dataclasses import dataclass
 from raftcache.model.ids import ShardId, Slot
 from raftcache.statemachine.indexes.split_copy_tracker import RECORD_COST_BYTES, SplitCopyTracker
 from raftcache.statemachine.machine import StateMachine
-from raftcache.statemachine.model.layout import (
-    TABLE_DATA,
-    TABLE_IDEMPOTENCY,
-    slot_of_record,
-    table_end,
-    verify_record,
-)
+from raftcache.statemachine.model.layout import TABLE_DATA, TABLE_IDEMPOTENCY, slot_of_record, table_end, verify_record
 from raftcache.statemachine.model.records import require_cached
 from raftcache.statemachine.operations.internal.split import OpenShard
 from raftcache.statemachine.tables.keys import KeyTable

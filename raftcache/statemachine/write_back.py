@@ -13,10 +13,7 @@ from raftcache.model.ids import Index, Term
 from raftcache.statemachine.indexes.memtable import Memtable
 from raftcache.statemachine.model.layout import TABLE_HASHES, TABLE_IDEMPOTENCY
 from raftcache.statemachine.tables.keys import KeyTable
-from raftcache.statemachine.tables.meta import (
-    STATE_KEY,
-    AppliedState,
-)
+from raftcache.statemachine.tables.meta import STATE_KEY, AppliedState
 from raftcache.statemachine.tables.sessions import SessionTable
 from raftcache.statemachine.tables.state_hash import HASH_BYTES
 

@@ -23,15 +23,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-from raftcache.errors import (
-    KeyLost,
-    NotCached,
-    NotLeader,
-    Overloaded,
-    RecordLost,
-    Unavailable,
-    error_from_reason,
-)
+from raftcache.errors import KeyLost, NotCached, NotLeader, Overloaded, RecordLost, Unavailable, error_from_reason
 from raftcache.flow_control.time_budget import WorkBudget
 from raftcache.model.ids import NO_REPLICA, Index, ShardId
 from raftcache.raft.core import Raft

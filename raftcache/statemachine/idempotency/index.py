@@ -7,13 +7,7 @@ from array import array
 from bisect import bisect_left, insort
 from typing import Final
 
-from raftcache.statemachine.idempotency.records import (
-    HEAD_BYTES,
-    HEADS_AT,
-    KEY_ID_BYTES,
-    segment_hash,
-    write_count,
-)
+from raftcache.statemachine.idempotency.records import HEAD_BYTES, HEADS_AT, KEY_ID_BYTES, segment_hash, write_count
 from raftcache.statemachine.model.layout import u32_at
 
 NEVER_MS: Final = 1 << 61

@@ -21,11 +21,7 @@ from raftcache.config.settings import (
     setting_of,
 )
 from raftcache.errors import ConfigError, InvalidRequest, KeyTooLong, ValueTooLarge
-from raftcache.statemachine.model.layout import (
-    DEFAULT_NAMESPACE,
-    FIRST_NAMED_NAMESPACE,
-    SYSTEM_NAMESPACE,
-)
+from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, FIRST_NAMED_NAMESPACE, SYSTEM_NAMESPACE
 from raftcache.statemachine.model.slots import SLOT_COUNT, SlotRanges
 
 LOOKUP_KEY_BYTES_MAX: Final = 1 << 20

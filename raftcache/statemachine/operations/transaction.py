@@ -18,18 +18,8 @@ from raftcache.statemachine.model.limits import (
 from raftcache.statemachine.model.requester import Requester
 from raftcache.statemachine.model.results import KeyResult, TransactionResult, value_bytes
 from raftcache.statemachine.model.slots import SHARD_WIDE, slot_in
-from raftcache.statemachine.operations.conditions import (
-    Conditions,
-    all_hold,
-    conditions_bytes,
-    guard_accesses,
-)
-from raftcache.statemachine.operations.operation import (
-    REQUEST_OVERHEAD_BYTES,
-    KeyAccess,
-    KeyOperation,
-    Operation,
-)
+from raftcache.statemachine.operations.conditions import Conditions, all_hold, conditions_bytes, guard_accesses
+from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES, KeyAccess, KeyOperation, Operation
 from raftcache.statemachine.tables.write_set import WriteSet
 
 

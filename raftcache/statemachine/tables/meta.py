@@ -23,12 +23,7 @@ from raftcache.errors import Corruption
 from raftcache.formats.struct_format import U32, U64, MalformedBytes, Unsigned, Unsigned32, VersionedFormat
 from raftcache.model.ids import Index, Revision, ShardId, Slot, Term
 from raftcache.statemachine.model.collection_records import PAGE_NAMESPACES
-from raftcache.statemachine.model.layout import (
-    TABLE_META,
-    damaged_record_error,
-    seal,
-    unseal,
-)
+from raftcache.statemachine.model.layout import TABLE_META, damaged_record_error, seal, unseal
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.model.slots import SLOT_COUNT
 from raftcache.statemachine.tables.namespaces import NamespaceStats, QuotaAllocation

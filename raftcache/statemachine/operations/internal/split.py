@@ -31,12 +31,7 @@ from raftcache.statemachine.operations.operation import (
 )
 from raftcache.statemachine.tables.keys import KeyTable
 from raftcache.statemachine.tables.meta import ShardPhase, SlotOwnership
-from raftcache.statemachine.tables.namespaces import (
-    UNLIMITED,
-    NamespaceTotals,
-    QuotaAllocation,
-    QuotaShare,
-)
+from raftcache.statemachine.tables.namespaces import UNLIMITED, NamespaceTotals, QuotaAllocation, QuotaShare
 from raftcache.statemachine.tables.state_hash import HASH_BYTES
 
 

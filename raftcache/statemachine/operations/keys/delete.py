@@ -8,12 +8,7 @@ from raftcache.model.ids import Slot
 from raftcache.statemachine.model.collection_records import require_plain
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 from raftcache.statemachine.model.results import WriteResult
-from raftcache.statemachine.operations.conditions import (
-    ConditionalWrite,
-    Conditions,
-    all_hold,
-    conditions_bytes,
-)
+from raftcache.statemachine.operations.conditions import ConditionalWrite, Conditions, all_hold, conditions_bytes
 from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES
 from raftcache.statemachine.tables.write_set import WriteSet
 

@@ -16,12 +16,7 @@ from raftcache.statemachine.model.requester import ANONYMOUS, Requester
 from raftcache.statemachine.model.results import WriteResult
 from raftcache.statemachine.model.slots import SHARD_WIDE, slot_in
 from raftcache.statemachine.model.ttl import TTL_MS_MAX, TtlKind, check_ttl
-from raftcache.statemachine.operations.conditions import (
-    ConditionalWrite,
-    Conditions,
-    all_hold,
-    conditions_bytes,
-)
+from raftcache.statemachine.operations.conditions import ConditionalWrite, Conditions, all_hold, conditions_bytes
 from raftcache.statemachine.operations.operation import LOOKUPS_AT_ONCE, REQUEST_OVERHEAD_BYTES, KeyAccess, Operation
 from raftcache.statemachine.tables.changes import TTL_KEPT
 from raftcache.statemachine.tables.keys import KeyTable, record_keys_of

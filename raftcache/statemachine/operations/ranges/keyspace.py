@@ -14,13 +14,7 @@ from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, DEFAULT_NAMES
 from raftcache.statemachine.model.limits import check_namespace
 from raftcache.statemachine.model.long_keys import stored_range
 from raftcache.statemachine.model.records import require_cached
-from raftcache.statemachine.model.results import (
-    TYPE_NAMES,
-    KeyCountResult,
-    ListKeysResult,
-    PickKeyResult,
-    Result,
-)
+from raftcache.statemachine.model.results import TYPE_NAMES, KeyCountResult, ListKeysResult, PickKeyResult, Result
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES, KeyAccess, ReadOperation
 from raftcache.statemachine.tables.keys import KeyTable
