@@ -144,7 +144,7 @@ def _draw_key(program: Program, kind: inspect.Type) -> object:
     return _draw_valid(program, kind)
 
 
-def _draw_valid(program: Program, kind: inspect.Type) -> object:
+def _draw_valid(program: Program, kind: inspect.Type) -> object:  # noqa: C901 - one branch for each kind of type
     """Returns plain data of the type `kind`. Only its parts may be of other types."""
     match kind:
         case inspect.UnionType():

@@ -113,7 +113,7 @@ class _Session:
 
     # --- Actions ------------------------------------------------------------------------------------------------------
 
-    def act(self, action: bytes) -> None:
+    def act(self, action: bytes) -> None:  # noqa: C901 - one branch for each action
         """Does one action of the script. Its first byte selects the action, and whether the resulting bytes are
         delivered at once.
         """

@@ -40,7 +40,7 @@ CHECKS: dict[ObjectType, Callable[..., Verdict]] = {
 }
 
 
-def judge(history: Sequence[Op], *, budget: Budget | None = None) -> list[Verdict]:
+def judge(history: Sequence[Op], *, budget: Budget | None = None) -> list[Verdict]:  # noqa: C901 - a flat list of the checks that apply to a run
     """Returns the verdict of each checker that applies to the history. `combine` reduces them to one."""
     verdicts = [check_form(history)]
     if any(op.op in (*COMMANDS, "guest_read") for op in history):

@@ -32,7 +32,7 @@ def read_all(path: Path, root: bytes | None = None) -> Contents:
         return dict(reader.scan(b"", None))
 
 
-def write_at_random(records: LmdbRecords, model: Contents, draw: Random) -> None:
+def write_at_random(records: LmdbRecords, model: Contents, draw: Random) -> None:  # noqa: C901 - one branch for each kind of random write
     """Makes one transaction's worth of random changes of a random kind to both `records` and `model`."""
 
     def put(key: bytes, size: int) -> None:

@@ -78,7 +78,7 @@ class Run:
                         self.streams.setdefault((node.node, node.generation, key), []).append(asked)
             self.asked.append((node, node.generation, asked))
 
-    def step(self) -> None:
+    def step(self) -> None:  # noqa: C901 - one branch for each random event
         draw, nodes = self.random, self.nodes
         if self.forgets and draw.random() < 0.05:
             self.forget()

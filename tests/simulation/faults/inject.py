@@ -72,7 +72,7 @@ def _on_split_step(armed: list[Fault], step: str, node: SimulatedNode) -> None:
         )
 
 
-def _do(world: World, fault: Fault) -> None:
+def _do(world: World, fault: Fault) -> None:  # noqa: C901 - one case for each kind of fault
     if world.healed:
         return
     if fault.kind == "caching client":
