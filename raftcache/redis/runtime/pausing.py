@@ -1,7 +1,7 @@
 """Runs a command on a stack of its own (a greenlet), so that it can `pause` anywhere and go on in a later turn.
 
 A long command pauses in its `CostMeter`, and in loops over `paced`. So does one that keeps waiting for the disk
-(`running_call`). To its caller a paused command is a generator, like the work that `pacing` runs.
+(`execution.reruns`). To its caller a paused command is a generator, like the work that `pacing` runs.
 """
 
 import threading

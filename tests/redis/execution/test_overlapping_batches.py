@@ -65,7 +65,7 @@ def test_calls_on_a_busy_key_wait_in_order_and_hold_up_no_other(push: Words) -> 
 
 @pytest.mark.slow
 def test_a_call_on_two_keys_is_not_starved_by_calls_on_each() -> None:
-    """One of the keys is always busy."""
+    """One of the keys is always in flight."""
     links = SlowLinks()
     nodes, both = links.servers.nodes, None
     for step in range(40):
@@ -108,7 +108,7 @@ def test_a_script_runs_into_an_undeclared_busy_key_only_once(monkeypatch: pytest
 
 @pytest.mark.slow
 def test_a_call_does_not_wait_for_a_commit_that_has_ended_meanwhile() -> None:
-    """A long script reaches the busy key only after that commit."""
+    """A long script reaches the key in flight only after that commit."""
     links = SlowLinks(settings=RedisSection(turn_us=0))
     nodes, first = links.servers.nodes, links.send("RPUSH l x")
     (queue,) = links.servers.by_node[links.leader]._executor._scheduler.queues.values()
