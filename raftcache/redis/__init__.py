@@ -1,9 +1,9 @@
 """Runs Redis commands at a replica. The server that Redis clients connect to is `raftcache.gateway.redis`.
 
 A command on keys is a function that reads and changes a `SlotView`, an overlay on the replica's state machine. The
-executor runs it at the leader of its slot, and proposes only its effect, so the Raft log never holds a Redis command or
-a script. Nothing in this package knows about connections. `docs/how-it-works/redis.md` follows a command, a transaction
-and a script through both packages.
+executor runs a write at the leader of its slot, and proposes only its effect, so the Raft log never holds a Redis command
+or a script. A read may run at any replica. Nothing in this package imports the gateway. `docs/how-it-works/redis.md`
+follows a command, a transaction and a script through both packages.
 
 Imports point down this list:
 - `execution`: runs the calls of each slot in batches, and commits their changes.

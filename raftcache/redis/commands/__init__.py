@@ -1,8 +1,8 @@
 """The Redis commands on keys. Each module implements one group, and lists its definitions in `COMMANDS`.
 
 Such a command is a function of a `SlotView` and of its parsed arguments. The commands that need the client's
-connection, or more than one slot, are in `raftcache.gateway.redis.commands`. To add a command, follow "Adding a command"
-in `docs/how-it-works/redis.md`.
+connection, or work on whole databases, are in `raftcache.gateway.redis.commands`. To add a command, follow "Adding a
+command" in `docs/how-it-works/redis.md`.
 
 - `strings`: GET, SET, INCR and the other commands on values.
 - `lcs`: LCS, which compares two values.

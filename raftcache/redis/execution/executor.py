@@ -7,7 +7,8 @@ per round trip.
 
 **The design.** The leader of a slot runs the waiting calls one after the other in memory, and proposes their net effect
 as one commit. The commit carries a condition: every key that the calls have read must be unchanged. Safety rests on
-that condition alone, so a deposed leader with an outdated state can do no harm. All else only avoids wasted runs.
+that condition, so a deposed leader with an outdated state can do no harm, and latches and queues only avoid wasted runs.
+Only a WATCH of an absent key needs a further check at the leader (`BatchView.watches_hold`).
 
 A batch passes through four stages, which are the sections of this file:
 
@@ -19,8 +20,8 @@ The executor never blocks. When a batch must wait, for the log, the disk, a scri
 returns, and whatever it waits for makes it due again. `_advance` then finds the stage from the batch's fields. A call
 that cannot continue loses its view and starts again; `reruns` lists all reasons for that.
 
-A call that only reads is a batch by itself. It takes a read index before it runs, may run at a follower, and needs no
-commit. An error goes back to the node that sent the call, which decides whether to retry.
+A call that only reads is a batch by itself. It takes a read index before it runs, may run at a follower, and normally
+needs no commit. An error goes back to the node that sent the call, which decides whether to retry.
 
 **Alternatives that were rejected.**
 

@@ -6,7 +6,6 @@ to start again later. The reasons differ in how much is dropped, and in what the
 While a call runs (`RerunPolicy.on_stopped`):
 
     reason               what has happened                       who runs again, and when
-    `Mispredicted`       a speculative script guessed a reply    the call, immediately and without speculation
     `KeyInFlight`        an earlier batch is committing the key  the call, after that batch
     `KeyClaimed`         a woken client must go first            the call, after this batch
     `MemoryShort`        other calls hold the memory             the call, when it has twice as much
@@ -16,13 +15,17 @@ While a call runs (`RerunPolicy.on_stopped`):
 
 After the calls have run:
 
-    `CallBatch.is_full`            the batch has reached a limit        the other calls, in the next batch
-    `maybe_rerun_for_handoff`      a suspended call has filled a key    the call, in its slot's queue
-    `on_check_failed`              a key that was read has changed      the batch, under a latch
-    `maybe_rerun_alone`            a commit of several calls is refused each call, in a batch of its own
+    `maybe_rerun_for_handoff`  a suspended call has filled a key      the call, in its slot's queue
+    `on_check_failed`          a key that was read has changed        the batch, normally under a latch
+    `maybe_rerun_alone`        a commit of several calls is rejected  each call, in a batch of its own
+
+The executor handles two further reasons itself, because there is nothing to decide:
+
+    `Mispredicted`       a speculative script guessed a wrong reply  the call, immediately and without speculation
+    `CallBatch.is_full`  the batch has reached a limit               the unfinished calls, in the next batch
 
 Other calls of the slot may overtake a call that waits. No client notices that, because a connection has only one call
-per slot in flight. Each method below says what keeps its reason from recurring for ever.
+per slot in flight.
 """
 
 from functools import partial

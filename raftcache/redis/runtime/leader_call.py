@@ -13,7 +13,10 @@ from raftcache.statemachine.operations import SessionStamp
 
 @dataclass(slots=True)
 class LeaderCall:
-    """A list of Redis commands on one slot, which the client's node sends to the slot's leader to be run atomically."""
+    """A list of Redis commands on one slot, which the client's node sends to the slot's leader to be run atomically.
+
+    Despite the name, a call that only reads may also run at a follower on the client's node.
+    """
 
     shard: ShardId
     slot: Slot

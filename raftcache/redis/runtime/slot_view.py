@@ -32,11 +32,11 @@ The rest follows from that:
 must not run Lua. And each command would become a frozen format: even a bug fix would make replicas of two releases
 differ during a rolling upgrade.
 
-**Example.** The stored value of `n` is 5. A batch has the calls `INCR n` and `MULTI; INCR n; GET n; EXEC`.
+**Example.** The stored value of `n` is 5. Two clients send `MULTI; INCR n; GET n; EXEC`, and their calls form a batch.
 
 1. The first INCR finds `n` in neither overlay, and reads 5 from the replica. Its view records `n` as read, and 6 as the
-   new value. The call ends, and both facts move to the batch.
-2. The second INCR finds 6 in the batch, and writes 7 to its own view, where GET finds it.
+   new value, which its GET finds there. The call ends, and both facts move to the batch.
+2. The second INCR finds 6 in the batch, and writes 7 to its own view.
 3. The batch proposes one change: set `n` to 7, provided that it still has the version that the first INCR has read.
 """
 

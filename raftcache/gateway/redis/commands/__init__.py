@@ -1,4 +1,4 @@
-"""The Redis commands that run on the client's node, because they need its connection or span more than one slot.
+"""The Redis commands that run on the client's node, because they need its connection or work on whole databases.
 
 Each is a function of a `RedisClient`. Each module implements one group, and lists its definitions for the command table.
 The commands on keys are in `raftcache.redis.commands`.

@@ -30,11 +30,11 @@ Once the outcome of an attempt is unknown, the write is *in doubt*. These rules 
 Rejected alternatives
 ---------------------
 - Repeating an attempt after a timeout mistakes a busy leader for a silent one, and adds to its load. So a request is
-  sent again only after a refusal without effect, or if its leader is gone (see `attempts`).
+  sent again only after an error, such as a broken connection, or if its leader is gone (see `attempts`).
 - One deadline for both outages and work fails long scripts and large transactions. So the deadline bounds waiting, and
   not a call that a leader is working on. A blocking command has no deadline at all, because its element would be lost.
 - Replying with an error at the deadline makes workers exit. The connection is closed instead, which programs outlive.
-- Retrying after overload would add to it, so `Overloaded` is reported to the client immediately.
+- Retrying after overload would add to it, so `Overloaded` is normally reported to the client (`_should_retry`).
 - With one session for the whole node, the slow or large writes of one database hold up all others (see `write_queue`).
 
 An example

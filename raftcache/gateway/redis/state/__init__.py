@@ -7,7 +7,7 @@ Of one client:
 - `multi`: the keys that it has watched and the commands that it has queued since MULTI.
 
 Of the node:
-- `env`: the settings, and the parts of the node on which all Redis code depends.
+- `env`: extends `ExecutionEnv` with the gateway, the client limits and the statistics.
 - `services`: bundles the services below for the commands.
 - `databases`: maps Redis databases to namespaces.
 - `pubsub`: subscriptions, messages and keyspace events.
