@@ -97,7 +97,9 @@ UNAUTHENTICATED_READ_AHEAD_BYTES_MAX: Final = 16 << 10
 UNAUTHENTICATED_TURN_COMMANDS_MAX: Final = 16
 """The most commands that a connection parses in one event-loop iteration before it signs in."""
 LARGE_MULTI_COMMANDS: Final = 1024
-"""A MULTI with this many commands is large. As many QUEUED replies are held back, which last for four minutes."""
+"""From this number of queued commands on, up to as many QUEUED replies are held back. `check_timeouts` writes four of
+them per second, so the client keeps hearing from the node during an EXEC of up to four minutes.
+"""
 KEEPALIVE_PROBES: Final = 4
 TCP_ESTABLISHED: Final = b"\x01"
 LAST_READS_MAX: Final = 128

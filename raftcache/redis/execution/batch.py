@@ -77,18 +77,20 @@ class BatchClock:
         self.ahead_ns = 0
         """How far the time of a run lies ahead of its beginning. Keys that expire by then count as absent."""
         self._run_ns = 0
-        """How long the last run has taken until its last operation was ready, or 0."""
+        """The time from the start of the last run until its commit or check was ready to be sent, or 0."""
 
     def start_run(self, now_ns: int) -> None:
         self.begun_ns, self._run_ns = now_ns, 0
 
     def time_left_ns(self, now_ns: int) -> int:
-        """Returns how long the last operation, which is ready now, must wait for the time of its run."""
+        """Returns how long the commit or check, which is ready now, must wait until the time of its run has come."""
         self._run_ns = self._run_ns or now_ns - self.begun_ns
         return self.begun_ns + self.ahead_ns - now_ns
 
     def on_conflict(self, ttl_ms: int, now_ns: int) -> None:
-        """Leaves the next run twice the time of the last, if the shortest TTL that this has seen, `ttl_ms`, is over."""
+        """Sets `ahead_ns` for the next run. `ttl_ms` is the shortest TTL that the failed run has seen. If it has passed,
+        an expiry may have caused the conflict, so the next run looks ahead by twice the duration of the failed one.
+        """
         has_expired = 0 < ttl_ms * NS_PER_MS <= now_ns - self.begun_ns
         self.ahead_ns = 2 * self._run_ns if has_expired else 0
 
@@ -125,7 +127,7 @@ class CallBatch:
         read-only run without a read index does not count, since it may just have read stale data.
         """
         self.latch: Latch | None = None
-        """Delays the writes that could cause another conflict. The batch takes it after the first."""
+        """Delays the writes that could cause another conflict. The batch takes it after its first conflict."""
 
         # The commit:
         self.operations: Iterator[Operation | None] | None = None
@@ -137,7 +139,7 @@ class CallBatch:
         self.is_refusing = False
         """Whether the operation last submitted for the batch is a `refusal_commit`, which only records an error."""
         self.reply: Reply | None = None
-        """The reply to that operation, until the executor has handled it."""
+        """The reply to the operation last submitted for the batch, until the executor has handled it."""
 
     def take_calls(self) -> None:
         """Moves the oldest calls of the queue into the batch, as many as may commit together."""

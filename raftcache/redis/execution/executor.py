@@ -178,7 +178,7 @@ class CallExecutor:
         self._admit(run, None)
 
     def _admit(self, run: RunningCall, read_index: ReadIndex | None) -> None:
-        """Lets a call run that has its commands and their memory."""
+        """Passes a call to the scheduler, once its commands have arrived and their memory is reserved."""
         if run.call.stamp is None:
             self._scheduler.run_beside(run, read_index)
         else:

@@ -30,7 +30,9 @@ class Overlap:
         self.scripts: set[bytes] = set()
         """The sources of the scripts that have met one of `keys` while they ran."""
         self.waiting: deque[RunningCall] = deque()
-        """The calls that return to the slot's queue when this batch ends."""
+        """The calls that return to the slot's queue when this batch ends. Besides calls of later batches, these are its
+        own calls that `RerunPolicy` has set aside.
+        """
         self.has_ended = False
 
     def check_call(self, table: CommandTable, view: BatchView, call: LeaderCall) -> None:

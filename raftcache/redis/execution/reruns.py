@@ -123,7 +123,9 @@ class RerunPolicy:
         (batch.queue.calls if awaited.has_ended else awaited.waiting).append(run)
 
     def _wait_for_memory(self, batch: CallBatch, run: RunningCall) -> bool:
-        """Has the call give its memory back, and begin again with twice as much. So it needs few runs at any size."""
+        """Releases the call's memory, and restarts the call when it can have twice as much. Doubling keeps the number of
+        runs small even for a very large call.
+        """
         size = 2 * run.meter.held_bytes
         if not batch.holds_slot and batch.latch is None:
             batch.discard_run()
@@ -235,7 +237,7 @@ class RerunPolicy:
         batch.discard_run()
         if len(batch.queue.batches) <= 1:
             batch.overlap.earlier = []
-            if batch.holds_slot:  # Batches that still run know a latched read by its keys.
+            if batch.holds_slot:  # A latched read keeps its keys, because running batches of the slot refer to them.
                 batch.overlap.keys = None
             return True
         for run in reversed(batch.unfinished):

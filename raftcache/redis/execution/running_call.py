@@ -94,7 +94,9 @@ class RunningCall:
         return done == len(self.call.commands) or bisect_left(starts, done) < bisect_right(starts, done)
 
     def maybe_cut(self) -> bool:
-        """Discards the run, and drops the call's parts from the running one on. Returns False if that is the first."""
+        """Discards the run, and shortens the call to the parts before the running one. The client's node will send the
+        other parts again. Returns False, and keeps all parts, if the first part is running.
+        """
         call = self.call
         earlier = [start for start in call.part_starts or [] if start <= len(self.replies)]
         if earlier:

@@ -15,7 +15,9 @@ from raftcache.shard.request import ReadIndex, Reply, Request
 from raftcache.statemachine.operations import CommitPart, Operation
 
 BATCHES_PER_SLOT_MAX: Final = 16
-"""The most batches of one slot in progress. A call then waits for at most about a sixteenth of a commit."""
+"""The most batches of one slot in progress. Under load, a new one can then start after about a sixteenth of the time
+that a commit takes.
+"""
 TURN_BYTES_MAX: Final = 4 << 20
 """The maximum bytes of responses that one event-loop iteration produces. The limits on the memory of connections are
 checked only between iterations.
@@ -33,7 +35,7 @@ class ExecutorBudget:
         self.whole = TimeBudget(env.clock, env.settings.turn_ns)
         self.short = TimeBudget(env.clock, env.settings.turn_ns // SHORT_TURN_DIVISOR)
         self.time = self.whole
-        """The one of the two that applies to this iteration."""
+        """The budget of this iteration: `short` if a long command or commit has paused in the last, else `whole`."""
         self.has_paused = False
         """Whether a long command or commit has spent the time of this iteration."""
         self.response_bytes = 0

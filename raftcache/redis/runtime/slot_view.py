@@ -66,7 +66,7 @@ from raftcache.statemachine.tables.keys import RECORD_WORK_BYTES
 PEEKED_KEYS_MAX: Final = 256
 """The most keys that a batch caches from `SlotView.peek`. No other limit counts their memory."""
 REMOVED_FIELDS_MAX: Final = 8
-"""How many expired fields a client's write removes from a hash. So few need no pause."""
+"""How many expired fields a client's write removes from a hash. Removing so few needs no pause."""
 EVENTS_COUNTED_AT_ONCE: Final = 1024
 EVENT_BYTES: Final = 16
 """The memory of a keyspace event in a call, its batch and its commit."""
@@ -140,7 +140,7 @@ class SlotView:
         return self.batch.reader.time_of_day_ms()
 
     def day_offset_ms(self) -> int:
-        """Returns `now_ms` minus the shard time, and raises as that does."""
+        """Returns `now_ms` minus the shard time, and raises as `now_ms` does."""
         return self.now_ms - self.batch.reader.shard_time_ms
 
     def metadata(self) -> ClusterMetadata:
@@ -188,7 +188,7 @@ class SlotView:
         return item
 
     def find(self, key: bytes, *, counted: bool = False) -> ViewEntry | None:
-        """Is `get` for a command that needs only the key's type and expiry. No limit counts the size of its content.
+        """Like `get`, for a command that needs only the key's type and expiry. No limit counts the size of its content.
         With `counted`, it counts a keyspace hit or miss.
         """
         item = self._entry(key, needs_content=False)

@@ -252,6 +252,7 @@ class RedisClient(ClientState):
         )
 
     def _has_part_of_calls(self, divisor: int) -> bool:
+        """Returns whether the client's user has at least `1 / divisor` of the calls in flight that it may have."""
         calls = self.connection.user.calls
         return calls.held >= calls.allowance(self.env.limiter.limits.in_flight_requests_max) // divisor
 

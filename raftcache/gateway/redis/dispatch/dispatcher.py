@@ -33,7 +33,8 @@ Rejected alternatives
   sent again only after an error, such as a broken connection, or if its leader is gone (see `attempts`).
 - One deadline for both outages and work fails long scripts and large transactions. So the deadline bounds waiting, and
   not a call that a leader is working on. A blocking command has no deadline at all, because its element would be lost.
-- Replying with an error at the deadline makes workers exit. The connection is closed instead, which programs outlive.
+- Replying with an error at the deadline makes many workers exit. The connection is closed instead, because programs
+  expect that, and reconnect.
 - Retrying after overload would add to it, so `Overloaded` is normally reported to the client (`_should_retry`).
 - With one session for the whole node, the slow or large writes of one database hold up all others (see `write_queue`).
 
@@ -425,7 +426,7 @@ class Dispatcher(SenderContext):
         slot_request.owner.on_finished(slot_request.slot)
 
     def _give_up(self, slot_request: SlotRequest, reason: str) -> None:
-        """Ends a request that is overdue or withdrawn. An overdue one takes its client's connection along."""
+        """Ends a request that is overdue or withdrawn. If it is overdue, its client is disconnected too."""
         if not (slot_request.is_blocking() or slot_request.is_withdrawn()):
             slot_request.client.time_out(reason)
         self.fail(slot_request, DeadlineExpired(reason))

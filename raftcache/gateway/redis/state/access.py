@@ -396,7 +396,7 @@ class ClientAccess:
 
 
 def _missing_privilege(permissions: Permissions, privilege: Privilege) -> str:
-    """Like the two functions below, it returns "" or the words that complete "user NAME may not ..."."""
+    """Returns "" if the user has `privilege`, and otherwise the words that complete "user NAME may not ..."."""
     return "" if permissions.has(privilege) else f"do this without the privilege {privilege.value}"
 
 
