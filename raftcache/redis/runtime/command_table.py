@@ -257,8 +257,8 @@ class RedisCommand:
         """Whether the command uses keys or is a script, so that it matters whether the database is pinned."""
         self.is_fast: bool = ("fast" in self.flags or fast_path is not None) and "pubsub" not in self.flags
         """Whether the command is cheap enough for a deep pipeline."""
-        is_cheap = fast_path is not None or ("fast" in self.flags and self.parser.arity > 0 and declares_keys)
-        self.is_brief: bool = is_cheap and not pauses
+        is_short = fast_path is not None or ("fast" in self.flags and self.parser.arity > 0 and declares_keys)
+        self.is_brief: bool = is_short and not pauses
         """Whether the command needs no pause, and so no stack of its own, if it has few arguments."""
 
     @property

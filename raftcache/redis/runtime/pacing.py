@@ -17,7 +17,7 @@ from raftcache.redis.protocol.replies import CommandError, EncodedReply
 from raftcache.redis.runtime.pausing import AT_ONCE_MAX
 
 COMMANDS_PER_CLOCK_READ: Final = 8
-"""The number of cheap commands between two readings of the clock. A reading adds some percent to such a command."""
+"""The number of quick commands between two readings of the clock. A reading adds some percent to such a command."""
 
 Steps = Generator[None, None, object]
 """A generator that does long work, yields wherever the work may pause, and returns its result."""

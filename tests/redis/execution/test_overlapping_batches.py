@@ -55,7 +55,7 @@ def test_calls_on_other_keys_wait_for_no_commit_up_to_a_limit() -> None:
         script("redis.call('dbsize') return redis.call('rpush', 'l', 'x')", "undeclared"),
     ],
 )
-def test_calls_on_a_busy_key_wait_in_order_and_hold_up_no_other(push: Words) -> None:
+def test_calls_on_a_key_in_flight_wait_in_order_and_hold_up_no_other(push: Words) -> None:
     """They share one later commit, and none has a conflict."""
     links = SlowLinks()
     wires = [links.send("RPUSH l x"), links.send(push), links.send(push), links.send("RPUSH other x")]
@@ -96,7 +96,7 @@ def test_watch_notices_a_key_that_commits_in_flight_create_and_delete() -> None:
 
 
 @pytest.mark.interpreted
-def test_a_script_runs_into_an_undeclared_busy_key_only_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_script_runs_into_an_undeclared_key_in_flight_only_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its further calls wait for the same commit without a run."""
     links, sent, send = SlowLinks(), [], LuaProcess.send
     monkeypatch.setattr(LuaProcess, "send", lambda self, message: sent.append(message[:2]) or send(self, message))

@@ -139,8 +139,8 @@ class LocalReads:
                         raise MemoryShort(NO_REPLY_MEMORY)
                     part.succeed(replies)
                     served += 1
-                    is_cheap = part.fast_path is not None and len(replies[0]) <= SMALL_CALL_BYTES
-                    if not (is_cheap and served % COMMANDS_PER_CLOCK_READ) and self._budget.spent():
+                    is_quick = part.fast_path is not None and len(replies[0]) <= SMALL_CALL_BYTES
+                    if not (is_quick and served % COMMANDS_PER_CLOCK_READ) and self._budget.spent():
                         break
             except NotCached:
                 for part in parts[served + 1 : served + LOOKUPS_AT_ONCE]:
