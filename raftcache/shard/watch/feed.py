@@ -53,8 +53,10 @@ class ShardFeed:
         self.watchers: dict[Watcher, None] = {}
         self.unconfirmed: dict[WatchCursor, None] = {}
         """The new cursors, which cannot start until the shard's current revision has been read for them."""
+        self.new_waits: list[CursorWait] = []
+        """The parts of barriers for which the next turn reads the shard's revision."""
         self.waits: list[CursorWait] = []
-        """The parts of barriers that wait for cursors in this shard."""
+        """The parts of barriers that wait for that read, or for cursors in this shard."""
         self.confirming = False
         self.is_closed = False
         """Whether the shard has refused a read because a split has closed it."""

@@ -3,8 +3,8 @@
     open ──► each shard's revision is read ──► created ──► events, progress marks ──► ended, with a position
 
 Rules of this file:
-- "now" is the revision that a linearizable read returns, however far the local replica lags. All waiting watchers and
-  barriers of a shard share one read;
+- "now" is the revision that a linearizable read returns, however far the local replica lags. All waiting watchers of a
+  shard share one read, and so do the barriers that start together;
 - no events must mean no changes. If that cannot be guaranteed for an election timeout, watchers end with `Unavailable`.
   The time in which a replica applies a long entry does not count, because its changes would outrun a new watcher;
 - a watcher's cursors are in the shards that own its slots now. When a split closes one, cursors in the two new shards
@@ -159,8 +159,28 @@ class WatchHub:
         barrier = Barrier(len(watcher.cursors), done)
         for cursor in watcher.cursors:
             feed = self._feeds[cursor.shard]
-            feed.waits.append(CursorWait(cursor, barrier))
-            self._start_confirming(feed)
+            if not feed.new_waits:
+                self._queue_work(self._read_for_barriers(feed))
+            feed.new_waits.append(CursorWait(cursor, barrier))
+
+    def _read_for_barriers(self, feed: ShardFeed) -> Iterator[int]:
+        """Reads the shard's revision once for all barriers that have started since the last turn. They do not wait for a
+        read that is in flight, as new watchers do, because a client's reply waits for them, and only briefly.
+        """
+        waits, feed.new_waits = feed.new_waits, []
+        feed.waits += waits
+        self._read_revision(feed, lambda reply: self._queue_work(self._on_barriers_read(feed, waits, reply)))
+        yield WATCHER_COST
+
+    def _on_barriers_read(self, feed: ShardFeed, waits: list[CursorWait], reply: Reply) -> Iterator[int]:
+        for wait in waits:
+            if isinstance(reply.result, ScanResult):
+                wait.revision = reply.result.revision
+            else:
+                wait.barrier.arrive(False)
+                wait.revision = 0  # Every cursor has reached this, so the feed drops the wait.
+        feed.check_waits()
+        yield WATCHER_COST
 
     def for_each(self, watchers: list[Watcher], act: Callable[[Watcher], None]) -> None:
         """Calls `act` for each watcher: for the first `AT_ONCE_MAX` now, and for the others in later turns."""
@@ -240,34 +260,22 @@ class WatchHub:
             self.fetcher.request_commit_push(shard)
         return self._feeds[shard]
 
-    def _start_confirming(self, feed: ShardFeed) -> None:
-        """Starts one linearizable read of the shard's revision for all unconfirmed cursors and new barriers. If a read
-        is in flight, they wait for the next one, because that read may miss writes that preceded them.
-        """
-        if feed.confirming:
-            return
-        cursors, waits = list(feed.unconfirmed), [wait for wait in feed.waits if wait.revision is None]
-        if cursors or waits:
-            feed.unconfirmed, feed.confirming = {}, True
-            deadline_ns = self._clock.monotonic_ns() + self._timeout_ns
-            request = Request(None, read_barrier(), SHARD_WIDE, deadline_ns, shard=feed.shard)
-            sink = CallbackSink(lambda reply: self._queue_work(self._confirm(feed, cursors, waits, reply)))
-            self._submit([request], sink)
+    def _read_revision(self, feed: ShardFeed, done: Callable[[Reply], None]) -> None:
+        """Reads the shard's revision linearizably, and calls `done` with a `ScanResult` that has it, or with an error."""
+        deadline_ns = self._clock.monotonic_ns() + self._timeout_ns
+        self._submit([Request(None, read_barrier(), SHARD_WIDE, deadline_ns, shard=feed.shard)], CallbackSink(done))
 
-    def _confirm(
-        self, feed: ShardFeed, cursors: list[WatchCursor], waits: list[CursorWait], reply: Reply
-    ) -> Iterator[int]:
-        """Gives `cursors` and `waits` the shard's revision in `reply`. If the read has failed, it ends the watchers of
-        `cursors` and breaks the barriers of `waits`.
-        """
+    def _start_confirming(self, feed: ShardFeed) -> None:
+        """Starts one linearizable read of the shard's revision for all unconfirmed cursors, unless one is in flight."""
+        if feed.confirming or not feed.unconfirmed:
+            return
+        cursors = list(feed.unconfirmed)
+        feed.unconfirmed, feed.confirming = {}, True
+        self._read_revision(feed, lambda reply: self._queue_work(self._confirm(feed, cursors, reply)))
+
+    def _confirm(self, feed: ShardFeed, cursors: list[WatchCursor], reply: Reply) -> Iterator[int]:
+        """Confirms `cursors` with the shard's revision in `reply`, or ends their watchers if the read has failed."""
         result = reply.result
-        for wait in waits:
-            if isinstance(result, ScanResult):
-                wait.revision = result.revision
-            else:
-                wait.barrier.arrive(False)
-                wait.revision = 0  # Every cursor has reached this, so the feed drops the wait.
-        feed.check_waits()
         if isinstance(result, WrongShard):
             # The cursors move to the new shards as soon as this node hears of the split. The feed reads no more.
             feed.is_closed = True

@@ -52,18 +52,20 @@ def test_a_barrier_passes_when_the_changes_have_arrived() -> None:
 
 
 @pytest.mark.slow
-def test_later_barriers_share_the_next_read() -> None:
-    """A read that is in flight may miss a write that preceded them, so they do not use it."""
+def test_barriers_share_a_read_only_if_they_start_together() -> None:
+    """A read that is in flight may miss a write that preceded a later barrier. If it hangs, it delays nobody else."""
     nodes = cluster()
     node = nodes[WITHOUT_REPLICA]
     watcher, _ = created_watcher(node)
-    nodes.hold_calls = lambda call: call.kind == FORWARD.number
+    nodes.hold_calls = lambda call: call.kind == FORWARD.number and not nodes.held
     forwarded = node.engine.router.forwarded
-    barriers = [start_barrier(node, watcher) for _ in range(3)]
+    together = [start_barrier(node, watcher) for _ in range(2)]
+    nodes.run()
+    later = start_barrier(node, watcher)
+    created_watcher(node)
+    assert ([[], []], [True]) == (together, later)
     let_go(nodes)
-    assert [[True], [], []] == barriers
-    let_go(nodes)
-    assert ([[True]] * 3, 2) == (barriers, node.engine.router.forwarded - forwarded)
+    assert ([[True]] * 2, 3) == (together, node.engine.router.forwarded - forwarded)
 
 
 @pytest.mark.slow
