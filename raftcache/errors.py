@@ -519,7 +519,7 @@ class MemoryShort(Overloaded):
 
 
 class Contended(Overloaded):
-    """The leader has given up on Redis commands because other clients kept changing their keys."""
+    """Redis commands had no effect, usually because other clients kept changing their keys. Their node retries them."""
 
     case = "CONTENDED"
 

@@ -83,6 +83,12 @@ class RecoveryProgress:
             found.append(WorkProgress(work, replicas, min(99, 100 - 100 * remaining // total), seconds_left))
         return found
 
+    def holds_up_a_shard(self, progress: WorkProgress) -> bool:
+        """Returns whether some shard serves no requests until this work is done, because no other node leads it."""
+        return progress.work.prevents_serving and any(
+            self._registry.remote_leader(replica.shard) is None for replica in progress.replicas
+        )
+
     def _measure(self) -> dict[RecoveryWork, tuple[list[Replica], int, int]]:
         """Returns the replicas that have each kind of work, how much of it remains, and how much there is in all."""
         found: dict[RecoveryWork, tuple[list[Replica], int, int]] = {}

@@ -2,6 +2,7 @@
 
 Rules of this file:
 - it holds plain data. A gateway never sees a replica, its log or its state machine, and an import contract checks that.
+  It asks the engine only about the cluster, such as who leads a shard.
   What must read a replica directly, such as a Redis transaction, runs in `raftcache.redis`;
 - `submit` is synchronous and cheap, and never raises for an operating error. Every request gets exactly one reply, now
   or later, through the sink that it was submitted with;

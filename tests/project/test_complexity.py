@@ -73,8 +73,9 @@ def beyond_the_limit(modules: Iterable[Module], measure: Callable[[ast.AST], int
 def test_only_the_listed_definitions_reach_the_limit(
     measure: Callable[[ast.AST], int], exceptions: Mapping[str, tuple[int, str]]
 ) -> None:
-    """To get below the limit, give the hidden concept a name. Do not cut the code into arbitrary pieces."""
-    assert {name: size for name, (size, _) in exceptions.items()} == beyond_the_limit(own_modules(), measure)
+    """The lists have exactly these definitions, with their current sizes."""
+    advice = f"stay below {LIMIT} {measure.__name__} by naming the hidden concept, not by cutting arbitrary pieces"
+    assert {name: size for name, (size, _) in exceptions.items()} == beyond_the_limit(own_modules(), measure), advice
 
 
 def test_branches_and_fields_are_counted() -> None:

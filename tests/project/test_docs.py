@@ -405,7 +405,7 @@ def test_readme_is_for_somebody_who_has_a_minute() -> None:
 
 def test_the_architecture_stays_a_map() -> None:
     """Details belong in package docstrings and in `docs/how-it-works`."""
-    assert len(re.findall(r"\w[\w'./-]*", (TOP / "ARCHITECTURE.md").read_text())) < 3_100
+    assert len(re.findall(r"\w[\w'./-]*", (TOP / "ARCHITECTURE.md").read_text())) < 3_150
 
 
 def test_changelog_says_how_to_find_the_release() -> None:

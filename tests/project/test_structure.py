@@ -217,7 +217,7 @@ def test_a_cycle_under_type_checking_is_found() -> None:
 # --- Layers -----------------------------------------------------------------------------------------------------------
 
 REACHES_A_REPLICA = re.compile(
-    r"(engine|engine\(\)|registry)\.(replicas|active|local)\b|\bhistories\.(of|current|running)\("
+    r"(engine|engine\(\)|registry|progress)\.(replicas|active|local)\b|\bhistories\.(of|current|running)\("
 )
 
 

@@ -82,7 +82,7 @@ READ_AHEAD_BYTES_MAX: Final = 256 << 10
 """The maximum bytes that a connection reads ahead while its earlier commands run. Further input waits in the socket."""
 RECEIVING_BYTES: Final = 1 << 20
 """The memory that is reserved at a time for a command that is still arriving."""
-TURN_BYTES_MAX: Final = 256 << 10
+TURN_INPUT_BYTES_MAX: Final = 256 << 10
 """The maximum bytes of input that one connection parses in one event-loop iteration."""
 TURN_COMMANDS_MAX: Final = 256
 """The maximum number of commands, empty ones included, that one connection parses in one event-loop iteration."""
@@ -322,7 +322,7 @@ class RedisConnection(ClientSocket):
         parser, client = self._parser, self.client
         self.quitting = self._must_quit()
         client.note_namespaces_epoch(self._scheduler.namespaces_epoch)
-        left_bytes_min = parser.waiting_bytes - TURN_BYTES_MAX
+        left_bytes_min = parser.waiting_bytes - TURN_INPUT_BYTES_MAX
         for count in range(UNAUTHENTICATED_TURN_COMMANDS_MAX if self.sign_in_deadline_ns else TURN_COMMANDS_MAX):
             if self.quitting:
                 return True
@@ -627,7 +627,7 @@ class _ConnectionMemory:
         """Counts the commands that still run among the user's requests in flight, because the `ClientLimiter` forgets a
         connection when it is unregistered.
         """
-        self._orphans = self._orphans or share_of(self._client.env.gateway.in_flight, self._connection.login)
+        self._orphans = self._orphans or share_of(self._client.env.in_flight, self._connection.login)
         self._orphans.add(self._client.held_bytes - self._orphaned_bytes)
         self._orphaned_bytes = self._client.held_bytes
 
@@ -637,14 +637,14 @@ class ConnectionScheduler:
 
     def __init__(self, env: RedisEnv) -> None:
         self.env = env
-        self.budget: TimeBudget = TimeBudget(env.gateway.clock, env.settings.turn_ns)
+        self.budget: TimeBudget = TimeBudget(env.clock, env.settings.turn_ns)
         """The time that all connections together may use in one event-loop iteration."""
         self.ready: list[RedisConnection] = []
         """The connections that wait for their turn, in the order in which they are served."""
         self.is_node_removed = False
         self.namespaces_epoch = 0
         """The epoch of the list of namespaces when this event-loop iteration began."""
-        self._anonymous = SharedBudget(env.gateway.clock, env.loop.call_soon, ANONYMOUS_BUDGET_NS)
+        self._anonymous = SharedBudget(env.clock, env.loop.call_soon, ANONYMOUS_BUDGET_NS)
 
     def add(self, connection: RedisConnection) -> None:
         """Schedules a call of `connection.turn`."""
@@ -665,7 +665,7 @@ class ConnectionScheduler:
         env = self.env
         self.is_node_removed, self.namespaces_epoch = env.node.is_removed(), env.gateway.routes.namespaces_epoch()
         self.budget.restart()
-        return env.gateway.clock.monotonic_ns()
+        return env.clock.monotonic_ns()
 
     def turn(self) -> None:
         """Serves the waiting connections until `budget` is spent. The rest are first in the next iteration."""
@@ -685,5 +685,5 @@ class ConnectionScheduler:
         try:
             connection.turn(now_ns)
         except Exception as error:  # noqa: BLE001 - the supervisor of connections: a bug ends only its own
-            self.env.limiter.on_bug(error)
+            self.env.on_bug(error)
             connection.abort()

@@ -5,7 +5,7 @@ that waited for a slot as one commit, on the condition that the keys which they 
 
 - `executor`: takes a batch through its four stages: take calls, run them, commit, respond. Start here.
 - `reruns`: every reason for which a call runs again, and what happens then.
-- `handoffs`: makes a push and the pop of the client that it wakes commit together.
+- `handoff_coordinator`: makes a push and the pop of the client that it wakes commit together.
 - `scheduler`: the queue of each slot, and the order in which batches get the event loop.
 - `memory_queue`: the calls that wait for memory.
 - `batch`: which calls commit together.

@@ -2,7 +2,7 @@
 
 A batch takes the calls that wait when it begins. No timer holds it back, so a lone call is never delayed, and batches
 grow by themselves under load. No later call joins it, because the time and the read index of a batch must be later than
-the arrival of each of its calls. The exception is a woken client (see `handoffs`), whose command has arrived earlier.
+the arrival of each of its calls. The exception is a woken client (see `handoff_coordinator`), whose command has arrived earlier.
 
 The calls run one after the other, and each sees the writes of those before it. So no response is valid before the whole
 batch has been committed, or its reads have been confirmed. To keep that wait short, a batch is bounded by its calls,
@@ -226,7 +226,7 @@ class CallBatch:
         """Returns the stamp of each finished call, with the response that its session keeps for a retry."""
         replies: list[tuple[SessionStamp, bytes]] = []
         for run in self.finished:
-            assert run.may_write, "a command writes, and its flags do not say so"
+            assert run.may_write, "a command has changed a key, so it needs the flag `write`"
             if run.call.stamp is None:
                 continue
             fits = len(run.response) + 2 * REQUEST_OVERHEAD_BYTES <= limits.transaction_bytes_max

@@ -1,14 +1,18 @@
 """`CallExecutor`, which runs leader calls in batches, under optimistic concurrency control.
 
-**The problem.** A Redis command such as HSET, a transaction or a script reads keys, and decides from them what to write.
-It must appear to happen in one instant, although its writes take a round trip through the Raft log, and although plain
-SETs, gRPC clients and expiry change the same keys meanwhile. One commit per call would also limit a hot key to one call
-per round trip.
+The problem
+-----------
+A Redis command such as HSET, a transaction or a script reads keys, and decides from them what to write. It must appear
+to happen in one instant, although its writes take a round trip through the Raft log, and although plain SETs, gRPC
+clients and expiry change the same keys meanwhile. One commit per call would also limit a hot key to one call per round
+trip.
 
-**The design.** The leader of a slot runs the waiting calls one after the other in memory, and proposes their net effect
-as one commit. The commit carries a condition: every key that the calls have read must be unchanged. Safety rests on
-that condition, so a deposed leader with an outdated state can do no harm, and latches and queues only avoid wasted runs.
-Only a WATCH of an absent key needs a further check at the leader (`BatchView.watches_hold`).
+The design
+----------
+The leader of a slot runs the waiting calls one after the other in memory, and proposes their net effect as one commit.
+The commit carries a condition: every key that the calls have read must be unchanged. Safety rests on that condition, so
+a deposed leader with an outdated state can do no harm, and latches and queues only avoid wasted runs. Only a WATCH of
+an absent key needs a further check at the leader (`BatchView.watches_hold`).
 
 A batch passes through four stages, which are the sections of this file:
 
@@ -23,15 +27,17 @@ that cannot continue loses its view and starts again; `reruns` lists all reasons
 A call that only reads is a batch by itself. It takes a read index before it runs, may run at a follower, and normally
 needs no commit. An error goes back to the node that sent the call, which decides whether to retry.
 
-**Alternatives that were rejected.**
-
+Rejected alternatives
+---------------------
 - Locks on keys, with a task for each batch, make this code shorter. But a call that is long or waits for the disk then
   holds up its whole slot, and a prototype served blocking queues 15 % slower.
 - A read index before each run would guarantee a fresh state, but cost every write a second round trip.
 - Logging the commands instead of their effects would make every replica run Lua (see `runtime.slot_view`).
 
-**Example.** A script reads `stock`, finds 1, and sets it to 0. Meanwhile another client sends `SET stock 10`, which
-takes a fast path around the executor, and reaches the log first.
+An example
+----------
+A script reads `stock`, finds 1, and sets it to 0. Meanwhile another client sends `SET stock 10`, which takes a fast
+path around the executor, and reaches the log first.
 
 1. The batch runs the script on its view, and proposes "set `stock` to 0, if it still has the version that was read".
 2. The replicas apply the SET, and then find the commit's condition false. The commit changes nothing.
@@ -58,7 +64,7 @@ from raftcache.errors import (
 from raftcache.model.ids import NodeId
 from raftcache.node.replica_reader import ReplicaReader
 from raftcache.redis.execution.batch import CallBatch
-from raftcache.redis.execution.handoffs import HandoffCoordinator
+from raftcache.redis.execution.handoff_coordinator import HandoffCoordinator
 from raftcache.redis.execution.memory_queue import MemoryQueue
 from raftcache.redis.execution.reruns import RerunPolicy
 from raftcache.redis.execution.running_call import Fetch, RunningCall
@@ -128,7 +134,8 @@ class CallExecutor:
                 if view is not None and self._run_calls(batch, view):
                     self._commit(batch, view)
         except RaftCacheError as refusal:
-            self._fail(batch, refusal)
+            # The traceback would keep the memory of the commands in a reference cycle.
+            self._fail(batch, refusal.with_traceback(None))
         except Exception as error:  # noqa: BLE001 - the supervisor of batches: a bug must not block the slot
             self._env.on_bug(error)
             self._fail(batch, RaftCacheError(BUG))

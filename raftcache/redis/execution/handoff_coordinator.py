@@ -1,20 +1,28 @@
 """Makes a push, and the pop of the blocked client that it wakes, commit together. That is a *handoff*.
 
-**The problem.** In Redis, an element that is pushed for a blocked client goes straight to that client. No other command
-sees it in the list, or takes it first. Here the blocked client is on another node, and takes the element by an ordinary
-leader call, its *attempt*. If the push were committed first, any other command could get in between, and each job of a
-queue would cost two commits.
+The problem
+-----------
+In Redis, an element that is pushed for a blocked client goes straight to that client. No other command sees it in the
+list, or takes it first. Here the blocked client is on another node, and takes the element by an ordinary leader call,
+its *attempt*. If the push were committed first, any other command could get in between, and each job of a queue would
+cost two commits.
 
-**The design.** A call that fills a key wakes the key's clients immediately, before anything is committed. The batch then
-waits for their attempts, runs them last, and commits everything together. Until then the keys that those clients will
-change are *claimed*: another call may push to them, but one that does anything else is stopped with `KeyClaimed`, and
-runs in a later batch. The slot stands still during the wait, so that is limited to `HANDOFF_SECONDS`. After it the batch
-commits without the attempt, which then runs like any other call.
+The design
+----------
+A call that fills a key wakes the key's clients immediately, before anything is committed. The batch then waits for
+their attempts, runs them last, and commits everything together. Until then the keys that those clients will change are
+*claimed*: another call may push to them, but one that does anything else is stopped with `KeyClaimed`, and runs in a
+later batch. The slot stands still during the wait, so that is limited to `HANDOFF_SECONDS`. After it the batch commits
+without the attempt, which then runs like any other call.
 
-**Why does the leader not pop for the client, as Redis does?** It would lose every element that it gave to a node whose
-death it had not noticed yet. A wake-up is only a hint, so it may be lost or needless without any harm.
+Rejected alternatives
+---------------------
+The leader could pop for the client, as Redis does, but would then lose elements when a node dies (see the gateway's
+`blocking.blocked_clients`).
 
-**Example.** A client on node A is blocked in `BRPOP jobs 0`. The leader takes `LPUSH jobs x` and `LLEN jobs` as a batch.
+An example
+----------
+A client on node A is blocked in `BRPOP jobs 0`. The leader takes `LPUSH jobs x` and `LLEN jobs` as a batch.
 
 1. LPUSH runs, and fills `jobs`. `on_filled` wakes the client through the `WaiterRegistry`, and claims the key.
 2. LLEN meets the claimed key, and is set aside until the batch ends.

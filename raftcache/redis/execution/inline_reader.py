@@ -80,6 +80,7 @@ def run_inline(table: CommandTable, view: SlotView, commands: list[list[bytes]],
             paused = reply
             if (reply := paused.run_until(budget.spent, STEPS_MAX)) is paused:
                 raise NeedsExecutor
+        assert not view.keys.changed, f"{arguments[0]!r} has changed a key, so it needs the flag `write`"
         replies.append(view.meter.encode(reply, view.protocol, kept=True))
         budget.charge(len(replies[-1]))
     return replies

@@ -26,6 +26,9 @@ The executor handles two further reasons itself, because there is nothing to dec
 
 Other calls of the slot may overtake a call that waits. No client notices that, because a connection has only one call
 per slot in flight.
+
+A batch gives up at its `CONFLICTS_MAX`th conflict, with `Contended`. The client does not see that error: its node sends
+the call again, until `redis.deadline_ms` has passed.
 """
 
 from functools import partial
@@ -45,7 +48,7 @@ from raftcache.errors import (
     WrongShard,
 )
 from raftcache.redis.execution.batch import CallBatch
-from raftcache.redis.execution.handoffs import HandoffCoordinator
+from raftcache.redis.execution.handoff_coordinator import HandoffCoordinator
 from raftcache.redis.execution.memory_queue import MemoryQueue
 from raftcache.redis.execution.running_call import RunningCall
 from raftcache.redis.execution.scheduler import BatchScheduler
@@ -191,7 +194,7 @@ class RerunPolicy:
         """
         if not (was_fresh or batch.is_committing):
             # The replica may just have been behind. The comparison has brought a read index, so it no longer is.
-            return self._discard_run(batch)
+            return self._discard_or_end(batch)
         batch.clock.on_conflict(view.keys.ttl_ms, self._env.clock.monotonic_ns())
         self._on_conflict(batch, set(view.keys.stored))
         return False
@@ -202,7 +205,7 @@ class RerunPolicy:
 
         A read beside the slot latches only its `keys`. If that does not help, it joins the slot's queue.
         """
-        if not self._discard_run(batch):
+        if not self._discard_or_end(batch):
             return
         if not batch.holds_slot:
             if batch.latch is not None or batch.unfinished[0].may_write:
@@ -230,7 +233,7 @@ class RerunPolicy:
         batch.postpone_unfinished()
         return True
 
-    def _discard_run(self, batch: CallBatch) -> bool:
+    def _discard_or_end(self, batch: CallBatch) -> bool:
         """Discards the run of `batch`, and returns whether it may run again. If the slot has other batches, it ends
         instead, and its calls wait until those have ended.
         """

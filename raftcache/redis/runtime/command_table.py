@@ -56,6 +56,15 @@ WRITE: Final = 2
 
 _KEY_ACCESS: Final[dict[str, int]] = {"r": READ, "w": WRITE, "rw": READ | WRITE}
 
+FLAGS: Final = "write readonly denyoom fast may_replicate noscript admin pubsub allow_busy asking blocking loading movablekeys stale"
+"""Redis' flags of a command. The first four matter most. The last six are only shown to clients.
+
+- `write`: the command may change its keys, so it runs at the leader and is committed.
+- `readonly`: it changes no key, so it may run at any replica.
+- `denyoom`: it may add data, so a full disk rejects it.
+- `fast`: it takes constant time, so a pipeline may have many such commands in flight.
+"""
+
 
 class RequiredRight(Enum):
     """The right that a user needs for a Redis command while access control is on."""
@@ -194,7 +203,7 @@ class GatewayHandler:
 class RedisCommand:
     """The definition of one Redis command: how to validate it, find its keys and run it.
 
-    Most commands need only the first four parameters. `name` and `flags` are as COMMAND INFO shows them, and `syntax`
+    Most commands need only the first four parameters. `name` and `flags` (see `FLAGS`) are as in COMMAND INFO, and `syntax`
     declares the parameters that `run` and the command's other functions get.
 
         RedisCommand("hlen", "readonly fast", KEY, _hlen)
@@ -209,7 +218,7 @@ class RedisCommand:
         syntax: Syntax[*Ts],
         run: Callable[[SlotView, *Ts], object] | None = None,
         *,
-        gateway: GatewayHandler | None = None,
+        handler: GatewayHandler | None = None,
         needs: RequiredRight | None = None,
         access: str | CommandAccess[*Ts] = "",
         fast_path: "FastPathFunctions[*Ts] | None" = None,
@@ -228,6 +237,7 @@ class RedisCommand:
         self.subcommands: dict[bytes, RedisCommand] = {}
         self.parser: CommandParser = CommandParser(name, syntax)
         self.flags = flags.split()
+        assert set(self.flags) <= set(FLAGS.split()), f"{name} has an unknown flag: {flags}; the flags are {FLAGS}"
         self.writes = "write" in self.flags or "may_replicate" in self.flags
         self.creates_keys = "denyoom" in self.flags
         """Whether the command may add data (Redis' flag `denyoom`). Such a command fails immediately if one of its keys
@@ -236,7 +246,7 @@ class RedisCommand:
         """
         self.run: Callable[..., object] | None = run
         """Executes the command at a replica of its slot, and returns its reply."""
-        self.gateway: GatewayHandler = gateway or GatewayHandler()
+        self.handler: GatewayHandler = handler or GatewayHandler()
         declares_keys = self.parser.key_positions[0] > 0 or self.parser.key_count_at > 0
         self.needs: RequiredRight = needs or (RequiredRight.KEYS if declares_keys else RequiredRight.ADMIN)
         self.access: CommandAccess[*tuple[Any, ...]] = (
@@ -253,7 +263,7 @@ class RedisCommand:
         self.only_pushes = only_pushes
         """Whether the command adds to a queue, and need not wait until woken clients have taken their elements."""
         has_keys = declares_keys or self.parser.has_movable_keys
-        self.on_keys: bool = self.gateway.serve is None or has_keys or self.lists_keys
+        self.on_keys: bool = self.handler.serve is None or has_keys or self.lists_keys
         """Whether the command uses keys or is a script, so that it matters whether the database is pinned."""
         self.is_fast: bool = ("fast" in self.flags or fast_path is not None) and "pubsub" not in self.flags
         """Whether the command is cheap enough for a deep pipeline."""
@@ -309,8 +319,8 @@ class RedisCommand:
 
     def _is_parsed_in_one_step(self) -> bool:
         """Returns whether the client's node handles all arguments in one step, as for BLPOP, WATCH, SET or SORT."""
-        gateway, access = self.gateway, self.access
-        return any([gateway.serve and not gateway.in_steps, self.waits, access.reads_if, access.reads_any_key_if])
+        handler, access = self.handler, self.access
+        return any([handler.serve and not handler.in_steps, self.waits, access.reads_if, access.reads_any_key_if])
 
 
 class CommandTable:
@@ -439,7 +449,7 @@ def _help_command(parent: RedisCommand) -> RedisCommand:
         "loading stale",
         NO_ARGUMENTS,
         lines,
-        gateway=GatewayHandler(lines),
+        handler=GatewayHandler(lines),
         needs=RequiredRight.USER,
     )
 

@@ -1,10 +1,14 @@
 """`SlotView`: the keys of one slot as a running Redis command sees them.
 
-**The problem.** A Redis command is easiest to write as Redis has it: read a key, decide, and change it. But the state
-machine may change only through the Raft log, and a transaction or script must take effect completely or not at all. A
-command may also turn out to be too large, or to need the disk, when it is half done.
+The problem
+-----------
+A Redis command is easiest to write as Redis has it: read a key, decide, and change it. But the state machine may change
+only through the Raft log, and a transaction or script must take effect completely or not at all. A command may also
+turn out to be too large, or to need the disk, when it is half done.
 
-**The design.** Commands work on an overlay in memory, which has three layers:
+The design
+----------
+Commands work on an overlay in memory, which has three layers:
 
     `SlotView`       the changes of the call that is running
     `BatchView`      the changes of the batch's earlier calls, and the keys that they have read
@@ -28,11 +32,15 @@ The rest follows from that:
 - Each method that changes a key records its keyspace events, so that they are committed with the change.
 - Time stands still for the whole batch, as in a Redis script. A key cannot expire between two commands.
 
-**Why not log the commands, and run them on every replica?** Scripts would still need this overlay, because replicas
-must not run Lua. And each command would become a frozen format: even a bug fix would make replicas of two releases
-differ during a rolling upgrade.
+Rejected alternatives
+---------------------
+The log could hold the commands, and every replica could run them. But scripts would still need this overlay, because
+replicas must not run Lua. And each command would become a frozen format: even a bug fix would make replicas of two
+releases differ during a rolling upgrade.
 
-**Example.** The stored value of `n` is 5. Two clients send `MULTI; INCR n; GET n; EXEC`, and their calls form a batch.
+An example
+----------
+The stored value of `n` is 5. Two clients send `MULTI; INCR n; GET n; EXEC`, and their calls form a batch.
 
 1. The first INCR finds `n` in neither overlay, and reads 5 from the replica. Its view records `n` as read, and 6 as the
    new value, which its GET finds there. The call ends, and both facts move to the batch.

@@ -164,11 +164,11 @@ class ScriptBridge:
         """
         if len(arguments) > SERVED_ARGUMENTS_MAX:
             raise refusal(f"ERR '{command.name}' may have at most {SERVED_ARGUMENTS_MAX} arguments in a script")
-        if command.gateway.serve is not None and command.needs is RequiredRight.USER:
+        if command.handler.serve is not None and command.needs is RequiredRight.USER:
             command.checked_keys(arguments, self._view.limits)
             self._view.meter.count_scan(SERVED_WORK_BYTES)
             client = self._new_client(self._view.protocol, self._rights is None)
-            reply = command.parser.call(command.gateway.serve, arguments, client)
+            reply = command.parser.call(command.handler.serve, arguments, client)
             if not isinstance(reply, DeferredReply):
                 return reply
         raise refusal(f"ERR raftcache does not allow '{command.name}' in a script")

@@ -182,7 +182,7 @@ class ScriptRunner:
         try:
             command = self._context.table.find(arguments)
             # An EVALSHA that was not rewritten has no source.
-            if command.needs is not RequiredRight.EVAL or command.gateway.rewrite is not None:
+            if command.needs is not RequiredRight.EVAL or command.handler.rewrite is not None:
                 return False
             called, named, key_count, *inputs = arguments
             is_function, keys = keyword(called).startswith(b"FCALL"), command.keys(arguments)

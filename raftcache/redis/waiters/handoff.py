@@ -1,4 +1,4 @@
-"""`Handoff`: the blocked clients that one batch has woken. `raftcache.redis.execution.handoffs` explains why it waits."""
+"""`Handoff`: the blocked clients that one batch has woken. `raftcache.redis.execution.handoff_coordinator` explains why it waits."""
 
 from collections.abc import Callable
 

@@ -177,10 +177,10 @@ def test_every_command_is_in_the_matrix(servers: SecuredServers, cluster_port: b
     """A new command or subcommand fails here until `MATRIX` says who may run it."""
     table = servers.anonymous(cluster_port=cluster_port).connection.client.table
     commands = [each for top in table.commands.values() for each in (top, *top.subcommands.values())]
-    missing = {each.name for each in commands if each.run or each.gateway.serve} - {
+    missing = {each.name for each in commands if each.run or each.handler.serve} - {
         table.find(case).name for case, _ in CASES
     }
-    assert [] == [name for name in missing if not name.endswith("|help")]
+    assert [] == [name for name in missing if not name.endswith("|help")], "add these commands to MATRIX"
 
 
 def test_a_command_that_declares_nothing_gets_the_strictest_right() -> None:
@@ -318,7 +318,7 @@ def test_commands_use_only_the_keys_that_they_declare(servers: SecuredServers, m
         monkeypatch.setattr(SlotView, name, spy)
     for arguments, _ in CASES:
         command = wire.connection.client.table.find(arguments)
-        if command.needs is RequiredRight.KEYS and command.gateway.serve is None:
+        if command.needs is RequiredRight.KEYS and command.handler.serve is None:
             wire.pipeline(["SET", WORDS["K"], "1", "EX", "50"], ["DEL", WORDS["L"]])
             used.clear()
             # Two commands together run on the view, and not on their fast paths.

@@ -1,9 +1,13 @@
 """A refusal that Redis does not have leaves nothing behind: not in a script, not in MULTI, and not after WATCH."""
 
+import gc
 from collections.abc import Callable
 
 import pytest
 
+from raftcache.errors import OutcomeUnknown
+from raftcache.gateway.redis.rpcs import LEADER_CALL
+from raftcache.redis.runtime.slot_view import SlotView
 from tests.framework.gateway.redis_servers import RedisServers, Wire, Words, script
 
 LARGE, HALF = bytes((1 << 20) + 1), bytes(600_000)
@@ -164,3 +168,25 @@ def test_a_first_ttl_is_rejected_once_half_of_the_reserve_is_used(expire: Callab
     assert not is_rejected(expire("early"), free_eighths=3)
     assert [1, -1, 1] == wire.pipeline(expire("late"), "DEL deleted", "TTL late", "PERSIST early")[1:]
     assert not is_rejected(expire("late"), free_eighths=9)
+
+
+@pytest.mark.slow
+def test_a_refused_retry_leaves_no_view_to_the_garbage_collector() -> None:
+    """Its error outlives the run, because the refusal goes through the log. The view holds the values that were read."""
+    servers = RedisServers(kind="pinned")
+    nodes, wire = servers.nodes, servers.connect()
+    wire.call([b"SET", b"k", HALF])
+    nodes.hold_calls = lambda call: call.kind == LEADER_CALL.number
+    wire.send("MULTI", [b"APPEND", b"k", HALF], "EXEC")
+    nodes.run()
+    (lost,), nodes.held, nodes.hold_calls = nodes.held, [], lambda call: False
+    gc.collect()
+    gc.set_debug(gc.DEBUG_SAVEALL)
+    try:
+        lost.answer(OutcomeUnknown("the connection broke"))
+        assert "limits.value_bytes_max" in wire.replies(3)[-1]
+        gc.collect()
+        assert [] == [each for each in gc.garbage if isinstance(each, SlotView)]
+    finally:
+        gc.set_debug(0)
+        gc.garbage.clear()

@@ -22,7 +22,7 @@ from raftcache.redis.runtime.syntax import (
     optional,
     parse_integer,
 )
-from tests.framework.gateway.redis_servers import LIMITS
+from tests.framework.gateway.redis_servers import LIMITS, RedisServers
 
 COUNTED = counted_keys(lambda reader: reader.take_many(reader.integer()))
 
@@ -98,3 +98,18 @@ def test_an_integer_has_one_form(argument: bytes) -> None:
     assert [0, -(2**63)] == [parse_integer(b"0"), parse_integer(b"%d" % -(2**63))]
     with pytest.raises(CommandError):
         parse_integer(argument)
+
+
+def test_a_misspelled_flag_is_rejected() -> None:
+    """Otherwise a command with `writes` would count as a read."""
+    with pytest.raises(AssertionError, match="unknown flag"):
+        RedisCommand("hgetset", "writes fast", KEY)
+
+
+def test_a_write_without_its_flag_is_reported_as_a_bug() -> None:
+    """It runs as a read, so its change would be acknowledged and never committed."""
+    servers = RedisServers(1)
+    node = servers.nodes[1]
+    servers.by_node[node].table.add([RedisCommand("sneak", "readonly", KEY, lambda view, key: view.put(key, b"x"))])
+    with pytest.raises(AssertionError, match="needs the flag `write`"):
+        servers.connect(node).call("SNEAK k")

@@ -3,14 +3,18 @@
     data_received ─► Http2ServerConnection.receive ─► events ─► calls ─► the server's call queue
     transport ◄── Http2Socket.flush ◄── sender.out ◄── responses
 
-**The problem.** Every Get and Put passes through here, so a call must cost little. The connection also shares one event
-loop with all other clients and with Raft's heartbeats, and its client is not trusted. The client may send faster than
-the node can parse, never read its responses, or never sign in. Finally, connections are closed in normal operation,
-when the node stops or they reach their maximum age, and no client should lose the response to a write because of that.
+The problem
+-----------
+Every Get and Put passes through here, so a call must cost little. The connection also shares one event loop with all
+other clients and with Raft's heartbeats, and its client is not trusted. The client may send faster than the node can
+parse, never read its responses, or never sign in. Finally, connections are closed in normal operation, when the node
+stops or they reach their maximum age, and no client should lose the response to a write because of that.
 
-**The design.** The connection is an asyncio protocol, whose callbacks drive a state machine without I/O
-(`raftcache.net.http2`). Each new stream gets a call object (`http2_calls`). Calls append their frames to a buffer, and
-`Http2Socket.flush` writes that after a whole read or a whole list of responses, so many calls share one system call.
+The design
+----------
+The connection is an asyncio protocol, whose callbacks drive a state machine without I/O (`raftcache.net.http2`). Each
+new stream gets a call object (`http2_calls`). Calls append their frames to a buffer, and `Http2Socket.flush` writes
+that after a whole read or a whole list of responses, so many calls share one system call.
 
 - *Time.* Received bytes are parsed in slices, within a time budget that all connections share. When the budget is
   spent, the rest waits for a later iteration of the event loop. Nothing more is read in the meantime, so the backlog
@@ -26,8 +30,8 @@ when the node stops or they reach their maximum age, and no client should lose t
   are closed first when the node reaches a limit.
 - *Timeouts.* The listener calls `check_timeouts` four times a second, so the deadline of a call needs no timer.
 
-**Rejected alternatives.**
-
+Rejected alternatives
+---------------------
 - *grpcio's server, with a coroutine for each call.* With release 0.3.0, a Get took 470 to 610 us of CPU time through
   grpcio, and 12 to 15 us through this server (benchmarks/TARGETS.md). It remains available as `grpcio_server`.
 - *A time budget for each connection.* An iteration would then take longer with every busy connection, and delay the
@@ -39,7 +43,9 @@ when the node stops or they reach their maximum age, and no client should lose t
 - *Closing the socket after the last response.* A client may still send a PING or a WINDOW_UPDATE. TCP then resets the
   connection, and discards the responses that the client has not read yet. So the server closes only its sending side.
 
-**Example.** The node stops while a client is writing.
+An example
+----------
+The node stops while a client is writing.
 
 1. One read brings two Puts, on streams 1 and 3. Each becomes a `UnaryCall`, and both go to the service in one list.
 2. The listener calls `close_gracefully`, which sends a first GOAWAY and a PING. This GOAWAY only asks the client to open

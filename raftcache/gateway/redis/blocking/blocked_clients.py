@@ -162,7 +162,7 @@ class _BlockedCommand(BlockingCommand):
         """The feed to which the client was last added, or None."""
         self.counted_in: WokenWaiters | None = None
         """What counts this command's current attempt against `WOKEN_ATTEMPTS_MAX`, or None."""
-        self.started_ns = owner.env.gateway.clock.monotonic_ns()
+        self.started_ns = owner.env.clock.monotonic_ns()
         self.deadline_ns = self.started_ns + wait.timeout_ms * NS_PER_MS if wait.timeout_ms else 0
         self._owner = owner
         self._wait = wait
@@ -251,7 +251,7 @@ class _BlockedCommand(BlockingCommand):
 
     def _finish_or_wait(self) -> bool:
         """Ends the command if that is due, or else counts the client as blocked. Returns whether it still waits."""
-        now_ns = self._owner.env.gateway.clock.monotonic_ns()
+        now_ns = self._owner.env.clock.monotonic_ns()
         if self.final_reply is not None or (self._answered and 0 < self.deadline_ns <= now_ns):
             self._finish(NULL_ARRAY if self.final_reply is None else self.final_reply)
             return False
@@ -312,7 +312,7 @@ class _BlockedCommand(BlockingCommand):
         until `FIRST_ANSWER_NS` after its start, because its key may have an element.
         """
         env = self._owner.env
-        left_ns = self.started_ns + FIRST_ANSWER_NS - env.gateway.clock.monotonic_ns()
+        left_ns = self.started_ns + FIRST_ANSWER_NS - env.clock.monotonic_ns()
         if self._answered or left_ns <= 0:
             self.end(NULL_ARRAY)
         elif self.client.blocking is self:
@@ -356,7 +356,7 @@ class _BlockedCommand(BlockingCommand):
     def _stop_idling(self) -> None:
         """Ends the idle time since the last attempt, and leaves that time out of the command's reported latency."""
         if self._idle_since_ns:
-            self._pending.begun_ns += self._owner.env.gateway.clock.monotonic_ns() - self._idle_since_ns
+            self._pending.begun_ns += self._owner.env.clock.monotonic_ns() - self._idle_since_ns
             self._idle_since_ns = 0
 
     def _leave_feed(self) -> None:
@@ -490,7 +490,7 @@ class BlockedClients:
         if not (self._waiting or self._timeouts or self._feeds):
             return
         self._schedule_tick()
-        now_ns = self.env.gateway.clock.monotonic_ns()
+        now_ns = self.env.clock.monotonic_ns()
         while self._timed_tick <= now_ns // TICK_NS + 1:
             self._timed_tick += 1
             for blocked in self._timeouts.pop(self._timed_tick, {}):

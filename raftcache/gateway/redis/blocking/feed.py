@@ -60,7 +60,7 @@ class WaiterFeed:
         """The node that receives the current series of updates as the shard's leader, or None."""
         self._used_ns = 0
         """The monotonic time of the last tick at which there were waiters."""
-        self._begin_series(env.gateway.clock.monotonic_ns())
+        self._begin_series(env.clock.monotonic_ns())
 
     def add(self, waiter: KeyWaiter, since_ns: int) -> None:
         """Adds a new waiter, or one that was woken and must wait again. It began to wait at monotonic time `since_ns`."""
@@ -89,7 +89,7 @@ class WaiterFeed:
         """
         # The first update finds out whether there is a leader, so that no waiters are sent in vain.
         if self._series and (not self._in_flight or (self._changed and self._in_flight == 1 and self._sequence > 1)):
-            now_ns = self._env.gateway.clock.monotonic_ns()
+            now_ns = self._env.clock.monotonic_ns()
             update = WaiterUpdate(self.shard, self._series, self._sequence, [], [])
             if self._sequence:
                 self._take_changes(update, now_ns)

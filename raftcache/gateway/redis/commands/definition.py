@@ -32,4 +32,4 @@ def gateway_command(
     parameter and `access`, and `GatewayHandler` explains the later ones.
     """
     handler = GatewayHandler(serve, rewrite, on_accepted, in_multi, while_subscribed, pipelined, in_steps)
-    return RedisCommand(name, flags, syntax, run, gateway=handler, needs=needs, access=access)
+    return RedisCommand(name, flags, syntax, run, handler=handler, needs=needs, access=access)

@@ -125,7 +125,7 @@ def _confirmation(client: RedisClient, kind: bytes, verb: bytes, name: bytes | N
 
 def _subscriber_filter(client: RedisClient, call: CommandCall) -> None:
     """Raises `CommandError` for a command that a RESP2 client may not send while it has subscriptions."""
-    if client.is_resp2_subscriber() and not call.command.gateway.while_subscribed:
+    if client.is_resp2_subscriber() and not call.command.handler.while_subscribed:
         raise CommandError(
             f"ERR Can't execute '{call.command.name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET "
             "are allowed in this context"

@@ -95,7 +95,7 @@ class _RunningExec:
         self._calls = transaction.queued
         self._phase_ends = transaction.phase_ends
         self._atomic = not transaction.why_not_atomic(with_watched=False)
-        self._reply_limit = RedisReplyLimit(client.env.gateway.limits.batch_reply_bytes_max)
+        self._reply_limit = RedisReplyLimit(client.env.limits.batch_reply_bytes_max)
         self._watched = _with_current_revisions(client, transaction.watched) if transaction.watched else {}
         self._lists_at_leader = transaction.has_key_commands or bool(transaction.watched)
         """Whether the commands that list keys (KEYS, SCAN, DBSIZE) run at the leader, atomically with the transaction's
@@ -142,7 +142,7 @@ class _RunningExec:
         while self._next < len(self._calls):
             call = self._calls[self._next]
             if not self._maybe_refuse(self._next):
-                if call.command.gateway.serve is None or (
+                if call.command.handler.serve is None or (
                     self._lists_at_leader and call.pinned and call.command.lists_keys
                 ):
                     positions.append(self._next)
@@ -292,7 +292,7 @@ def _watch(client: RedisClient, keys: list[bytes]) -> object:
         return on_rejected(client, b"WATCH", refusal(CROSSSLOT))
     try:
         count = len(transaction.watched) + len(set(keys).difference(transaction.watched))
-        check_step_arguments("the WATCH commands of a client", count, client.env.gateway.limits)
+        check_step_arguments("the WATCH commands of a client", count, client.env.limits)
     except CommandError as error:
         return on_rejected(client, b"WATCH", error)
     transaction.namespace, transaction.watched_slot = client.namespace, slot

@@ -62,7 +62,7 @@ class CallTransfer:
     def send(self, call: LeaderCall, now_ns: int, done: OnResponse[bytes]) -> None:
         """Sends `call` to its leader. Raises: `Unavailable` outside a cluster; `MemoryShort` if it must wait."""
         env, commands, share = self._env, call.commands, self._take_share(call)
-        is_large = call.size > env.gateway.limits.step_bytes
+        is_large = call.size > env.limits.step_bytes
         if is_large or any(_has_long_source(arguments) for arguments in commands):
             # The number is random, because a leader may still ask for a call from before a restart.
             call.transfer = 1 + env.node.require_engine().random.getrandbits(60)
@@ -109,7 +109,7 @@ class CallTransfer:
         return next(pieces, (False, [], True))
 
     def _pieces(self, user: int, commands: list[list[bytes]]) -> Iterator[CommandsPiece]:
-        step_bytes, size, continues = self._env.gateway.limits.step_bytes, 0, False
+        step_bytes, size, continues = self._env.limits.step_bytes, 0, False
         sent_sources: set[bytes] = set()
         piece: list[list[bytes]] = []
         for arguments in commands:
@@ -152,7 +152,7 @@ class CallTransfer:
         fetched: tuple[int, int],
     ) -> None:
         """Fetches the next piece. `fetched` has the number and the bytes of the earlier ones."""
-        (number, size), bytes_max = fetched, self._env.gateway.limits.redis_call_bytes_max
+        (number, size), bytes_max = fetched, self._env.limits.redis_call_bytes_max
         if size > bytes_max:  # The client's node has a higher limit, and maybe more memory.
             what = f"the leader has got arguments of {size} bytes or more"
             done(BatchTooLarge.beyond("limits.redis_call_bytes_max", what, limit=bytes_max, actual=size))

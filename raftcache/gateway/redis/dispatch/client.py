@@ -339,7 +339,7 @@ class RedisClient(ClientState):
     def _wait_for_database(self, arguments: list[bytes], pending: PendingReply) -> None:
         """Fetches or creates a command's database, and retries the command later. Raises: `DeadlineExpired`."""
         error = self.services.refresh_database(self, self.transaction.selected)
-        if self.env.gateway.clock.monotonic_ns() >= pending.begun_ns + self.env.settings.deadline_ns:
+        if self.env.clock.monotonic_ns() >= pending.begun_ns + self.env.settings.deadline_ns:
             self.time_out(error.message)
         if self.has_given_up():
             raise DeadlineExpired(error.message)
@@ -376,10 +376,10 @@ class RedisClient(ClientState):
             pending.is_cheap = True
             self.replies.cheap_count += 1
             self.replies.cheap_bytes += pending.request_bytes
-        if self.transaction.open and command.gateway.in_multi != "now":
+        if self.transaction.open and command.handler.in_multi != "now":
             return self._queue(call, pending)
         wait = None if command.waits is None else command.parser.call(command.waits, call.arguments)
-        if command.gateway.serve is not None or wait is not None:
+        if command.handler.serve is not None or wait is not None:
             self._run_here_in_order(call, wait, pending)
         elif len(call.keys) == 1 and (command.fast_path is not None or command.multi_slot is None):
             self.before_send(call, 1)
@@ -394,7 +394,7 @@ class RedisClient(ClientState):
 
     def _run_here_in_order(self, call: CommandCall, wait: Wait | None, pending: PendingReply) -> None:
         """Orders a command that has `serve`, or that blocks, among the client's other commands, and runs it when due."""
-        if call.command.gateway.pipelined and self.transaction.can_pipeline():
+        if call.command.handler.pipelined and self.transaction.can_pipeline():
             # MULTI, or the EXEC of a short transaction. The slot's queue keeps its commands in order.
             if self.transaction.publishes:
                 self._publishers.add(pending)
@@ -408,7 +408,7 @@ class RedisClient(ClientState):
         self.after_earlier(pending, partial(self._run_here, call, wait, pending))
 
     def _queue(self, call: CommandCall, pending: PendingReply) -> Steps:
-        yield from self.transaction.queue(call, self.env.gateway.limits.redis_call_bytes_max)
+        yield from self.transaction.queue(call, self.env.limits.redis_call_bytes_max)
         self.complete(pending, QUEUED)
         return None
 
@@ -418,9 +418,9 @@ class RedisClient(ClientState):
 
     def _validate(self, command: RedisCommand, arguments: list[bytes]) -> CommandCall:
         """Checks a command's arguments, the user's rights and the load. Raises: `CommandError`, `RaftCacheError`."""
-        gateway, on_accepted = self.env.gateway, command.gateway.on_accepted
-        if command.gateway.rewrite is not None:
-            arguments = command.parser.call(command.gateway.rewrite, arguments, self)
+        gateway, on_accepted = self.env.gateway, command.handler.on_accepted
+        if command.handler.rewrite is not None:
+            arguments = command.parser.call(command.handler.rewrite, arguments, self)
             command = self.table.find(arguments)
         call = CommandCall(command, arguments, command.checked_keys(arguments, gateway.limits), self.pinned)
         self.access.require(call, self.transaction.selected or self.namespace)
@@ -430,7 +430,7 @@ class RedisClient(ClientState):
             command_filter(self, call)
         # Only commands on keys are refused. If MULTI or EXEC were, the commands between them would run singly or stay
         # queued.
-        if command.gateway.serve is None:
+        if command.handler.serve is None:
             self.check_load()
         if on_accepted is not None:
             command.parser.call(on_accepted, arguments, self)
@@ -476,14 +476,14 @@ class RedisClient(ClientState):
 
     def serve(self, call: CommandCall, done: Callable[[object], None]) -> None:
         """Runs a command such as PING or SCAN on this node. `done` gets the unencoded reply or error, now or later."""
-        assert call.command.gateway.serve is not None, f"{call.command.name} is a command on keys"
+        assert call.command.handler.serve is not None, f"{call.command.name} is a command on keys"
         try:
             if self.has_given_up():
                 raise DeadlineExpired("the client no longer waits")
             # The client can delay this by not reading. The dispatcher checks the rights on keys again.
             if call.command.needs not in (RequiredRight.NOTHING, RequiredRight.USER, RequiredRight.KEYS):
                 self.access.require_again(call, self.namespace)
-            reply = call.command.parser.call(call.command.gateway.serve, call.arguments, self)
+            reply = call.command.parser.call(call.command.handler.serve, call.arguments, self)
             if isinstance(reply, DeferredReply):
                 # Reply in a later event-loop iteration: such commands are costly, and a pipeline of them would stall
                 # the loop.
@@ -492,7 +492,7 @@ class RedisClient(ClientState):
         except (CommandError, RaftCacheError) as refused:
             reply = refused
         except Exception as error:  # noqa: BLE001 - the supervisor of commands: a bug leaves no client waiting
-            self.env.limiter.on_bug(error)
+            self.env.on_bug(error)
             reply = RaftCacheError(BUG)
         self._reply(done, reply)
 
@@ -503,7 +503,7 @@ class RedisClient(ClientState):
         """Calls `done` with `reply`. A long array is first encoded in steps."""
         # A timer may end a command a little before its deadline.
         if isinstance(reply, (DeadlineExpired, OutcomeUnknown, Unavailable)) and self.replies.is_awaited_since(
-            self.env.gateway.clock.monotonic_ns() - self.env.settings.deadline_ns * 9 // 10
+            self.env.clock.monotonic_ns() - self.env.settings.deadline_ns * 9 // 10
         ):
             self.time_out(reply.message)
         if isinstance(reply, list) and len(reply) > AT_ONCE_MAX:
@@ -517,7 +517,7 @@ class RedisClient(ClientState):
         for each in reply:
             parts.append(encode(each, self.protocol))
             size += len(parts[-1])
-            check_reply_bytes(size, self.env.gateway.limits.batch_reply_bytes_max)
+            check_reply_bytes(size, self.env.limits.batch_reply_bytes_max)
             yield
         return (yield from array_in_steps(parts))
 

@@ -49,7 +49,7 @@ async def run_detached(client: RedisClient, commands: list[list[bytes]]) -> list
 async def _serve(client: RedisClient, arguments: list[bytes]) -> bytes:
     """Runs a command without keys, and returns its encoded reply. Raises: `CommandError`, `RaftCacheError`."""
     command = client.table.find(arguments)
-    call = CommandCall(command, arguments, command.checked_keys(arguments, client.env.gateway.limits))
+    call = CommandCall(command, arguments, command.checked_keys(arguments, client.env.limits))
     replies: asyncio.Queue[object] = asyncio.Queue()
     client.serve(call, replies.put_nowait)
     reply = await replies.get()
@@ -67,7 +67,7 @@ def _checked_call(client: RedisClient, arguments: list[bytes], *, pinned: bool) 
         raise InvalidRequest(f"'{command.name}' works only at a Redis port")
     if command.multi_slot is not None and len(arguments) > 2:
         raise InvalidRequest(f"'{command.name}' takes several keys only at a Redis port")
-    call = CommandCall(command, arguments, command.checked_keys(arguments, client.env.gateway.limits), pinned)
+    call = CommandCall(command, arguments, command.checked_keys(arguments, client.env.limits), pinned)
     client.access.require(call, client.namespace)
     if len(slots_of([call])) > 1:
         raise CrossSlot(f"the keys of '{command.name}' are in different slots")

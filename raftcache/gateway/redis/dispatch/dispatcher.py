@@ -118,7 +118,7 @@ class Dispatcher(SenderContext):
         self.transfer: CallTransfer = CallTransfer(env)
         self._gateway = env.gateway
         self._timeout_ns: int = env.settings.deadline_ns
-        self._budget = TimeBudget(env.gateway.clock, env.settings.turn_ns)
+        self._budget = TimeBudget(env.clock, env.settings.turn_ns)
         self._now_ns = 0
         """The monotonic time at the start of the current event-loop iteration."""
         self._due: list[SlotRequest] = []

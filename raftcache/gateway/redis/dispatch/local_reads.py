@@ -66,7 +66,7 @@ class LocalReads:
         self._env = env = context.env
         self._table = table
         self._executor = executor
-        self._budget = WorkBudget(env.gateway.clock, TURN_BYTES_MAX, env.settings.turn_ns)
+        self._budget = WorkBudget(env.clock, TURN_BYTES_MAX, env.settings.turn_ns)
         self._groups: dict[tuple[int, int, bool], _ReadGroup] = {}
         """The groups that have not been submitted, by shard, namespace and whether their reads are stale."""
         self._ready: deque[tuple[SlotRequest, ReadIndex, int]] = deque()
@@ -112,7 +112,7 @@ class LocalReads:
         if not self._ready:
             return
         self._budget.restart()
-        unsent_bytes_max = self._env.gateway.limits.in_flight_bytes_max // 8
+        unsent_bytes_max = self._env.limits.in_flight_bytes_max // 8
         while self._ready and not self._budget.spent():
             read, read_index, restarts = self._ready.popleft()
             if read.client.connection.buffered_bytes() > unsent_bytes_max:
@@ -149,7 +149,7 @@ class LocalReads:
                 raise
         except Exception as error:  # noqa: BLE001 - the supervisor of local reads: a bug leaves no client waiting
             if not isinstance(error, (RaftCacheError, NeedsExecutor)):
-                self._env.limiter.on_bug(error)
+                self._env.on_bug(error)
             self._close_reader()
             if not served:
                 self._pass_on(read, read_index, restarts, error)

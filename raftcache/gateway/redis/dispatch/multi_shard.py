@@ -113,7 +113,7 @@ class _RetryTransient:
 
     def __init__(self, client: RedisClient, timeout_ms: int, done: Callable[[object], None]) -> None:
         self._client = client
-        self._clock = client.env.gateway.clock
+        self._clock = client.env.clock
         self._done = done
         self._timeout_ns = timeout_ms * NS_PER_MS
         self._deadline_ns = self._clock.monotonic_ns() + self._timeout_ns

@@ -58,7 +58,7 @@ class MultiSlotRequest:
         """The error of the last slot that has failed as a whole, or None."""
         self.replies: list[bytes] = []
         """The encoded reply of each command. The list is complete when `done` is called."""
-        self._reply_limit = RedisReplyLimit(client.env.gateway.limits.batch_reply_bytes_max)
+        self._reply_limit = RedisReplyLimit(client.env.limits.batch_reply_bytes_max)
         self._client = client
         self._queues = queues
         self._table = table

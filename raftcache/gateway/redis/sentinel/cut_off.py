@@ -41,7 +41,7 @@ class CutOffMonitor:
         """Updates `is_left_behind` and closes the connections that are due, now and every `CHECK_SECONDS`."""
         env = self._env
         env.loop.call_later(CHECK_SECONDS, self.check_periodically)
-        engine, now_ns = env.node.engine, env.gateway.clock.monotonic_ns()
+        engine, now_ns = env.node.engine, env.clock.monotonic_ns()
         if engine is None or not engine.registry.is_cut_off():
             self._cut_off_since_ns, self.is_left_behind = 0, False
             return

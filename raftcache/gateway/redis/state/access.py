@@ -140,7 +140,7 @@ class ClientAccess:
     def _adopt(self, permissions: Permissions) -> None:
         """Checks the client's commands against `permissions` from now on."""
         self.permissions, self._key_rights = permissions, None
-        self._adopted_ns = self._env.gateway.clock.monotonic_ns()
+        self._adopted_ns = self._env.clock.monotonic_ns()
         self._unchecked = not self._authorizer.enabled
 
     def sign_in(self, user: bytes, secret: bytes, done: OnSignedIn) -> None:
@@ -159,7 +159,7 @@ class ClientAccess:
         # While it waits, the command does not count as in flight. Otherwise guesses could use up that limit.
         calls.add(-1)
         self._on_signed_in = finish
-        self._check_credentials(login, self._env.gateway.clock.monotonic_ns() + self._env.settings.deadline_ns)
+        self._check_credentials(login, self._env.clock.monotonic_ns() + self._env.settings.deadline_ns)
 
     def _check_credentials(self, login: Login, deadline_ns: int) -> None:
         """Starts checking `login` for the waiting AUTH or HELLO, if there still is one. A node that has yet to get the
@@ -169,7 +169,7 @@ class ClientAccess:
             return
         authorizer = self._authorizer
         must_wait = authorizer.needs_table(login) and not authorizer.is_signed_in(login)
-        if must_wait and self._env.gateway.clock.monotonic_ns() < deadline_ns:
+        if must_wait and self._env.clock.monotonic_ns() < deadline_ns:
             self._env.loop.call_later(RETRY_SECONDS, partial(self._check_credentials, login, deadline_ns))
         else:
             authorizer.when_ready(login, partial(self._finish_sign_in, login))

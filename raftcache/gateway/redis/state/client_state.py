@@ -200,7 +200,7 @@ class ClientState:
         those before it.
         """
         if self.connection.hung_up and not self._has_given_up:
-            self._has_given_up = self.replies.is_awaited_since(self.env.gateway.clock.monotonic_ns() - HUNG_UP_WAIT_NS)
+            self._has_given_up = self.replies.is_awaited_since(self.env.clock.monotonic_ns() - HUNG_UP_WAIT_NS)
         return self._has_given_up
 
     def give_up(self) -> None:

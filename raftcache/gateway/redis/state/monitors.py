@@ -58,7 +58,7 @@ class Monitors:
 
     def record(self, namespace: str, sender: str, arguments: list[bytes]) -> None:
         """Records a command on a database. `arguments` must be short, and without secrets."""
-        now_ns = self._env.gateway.clock.monotonic_ns()
+        now_ns = self._env.clock.monotonic_ns()
         self.recordings = {node: each for node, each in self.recordings.items() if now_ns < each.ends_ns}
         if namespace not in DATABASE_NAMESPACES:
             return
@@ -77,13 +77,13 @@ class Monitors:
             self.record(view.namespace_name(), "lua", arguments if is_whole else shortened(arguments))
 
     def _line(self, database: int, sender: str, arguments: list[bytes]) -> bytes:
-        seconds, micros = divmod(self._env.gateway.clock.wall_us(), 1_000_000)
+        seconds, micros = divmod(self._env.clock.wall_us(), 1_000_000)
         words = '" "'.join([each.decode("latin-1").translate(_ESCAPES) for each in arguments])
         return f'+{seconds}.{micros:06d} [{database} {sender}] "{words}"\r\n'.encode()
 
     def _on_poll(self, node: NodeId) -> list[bytes]:
         recording = self.recordings.get(node) or _Recording(0)
-        self.recordings[node] = _Recording(self._env.gateway.clock.monotonic_ns() + RECORDING_NS)
+        self.recordings[node] = _Recording(self._env.clock.monotonic_ns() + RECORDING_NS)
         if recording.dropped:
             note = b"(%d commands are not shown)" % recording.dropped
             recording.lines.append(self._line(0, f"node:{self._env.node_id}", [note]))

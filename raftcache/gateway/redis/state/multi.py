@@ -81,15 +81,15 @@ class MultiState:
         self.held_bytes += call.size
         if len(self.queued) - 1 in self.phase_ends:
             self.divider = self.divider or self.queued[-1].command.name
-        if call.command.gateway.in_multi == "between" and not (call.pinned and call.command.lists_keys):
+        if call.command.handler.in_multi == "between" and not (call.pinned and call.command.lists_keys):
             self.phase_ends.add(len(self.queued))
         self.queued.append(call)
         self._steps += 1 + len(call.keys)
         if call.command.needs is RequiredRight.PUBLISH:
             self.publishes = True
-        elif call.command.gateway.serve is not None or not call.pinned:
+        elif call.command.handler.serve is not None or not call.pinned:
             self._steps += AT_ONCE_MAX
-        if call.command.gateway.serve is None:
+        if call.command.handler.serve is None:
             self.has_key_commands = True
             for key in call.keys[:1] if call.pinned else call.keys:
                 self.slots.add(call.slot_of(key))

@@ -190,7 +190,7 @@ class ScanCursors:
 
     def __init__(self, env: RedisEnv, connected: Collection[int]) -> None:
         # The id's other bits keep apart the serial numbers of nodes that share a prefix.
-        first_serial = env.gateway.clock.wall_ms() * SERIALS_PER_MS + (env.node_id >> NODE_BITS)
+        first_serial = env.clock.wall_ms() * SERIALS_PER_MS + (env.node_id >> NODE_BITS)
         self.table: CursorTable = CursorTable(_prefix_of(env.node_id), first_serial, connected)
         self._env = env
         self._loading: dict[UserCursor, list[Callable[[], None]]] = {}
@@ -240,7 +240,7 @@ class ScanCursors:
         return self.table.has(user, cursor) or self.table.has_issued(cursor)
 
     def _lost_at_ns(self) -> int:
-        return self._env.gateway.clock.monotonic_ns() + LOST_AFTER_MS * NS_PER_MS
+        return self._env.clock.monotonic_ns() + LOST_AFTER_MS * NS_PER_MS
 
     def _metadata(self) -> ClusterMetadata:
         """Returns the cluster metadata during a load, which must end even if the node is removed meanwhile."""
@@ -265,7 +265,7 @@ class ScanCursors:
     ) -> None:
         reports = [each for each in outcomes.values() if isinstance(each, CursorReport)]
         issuers = [each for each in reports if each.was_issued]
-        if not issuers and len(reports) < len(outcomes) and self._env.gateway.clock.monotonic_ns() < lost_at_ns:
+        if not issuers and len(reports) < len(outcomes) and self._env.clock.monotonic_ns() < lost_at_ns:
             self._env.loop.call_later(RETRY_SECONDS, partial(self._ask, key, lost_at_ns))
             return
         self.table.remember(key[0], key[1], issuers[0].position if len(issuers) == 1 else ScanPosition((ALL_SLOTS,)))

@@ -104,7 +104,7 @@ class RedisTopology:
     def is_down(self) -> bool:
         """Returns whether clients get CLUSTERDOWN, because no poll has reached a majority for `DOWN_AFTER_MS`."""
         since_ns = self._minority_since_ns
-        return since_ns is not None and self._env.gateway.clock.monotonic_ns() - since_ns > DOWN_AFTER_MS * NS_PER_MS
+        return since_ns is not None and self._env.clock.monotonic_ns() - since_ns > DOWN_AFTER_MS * NS_PER_MS
 
     def is_outdated(self) -> bool:
         """Returns whether the owners of slots have changed since the last poll."""
@@ -112,7 +112,7 @@ class RedisTopology:
 
     def is_settled(self) -> bool:
         """Returns whether cluster clients get the same map of slots to masters from every node as from this one."""
-        is_old_enough = self._env.gateway.clock.monotonic_ns() >= self.settled_ns
+        is_old_enough = self._env.clock.monotonic_ns() >= self.settled_ns
         return self._is_agreed and is_old_enough and not (self.is_partial() or self.is_outdated())
 
     def is_partial(self) -> bool:
@@ -166,14 +166,14 @@ class RedisTopology:
         if 2 * len(responses) > len(table.nodes) or len(leaders) == len(table.shards):
             self._minority_since_ns = None
         elif self._minority_since_ns is None:
-            self._minority_since_ns = self._env.gateway.clock.monotonic_ns()
+            self._minority_since_ns = self._env.clock.monotonic_ns()
         _assign_roles(self.members, leaders, self._announced(table.shards))
         self.leaders = {shard: member for shard, member in leaders.items() if member.node != here}
         self.own_shards = {route.shard for route in self.members[here].shards}
         self.replica_shards = {route.shard for route in table.shards if here in route.replica_nodes}
         slots = _joined(self.members[here].ranges())
         if self._checksum is not None and slots != self.own_slots:
-            self.settled_ns = self._env.gateway.clock.monotonic_ns() + SETTLE_MS * NS_PER_MS
+            self.settled_ns = self._env.clock.monotonic_ns() + SETTLE_MS * NS_PER_MS
         masters = [(each.node, each.ranges()) for each in self.members.values() if each.shards]
         self.own_slots, self._checksum = slots, crc32(repr(masters).encode())
         self._is_agreed = all(responses[node].checksum == self._checksum for node in self.members if node != here)

@@ -70,11 +70,11 @@ class DatabaseFeed:
 
     def is_starting(self) -> bool:
         """Returns whether the feed is still starting, so that a tracking client's read should wait for it."""
-        return not self.is_live and self._env.gateway.clock.monotonic_ns() < self._starting_until_ns
+        return not self.is_live and self._env.clock.monotonic_ns() < self._starting_until_ns
 
     def maintain(self) -> None:
         """Opens a watcher if there is none or the database was flushed or swapped. It must be called periodically."""
-        namespace, now_ns = self._databases.find(self._namespace), self._env.gateway.clock.monotonic_ns()
+        namespace, now_ns = self._databases.find(self._namespace), self._env.clock.monotonic_ns()
         number, renamed_epoch = (None, 0) if namespace is None else (namespace.number, namespace.renamed_epoch)
         if number != self._number or renamed_epoch != self._renamed_epoch:
             self.close()

@@ -171,7 +171,7 @@ class Tracker:
         """Records in the table that the keys of `commands` expire in `ttl_ms`, and yields after each."""
         for arguments in commands:
             for name in self._commands.find(arguments).keys(arguments):
-                self.table.set_expiry((namespace, name), ttl_ms=ttl_ms, now_ns=self._env.gateway.clock.monotonic_ns())
+                self.table.set_expiry((namespace, name), ttl_ms=ttl_ms, now_ns=self._env.clock.monotonic_ns())
                 yield
         return None
 
@@ -261,7 +261,7 @@ class Tracker:
         if tracking.reader:
             if not has_passed:
                 self._invalidate_all(tracking)
-            tracking.send_invalidations_now(self._env.gateway.clock.monotonic_ns())
+            tracking.send_invalidations_now(self._env.clock.monotonic_ns())
         done()
 
     # --- Changes and gaps ---------------------------------------------------------------------------------------------
@@ -352,7 +352,7 @@ class Tracker:
     def _check(self) -> Steps:
         """Does the periodic upkeep of the change feeds and of `table`."""
         self.maintain_feeds()
-        for key in self.table.expired(self._env.gateway.clock.monotonic_ns()):
+        for key in self.table.expired(self._env.clock.monotonic_ns()):
             yield from self._invalidate(key, None)
         while len(self.table) and not self.clients:
             self.table.evict()

@@ -1,6 +1,6 @@
 """The commands on lists: LPUSH, RPOP, LRANGE, LMOVE and their relatives.
 
-The functions of the blocking commands, such as BLPOP, make one attempt. The package `blocking` repeats them.
+The functions of the blocking commands, such as BLPOP, make one attempt. The gateway's `BlockedClients` repeats them.
 """
 
 from typing import Final

@@ -37,7 +37,7 @@ def test_each_command_is_as_in_redis_or_has_a_reason(redis: socket.socket) -> No
         theirs = described(real.execute_command("COMMAND"))
     absent = theirs.keys() - ours.keys()
     assert {name for name in absent if "|" not in name or name.partition("|")[0] in ours} == UNSUPPORTED.keys()
-    assert set() == ours.keys() - theirs.keys() - FROM_VALKEY
+    assert set() == ours.keys() - theirs.keys() - FROM_VALKEY, "Redis 7.4 lacks these; list them in FROM_VALKEY"
     assert {} == {name: (theirs[name], each) for name, each in ours.items() if theirs.get(name, each) != each}
 
 

@@ -72,7 +72,7 @@ def _random_readable_key_rounds(client: RedisClient) -> FanoutRounds:
     """Returns a random key that the client's user may read, or None if there is none. The key comes from the first page
     of a random shard and readable prefix, so keys that the user may not read never influence the choice.
     """
-    random, parts = Random(client.env.gateway.clock.monotonic_ns()), readable_parts(client, b"")
+    random, parts = Random(client.env.clock.monotonic_ns()), readable_parts(client, b"")
     keys: list[bytes] = []
 
     def add(page: ScanResult) -> bool:
@@ -86,7 +86,7 @@ def _random_readable_key_rounds(client: RedisClient) -> FanoutRounds:
 
 def _random_key_rounds(client: RedisClient) -> FanoutRounds:
     """Returns a random key of the client's database, or None if it is empty."""
-    random = Random(client.env.gateway.clock.monotonic_ns())
+    random = Random(client.env.clock.monotonic_ns())
     namespace = namespace_of(client)
     key = yield from draw_key(shards_served(client, namespace), PickKey(random.getrandbits(64), namespace), random)
     return key or None

@@ -69,7 +69,7 @@ class FoundKeys:
 
     def add(self, keys: list[bytes]) -> None:
         """Appends `keys`. Raises: `BatchTooLarge` if the reply would exceed `limits.batch_reply_bytes_max`."""
-        size, bytes_max = command_memory(keys), self._client.env.gateway.limits.batch_reply_bytes_max
+        size, bytes_max = command_memory(keys), self._client.env.limits.batch_reply_bytes_max
         if self._size + size > bytes_max:
             raise BatchTooLarge(
                 f"the keys take more than limits.batch_reply_bytes_max, {bytes_max} bytes: use SCAN with a small COUNT"

@@ -58,7 +58,7 @@ class RunningScripts:
         self._lists.send(0 if permissions.is_admin else permissions.user_id, on_listed)
 
     def _list(self, user: int) -> list[RunningScript]:
-        now_ns = self._env.gateway.clock.monotonic_ns()
+        now_ns = self._env.clock.monotonic_ns()
         return [
             RunningScript(
                 script.number,

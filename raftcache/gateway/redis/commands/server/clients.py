@@ -84,7 +84,7 @@ def _flags_of(client: ClientState, tracking: TrackingClient | None) -> str:
 
 def _describe_client(client: ClientState, tracking: TrackingClient | None) -> str:
     """Returns the line that describes one client in CLIENT INFO and CLIENT LIST."""
-    connection, transaction, now_ns = client.connection, client.transaction, client.env.gateway.clock.monotonic_ns()
+    connection, transaction, now_ns = client.connection, client.transaction, client.env.clock.monotonic_ns()
     fields = {
         "id": client.id,
         "addr": connection.address,
@@ -197,7 +197,7 @@ def _parse_kill_filter(client: RedisClient, options: ArgumentReader) -> _KillFil
             age_s = parse_integer(value, "ERR maxage is not an integer or out of range")
             if age_s < 1:
                 raise CommandError("ERR maxage should be greater than 0")
-            found.opened_by_ns = client.env.gateway.clock.monotonic_ns() - age_s * NS_PER_SECOND
+            found.opened_by_ns = client.env.clock.monotonic_ns() - age_s * NS_PER_SECOND
         elif option == b"TYPE":
             found.type = _parse_type(value)
         elif option == b"ADDR":

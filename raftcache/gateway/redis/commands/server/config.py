@@ -47,7 +47,7 @@ def _config_get(client: RedisClient, globs: list[bytes]) -> object:
         MAXMEMORY_POLICY: policy,
         "maxclients": str(client.env.limiter.limits.connections_max),
         _EVENTS: SETTINGS[KEYSPACE_EVENTS].format(client.services.notifier.setting),
-        "proto-max-bulk-len": str(client.env.gateway.limits.value_bytes_max),
+        "proto-max-bulk-len": str(client.env.limits.value_bytes_max),
         "save": "",
         "timeout": "0",
         **client.env.slow_log.settings(),

@@ -165,7 +165,7 @@ COMMANDS: Final[list[RedisCommand]] = [
         "time",
         _FLAGS,
         NO_ARGUMENTS,
-        lambda client: _time(client.env.gateway.clock.wall_ms()),
+        lambda client: _time(client.env.clock.wall_ms()),
         RequiredRight.USER,
         run=lambda view: _time(view.now_ms),
     ),

@@ -154,7 +154,7 @@ class InfoCommand:
         return verbatim("\r\n".join(shown), client.protocol)
 
     def _server_section(self, client: RedisClient) -> InfoFields:
-        clock, system = client.env.gateway.clock, os.uname()
+        clock, system = client.env.clock, os.uname()
         uptime_s = (clock.monotonic_ns() - client.env.started_ns) // NS_PER_SECOND
         return {
             "redis_version": REDIS_VERSION,
@@ -195,7 +195,7 @@ class InfoCommand:
         fields: InfoFields = {
             "total_connections_received": stats.connections_total,
             "total_commands_processed": sum([each.calls for each in stats.commands.values()]),
-            "instantaneous_ops_per_sec": stats.calls_per_second(env.gateway.clock.monotonic_ns()),
+            "instantaneous_ops_per_sec": stats.calls_per_second(env.clock.monotonic_ns()),
             "total_net_input_bytes": stats.input_bytes,
             "total_net_output_bytes": stats.output_bytes,
             "rejected_connections": stats.rejected_connections,
@@ -285,12 +285,7 @@ def _loading_fields(client: RedisClient) -> InfoFields:
     unfinished = [] if engine is None else engine.recovery_progress.current()
     if engine is None or not unfinished:
         return {"loading": 0, "async_loading": 0}
-    blocking = [
-        progress
-        for progress in unfinished
-        if progress.work.prevents_serving
-        and any(engine.registry.remote_leader(replica.shard) is None for replica in progress.replicas)
-    ]
+    blocking = [progress for progress in unfinished if engine.recovery_progress.holds_up_a_shard(progress)]
     shown = (blocking or unfinished)[0]
     return {
         "loading": int(bool(blocking)),

@@ -55,4 +55,4 @@ class DeliveryQueue:
 def count_bytes(env: RedisEnv, share: Share, size: int) -> None:
     """Adds `size` bytes of messages, which may be negative, to `share` and to the node's memory for requests."""
     share.add(size)
-    env.gateway.in_flight.share_of(NO_OWNER).add(size)
+    env.in_flight.share_of(NO_OWNER).add(size)

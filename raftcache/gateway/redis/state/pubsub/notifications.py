@@ -116,14 +116,14 @@ class KeyspaceNotifier:
         if self._position or not self.setting:
             done(None)
             return
-        self._waiting.append((env.gateway.clock.monotonic_ns() + env.settings.deadline_ns, done))
+        self._waiting.append((env.clock.monotonic_ns() + env.settings.deadline_ns, done))
         if not self._active:
             self._maintain_watcher()
 
     def _maintain_watcher(self) -> None:
         """Keeps the watcher open for as long as clients need it, and fails the subscriptions that have timed out."""
         env = self._env
-        while self._waiting and self._waiting[0][0] <= env.gateway.clock.monotonic_ns():
+        while self._waiting and self._waiting[0][0] <= env.clock.monotonic_ns():
             self._waiting.popleft()[1](Unavailable("subscribing to keyspace events needs a leader for every shard"))
         self._active = bool(self._waiting or (self.setting and self._pubsub.keyspace_subscriptions))
         if self._watcher is not None and not self._active:

@@ -1,11 +1,15 @@
 """Knows which nodes may have subscribers, so that a count misses none of them, and still works while a node is dead.
 
-**The problem.** Subscriptions exist only in the memory of their clients' nodes. PUBLISH and PUBSUB NUMSUB therefore ask
-other nodes, and add up the responses. Programs rely on these counts: a lock library may take a lock to be free if its
-channel has no subscriber. So a count must never be too low. But a node that does not respond may be dead, or may be cut off
-and still have subscribers, and the node that counts cannot tell which.
+The problem
+-----------
+Subscriptions exist only in the memory of their clients' nodes. PUBLISH and PUBSUB NUMSUB therefore ask other nodes, and
+add up the responses. Programs rely on these counts: a lock library may take a lock to be free if its channel has no
+subscriber. So a count must never be too low. But a node that does not respond may be dead, or may be cut off and still
+have subscribers, and the node that counts cannot tell which.
 
-**The design.** A lease (Gray and Cheriton, 1989) turns silence into knowledge. A node can have three roles:
+The design
+----------
+A lease (Gray and Cheriton, 1989) turns silence into knowledge. A node can have three roles:
 
 - The *lease servers* are the nodes of the catalog's voters. They keep the leases in memory, and need no leader.
 - A *holder* is a node with a lease. A node has subscribers only while a majority of the lease servers renews its lease.
@@ -25,8 +29,8 @@ Three invariants keep the counts complete:
   assumes that every node has just got a lease and a list. It responds only to nodes that see the same lease servers,
   because majorities of different sets need not intersect.
 
-**Rejected alternatives.**
-
+Rejected alternatives
+---------------------
 - *Leaving out every silent node.* Its subscribers may still be connected, and that gave such a lock library two holders.
 - *Failing a count whenever a node is silent.* Such programs would then stop for as long as one node is dead.
 - *Sending each message to all nodes, and asking for leases only when one is silent.* A slow node then delayed every
@@ -34,7 +38,9 @@ Three invariants keep the counts complete:
 
 The price is that a node which is paused or cut off for `LEASE_NS` disconnects its subscribers.
 
-**An example.** Nodes 1, 2 and 3 are the lease servers. Node 3 has a subscriber, and is cut off just after a renewal.
+An example
+----------
+Nodes 1, 2 and 3 are the lease servers. Node 3 has a subscriber, and is cut off just after a renewal.
 
     0.0 s   Node 3 has renewed its lease for the last time.
     1.0 s   A client of node 1 sends PUBSUB NUMSUB. Nodes 1 and 2 list node 3 as a holder, so node 1 asks it, and waits.
@@ -138,7 +144,7 @@ class LeaseServers:
 
     def _on_metadata(self) -> None:
         """Follows the catalog's voters. At the start and after a change, every node may have a lease and a list."""
-        engine, now_ns = self._env.node.engine, self._env.gateway.clock.monotonic_ns()
+        engine, now_ns = self._env.node.engine, self._env.clock.monotonic_ns()
         if engine is not None and CATALOG_SHARD in engine.metadata.shards:
             servers = sorted([each.node for each in engine.metadata.shards[CATALOG_SHARD].voters()])
             if servers != self.nodes:
@@ -166,7 +172,7 @@ class LeaseServers:
         self._env.node.require_engine()
         if request.lease_servers != self.nodes:
             raise Unavailable("the nodes disagree about the voters of the catalog")
-        now_ns = self._env.gateway.clock.monotonic_ns()
+        now_ns = self._env.clock.monotonic_ns()
         if request.renews:
             self._grants[from_node] = now_ns + GRANT_NS
             done([each for each, ends_ns in self._publishers.items() if now_ns < ends_ns])
@@ -180,7 +186,7 @@ class SubscriberNodes:
 
     def __init__(self, env: RedisEnv, has_subscribers: Callable[[], bool], disconnect_all: Callable[[], None]) -> None:
         self._env = env
-        self._clock = env.gateway.clock
+        self._clock = env.clock
         self._has_subscribers = has_subscribers
         self._disconnect_all = disconnect_all
         self._lease_ends_ns = 0
@@ -301,7 +307,7 @@ class SubscriberNodes:
         window = self._windows.get((node, request.is_query))
         if window is None:
             requests_max = QUERIES_PER_NODE_MAX if request.is_query else MESSAGES_PER_NODE_MAX
-            window = SendWindow(requests_max, self._env.gateway.limits.in_flight_bytes_max)
+            window = SendWindow(requests_max, self._env.limits.in_flight_bytes_max)
             self._windows[node, request.is_query] = window
         return window
 

@@ -195,7 +195,7 @@ class PubSub:
             if is_visible and (names or pattern.matches(name)):
                 page[name] = len(subscribers.get(name, {}))
                 size += len(name)
-            if size > self._env.gateway.limits.batch_reply_bytes_max:
+            if size > self._env.limits.batch_reply_bytes_max:
                 return None
             if len(page) >= AT_ONCE_MAX:
                 pages.append(SUBSCRIBER_PAGE.encode(page))
@@ -238,7 +238,7 @@ class PubSub:
             if isinstance(outcome, RaftCacheError):
                 env.limiter.on_refused("", "", f"a script's message may have been dropped: {outcome.message}")
 
-        has_room = _has_room(share, size, env.gateway.limits.in_flight_bytes_max // 4)
+        has_room = _has_room(share, size, env.limits.in_flight_bytes_max // 4)
         count_bytes(env, share, size)
         try:
             if not has_room:
@@ -255,7 +255,7 @@ class PubSub:
         self.nodes.check_lease()
         user, messages = request
         size = _size_of(messages)
-        if _has_room(self._queued_bytes.share_of(user), size, self._env.gateway.limits.in_flight_bytes_max // 2):
+        if _has_room(self._queued_bytes.share_of(user), size, self._env.limits.in_flight_bytes_max // 2):
             self.queue_of(user).add(self._deliver_all(messages), size, cast("Callable[[object], None]", done))
         else:
             self._env.limiter.on_refused("", "", f"a published message was dropped: {_NO_ROOM}")

@@ -1,6 +1,6 @@
 """The commands that remove and return the members of a sorted set with the lowest or the highest scores.
 
-The functions of the blocking commands, such as BZPOPMIN, make one attempt. The package `blocking` repeats them.
+The functions of the blocking commands, such as BZPOPMIN, make one attempt. The gateway's `BlockedClients` repeats them.
 """
 
 from typing import Final
