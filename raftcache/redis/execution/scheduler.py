@@ -8,7 +8,7 @@ from typing import Final
 
 from raftcache.flow_control.fair_queue import FairQueue
 from raftcache.flow_control.time_budget import TimeBudget
-from raftcache.redis.execution.batch import CallBatch, SlotQueue
+from raftcache.redis.execution.batch import CallBatch, LeaderCallQueue
 from raftcache.redis.execution.running_call import RunningCall
 from raftcache.redis.runtime.env import ExecutionEnv
 from raftcache.shard.request import ReadIndex, Reply, Request
