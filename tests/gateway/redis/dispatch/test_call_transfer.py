@@ -152,7 +152,7 @@ def test_a_leader_fetches_no_more_than_its_own_limit() -> None:
     """The client's node has a higher limit. The call itself would read and change almost nothing."""
     servers = RedisServers(limits=LimitsSection(step_records=4))
     wire, leader = servers.connect(), servers.by_node[servers.nodes.lead()].env
-    leader.gateway = replace(leader.gateway, limits=replace(servers.limits, redis_call_bytes_max=20_000))
+    leader.limits = replace(servers.limits, redis_call_bytes_max=20_000)
     assert 1 == wire.call([b"SADD", b"set", *[bytes(952)] * 19])
     assert "limits.redis_call_bytes_max allows 20000" in wire.call([b"SADD", b"other", *[bytes(952)] * 40])
     assert 0 == wire.call("EXISTS other")
