@@ -33,6 +33,7 @@ from raftcache.statemachine.operations import (
     TransactionResult,
     WriteResult,
 )
+from raftcache.statemachine.tables.log_clock import LogClock
 from raftcache.statemachine.tables.meta import META_VERSION, OWNERSHIP_KEY, STATE_KEY
 from raftcache.statemachine.verification import verify
 from raftcache.statemachine.write_back import FlushedPosition
@@ -550,6 +551,13 @@ def test_restored_keys_are_counted_into_a_new_shard(shard: Shard) -> None:
         again.machine.revision,
     )
     again.assert_verified()
+
+
+def test_an_entry_without_a_time_of_day_moves_its_upper_bound_with_the_shard_time() -> None:
+    """Otherwise the next leader would take that time for an outage, and expire keys early."""
+    clock = LogClock(1_000, 50_000)
+    clock.advance(1_300, (0, 0))
+    assert (1_300, 50_300) == (clock.time_ms, clock.latest_time_of_day_ms)
 
 
 # --- Damage --------------------------------------------------------------------------------------------------------

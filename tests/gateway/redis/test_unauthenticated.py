@@ -53,6 +53,14 @@ def test_replies_before_signing_in_are_bounded(servers: SecuredServers) -> None:
     assert len(wire.received) < 100 << 10
 
 
+def test_the_replies_before_signing_in_are_counted_anew_after_each_reset(servers: SecuredServers) -> None:
+    """A pool may reset a connection and sign it in again any number of times."""
+    wire = servers.signed_in("root")
+    for _ in range(2):
+        wire.pipeline("RESET", *["GET a"] * 1_200)
+        assert (b"OK", False) == (wire.call(ROOT), wire.closed)
+
+
 def test_a_connection_that_does_not_sign_in_in_time_is_closed(servers: SecuredServers) -> None:
     """Commands and RESET give it no more time, and a connection that has signed in may stay idle."""
     silent, busy, known = servers.anonymous(), servers.anonymous(), servers.signed_in("root")

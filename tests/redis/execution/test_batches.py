@@ -6,6 +6,7 @@ from dataclasses import replace
 import pytest
 
 from raftcache.config.settings import LimitsSection, RedisSection
+from raftcache.errors import OutcomeUnknown, StorageFull
 from raftcache.gateway.redis.rpcs import LEADER_CALL
 from raftcache.model.ids import Slot
 from raftcache.node.replica_reader import ReplicaReader
@@ -175,6 +176,13 @@ def test_a_full_shard_refuses_only_the_calls_of_a_batch_that_add_data(servers: R
     assert ["OOM the state is full", 1] == servers.together(*calls)
 
 
+def test_a_delete_does_not_take_an_overwrite_of_its_batch_onto_a_full_shard(servers: RedisServers) -> None:
+    """The hash keeps its size, so only the command tells that the commit may add data."""
+    servers.connect().pipeline("HSET {t}h f 1", "HSET {t}old f 1")
+    servers.nodes.lead().replica().space.local_refusal = "the state is full"
+    assert ["OOM the state is full", 1] == servers.together(["HSET {t}h f 2"], ["HDEL {t}old f"])
+
+
 @pytest.mark.slow
 def test_a_quota_refuses_only_the_call_that_exceeds_it() -> None:
     """The calls around it commit, and see nothing of it."""
@@ -292,6 +300,14 @@ def test_the_retry_of_a_woken_client_stays_out_of_the_batch_that_woke_it(servers
     batch.handoff.woken = {(0, 1): False, (0, 2): False}
     batch.take_attempts()
     assert ([fresh], [retry]) == (list(batch.unfinished), list(batch.queue.calls))
+
+
+def test_a_batch_whose_commit_may_have_taken_effect_is_not_run_call_by_call(servers: RedisServers) -> None:
+    """Its calls would not count as retries, and so could reply from a state that has their own writes."""
+    batch, reruns = batch_of(servers, False, False), servers.by_node[servers.nodes.lead()]._executor._reruns
+    batch.take_calls()
+    errors = OutcomeUnknown("the commit is overdue"), StorageFull("the state is full")
+    assert [False, True] == [reruns.maybe_rerun_alone(batch, error) for error in errors]
 
 
 def test_postponed_calls_keep_their_order(servers: RedisServers) -> None:

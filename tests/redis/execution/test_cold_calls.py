@@ -7,6 +7,7 @@ from unittest.mock import patch
 import pytest
 
 from raftcache.config.settings import LimitsSection, RedisSection
+from raftcache.redis.execution.batch import CallBatch
 from raftcache.redis.execution.reruns import RESTARTS_MAX
 from raftcache.redis.execution.running_call import RunningCall
 from raftcache.redis.runtime.pausing import _CommandStack
@@ -449,6 +450,29 @@ def test_a_push_whose_pages_do_not_fit_into_memory_holds_up_no_other_write() -> 
         running = [run.view for each in batches.values() for batch in each.batches for run in batch.unfinished]
         assert not any(view.is_suspended for view in running if view is not None)
     assert ([0, 1], [[b"jobs", b"a"]]) == (wire.replies(4)[-1], blocked.replies(1))
+
+
+@pytest.mark.interpreted
+def test_a_suspended_push_returns_to_its_slot_only_once() -> None:
+    """Its pages are gone each time that it gets there, so it would go back and forth for ever."""
+    wire = filled()
+    servers, node = wire.servers, wire.servers.nodes[1]
+    wire.call("RPUSH list" + " element" * 2_000)
+    blocked = block(servers.connect(node), "BLPOP jobs 0")
+    make_cold(servers.nodes)
+    wire.send("MULTI", "LREM list 0 absent", "RPUSH jobs a", "EXEC")
+    reruns, moved = servers.by_node[node]._executor._reruns, list[CallBatch]()
+    move_to_slot = reruns._move_to_slot
+
+    def move_and_drop_pages(batch: CallBatch) -> None:
+        if len(moved) < 3:
+            node.page_cache.prefetcher._recent.clear()
+            node.page_cache.drop()
+        moved.append(batch)
+        move_to_slot(batch)
+
+    with patch.object(reruns, "_move_to_slot", move_and_drop_pages):
+        assert ([0, 1], [[b"jobs", b"a"]], 1) == (wire.replies(4)[-1], blocked.replies(1), len(moved))
 
 
 def test_a_suspended_pipeline_may_fail_after_its_push() -> None:

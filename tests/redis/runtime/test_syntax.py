@@ -84,6 +84,12 @@ def test_an_option_is_accepted_only_with_its_operands() -> None:
         options.take()
 
 
+def test_an_option_is_found_behind_arguments_that_were_taken_together() -> None:
+    """The first of them has been looked at as a keyword."""
+    (options,) = parameters_of(OPTIONS, b"NEW a b rev")
+    assert (False, [b"a", b"b"], True) == (options.accept(b"REV"), options.take_many(2), options.accept(b"REV"))
+
+
 def test_limits_are_checked_before_the_command_runs_and_numbers_are_not() -> None:
     """Inside MULTI, the first aborts the transaction, and the second is one of the replies of EXEC."""
     command = RedisCommand("new", "", (KEY + INTEGER + VALUES).with_check(lambda *_: pytest.fail("nothing was parsed")))

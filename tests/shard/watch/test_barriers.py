@@ -69,6 +69,24 @@ def test_barriers_share_a_read_only_if_they_start_together() -> None:
 
 
 @pytest.mark.slow
+def test_a_barrier_waits_for_every_shard_of_its_watcher() -> None:
+    """One of the two cursors is paused behind a write."""
+    nodes = SplitCluster()
+    nodes.split()
+    node = nodes[1]
+    watcher, sink = created_watcher(node)
+    sink.accepts_events.return_value = False
+    nodes.put(node, b"k")
+    outcomes = start_barrier(node, watcher)
+    nodes.tick(2)
+    assert [] == outcomes
+    sink.accepts_events.return_value = True
+    node.engine.watches.resume(watcher)
+    nodes.run()
+    assert [True] == outcomes
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("cause", ["end", "split"])
 def test_a_barrier_breaks_when_its_cursor_is_gone(cause: str) -> None:
     """The cursor is paused behind a write, and would never reach the barrier's revision."""

@@ -129,6 +129,20 @@ def test_a_slow_node_delays_one_push() -> None:
     assert [[b"q", b"a"], [b"q", b"b"]] == [at_once(each) for each in waiters]
 
 
+def test_a_batch_that_has_waited_in_vain_waits_for_no_second_node() -> None:
+    """After its time is over, it moves an element to a list for which a client of another slow node waits."""
+    servers = RedisServers(kind="pinned")
+    nodes, leader = servers.nodes, servers.nodes.lead()
+    writer, (first, second) = servers.connect(leader), [node for node in nodes if node is not leader]
+    for node, command in (leader, "BLMOVE q next LEFT LEFT 0"), (first, "BLPOP q 0"), (second, "BLPOP next 0"):
+        block(servers.connect(node), command)
+    nodes.hold_calls = lambda call: is_pop(call) and call.origin is not leader
+    writer.send("RPUSH q a b")
+    nodes.run()
+    pass_ticks(servers, 2)
+    assert [2] == writer.unread
+
+
 @pytest.mark.slow
 def test_a_client_that_hangs_up_during_the_handoff_passes_its_turn_on() -> None:
     """The push does not wait for it, and the next client is served in the same commit."""

@@ -110,3 +110,25 @@ def test_the_leader_fetches_the_large_calls_of_several_nodes_in_turn() -> None:
     for wire in wires:
         wire.send("MULTI", *[[b"SET", b"%d" % key, MEDIUM[2]] for key in range(5)], "INCR n", "EXEC")
     assert [1, 2, 3, 4, 5, 6] == sorted(wire.replies(8)[-1][-1] for wire in wires)
+
+
+def test_a_call_that_has_got_its_memory_no_longer_counts_as_waiting() -> None:
+    """Otherwise the leader would in the end reject every call that has to wait."""
+    servers = RedisServers(1, kind="pinned", limits=replace(LIMITS, in_flight_bytes_max=200_000))
+    node = servers.nodes[1]
+    wires = [servers.connect(node) for _ in range(4)]
+    for wire in wires:
+        wire.send([b"HSET", b"h", b"f", bytes(60_000)])
+    assert [[0], [0], [0], [1]] == sorted(wire.replies(1) for wire in wires)
+    assert 0 == servers.by_node[node]._executor._memory._waiting_bytes.total
+
+
+def test_a_reply_under_one_reservation_does_not_end_the_next() -> None:
+    """Memory stays short, and the connection would take and release reservations for ever without reading."""
+    servers = RedisServers(1, kind="pinned")
+    node, sender, data = servers.nodes[1], connect(servers, b""), packed(MEDIUM)
+    servers.by_node[node].env.limiter.nobody.buffers.add(LIMIT_BYTES // 4)
+    sender.connection.data_received(data + data[:-1])
+    for _ in range(200):
+        node.scheduler.step()
+    assert ([b"OK"], True, False) == (sender.unread, sender.is_read, node.scheduler.step())

@@ -267,6 +267,24 @@ def test_a_write_may_meet_the_keys_of_a_read_that_has_lost_its_latch() -> None:
     assert [1] * 101 == writer.replies(103)[-1]
 
 
+def test_a_write_gives_up_its_first_latch_when_it_takes_a_second() -> None:
+    """Its list expires during the latched run, so no commit releases that latch."""
+    servers = RedisServers(1, kind="pinned", settings=PAUSING, limits=replace(LIMITS, collection_page_bytes=64))
+    wire, other = client_of(servers, 0), client_of(servers, 0)
+    scheduler = servers.by_node[servers.nodes[1]]._executor._scheduler
+    other.pipeline("RPUSH list" + " element" * 100, "PEXPIRE list 50")
+    wire.send("MULTI", "LLEN list", *LONG_READ[1:20], "LINDEX list 50", "INCR n", "EXEC")
+    write = pause_read(servers, is_latched=False)
+    other.call("INCR n")
+    scheduler.make_due(write)
+    while not (write.latch and write.unfinished[0].replies):
+        assert servers.nodes[1].scheduler.step()
+    scheduler.due.pop()
+    servers.tick()
+    scheduler.make_due(write)
+    assert (2, 2, 3) == (wire.replies(24)[-1][-1], write.conflicts, other.call("INCR n"))
+
+
 @pytest.mark.slow
 def test_long_command_continues_in_short_turns() -> None:
     """A short call needs about ten turns, and would otherwise wait for a whole time budget in each."""

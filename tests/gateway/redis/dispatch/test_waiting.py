@@ -88,6 +88,14 @@ def test_client_that_waits_for_each_reply_of_a_large_multi_gets_it_at_once() -> 
 
 
 @pytest.mark.slow
+def test_the_held_back_replies_of_a_large_multi_are_written_once() -> None:
+    """The next command gets its own reply."""
+    wire = RedisServers().connect()
+    wire.pipeline("MULTI", *["INCR n"] * 2 * LARGE_MULTI_COMMANDS, "EXEC")
+    assert (b"PONG", []) == (wire.call("PING"), wire.unread)
+
+
+@pytest.mark.slow
 def test_no_message_is_published_behind_an_overdue_write() -> None:
     """The node itself is not cut off, so it could deliver the message."""
     servers = RedisServers(settings=SHORT)

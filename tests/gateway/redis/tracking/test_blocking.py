@@ -79,6 +79,37 @@ def test_a_job_waits_until_the_last_batch_is_handled(error: object, expected: li
     assert expected == [key for key in worker.invalidated_before_reply if key != b"jobs"][-1:]
 
 
+def test_a_job_waits_for_the_feeds_of_all_databases_that_its_client_has_read() -> None:
+    """Only the second of the two feeds is behind."""
+    servers = RedisServers()
+    producer = servers.connect(servers.nodes.lead())
+    producer.pipeline("SET k old", "SELECT 1", "SET k old")
+    worker = CachingWire(servers.connect())
+    worker.call("SELECT 1", "GET k", "SELECT 0", "GET k")
+    worker.wire.send("BLPOP jobs 0")
+    worker.take()
+    feed = worker.wire.connection.client.tracker._feeds["redis-1"]
+    feed._busy = True
+    producer.pipeline("SET k new", "SELECT 0", "RPUSH jobs job")
+    assert [] == worker.replies
+    feed._on_handled(None)
+    servers.nodes.run()
+    assert ([JOB], [b"k"]) == (worker.replies, [key for key in worker.invalidated_before_reply if key != b"jobs"])
+
+
+@pytest.mark.interpreted
+def test_a_job_follows_a_null_invalidation_if_the_barrier_breaks() -> None:
+    """The watcher goes on, as it does when a shard's revision cannot be read."""
+    servers = RedisServers()
+    producer = servers.connect(servers.nodes.lead())
+    producer.call("SET k old")
+    worker = blocked_worker(servers.connect())
+    hub, _ = worker.wire.connection.client.tracker._feeds["redis-0"]._watcher
+    hub.start_barrier = lambda watcher, done: done(False)
+    producer.call("RPUSH jobs job")
+    assert ([JOB], True) == (worker.replies, None in worker.invalidated_before_reply)
+
+
 @BOTH_MODES
 @pytest.mark.parametrize("command", ["FLUSHDB", pytest.param("SWAPDB 1 2", marks=pytest.mark.slow)])
 def test_a_job_follows_the_null_invalidation_of_a_replaced_database(options: str, command: str) -> None:
