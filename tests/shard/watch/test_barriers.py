@@ -13,7 +13,9 @@ from tests.framework.nodes.watch_cluster import LEADER, WITHOUT_REPLICA, cluster
 
 def created_watcher(node: InProcessNode) -> tuple[Watcher, Mock]:
     """Returns a watcher of all keys that has started, and its sink."""
-    sink = Mock()
+    # Compiled code checks the types of the results.
+    sink = Mock(**{name: Mock(return_value=None) for name in ("created", "changed", "progressed", "ended")})
+    sink.accepts_events.return_value = True
     watcher = node.engine.watches.open(WatchFilter(b"", None), sink)
     node.nodes.until(lambda: sink.created.called, "the watcher to start")
     return watcher, sink
