@@ -292,7 +292,10 @@ def silence_forgotten(patches: Patches) -> None:
 
 @_bug("quiesced replicas do not notice a pause of their process", "the age of a stale read", "tests")
 def quiesced_through_pause(patches: Patches) -> None:
-    patches.set(Quiescer, "_unquiesce_after_pause", lambda self, now_ns: setattr(self, "_running_ns", now_ns))
+    def stay_quiesced(self: Quiescer, now_ns: int) -> None:
+        self._running_ns = now_ns
+
+    patches.set(Quiescer, "_unquiesce_after_pause", stay_quiesced)
 
 
 @_bug("the disk says that it has synced, and has not", "a controller that lies; pitfall 20")
@@ -485,7 +488,10 @@ def refusal_not_stored(patch: Patches) -> None:
 
 @_bug("a snapshot keeps its checkpoint retained after the transfer", "a stalled follower fills the disk", "checkpoints")
 def snapshot_never_releases(patch: Patches) -> None:
-    patch.set(CommitStream, "close", lambda self, reason="": setattr(self, "is_open", False))
+    def close_silently(self: CommitStream, reason: str = "") -> None:
+        self.is_open = False
+
+    patch.set(CommitStream, "close", close_silently)
 
 
 @_bug("a stream does not retain its commit", "it mixes states, and is taken for damage", "busy senders")
@@ -2213,7 +2219,10 @@ def leased_key_copied(patch: Patches) -> None:
 
 @_bug("a key is cached as absent before its expiry is in the log", "the next leader may bring it back", "caches expiry")
 def unlogged_expiry_copied(patch: Patches) -> None:
-    _alter_reads_for_copies(patch, lambda machine, result: setattr(machine.table, "read_hid_expired_key", False))
+    def forget_the_expired_key(machine: StateMachine, result: Any) -> None:
+        machine.table.clock.read_hid_expired_key = False
+
+    _alter_reads_for_copies(patch, forget_the_expired_key)
 
 
 @_bug("the margin of a TTL covers only the time after the read", "replicas count from the last entry", "late copies")
