@@ -88,6 +88,16 @@ def has_space(node: Node) -> bool:
     return has_noticed and shutil.disk_usage(node.data).free > FREE_BYTES_MIN
 
 
+def accepts_small_writes(cluster: Cluster) -> bool:
+    """Returns whether writes succeed for enough keys to reach every shard."""
+    try:
+        for number in range(16):
+            cluster.kv(cluster.nodes[0]).Put(kv_pb2.PutRequest(key=b"small %d" % number, value=b"v"), timeout=20)
+    except grpc.RpcError:
+        return False
+    return True
+
+
 def codes(cluster: Cluster) -> list[str]:
     return [finding.code for finding in cluster.info().findings]
 
@@ -112,6 +122,7 @@ def test_follower_catches_up_under_load_on_disks_that_are_four_fifths_full(tmp_p
             leave_free(node, shutil.disk_usage(node.data).total // 5)
         # The large writes above may have filled a disk until its next checkpoint.
         wait_until(lambda: has_space(first) and has_space(second), "the space of the old log")
+        wait_until(lambda: accepts_small_writes(cluster), "the leaders to hear that there is space")
         with Writers(cluster, threads=2, value_bytes=1000, pace_seconds=0.02) as writers:
             follower.start()
             # A new leader counts the follower as healthy until it has heard how far behind it is.
