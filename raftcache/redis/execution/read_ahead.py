@@ -32,7 +32,7 @@ class ReadAhead:
         self._unrequested_keys: Iterator[bytes] | None = None
         self._requested_keys: list[bytes] = []
         self._untried: list[int] | None = None
-        """The positions of the commands that `_try_later_commands` has not found cached yet, in descending order."""
+        """The positions of the commands that may still need pages from the disk, in descending order."""
         self._seed = 0
 
     def repeatable_random(self, source: Random) -> Random:

@@ -164,7 +164,7 @@ class CommandAccess(Generic[*Ts]):
         conditions get the command's parameters.
         """
         self.bits: list[int] = [_KEY_ACCESS[each] for each in modes.split()]
-        """The `READ` and `WRITE` bits for each of `modes`."""
+        """For each key, whether the command reads or writes it, as `READ` and `WRITE` bits."""
         self.reads_if: Callable[..., bool] | None = reads_if
         """Whether a command that only writes reads its keys too, as SET does with the option GET."""
         self.reads_any_key_if: Callable[..., bool] | None = reads_any_key_if

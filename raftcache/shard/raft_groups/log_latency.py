@@ -118,7 +118,7 @@ class LogLatency:
                 self._worst_ns, self._worst_at_ns = took_ns, now_ns
 
     def on_batch_synced(self, took_ns: int) -> None:
-        """Records how long the sync of a batch has taken by itself."""
+        """Adds the duration of one sync to the moving average that `expects_sync_within` uses."""
         self._sync_mean_ns += (took_ns - self._sync_mean_ns) // 16
 
     def expects_sync_within(self, limit_ns: int) -> bool:
