@@ -1003,7 +1003,7 @@ def evictable_bytes_by_average(patch: Patches) -> None:
     original = patch.set(NamespaceTable, "evictable", evictable)
 
 
-@_bug("a sampled victim stays listed after its eviction", "a pool of samples that is never cleaned", "evict")
+@_bug("a sampled victim stays listed after its eviction", "a pool of samples that is never cleaned", "sampled eviction")
 def sampled_victim_kept(patch: Patches) -> None:
     patch.set(EvictionPolicy, "_spare", lambda self, key: None)
 

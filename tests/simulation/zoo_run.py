@@ -27,6 +27,7 @@ from tests.simulation.faults.plan import (
     caching,
     checkpointing,
     draw_plan,
+    evicting_by_samples,
     filling_disks,
     impaired,
     reading_at_followers,
@@ -52,6 +53,7 @@ SPECIAL_PLANS = (
     | {name: lambda seed, name=name: targeted(seed, name) for name in TARGETED_PLANS}
     | {fault: partial(impaired, fault=fault) for fault in LASTING_FAULTS}
     | {name: partial(filling_disks, workload=name) for name in SMALL_DISK_FEATURES}
+    | {"sampled eviction": evicting_by_samples}
     | {"splits": splitting}
     | {"keyed splits": lambda seed: replace(splitting(seed), idempotency_ttl_ms=DAY_MS)}
     | {"keyed failovers": lambda seed: replace(targeted(seed, "failovers"), idempotency_ttl_ms=4_000)}

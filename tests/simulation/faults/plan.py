@@ -1269,6 +1269,12 @@ def _short_memory(plan: Plan, script: _Script) -> Plan:
     return replace(_one_feature(plan, script, feature="evict"), settings=settings, feature_level=BASE)
 
 
+def evicting_by_samples(seed: int) -> Plan:
+    """Returns the seed's targeted plan for eviction, on nodes that have no memory for an eviction order."""
+    plan = targeted(seed, "evict")
+    return replace(plan, settings=replace(plan.settings, eviction_bytes_max=0))
+
+
 def _expiry_index(plan: Plan, script: _Script) -> Plan:
     """Segments of the expiry index are damaged, while leaders crash and nodes are cut off."""
     if script.draw.random() < 0.3:

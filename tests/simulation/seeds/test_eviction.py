@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.simulation.faults.plan import filling_disks, targeted
+from tests.simulation.faults.plan import evicting_by_samples, filling_disks, targeted
 from tests.simulation.search import assert_caught, assert_passes_with
 from tests.simulation.workloads.features import plan_with
 
@@ -42,7 +42,6 @@ def test_runaway_eviction_is_caught() -> None:
     ("bug", "invariant"),
     [
         ("rewritten_victim_evicted", "rewritten victim"),
-        ("sampled_victim_kept", "stale victim"),
         ("victims_chosen_at_apply", "state hashes"),
         ("evictable_bytes_by_average", "space counts"),
     ],
@@ -50,3 +49,10 @@ def test_runaway_eviction_is_caught() -> None:
 def test_broken_eviction_is_caught(bug: str, invariant: str) -> None:
     """Each deliberate bug in eviction violates the expected invariant."""
     assert_caught(bug, lambda seed: plan_with(seed, "evict"), by=invariant, first_seed=3)
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+def test_a_stale_victim_is_caught() -> None:
+    """The plans in which `make zoo` looks for a bug in sampling do evict by samples."""
+    assert_caught("sampled_victim_kept", evicting_by_samples, by="stale victim")
