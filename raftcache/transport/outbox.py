@@ -80,8 +80,7 @@ class Outbox:
         self._rpc_frames: deque[RpcFrame] = deque()
         self._urgent_rpc_frames: deque[RpcFrame] = deque()
         self.rpc_bytes_waiting = 0
-        """The bytes of the queued requests and responses."""
-        """The bytes of the RPC frames, including the urgent ones."""
+        """The bytes of the queued requests and responses, including the urgent ones."""
         self._bulk: deque[tuple[int, list[bytes]]] = deque()
         """The size and the buffers of each queued AppendEntries."""
         self._bulk_bytes = 0

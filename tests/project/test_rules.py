@@ -11,6 +11,7 @@ import subprocess
 import sys
 import tomllib
 from collections.abc import Iterator, Mapping
+from itertools import pairwise
 from pathlib import Path
 from types import ModuleType
 
@@ -135,6 +136,26 @@ def test_every_module_says_what_it_is_for(modules: list[Module]) -> None:
     """Its docstring is the chapter's beginning; a bare file name is none."""
     silent = [module.name for module in modules if len(ast.get_docstring(module.tree) or "") < 20]
     assert [] == silent
+
+
+def stray_docstrings(module: Module) -> list[str]:
+    """Returns the place of each docstring that neither begins a block nor follows an assignment."""
+    return [
+        f"{module.name}:{statement.lineno}"
+        for node in module.nodes
+        if isinstance(body := getattr(node, "body", None), list)
+        for before, statement in pairwise(body)
+        if isinstance(statement, ast.Expr)
+        and isinstance(getattr(statement.value, "value", None), str)
+        and not isinstance(before, (ast.Assign, ast.AnnAssign))
+    ]
+
+
+def test_every_docstring_belongs_to_something(modules: list[Module]) -> None:
+    """The docstring of a field is easily left behind when the field is moved or deleted."""
+    assert [] == [place for module in modules for place in stray_docstrings(module)]
+    canary = Module(PACKAGE / "canary.py", ast.parse("kept = 1\n'Its docstring.'\n'That of a deleted field.'"))
+    assert ["raftcache/canary.py:3"] == stray_docstrings(canary)
 
 
 def test_no_file_has_a_name_that_says_nothing() -> None:
