@@ -67,7 +67,7 @@ class SnapshotSpace:
         if replica.replica_id not in self._asking and room < size <= room - promised + discardable:
             self._asking.add(replica.replica_id)
             listed = self._registry.metadata.shards.get(replica.shard)
-            others = [each.node for each in listed.voters() if each.node != self._registry.node] if listed else []
+            others = [node for node in listed.voter_nodes() if node != self._registry.node] if listed else []
             self._env.rpc.call_all(others, STORED_DATA, replica.shard, partial(self._on_responses, replica, meta))
         self.require(size + promised)
 

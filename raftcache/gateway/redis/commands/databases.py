@@ -93,7 +93,7 @@ class DatabaseChange:
         """The namespace numbers of the databases, both before and after the change."""
         self._obstacle = ""
         """The message of the error with which the last attempt to change the namespaces failed, or "" if it did not."""
-        self._deadline_ns = self._env.clock.monotonic_ns() + self._env.settings.deadline_ns
+        self._deadline_ns = self._env.next_deadline_ns()
         self._env.loop.call_later(self._env.settings.deadline_ms / 1000, self._on_timeout)
 
     def attempt(self) -> None:

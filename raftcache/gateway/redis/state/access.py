@@ -159,7 +159,7 @@ class ClientAccess:
         # While it waits, the command does not count as in flight. Otherwise guesses could use up that limit.
         calls.add(-1)
         self._on_signed_in = finish
-        self._check_credentials(login, self._env.clock.monotonic_ns() + self._env.settings.deadline_ns)
+        self._check_credentials(login, self._env.next_deadline_ns())
 
     def _check_credentials(self, login: Login, deadline_ns: int) -> None:
         """Starts checking `login` for the waiting AUTH or HELLO, if there still is one. A node that has yet to get the

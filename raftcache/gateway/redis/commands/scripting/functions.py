@@ -261,7 +261,7 @@ class FunctionCommands:
 
         def start(done: Done) -> None:
             request, user = [b"", b"register", *map(code_of, sources)], client.access.permissions.user_id
-            deadline_ns = client.env.clock.monotonic_ns() + client.env.settings.deadline_ns
+            deadline_ns = client.env.next_deadline_ns()
             self._interpreter.run(
                 ScriptRun(request, client.id, deadline_ns, lambda _: [], partial(on_registered, done), user)
             )

@@ -128,7 +128,7 @@ class ScriptCommands:
         """Runs SCRIPT LOAD: checks that the script compiles, caches it on all nodes, and replies with its SHA-1."""
         user = _user_of(client)
         request = [parse_script(source).code]
-        deadline_ns = client.env.clock.monotonic_ns() + client.env.settings.deadline_ns
+        deadline_ns = client.env.next_deadline_ns()
 
         def compiled(done: Callable[[object], None], outcome: EncodedReply | RaftCacheError) -> None:
             if not isinstance(outcome, EncodedReply) or is_error(outcome.data):

@@ -116,7 +116,7 @@ class KeyspaceNotifier:
         if self._position or not self.setting:
             done(None)
             return
-        self._waiting.append((env.clock.monotonic_ns() + env.settings.deadline_ns, done))
+        self._waiting.append((env.next_deadline_ns(), done))
         if not self._active:
             self._maintain_watcher()
 

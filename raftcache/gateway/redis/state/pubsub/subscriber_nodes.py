@@ -146,7 +146,7 @@ class LeaseServers:
         """Follows the catalog's voters. At the start and after a change, every node may have a lease and a list."""
         engine, now_ns = self._env.node.engine, self._env.clock.monotonic_ns()
         if engine is not None and CATALOG_SHARD in engine.metadata.shards:
-            servers = sorted([each.node for each in engine.metadata.shards[CATALOG_SHARD].voters()])
+            servers = sorted(engine.metadata.shards[CATALOG_SHARD].voter_nodes())
             if servers != self.nodes:
                 self.nodes = servers
                 for node in sorted(engine.metadata.nodes):
