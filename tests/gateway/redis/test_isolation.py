@@ -188,7 +188,7 @@ def test_a_database_is_created_only_for_a_user_with_a_right_in_it(servers: Secur
     databases = servers.by_node[servers.nodes[1]].services.databases
     wire.pipeline("SELECT 2", "GET m:a", "DBSIZE", "INFO", "CONFIG GET *", "WATCH m:a", script("return 1"), "FLUSHDB")
     # INFO does this when another database is flushed while it counts.
-    wire.connection.client.services.refresh_database(wire.connection.client)
+    wire.connection.client.services.refresh_database(wire.connection.client, wire.connection.client.namespace)
     assert [b"OK", None] == wire.pipeline("SELECT 1", "GET m:a")
     assert [0, 1] == list(databases.existing())
     assert ("bob", "redis.create_database", "ok") == servers.audited("change")[-1]

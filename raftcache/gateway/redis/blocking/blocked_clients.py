@@ -102,10 +102,10 @@ class _BlockedAttempt(SlotRequest):
     """The request that runs a blocking command once at the leader of its slot, without waiting."""
 
     def __init__(self, blocked: "_BlockedCommand") -> None:
-        call = blocked.call
-        slot = call.slot_of(call.keys[0])
+        call, client = blocked.call, blocked.client
+        slot, writes = call.slot_of(call.keys[0]), call.command.writes
         super().__init__(
-            blocked.client, _UNQUEUED, slot, [blocked.arguments], LEADER_CALL_SENDER, writes=call.command.writes
+            client, client.origin(), _UNQUEUED, slot, [blocked.arguments], LEADER_CALL_SENDER, writes=writes
         )
         self.needs_leader = True
         self.keys = call.keys
@@ -203,7 +203,7 @@ class _BlockedCommand(BlockingCommand):
         copy of the rights, the client keeps waiting.
         """
         try:
-            self.client.check_rights_again([self.arguments])
+            self.client.check_rights_again([self.arguments], self.client.namespace)
         except PermissionDenied as refusal:
             self.end(refusal)
         except Unavailable:

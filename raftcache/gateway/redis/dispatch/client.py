@@ -100,7 +100,8 @@ class _SingleKeyRequest(SlotRequest):
     def __init__(self, client: "RedisClient", call: CommandCall, pending: PendingReply) -> None:
         command = call.command
         slot = call.slot_of(call.keys[0])
-        super().__init__(client, client.slot_queues, slot, [call.arguments], LEADER_CALL_SENDER, writes=command.writes)
+        origin, queues = client.origin(), client.slot_queues
+        super().__init__(client, origin, queues, slot, [call.arguments], LEADER_CALL_SENDER, writes=command.writes)
         use_fast_path(self, command.fast_path)
         self.keys, self.is_cheap = call.keys, pending.is_cheap
         self._client = client
@@ -208,11 +209,11 @@ class RedisClient(ClientState):
             self.env.pacer.start(self.services.pubsub.check_subscriptions(self))
         return True
 
-    def check_rights_again(self, commands: list[list[bytes]]) -> None:
+    def check_rights_again(self, commands: list[list[bytes]], database: str) -> None:
         if self.env.gateway.authorizer.enabled and not self.access.is_unchanged_since(self.replies.pending[0].begun_ns):
             for arguments in commands:
                 command = self.table.find(arguments)
-                self.access.require_again(CommandCall(command, arguments, command.keys(arguments)), self.namespace)
+                self.access.require_again(CommandCall(command, arguments, command.keys(arguments)), database)
 
     def interrupt_blocking(self) -> None:
         """Ends the client's blocking command, if any, because the node is stopping or the client has hung up.
@@ -338,7 +339,7 @@ class RedisClient(ClientState):
 
     def _wait_for_database(self, arguments: list[bytes], pending: PendingReply) -> None:
         """Fetches or creates a command's database, and retries the command later. Raises: `DeadlineExpired`."""
-        error = self.services.refresh_database(self, self.transaction.selected)
+        error = self.services.refresh_database(self, self.transaction.selected or self.namespace)
         if self.env.clock.monotonic_ns() >= pending.begun_ns + self.env.settings.deadline_ns:
             self.time_out(error.message)
         if self.has_given_up():
@@ -526,7 +527,7 @@ class RedisClient(ClientState):
     def _add_pending(self, now_ns: int, arguments: list[bytes]) -> PendingReply:
         """Reserves the next position in the order of replies, and counts the command as in flight."""
         request_bytes, calls = command_memory(arguments), self.connection.user.calls
-        pending = PendingReply(now_ns, request_bytes, arguments, self.access.permissions.user_id, calls)
+        pending = PendingReply(now_ns, request_bytes, arguments, self.namespace, self.access.permissions.user_id, calls)
         pending.silent, self._skips_reply = self._replies_off or self._skips_reply, False
         self.replies.pending.append(pending)
         self._running_count += 1
@@ -541,7 +542,7 @@ class RedisClient(ClientState):
         """Stores the encoded `reply` of a finished command. It is written once all earlier commands have theirs."""
         assert pending.reply is None, f"{pending.method} has two replies"
         if is_error(reply):
-            self.env.gateway.report_error(self.connection.login, pending.method, self.namespace, reply)
+            self.env.gateway.report_error(self.connection.login, pending.method, pending.database, reply)
         elif self.connection.lost:
             reply = b""
         pending.reply = reply

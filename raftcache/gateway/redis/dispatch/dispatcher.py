@@ -203,17 +203,16 @@ class Dispatcher(SenderContext):
             if slot_request.delivery.session is not None:
                 self._send_attempt(slot_request, slot_request.sender)
                 continue
-            slot_request.operation = None
             try:
                 if slot_request.must_drop_reply(slot_request.dropped_reply_bytes):
                     raise MemoryShort(NO_REPLY_MEMORY)
-                if slot_request.client.namespace != name:
+                if slot_request.origin.database != name:
                     self.env.node.require_engine()
-                    namespace = self._gateway.routes.namespace(slot_request.client.namespace)
-                    name = slot_request.client.namespace
+                    namespace = self._gateway.routes.namespace(slot_request.origin.database)
+                    name = slot_request.origin.database
                 self._prepare(slot_request, namespace, namespaces_epoch)
                 if slot_request.client.replies.is_awaited_since(admitted_long_ago_ns):
-                    slot_request.client.check_rights_again(slot_request.commands)
+                    slot_request.client.check_rights_again(slot_request.commands, name)
             except CommandError as error:
                 self.succeed(slot_request, [encode(error, slot_request.client.protocol)])
             except RaftCacheError as failure:
@@ -365,7 +364,7 @@ class Dispatcher(SenderContext):
         if delivery.session is not None:
             self._on_write_error(slot_request, delivery.session, error)
         if isinstance(error, NamespaceNotFound) and not delivery.in_doubt:
-            error = self.services.refresh_database(slot_request.client)
+            error = self.services.refresh_database(slot_request.client, slot_request.origin.database)
         if not delivery.in_doubt and slot_request.sender.on_refused(slot_request, error):
             self.send(slot_request)
         elif not _should_retry(slot_request, error):
@@ -421,7 +420,7 @@ class Dispatcher(SenderContext):
     def succeed(self, slot_request: SlotRequest, replies: list[bytes]) -> None:
         _release_sequence(slot_request)
         if self.tracking and slot_request.writes:
-            self.tracker.on_written(slot_request.client, slot_request.commands, replies)
+            self.tracker.on_written(slot_request.client, slot_request.origin.database, slot_request.commands, replies)
         slot_request.succeed(replies)
         slot_request.owner.on_finished(slot_request.slot)
 
@@ -434,7 +433,7 @@ class Dispatcher(SenderContext):
     def fail(self, slot_request: SlotRequest, error: RaftCacheError) -> None:
         _release_sequence(slot_request)
         if self.tracking and slot_request.writes:
-            self.tracker.on_written(slot_request.client, slot_request.commands, [])
+            self.tracker.on_written(slot_request.client, slot_request.origin.database, slot_request.commands, [])
         if isinstance(error, QuotaExceeded):
             error = self.quota_error(slot_request, error.message)
         slot_request.fail(OutcomeUnknown(error.message) if slot_request.delivery.in_doubt else error)

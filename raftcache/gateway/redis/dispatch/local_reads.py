@@ -162,7 +162,7 @@ class LocalReads:
     def _run(self, reader: InlineReader, read: SlotRequest, part: SlotRequest) -> list[bytes]:
         """Returns the encoded replies of one part of `read`. Raises: `RaftCacheError`, `NeedsExecutor`."""
         client, fast_path = read.client, part.fast_path
-        operation = read.operation if part is read else fast_path_operation(part, read.delivery.namespace)
+        operation = read.delivery.operation if part is read else fast_path_operation(part, read.delivery.namespace)
         is_tracking = bool(self._context.tracking) and client in self._context.tracking
         if fast_path is not None and operation is not None:
             result = reader.read_key(operation, read.delivery.slot)
@@ -180,7 +180,7 @@ class LocalReads:
         reader.check_valid()
         self._env.stats.count_lookups(read.delivery.namespace, hits=hits, misses=misses)
         if is_tracking and ttl_ms:
-            self._context.tracker.on_ttl_read(client, part.commands, ttl_ms)
+            self._context.tracker.on_ttl_read(client, read.origin.database, part.commands, ttl_ms)
         return replies
 
     def _close_reader(self) -> None:

@@ -131,7 +131,7 @@ class _RetryTransient:
         env = self._client.env
         if isinstance(error, NamespaceNotFound):
             fanout.reset()
-            error = self._client.services.refresh_database(self._client)
+            error = self._client.services.refresh_database(self._client, self._client.namespace)
         elif not all(env.gateway.routes.owns_slots(asked) for asked, _ in fanout.round):
             fanout.reset()
         if is_transient(error) and self._clock.monotonic_ns() < self._deadline_ns:

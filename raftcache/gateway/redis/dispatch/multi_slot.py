@@ -11,6 +11,7 @@ from raftcache.errors import DatabaseKindChanged, OutcomeUnknown, RaftCacheError
 from raftcache.gateway.redis.dispatch.senders import LEADER_CALL_SENDER, LeaderCallSender, use_fast_path
 from raftcache.gateway.redis.dispatch.slot_queues import IN_FLIGHT_MAX, SlotQueues
 from raftcache.gateway.redis.dispatch.slot_request import SlotRequest
+from raftcache.gateway.redis.state.access import Origin
 from raftcache.gateway.redis.state.client_state import ClientState
 from raftcache.model.ids import Slot
 from raftcache.redis.protocol.replies import encode, is_error
@@ -31,7 +32,7 @@ class _SlotPart(SlotRequest):
     """One slot's share of a `MultiSlotRequest`."""
 
     def __init__(self, parent: "MultiSlotRequest", client: ClientState, queues: SlotQueues, slot: Slot) -> None:
-        super().__init__(client, queues, slot, [], LEADER_CALL_SENDER, writes=False)
+        super().__init__(client, parent.origin, queues, slot, [], LEADER_CALL_SENDER, writes=False)
         self.parent = parent
         self.positions: list[int] = []
         """The position of each of this part's commands among the commands of all parts."""
@@ -58,6 +59,7 @@ class MultiSlotRequest:
         """The error of the last slot that has failed as a whole, or None."""
         self.replies: list[bytes] = []
         """The encoded reply of each command. The list is complete when `done` is called."""
+        self.origin: Origin = client.origin()
         self._reply_limit = RedisReplyLimit(client.env.limits.batch_reply_bytes_max)
         self._client = client
         self._queues = queues

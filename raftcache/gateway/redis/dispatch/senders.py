@@ -65,14 +65,14 @@ class FastPathSender(Sender):
                 operation.check(limits)
             request.delivery.size = operation.request_bytes()
             request.delivery.small_reply = operation.reply_bytes_max(limits.value_bytes_max) <= SMALL_REPLY_BYTES_MAX
-        request.operation = operation
+        request.delivery.operation = operation
         return True
 
     def groupable_put(self, request: SlotRequest) -> Put | None:
-        return _plain_put(request.operation) if self._may_group else None
+        return _plain_put(request.delivery.operation) if self._may_group else None
 
     def send(self, context: SenderContext, request: SlotRequest, stamp: SessionStamp | None) -> None:
-        operation, delivery = request.operation, request.delivery
+        operation, delivery = request.delivery.operation, request.delivery
         assert operation is not None, "the request is not prepared"
         consistency = context.consistency_of(request)
         built = Request(None, operation, delivery.slot, request.deadline_ns, delivery.shard, stamp, consistency)
@@ -97,7 +97,7 @@ class FastPathSender(Sender):
         elif isinstance(error, KeyLost) and self.groupable_put(request) is not None:
             request.sender = _UNGROUPED_SENDER  # The lost key may be that of another client's put.
             return True
-        elif isinstance(error, InvalidRequest) and request.operation is not None:
+        elif isinstance(error, InvalidRequest) and request.delivery.operation is not None:
             # The command's general implementation produces Redis' own error text.
             fall_back(request)
             return True
@@ -207,9 +207,9 @@ class MergedPuts(_PutManySender):
         if error is not None:
             context.on_error(request, error)
             return
-        for part in self._parts:
-            part.operation = fast_path_operation(part, request.delivery.namespace)
         request.continue_in_doubt_as(self._parts)
+        for part in self._parts:
+            part.delivery.operation = fast_path_operation(part, request.delivery.namespace)
 
 
 class LeaderCallSender(Sender):
@@ -241,8 +241,8 @@ class LeaderCallSender(Sender):
             self._watch_versions,
             request.commands,
             hash((context.env.node_id, client.id)) & 0xFFFF_FFFF,
-            client.access.call_user,
-            client.access.script_rights,
+            request.origin.user,
+            request.origin.script_rights,
             size=request.memory(),
             waiter=request.waiter_id(),
             part_starts=request.part_starts(),
@@ -267,13 +267,13 @@ class LeaderCallSender(Sender):
         if result.forbidden:
             context.env.gateway.authorizer.deny(request.client.connection.login, "redis.eval", result.forbidden)
         if result.flushed_ms:
-            access, namespace = request.client.access, request.client.namespace
+            access, namespace = request.client.access, request.origin.database
             access.report_removal("namespace_flushed", "script", [namespace], result.flushed_ms)
             access.record_change("redis.flushdb", f"namespace {namespace}, in a script", None)
         if result.messages:
-            context.services.pubsub.publish_in_background(request.client.access.call_user, result.messages)
+            context.services.pubsub.publish_in_background(request.origin.user, result.messages)
         if context.tracking and result.ttl_ms:
-            context.tracker.on_ttl_read(request.client, request.commands, result.ttl_ms)
+            context.tracker.on_ttl_read(request.client, request.origin.database, request.commands, result.ttl_ms)
         if result.wait_hint is not None:
             request.on_wait_hint(result.wait_hint)
         context.succeed(request, result.replies)
@@ -333,10 +333,10 @@ def _plain_put(operation: KeyOperation | None) -> Put | None:
 
 def _fast_path_reply(context: SenderContext, request: SlotRequest, result: Result) -> bytes:
     """Returns the encoded reply for a fast path's `result`, and reports its lookup to statistics and tracking."""
-    fast_path, operation = request.fast_path, request.operation
+    fast_path, operation = request.fast_path, request.delivery.operation
     assert fast_path is not None, "the command has no fast path"
     assert operation is not None, "the request is not prepared"
     context.env.stats.count_lookup(operation, result)
     if context.tracking and isinstance(result, GetResult) and result.entry is not None and result.entry.ttl_ms:
-        context.tracker.on_ttl_read(request.client, request.commands, result.entry.ttl_ms)
+        context.tracker.on_ttl_read(request.client, request.origin.database, request.commands, result.entry.ttl_ms)
     return encode(fast_path.reply(operation, result), request.client.protocol)

@@ -37,7 +37,8 @@ class _MergedRequest(SlotRequest):
         commands = [command for part in parts for command in part.commands]
         writes = any(part.writes for part in parts)
         sender = MergedPuts(parts) if writes and parts[0].fast_path is not None else LEADER_CALL_SENDER
-        super().__init__(parts[0].client, queues, parts[0].slot, commands, sender, writes=writes)
+        first = parts[0]
+        super().__init__(first.client, first.origin, queues, first.slot, commands, sender, writes=writes)
         self._parts = parts
         self.is_bulk = len(parts) > IN_FLIGHT_MAX
 

@@ -10,6 +10,7 @@ from typing import Final
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import CacheQuotaExceeded, InvalidRequest, NamespaceNotFound, QuotaExceeded, RaftCacheError
 from raftcache.flow_control.reservations import SMALL_CALL_BYTES
+from raftcache.gateway.redis.state.access import Origin
 from raftcache.gateway.redis.state.client_state import ClientState
 from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.gateway.redis.state.services import RedisServices
@@ -82,6 +83,8 @@ class Delivery:
         """The slot of the request's keys, or the only slot of a pinned namespace."""
         self.shard = shard
         """The shard that owned `slot` when the request was routed, or -1 if this node knew none."""
+        self.operation: KeyOperation | None = None
+        """The operation in `namespace` that was built from the request's `fast_path`, or None."""
         self.size = 0
         """The approximate bytes that a write takes on its way to the leader. `Sender.prepare` sets it."""
         self.small_reply = False
@@ -120,12 +123,14 @@ class SlotRequest:
 
     Each time the request is sent is an *attempt*. A write is *in doubt* if a failed attempt may have taken effect.
 
-    The client's namespace and protocol do not change while the request is in flight.
+    The request's database, user and rights are those of its `origin`. The client's protocol does not change while the
+    request is in flight.
     """
 
     def __init__(
         self,
         client: ClientState,
+        origin: Origin,
         owner: RequestOwner,
         slot: Slot,
         commands: list[list[bytes]],
@@ -134,6 +139,7 @@ class SlotRequest:
         writes: bool,
     ) -> None:
         self.client = client
+        self.origin = origin
         self.owner = owner
         self.slot = slot
         """The slot of the commands' keys, or `WHOLE_DATABASE` if the database is pinned."""
@@ -166,8 +172,6 @@ class SlotRequest:
         self.extensions = 0
         """How often the deadline was extended, because a leader that was running the request was lost."""
         self.delivery: Delivery = _UNROUTED
-        self.operation: KeyOperation | None = None
-        """The operation that was built from `fast_path` when the request was last routed, or None."""
         self.dropped_reply_bytes = 0
         """The size of the last large reply to this read, for which the next attempt needs memory, or 0."""
 
@@ -203,7 +207,7 @@ class SlotRequest:
     def write_queue_key(self) -> WriteQueueKey:
         """Identifies the `WriteQueue` of a routed write."""
         kind = "large" if not self.delivery.small_reply else "bulk" if self.is_bulk else "small"
-        return self.delivery.shard, kind, self.client.namespace, self.client.access.permissions.user_id
+        return self.delivery.shard, kind, self.origin.database, self.origin.user
 
     def parts(self) -> list["SlotRequest"]:
         """Returns the requests from which this one was merged, or else only itself."""
@@ -316,7 +320,7 @@ class SenderContext:
 
     def quota_error(self, slot_request: SlotRequest, message: str) -> QuotaExceeded:
         """Returns the error for a request that exceeds a quota. Its class says whether the database has a policy."""
-        namespace = self.services.databases.find(slot_request.client.namespace)
+        namespace = self.services.databases.find(slot_request.origin.database)
         evicts = namespace is not None and namespace.eviction is not Eviction.NONE
         return CacheQuotaExceeded(message) if evicts else QuotaExceeded(message)
 

@@ -50,6 +50,26 @@ OnSignedIn = Callable[[CommandError | RaftCacheError | None], None]
 """A callback that gets None if a client has signed in, and otherwise the error to reply with."""
 
 
+class Origin:
+    """The database in which commands of one client run, and the user and rights with which they reach its leaders.
+
+    A request keeps its origin, so it does not depend on which database its client selects later. A client has one origin
+    for each database that it has used, and `ClientAccess.require` updates it whenever it accepts a command there.
+    """
+
+    def __init__(self, database: str) -> None:
+        self.database = database
+        """The name of the database's namespace."""
+        self.user: int = 0
+        """The id of the client's user at the time when its last script or command on keys was accepted."""
+        self.script_rights = b""
+        """The user's encoded `KeyRights`, which go to the leader with a script or a key-listing command. They are empty
+        until the first such command is accepted.
+        """
+        self.encoded_from: KeyRights | None = None
+        """The rights that were last encoded into `script_rights`. While they are unchanged, those bytes are reused."""
+
+
 class ClientAccess:
     """Signs one Redis client in and out, and checks its commands and messages against the rights of its user."""
 
@@ -64,12 +84,6 @@ class ClientAccess:
         """Whether credentials with which the client had signed in have become invalid. Its connection must end."""
         self.checking = False
         """Whether a password that the client gave earlier is being checked. No command starts meanwhile."""
-        self.script_rights = b""
-        """The client's encoded `KeyRights`, which go to the leader with a script or a key-listing command. They are
-        updated whenever such a command is accepted, and are empty until then.
-        """
-        self.call_user: int = 0
-        """The id of the client's user at the time when its last script or command on keys was accepted."""
         self._env = env
         self._authorizer: Authorizer = env.gateway.authorizer
         self._connection = connection
@@ -78,10 +92,9 @@ class ClientAccess:
         self._adopted_ns = 0
         self._unchecked = False
         """Whether `permissions` were fetched while access control was off, so that the login was not checked."""
-        self._key_rights: KeyRights | None = None
-        """The cached rights in the database that the client has used last, or None."""
-        self._encoded_rights: KeyRights | None = None
-        """The rights that were last encoded into `script_rights`. While they are unchanged, those bytes are reused."""
+        self._key_rights: dict[str, KeyRights] = {}
+        """The cached rights in the databases that the client has used with its current `permissions`."""
+        self._origins: dict[str, Origin] = {}
         self._on_signed_in: OnSignedIn | None = None
         """The callback of the AUTH or HELLO that waits for the check of its password."""
 
@@ -139,7 +152,7 @@ class ClientAccess:
 
     def _adopt(self, permissions: Permissions) -> None:
         """Checks the client's commands against `permissions` from now on."""
-        self.permissions, self._key_rights = permissions, None
+        self.permissions, self._key_rights = permissions, {}
         self._adopted_ns = self._env.clock.monotonic_ns()
         self._unchecked = not self._authorizer.enabled
 
@@ -224,17 +237,24 @@ class ClientAccess:
         if permissions is not self.permissions:
             self._adopt(permissions)
 
+    def origin_in(self, namespace: str) -> Origin:
+        """Returns the origin of the client's requests for the database `namespace`."""
+        origin = self._origins.get(namespace)
+        if origin is None:
+            origin = self._origins[namespace] = Origin(namespace)
+        return origin
+
     def require(self, call: CommandCall, namespace: str) -> None:
         """Raises `PermissionDenied`, as `deny` words it, unless the user may run `call` in `namespace`."""
         command = call.command
-        needs = command.needs
+        needs, origin = command.needs, self.origin_in(namespace)
         if self._unchecked:
-            self.call_user = self.permissions.user_id
+            origin.user = self.permissions.user_id
             if needs is RequiredRight.EVAL or command.lists_keys:
-                self.script_rights, self._encoded_rights = UNCHECKED, None
+                origin.script_rights, origin.encoded_from = UNCHECKED, None
         elif needs is RequiredRight.KEYS:
             self._require_keys(call, namespace)
-            self.call_user = self.permissions.user_id
+            origin.user = self.permissions.user_id
         elif needs is RequiredRight.PUBLISH:
             if forbidden := self._rights_in(namespace).forbidden_on_channel(call.arguments[1]):
                 raise self.deny(command.method, NO_CHANNEL_PERMISSION, forbidden)
@@ -248,9 +268,9 @@ class ClientAccess:
         elif needs is RequiredRight.EVAL or command.lists_keys:
             self._require_keys(call, namespace)
             rights = self._rights_in(namespace)
-            if rights is not self._encoded_rights:
-                self.script_rights, self._encoded_rights = rights.encode(), rights
-            self.call_user = self.permissions.user_id
+            if rights is not origin.encoded_from:
+                origin.script_rights, origin.encoded_from = rights.encode(), rights
+            origin.user = self.permissions.user_id
 
     def require_again(self, call: CommandCall, namespace: str) -> None:
         """Checks that the client still has the rights for `call`, which was admitted earlier. If access control was
@@ -298,8 +318,8 @@ class ClientAccess:
 
     def _rights_in(self, namespace: str) -> KeyRights:
         """Returns what the user may do with the keys of `namespace` and with channels."""
-        rights = self._key_rights
-        if rights is None or rights.namespace != namespace:
+        rights = self._key_rights.get(namespace)
+        if rights is None:
             permissions = self.permissions
             allowed = permissions.in_namespace(namespace)
             rights = KeyRights(
@@ -310,7 +330,7 @@ class ClientAccess:
                 publishable=permissions.publishable,
                 flush_granted=allowed.flush_granted,
             )
-            self._key_rights = rights
+            self._key_rights[namespace] = rights
         return rights
 
     def has_right_in(self, namespace: str) -> bool:

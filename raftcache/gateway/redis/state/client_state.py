@@ -6,7 +6,7 @@ from typing import Final
 
 from raftcache.clock import NS_PER_SECOND
 from raftcache.flow_control.shares import Share
-from raftcache.gateway.redis.state.access import ClientAccess
+from raftcache.gateway.redis.state.access import ClientAccess, Origin
 from raftcache.gateway.redis.state.client_socket import ClientSocket
 from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.gateway.redis.state.multi import MultiState
@@ -35,13 +35,17 @@ copy is kept, because no memory limit counts the arguments while the reply waits
 class PendingReply:
     """The reply to one command, from the start of the command until the reply is written."""
 
-    def __init__(self, begun_ns: int, request_bytes: int, arguments: list[bytes], user_id: int, calls: Share) -> None:
+    def __init__(
+        self, begun_ns: int, request_bytes: int, arguments: list[bytes], database: str, user_id: int, calls: Share
+    ) -> None:
         self.method = "redis.unknown"
         """The command's name for metrics, such as `redis.get`. It is empty for a pushed message."""
         self.begun_ns = begun_ns
         self.request_bytes = request_bytes
         self.arguments = arguments if request_bytes <= WHOLE_COMMAND_BYTES_MAX else shortened(arguments)
         """The command's arguments, for the slow log and MONITOR."""
+        self.database = database
+        """The namespace of the database that was selected when the command started."""
         self.user_id = user_id
         """The user as whom the command was started."""
         self.calls = calls
@@ -180,6 +184,10 @@ class ClientState:
         self.replies = ReplyQueue()
         self._has_given_up = False
 
+    def origin(self) -> Origin:
+        """Returns the origin of requests for the selected database."""
+        return self.access.origin_in(self.namespace)
+
     def is_resp2_subscriber(self) -> bool:
         """Returns whether the client has subscriptions and speaks RESP2. It then cannot tell replies from messages, and
         may send only a few commands.
@@ -221,15 +229,15 @@ class ClientState:
         """
         raise NotImplementedError
 
-    def check_rights_again(self, commands: list[list[bytes]]) -> None:
-        """Raises `PermissionDenied` if the client has lost the right to run any of these already admitted commands."""
+    def check_rights_again(self, commands: list[list[bytes]], database: str) -> None:
+        """Raises `PermissionDenied` if the client has lost the right to run any of these admitted commands there."""
         raise NotImplementedError
 
     def push(self, data: bytes) -> None:
         """Sends encoded data that no command asked for, such as a pub/sub message. The data is queued after the replies
         of all started commands, but does not wait for a blocking command.
         """
-        pending, queue = PendingReply(0, 0, [], 0, self.connection.user.calls), self.replies.pending
+        pending, queue = PendingReply(0, 0, [], "", 0, self.connection.user.calls), self.replies.pending
         pending.method = ""
         pending.reply = reply = b"" if self.connection.lost else data
         if queue and queue[-1].blocks and queue[-1].reply is None:

@@ -34,11 +34,11 @@ class RedisServices:
         for client in self.connected.values():
             client.connection.request_turn()
 
-    def refresh_database(self, client: ClientState, name: str = "") -> RaftCacheError:
-        """Starts fetching the namespace `name` (by default the client's) from the catalog, and returns the retryable
-        error to report meanwhile. A missing database is created if the client's user has a right in it.
+    def refresh_database(self, client: ClientState, name: str) -> RaftCacheError:
+        """Starts fetching the namespace `name` from the catalog, and returns the retryable error to report meanwhile.
+        A missing database is created if the client's user has a right in it.
         """
-        name, access = name or client.namespace, client.access
+        access = client.access
         audit = partial(access.record_change, "redis.create_database", f"namespace {name}")
         return self.databases.refresh(
             name, audit if name in DATABASE_NAMESPACES and access.has_right_in(name) else None

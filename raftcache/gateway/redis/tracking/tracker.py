@@ -160,10 +160,10 @@ class Tracker:
             while self.table.held_bytes > self._env.settings.tracking_bytes_max:
                 self._notify(*self.table.evict())
 
-    def on_ttl_read(self, client: ClientState, commands: list[list[bytes]], ttl_ms: int) -> None:
+    def on_ttl_read(self, client: ClientState, namespace: str, commands: list[list[bytes]], ttl_ms: int) -> None:
         """Schedules the invalidation of the keys that `commands` have read. `ttl_ms` is the shortest of their TTLs."""
         if client in self.clients:
-            steps = self._set_expiries(client.namespace, commands, ttl_ms)
+            steps = self._set_expiries(namespace, commands, ttl_ms)
             is_small = len(commands) <= AT_ONCE_MAX and sum(map(len, commands)) <= AT_ONCE_MAX
             (run_at_once if is_small else self._env.pacer.start)(steps)
 
@@ -182,11 +182,13 @@ class Tracker:
         for name in keys if tracking.tracks_reads() else []:
             tracking.invalidate((tracking.client.namespace, name))
 
-    def on_written(self, client: ClientState, commands: list[list[bytes]], replies: list[bytes]) -> None:
+    def on_written(
+        self, client: ClientState, namespace: str, commands: list[list[bytes]], replies: list[bytes]
+    ) -> None:
         """Invalidates the keys that `commands` may have written. It is called for every client, tracking or not, before
         the client gets its encoded `replies`. Failed commands have no replies in that list.
         """
-        if client.namespace not in self._feeds:
+        if namespace not in self._feeds:
             return
         writer, work = self.clients.get(client), 0
         for position, arguments in enumerate(commands):
@@ -198,7 +200,7 @@ class Tracker:
                     self._invalidate_all(writer)
                 return
             for name in names:
-                key = client.namespace, name
+                key = namespace, name
                 self._invalidate_early(key, writer)
                 if writer is None:
                     continue

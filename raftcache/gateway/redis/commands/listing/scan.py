@@ -79,7 +79,7 @@ def _scan(client: RedisClient, cursor: int, options: ArgumentReader) -> object:
     def start(done: Callable[[object], None]) -> None:
         read = partial(start_fanout, client, begin, client.env.settings.deadline_ms, done)
         try:
-            client.services.scan_cursors.load(client.access.call_user, cursor, read)
+            client.services.scan_cursors.load(client.origin().user, cursor, read)
         except RaftCacheError:
             read()  # This fails in the same way, and retries.
 
@@ -88,7 +88,7 @@ def _scan(client: RedisClient, cursor: int, options: ArgumentReader) -> object:
 
 def _scan_from_cursor(client: RedisClient, cursor: int, options: ScanOptions) -> FanoutRounds:
     """Returns the reply of SCAN. A cluster client's scan covers the slots that this node had when it began."""
-    cursors, user = client.services.scan_cursors, client.access.call_user
+    cursors, user = client.services.scan_cursors, client.origin().user
     position = cursors.position(user, cursor)
     # The two are equal for 0 and for a cursor in slot order, which no table has issued.
     if covers_own_slots_only(client) and position.cursor_min == cursor:
