@@ -57,6 +57,9 @@ RESUMED_SNAPSHOTS: Final = 2
 RECORD_LOADS: Final = 2
 """A restore or a conversion copies stored records into a namespace (`LoadRecords`)."""
 
+MESSAGE_POSITIONS: Final = 2
+"""A leader reports which command of a Redis pipeline has published each message (`ResultWithPositions`)."""
+
 ANNOUNCED_SHUTDOWNS: Final = 2
 """A release that supports this level announces its shutdowns (`ANNOUNCE_SHUTDOWN`), whatever the cluster's level is."""
 

@@ -200,8 +200,8 @@ class RedisServer:
         return RedisClient(self.services, self.dispatcher, self.table, connection, number, self._blocked.start)
 
     def _on_leader_call(self, from_node: NodeId, message: bytes, done: OnResponse[bytes]) -> None:
-        call = decode_leader_call(message, self.env.clock.monotonic_ns())
-        call.from_node, transfer = from_node, self.dispatcher.transfer
+        call = decode_leader_call(message, self.env.clock.monotonic_ns(), from_node)
+        transfer = self.dispatcher.transfer
         fetch = None if transfer.maybe_complete(from_node, call) else partial(transfer.fetch, from_node, call)
         if (engine := self.env.node.engine) is not None:
             engine.registry.count_sent(call.shard, from_node, len(call.commands) or 1)

@@ -26,7 +26,7 @@ from raftcache.redis.execution.running_call import RunningCall
 from raftcache.redis.protocol.replies import error_text
 from raftcache.redis.runtime.batch_view import BatchView
 from raftcache.redis.runtime.leader_call import LeaderCall, LeaderResult
-from raftcache.redis.runtime.leader_codec import LEADER_RESULT
+from raftcache.redis.runtime.leader_codec import encode_leader_result
 from raftcache.redis.waiters.handoff import Handoff, WaiterId
 from raftcache.shard.request import Latch, ReadIndex, Reply
 from raftcache.statemachine.model.limits import COMMAND_VALUE_BYTES_CEILING
@@ -48,7 +48,7 @@ BATCH_NS: Final[int] = 50 * NS_PER_MS
 """How long a batch may keep starting commands, so that slow calls do not delay the responses of the quick ones before
 them. The batch's first call is exempt.
 """
-_LACKS_REPLIES: Final = LEADER_RESULT.encode(LeaderResult([], [], lacks_replies=True))
+_LACKS_REPLIES: Final = encode_leader_result(LeaderResult([], [], lacks_replies=True))
 
 
 class LeaderCallQueue:
@@ -240,7 +240,7 @@ class CallBatch:
     def refusal_commit(self, refusal: RaftCacheError, limits: LimitsSection) -> DeleteOnlyCommit:
         """Returns a commit that changes no key, and records `refusal` as the response of the batch's only call."""
         text = error_text(refusal).encode("utf-8", "surrogateescape")
-        self.unfinished[0].response = LEADER_RESULT.encode(LeaderResult([], [], text))
+        self.unfinished[0].response = encode_leader_result(LeaderResult([], [], text))
         self.finish_call()
         self.is_refusing = True
         return self.empty_commit(self._replies(limits))

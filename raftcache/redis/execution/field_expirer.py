@@ -16,7 +16,7 @@ from raftcache.node.replica_reader import ReplicaReader
 from raftcache.redis.execution.executor import CallExecutor
 from raftcache.redis.runtime.env import ExecutionEnv
 from raftcache.redis.runtime.leader_call import LeaderCall
-from raftcache.redis.runtime.leader_codec import LEADER_RESULT
+from raftcache.redis.runtime.leader_codec import decode_leader_result
 from raftcache.statemachine.model.slots import slot_in
 from raftcache.statemachine.tables.namespaces import ANY_EPOCH
 
@@ -72,7 +72,7 @@ class FieldExpirer:
         ended = self._rounds[shard]
         ended.calls_left -= 1
         # A hash without any live field is an expired key, which `KeyExpirer` removes.
-        if isinstance(response, bytes) and LEADER_RESULT.decode(response).hits:
+        if isinstance(response, bytes) and decode_leader_result(response).hits:
             ended.has_removed = True
         if not ended.calls_left:
             del self._rounds[shard]

@@ -9,7 +9,7 @@ from raftcache.redis.execution.read_ahead import ReadAhead
 from raftcache.redis.runtime.batch_view import BatchView
 from raftcache.redis.runtime.env import ExecutionEnv
 from raftcache.redis.runtime.leader_call import AbsenceTag, LeaderCall
-from raftcache.redis.runtime.leader_codec import LEADER_RESULT
+from raftcache.redis.runtime.leader_codec import encode_leader_result
 from raftcache.redis.runtime.limits import CostMeter
 from raftcache.redis.runtime.pacing import SteppedReply
 from raftcache.redis.runtime.slot_view import REMOVED_FIELDS_MAX, SlotView
@@ -135,7 +135,7 @@ class RunningCall:
         """Finishes a run: merges the changes of `view` into the batch, and encodes `response`."""
         view.merge()
         view.result.replies, view.result.ttl_ms = self.replies, min(view.keys.ttl_ms, 0xFFFF_FFFF)
-        self.response = LEADER_RESULT.encode(view.result)
+        self.response = encode_leader_result(view.result)
         self.view, self.replies = None, []
 
     def reset(self) -> None:

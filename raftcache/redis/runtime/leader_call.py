@@ -1,7 +1,7 @@
 """Defines leader calls and their results.
 
 Nodes of different releases exchange them (`leader_codec.py`), and sessions store the results. So a new field needs
-a new RPC.
+a new RPC, or a class around the old one that waits for a feature level, such as `CallForPositions`.
 """
 
 from dataclasses import dataclass
@@ -9,6 +9,15 @@ from dataclasses import dataclass
 from raftcache.formats.struct_format import U8, U32, Local
 from raftcache.model.ids import ShardId, Slot
 from raftcache.statemachine.operations import SessionStamp
+
+
+@dataclass(slots=True)
+class CallingNode:
+    """What a leader knows about the node that has sent it a call."""
+
+    id: int
+    wants_positions: bool
+    """Whether the node has asked for `LeaderResult.message_positions`, which older releases cannot decode."""
 
 
 @dataclass(slots=True)
@@ -54,8 +63,13 @@ class LeaderCall:
     """
     deadline_ns: Local[int] = 0
     """When the call has waited too long. It moves on as the call makes progress."""
-    from_node: Local[int] = 0
-    """The node that has sent the call, or 0 if the call has come by no RPC."""
+    caller: Local[CallingNode | None] = None
+    """The node that has sent the call, or None if the call has come by no RPC."""
+
+    @property
+    def from_node(self) -> int:
+        """The id of `caller`, or 0."""
+        return 0 if self.caller is None else self.caller.id
 
     def owner(self) -> int:
         """Returns the id of the user, or without access control a negative number that stands for the namespace."""
@@ -111,3 +125,22 @@ class LeaderResult:
     """Whether the call has taken effect in an earlier attempt, whose replies were too large for the log."""
     flushed_ms: int = 0
     """The Unix time at which a script of the call has run FLUSHDB, or 0. The client's node reports that."""
+    message_positions: Local[list[int] | None] = None
+    """For each of `messages`, the position of the command that has published it, so that the sender can put its client's
+    other messages between them. It is None if there are no messages, or the call has not asked.
+    """
+
+
+@dataclass(slots=True)
+class CallForPositions:
+    """A call that asks for `LeaderResult.message_positions`. It needs the feature level `MESSAGE_POSITIONS`."""
+
+    call: LeaderCall
+
+
+@dataclass(slots=True)
+class ResultWithPositions:
+    """The form in which a result with `message_positions` travels."""
+
+    result: LeaderResult
+    positions: list[int]

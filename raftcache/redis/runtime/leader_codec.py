@@ -5,26 +5,52 @@ from typing import Final
 from raftcache.formats.dataclass_format import DataclassFormat
 from raftcache.formats.struct_format import Format
 from raftcache.model.ids import REDIS_SERVER
-from raftcache.redis.runtime.leader_call import LeaderCall, LeaderResult
+from raftcache.redis.runtime.leader_call import (
+    CallForPositions,
+    CallingNode,
+    LeaderCall,
+    LeaderResult,
+    ResultWithPositions,
+)
 
-_CALL: Final[DataclassFormat[LeaderCall]] = DataclassFormat("a leader call", {1: LeaderCall})
-LEADER_RESULT: Final[DataclassFormat[LeaderResult]] = DataclassFormat("the result of a leader call", {1: LeaderResult})
+_CALL: Final[DataclassFormat[LeaderCall | CallForPositions]] = DataclassFormat(
+    "a leader call", {1: LeaderCall, 2: CallForPositions}
+)
+_RESULT: Final[DataclassFormat[LeaderResult | ResultWithPositions]] = DataclassFormat(
+    "the result of a leader call", {1: LeaderResult, 2: ResultWithPositions}
+)
 KEY_RIGHTS: Final = Format("the rights of a script", tuple[str, str, list[bytes], list[bytes], list[bytes], bool])
 """The format of the `KeyRights` in a leader call: `(user, namespace, readable prefixes, writable prefixes, publishable
 prefixes, flush granted)`.
 """
 
 
-def encode_leader_call(call: LeaderCall, now_ns: int) -> bytes:
+def encode_leader_call(call: LeaderCall, now_ns: int, *, wants_positions: bool = False) -> bytes:
     """Sets the call's `timeout_ns` to the time from `now_ns` to its deadline, and returns the encoded call."""
     call.timeout_ns = max(0, call.deadline_ns - now_ns)
-    return _CALL.encode(call)
+    return _CALL.encode(CallForPositions(call) if wants_positions else call)
 
 
-def decode_leader_call(data: bytes, now_ns: int) -> LeaderCall:
+def decode_leader_call(data: bytes, now_ns: int, from_node: int = 0) -> LeaderCall:
     """Returns the call in `data`, with its timeout counted from `now_ns`. Raises: `MalformedBytes`."""
-    call = _CALL.decode(data)
+    decoded = _CALL.decode(data)
+    call = decoded if isinstance(decoded, LeaderCall) else decoded.call
+    call.caller = CallingNode(from_node, isinstance(decoded, CallForPositions))
     call.deadline_ns = now_ns + call.timeout_ns
     if call.stamp is not None:
         call.stamp.user = REDIS_SERVER
     return call
+
+
+def encode_leader_result(result: LeaderResult) -> bytes:
+    positions = result.message_positions
+    return _RESULT.encode(result if positions is None else ResultWithPositions(result, positions))
+
+
+def decode_leader_result(data: bytes) -> LeaderResult:
+    """Returns the result in `data`. Raises: `MalformedBytes`."""
+    decoded = _RESULT.decode(data)
+    if isinstance(decoded, LeaderResult):
+        return decoded
+    decoded.result.message_positions = decoded.positions
+    return decoded.result

@@ -522,6 +522,9 @@ class SlotView:
         """Keeps a script's pub/sub message until after the commit. Raises: `BatchTooLarge`, `Overloaded`."""
         self.meter.count_write(len(message) + REQUEST_OVERHEAD_BYTES, replaced=0)
         self.result.messages.append(message)
+        if self.call.caller is not None and self.call.caller.wants_positions:
+            positions = self.result.message_positions = self.result.message_positions or []
+            positions.append(self.position)
 
     def wait_for_writes(self, last_arguments: list[bytes]) -> None:
         """Notes that a blocking read such as XREAD has found nothing. The command is repeated once one of its keys is

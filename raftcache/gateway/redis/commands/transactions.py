@@ -169,6 +169,7 @@ class _RunningExec:
         """Handles a phase's replies. EXEC ends if a watched key has changed or an atomic transaction has failed."""
         versions, replies = list(self._watched.values()), multi_slot.replies
         self._watched = {}
+        self._client.publish_in_order(self._pending, multi_slot.messages)
         if multi_slot.failure is not None and self._atomic:
             self._finish(multi_slot.failure)
         elif replies[: len(versions)] != versions:

@@ -69,7 +69,9 @@ class CallTransfer:
             self._outgoing[call.transfer] = _OutgoingCommands(call.user, commands)
             call.commands = [] if is_large else [self._hashed(call.user, arguments) for arguments in commands]
         done = partial(self._on_response, call.transfer, share, done)
-        env.call_leader(call.shard, LEADER_CALL, encode_leader_call(call, now_ns), done, NO_DEADLINE)
+        wants_positions = call.part_starts is not None and env.has_message_positions()
+        encoded = encode_leader_call(call, now_ns, wants_positions=wants_positions)
+        env.call_leader(call.shard, LEADER_CALL, encoded, done, NO_DEADLINE)
 
     def _take_share(self, call: LeaderCall) -> Share | None:
         """Counts `call` as in flight, unless it stays on this node."""

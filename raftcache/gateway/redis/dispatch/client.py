@@ -15,8 +15,8 @@ validates the command, and `_begin` then chooses one of these ways, each with as
 - A command on keys becomes a `SlotRequest`, or a `MultiSlotRequest` if it has several keys. Such commands run
   concurrently, because `SlotQueues` keeps their order within each slot. So does a short transaction in a pinned
   database.
-- PUBLISH waits for the earlier commands, because a subscriber may read what they have written. Of the later commands
-  only scripts wait for it, because they may publish too.
+- PUBLISH waits for the earlier commands, because a subscriber may read what they have written. No later command on
+  keys waits for it. A script may publish too, so its messages wait in its place, as if they were a PUBLISH.
 - Every other command, and every blocking one, runs *exclusively*: it waits for the replies of the earlier commands, and
   later commands wait for its reply. So it sees the effect of every earlier command, and may change the client's state,
   such as its database or protocol, without affecting a request in flight.
@@ -107,6 +107,9 @@ class _SingleKeyRequest(SlotRequest):
         self._client = client
         self._pending = pending
 
+    def on_messages(self, messages: list[bytes], positions: list[int] | None) -> None:
+        self._client.publish_in_order(self._pending, messages)
+
     def succeed(self, replies: list[bytes]) -> None:
         self._client.complete(self._pending, replies[0])
 
@@ -152,7 +155,7 @@ class RedisClient(ClientState):
         self._exclusive: PendingReply | None = None
         """The pending reply of the command that runs exclusively, or waits to do so."""
         self._waiting_count = 0
-        """The number of commands that have a `PendingReply.resume`."""
+        """How many `resume` callbacks and lists of `messages` wait in the pending replies."""
         self._publishers: set[PendingReply] = set()
         """The unfinished PUBLISHes, and EXECs with one, that are not exclusive."""
         self._start_blocking = start_blocking
@@ -306,8 +309,8 @@ class RedisClient(ClientState):
             self._on_begun(arguments[0], pending, error)
 
     def _must_wait_for_earlier(self, command: RedisCommand) -> bool:
-        if command.needs is RequiredRight.EVAL and self._publishers:
-            return True
+        if command.needs is RequiredRight.EVAL and self._publishers and not self.env.has_message_positions():
+            return True  # The script's messages could not be told from those of the scripts before the PUBLISH.
         # Checking a script for another database would change the rights with which earlier scripts are sent.
         return bool(self.transaction.selected)
 
@@ -438,34 +441,67 @@ class RedisClient(ClientState):
         return call
 
     def _on_multi_slot_done(self, pending: PendingReply, multi_slot: MultiSlotRequest) -> None:
+        self.publish_in_order(pending, multi_slot.messages)
         self.complete(pending, multi_slot.replies[0])
 
+    def publish_in_order(self, pending: PendingReply, messages: list[bytes]) -> None:
+        """Publishes the `messages` of an unfinished command's scripts when a PUBLISH in its place would be sent."""
+        if not messages:
+            return
+        if pending.messages is None:
+            pending.messages = []
+            self._waiting_count += 1
+        pending.messages += messages
+        self.charge(_memory_of(messages))
+
     def after_earlier(self, pending: PendingReply, resume: Callable[[], None]) -> None:
-        """Calls `resume` when the commands before `pending` have finished."""
-        if self._running_count == 1:
+        """Calls `resume` when the commands before `pending` have finished, and their messages have been sent."""
+        if self._running_count == 1 and not self._waiting_count:
             resume()
         else:
             pending.resume = resume
             self._waiting_count += 1
             self.connection.request_turn()
 
-    def resume_waiting(self) -> None:
-        """Continues the commands whose turn has come. A PUBLISH need not wait for the reply to another."""
+    def resume_waiting(self, *, only_messages: bool = False) -> None:
+        """A message need not wait for the reply to an earlier PUBLISH."""
         if not self._waiting_count:
             return
         is_publishing, nodes, user = False, self.services.pubsub.nodes, self.access.permissions.user_id
+        with_messages: list[PendingReply] = []
         for pending in self.replies.pending.copy():
+            if pending.messages is not None:
+                with_messages.append(pending)
             resume = pending.resume
             if resume is not None:
-                if is_publishing and not (pending.is_publish and nodes.has_capacity_for(user, pending.request_bytes)):
-                    return
+                if only_messages or (
+                    is_publishing and not (pending.is_publish and nodes.has_capacity_for(user, pending.request_bytes))
+                ):
+                    break
+                self._publish_messages(with_messages)
                 pending.resume = None
                 self._waiting_count -= 1
                 resume()
             if pending.reply is None:
                 if not pending.is_publish:
-                    return
+                    break
                 is_publishing = True
+        self._publish_messages(with_messages)
+
+    def _publish_messages(self, commands: list[PendingReply]) -> None:
+        """Publishes the messages of consecutive `commands` in as few requests as possible, and empties that list."""
+        messages: list[bytes] = []
+        size = 0
+        for pending in commands:
+            own, pending.messages = pending.messages or [], None
+            messages += own
+            size += _memory_of(own)
+            self._waiting_count -= 1
+            if size >= self.env.limits.step_bytes or pending is commands[-1]:
+                self.charge(-size)
+                self.services.pubsub.publish_in_background(pending.user_id, messages)
+                messages, size = [], 0
+        commands.clear()
 
     def _run_here(self, call: CommandCall, wait: Wait | None, pending: PendingReply) -> None:
         """Starts a command that has `serve`, or that blocks."""
@@ -554,6 +590,11 @@ class RedisClient(ClientState):
             self._publishers.discard(pending)
         if pending is self._exclusive:
             self._exclusive = None
+
+
+def _memory_of(messages: list[bytes]) -> int:
+    """Estimates the memory of `messages` without their list, so that the sizes of several lists add up."""
+    return command_memory(messages) - command_memory([])
 
 
 def on_rejected(client: RedisClient, name: bytes, error: CommandError | RaftCacheError) -> object:

@@ -37,6 +37,9 @@ class _SlotPart(SlotRequest):
         self.positions: list[int] = []
         """The position of each of this part's commands among the commands of all parts."""
 
+    def on_messages(self, messages: list[bytes], positions: list[int] | None) -> None:
+        self.parent.on_messages(messages)
+
     def succeed(self, replies: list[bytes]) -> None:
         self.parent.on_part_done(self, replies)
 
@@ -59,6 +62,8 @@ class MultiSlotRequest:
         """The error of the last slot that has failed as a whole, or None."""
         self.replies: list[bytes] = []
         """The encoded reply of each command. The list is complete when `done` is called."""
+        self.messages: list[bytes] = []
+        """The pub/sub messages of the scripts among the commands, which `done` must publish."""
         self.origin: Origin = client.origin()
         self._reply_limit = RedisReplyLimit(client.env.limits.batch_reply_bytes_max)
         self._client = client
@@ -136,6 +141,10 @@ class MultiSlotRequest:
         part.commands.append(arguments)
         part.positions.append(len(self._pieces))
         self._pieces.append(b"")
+
+    def on_messages(self, messages: list[bytes]) -> None:
+        self.messages += messages
+        self._charge(command_memory(messages))
 
     def on_part_done(self, part: _SlotPart, replies: list[bytes]) -> None:
         """Stores one slot's replies, unless the client has disconnected, because no limit would then cover them."""

@@ -33,7 +33,7 @@ from raftcache.gateway.redis.dispatch.write_queue import SMALL_REPLY_BYTES_MAX
 from raftcache.redis.protocol.replies import OK, CommandError, encode, refusal
 from raftcache.redis.runtime.command_table import FastPath
 from raftcache.redis.runtime.leader_call import LeaderCall
-from raftcache.redis.runtime.leader_codec import LEADER_RESULT
+from raftcache.redis.runtime.leader_codec import decode_leader_result
 from raftcache.shard.request import SHARE_BYTES, Reply, Request, failure_of
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations import (
@@ -250,12 +250,12 @@ class LeaderCallSender(Sender):
         )
 
     def on_response(self, context: SenderContext, request: SlotRequest, response: bytes) -> None:
-        """Completes `request` with the leader's encoded `LeaderResult`, and publishes its scripts' messages."""
+        """Completes `request` with the leader's encoded `LeaderResult`."""
         if request.must_drop_reply(len(response)):
             context.on_error(request, MemoryShort(NO_REPLY_MEMORY))
             return
         context.record_reply_size(request, len(response))
-        result = LEADER_RESULT.decode(response)
+        result = decode_leader_result(response)
         if result.refusal:
             request.delivery.in_doubt = False
             context.on_error(request, refusal(result.refusal.decode("utf-8", "surrogateescape")))
@@ -271,12 +271,15 @@ class LeaderCallSender(Sender):
             access.report_removal("namespace_flushed", "script", [namespace], result.flushed_ms)
             access.record_change("redis.flushdb", f"namespace {namespace}, in a script", None)
         if result.messages:
-            context.services.pubsub.publish_in_background(request.origin.user, result.messages)
+            request.on_messages(result.messages, result.message_positions)
         if context.tracking and result.ttl_ms:
             context.tracker.on_ttl_read(request.client, request.origin.database, request.commands, result.ttl_ms)
         if result.wait_hint is not None:
             request.on_wait_hint(result.wait_hint)
         context.succeed(request, result.replies)
+        if result.messages:
+            # Waiting for the connection's turn would reorder the messages of different clients' scripts.
+            request.client.resume_waiting(only_messages=True)
 
     def is_session_result(self, request: SlotRequest, error: RaftCacheError) -> bool:
         # A leader call that is repeated gets these errors only as its result in the session.

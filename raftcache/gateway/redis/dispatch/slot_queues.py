@@ -13,6 +13,7 @@ clients may see a pipeline's writes to different slots in another order. `redis.
 of a round trip per command.
 """
 
+from bisect import bisect_left
 from collections import defaultdict, deque
 from itertools import accumulate
 from typing import Final
@@ -47,6 +48,18 @@ class _MergedRequest(SlotRequest):
 
     def part_starts(self) -> list[int] | None:
         return list(accumulate([len(part.commands) for part in self._parts[:-1]])) if self.writes else None
+
+    def on_messages(self, messages: list[bytes], positions: list[int] | None) -> None:
+        """Passes each part its messages. Without `positions` the first part gets all, which keeps their order, because
+        `RedisClient` then lets no other messages come between the parts.
+        """
+        start = commands = 0
+        for part in self._parts:
+            commands += len(part.commands)
+            end = bisect_left(positions, commands) if positions else len(messages)
+            if start < end:
+                part.on_messages(messages[start:end], None)
+            start = end
 
     def succeed(self, replies: list[bytes]) -> None:
         """Passes each part its replies, and requeues those that the leader has left out."""

@@ -232,6 +232,12 @@ class SlotRequest:
     def on_wait_hint(self, wait_hint: list[bytes]) -> None:
         """Receives what is needed to repeat a read such as XREAD that has found nothing. It precedes `succeed`."""
 
+    def on_messages(self, messages: list[bytes], positions: list[int] | None) -> None:
+        """Receives the pub/sub messages of the request's scripts, and must publish them. It precedes `succeed`.
+        `positions` is `LeaderResult.message_positions`.
+        """
+        raise NotImplementedError
+
     def succeed(self, replies: list[bytes]) -> None:
         """Receives the encoded reply of each of the request's commands, in order."""
         raise NotImplementedError

@@ -57,6 +57,8 @@ class PendingReply:
         self.is_cheap = False
         """Whether the command is so cheap that only its bytes count against the limits of a pipeline."""
         self.is_publish = False
+        self.messages: list[bytes] | None = None
+        """The pub/sub messages of the command's scripts while they wait for earlier commands, and otherwise None."""
         self.resume: Callable[[], None] | None = None
         """Continues the command when the earlier ones have finished, or is None if it does not wait for them."""
         self.reply: bytes | None = None
@@ -231,6 +233,16 @@ class ClientState:
 
     def check_rights_again(self, commands: list[list[bytes]], database: str) -> None:
         """Raises `PermissionDenied` if the client has lost the right to run any of these admitted commands there."""
+        raise NotImplementedError
+
+    def publish_in_order(self, pending: PendingReply, messages: list[bytes]) -> None:
+        """Publishes the `messages` of an unfinished command's scripts when a PUBLISH in its place would be sent."""
+        raise NotImplementedError
+
+    def resume_waiting(self, *, only_messages: bool = False) -> None:
+        """Publishes the scripts' messages whose turn has come, and unless `only_messages`, continues the commands whose
+        turn has come. It must be called before `take_replies`.
+        """
         raise NotImplementedError
 
     def push(self, data: bytes) -> None:

@@ -11,7 +11,7 @@ from raftcache.config.settings import LimitsSection
 from raftcache.gateway.redis.rpcs import LEADER_CALL
 from raftcache.redis.execution.executor import CallExecutor
 from raftcache.redis.execution.field_expirer import ROUND_FIELDS_MIN
-from raftcache.redis.runtime.leader_codec import LEADER_RESULT, decode_leader_call
+from raftcache.redis.runtime.leader_codec import decode_leader_call, decode_leader_result
 from raftcache.statemachine.collections.collection import length_of_root
 from raftcache.statemachine.model.results import KeyEntry
 from raftcache.statemachine.operations import Touch, TtlKind
@@ -252,7 +252,7 @@ def test_a_late_attempt_gets_no_reply_mixed_up_with_a_read() -> None:
     executor.expire_fields(replace(call, stamp=None, commands=[[b"HGET", b"h", b"kept"]]), 1, replies.append)
     executor.start(call, replies.append)
     servers.until(lambda: len(replies) == 2)
-    assert [[b"$1\r\n1\r\n"], [b":1\r\n"]] == [LEADER_RESULT.decode(reply).replies for reply in replies]
+    assert [[b"$1\r\n1\r\n"], [b":1\r\n"]] == [decode_leader_result(reply).replies for reply in replies]
     assert 1 == reader.call("LLEN list")
 
 
