@@ -753,7 +753,7 @@ class RedisSection:
         default=False,
         metadata=_flag(
             description="Runs the commands of a connection one after the other, at a round trip each. Otherwise a "
-            "pipeline keeps its order in a pinned database, and within each slot of a sharded one."
+            "pipeline keeps its order within each pinned database, and within each slot of a sharded one."
         ),
     )
     strict_multi: bool = field(

@@ -136,8 +136,6 @@ class RedisConnection(ClientSocket):
         """The number of QUEUED replies that are ready and not written yet."""
         self._reading = True
         """Whether the transport reads from the socket."""
-        self.writable = True
-        """Whether the transport's write buffer has room. It fills when the client does not read its replies."""
         self._draining_since_ns = 0
         """The time at which `close_gracefully` was first called, or 0."""
         self._eof_received = False

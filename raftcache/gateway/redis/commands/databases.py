@@ -402,6 +402,7 @@ COMMANDS: Final[list[RedisCommand]] = [
         RequiredRight.USER,
         run=_select_in_script,
         on_accepted=_note_queued_select,
+        pipelined=True,
     ),
     gateway_command(
         "flushdb",

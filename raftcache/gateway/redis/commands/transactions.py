@@ -128,7 +128,7 @@ class _RunningExec:
             calls = watch_calls(list(self._watched), pinned=self._watches_pinned)
             calls += [self._calls[position] for position in positions]
             if calls:
-                multi_slot = self._client.multi_slot(calls, partial(self._on_keys_done, positions))
+                multi_slot = self._client.multi_slot(calls, partial(self._on_keys_done, positions), self._pending)
                 yield from multi_slot.start(list(self._watched.values()))
                 return None
         if len(self._replies) <= AT_ONCE_MAX:
@@ -169,7 +169,6 @@ class _RunningExec:
         """Handles a phase's replies. EXEC ends if a watched key has changed or an atomic transaction has failed."""
         versions, replies = list(self._watched.values()), multi_slot.replies
         self._watched = {}
-        self._client.publish_in_order(self._pending, multi_slot.messages)
         if multi_slot.failure is not None and self._atomic:
             self._finish(multi_slot.failure)
         elif replies[: len(versions)] != versions:

@@ -7,7 +7,7 @@ This package runs on the node to which the client is connected.
 - `client`: validates and starts the commands of one client.
 - `multi_shard`: runs commands that read whole shards, such as SCAN.
 - `multi_slot`: divides commands such as MGET by slot, and merges their replies.
-- `slot_queues`: keeps one request per slot in flight for each connection.
+- `slot_queues`: keeps one request per database and slot in flight for each connection.
 - `dispatcher`: sends the requests of all connections to the leaders, and retries them.
 - `local_reads`: serves reads from this node's replicas, behind a shared read index.
 - `senders`: the ways in which a request travels. Each builds its attempts and reads their replies.

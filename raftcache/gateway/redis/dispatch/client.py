@@ -15,11 +15,13 @@ validates the command, and `_begin` then chooses one of these ways, each with as
 - A command on keys becomes a `SlotRequest`, or a `MultiSlotRequest` if it has several keys. Such commands run
   concurrently, because `SlotQueues` keeps their order within each slot. So does a short transaction in a pinned
   database.
+- SELECT runs at once, because each request keeps the database in which it has started (`Origin`). So different databases
+  run concurrently, as different slots do.
 - PUBLISH waits for the earlier commands, because a subscriber may read what they have written. No later command on
   keys waits for it. A script may publish too, so its messages wait in its place, as if they were a PUBLISH.
 - Every other command, and every blocking one, runs *exclusively*: it waits for the replies of the earlier commands, and
   later commands wait for its reply. So it sees the effect of every earlier command, and may change the client's state,
-  such as its database or protocol, without affecting a request in flight.
+  such as its user or protocol, without affecting a request in flight.
 
 A command also holds up the later ones while it cannot be started yet, or only in steps. That happens if it has so many
 arguments that validating them at once would stall the event loop, if CLIENT TRACKING does not watch its database yet, or
@@ -33,17 +35,17 @@ Rejected alternatives
 ---------------------
 - Running one command at a time also keeps the order across slots, but costs a round trip for each command. It is
   available as `redis.strict_order`.
-- Running every EXEC and PUBLISH exclusively is simpler, but a pipeline of them then needs a commit for each transaction,
-  and for the writes between any two messages.
+- Running every EXEC, SELECT and PUBLISH exclusively is simpler, but a pipeline then needs a commit for each transaction,
+  and for the writes between any two of the others. Replication tools and shared connections send such pipelines.
 - Limiting all commands to `IN_FLIGHT_MAX` divides a deep pipeline of SETs into many round trips. So cheap commands are
   limited by their bytes instead (`CHEAP_BYTES_MAX`).
 
 An example
 ----------
-A client of a sharded database sends `SET a 1`, `GET b`, `SELECT 1` and `GET a` together. The first two start in the same
-turn, each as a request for its slot. SELECT runs exclusively, so it waits, and `is_ready` keeps the last command in the
+A client of a sharded database sends `SET a 1`, `GET b`, `FLUSHDB` and `GET a` together. The first two start in the same
+turn, each as a request for its slot. FLUSHDB runs exclusively, so it waits, and `is_ready` keeps the last command in the
 parser. `GET b` may finish first, but its reply stays in the queue behind that of the SET. When both have finished, the
-connection's next turn calls `resume_waiting`, which runs SELECT. `GET a` then starts in database 1.
+connection's next turn calls `resume_waiting`, which runs FLUSHDB. `GET a` starts when that has its reply.
 """
 
 from collections.abc import Callable
@@ -87,8 +89,8 @@ finish. It is the size of a full gRPC batch.
 """
 CHEAP_BYTES_MAX: Final = 512 << 10
 """While a client holds fewer bytes than this, its cheap commands do not count against `IN_FLIGHT_MAX`. A command is
-*cheap* if it is fast, and either has a small reply or uses a pinned database, where `SlotQueues` bounds the replies. The
-limit allows 1,500 SETs of 100 bytes.
+*cheap* if it is fast, and either has a small reply, as SET and SELECT do, or uses a pinned database, where `SlotQueues`
+bounds the replies. The limit allows 1,500 SETs of 100 bytes.
 """
 VALIDATED_AT_ONCE_BYTES_MAX: Final = 1 << 20
 """A larger command is started in steps, because finding the slots of so many bytes of keys takes 4 ms."""
@@ -107,8 +109,8 @@ class _SingleKeyRequest(SlotRequest):
         self._client = client
         self._pending = pending
 
-    def on_messages(self, messages: list[bytes], positions: list[int] | None) -> None:
-        self._client.publish_in_order(self._pending, messages)
+    def pending_reply(self) -> PendingReply | None:
+        return self._pending
 
     def succeed(self, replies: list[bytes]) -> None:
         self._client.complete(self._pending, replies[0])
@@ -147,6 +149,8 @@ class RedisClient(ClientState):
 
         self.pinned = False
         """Whether the client's last command on keys used a database that is a pinned namespace."""
+        self._pinned_by_database: dict[str, bool] = {}
+        """The value of `pinned` for the last command in each database, and so for all that are in flight there."""
         self._checked_database = ""
         """The database for which `pinned` was last updated in `_namespaces_epoch`, or ""."""
         self._namespaces_epoch = 0
@@ -309,10 +313,14 @@ class RedisClient(ClientState):
             self._on_begun(arguments[0], pending, error)
 
     def _must_wait_for_earlier(self, command: RedisCommand) -> bool:
-        if command.needs is RequiredRight.EVAL and self._publishers and not self.env.has_message_positions():
-            return True  # The script's messages could not be told from those of the scripts before the PUBLISH.
-        # Checking a script for another database would change the rights with which earlier scripts are sent.
-        return bool(self.transaction.selected)
+        """Returns whether `command` is a script whose messages could lose their place. Before the feature level
+        `MESSAGE_POSITIONS`, those of a merged request are published together, so no other may belong between them.
+        """
+        if command.needs is not RequiredRight.EVAL or self.env.has_message_positions():
+            return False
+        return bool(self._publishers) or any(
+            each.reply is None and each.database != self.namespace for each in self.replies.pending
+        )
 
     def note_namespaces_epoch(self, epoch: int) -> None:
         """Makes the next command look its database up again if the list of namespaces has changed."""
@@ -321,7 +329,7 @@ class RedisClient(ClientState):
 
     def _update_database_kind(self) -> bool:
         """Updates `pinned`, and returns whether the next command on keys may start. The command must wait if this node
-        does not know its database yet. If `pinned` would change, it must also wait for the earlier commands to finish.
+        does not know its database yet. If the database has changed its kind, it must also wait for the earlier commands.
         """
         transaction = self.transaction
         name = transaction.selected or self.namespace
@@ -331,13 +339,13 @@ class RedisClient(ClientState):
         if pinned is None:
             # A user without a right there creates no database, and is about to be refused.
             return not self.access.has_right_in(name)
-        if pinned != self.pinned:
+        if pinned != self._pinned_by_database.setdefault(name, pinned):
             if self._running_count > 1:
                 return False
             if not transaction.selected and transaction.slots:
                 transaction.refused = True
-            self.pinned = pinned
-        self._checked_database = name
+            self._pinned_by_database[name] = pinned
+        self.pinned, self._checked_database = pinned, name
         return True
 
     def _wait_for_database(self, arguments: list[bytes], pending: PendingReply) -> None:
@@ -376,7 +384,7 @@ class RedisClient(ClientState):
         if self.services.monitors.recordings and "admin" not in command.flags:
             self._show_to_monitors(command.method, pending.arguments)
         # The bookkeeping of CLIENT TRACKING relies on few commands in flight, none of which is held back.
-        if command.is_fast and self.tracking is None and (call.pinned or command.has_small_reply(call.arguments)):
+        if self.tracking is None and _is_cheap(call):
             pending.is_cheap = True
             self.replies.cheap_count += 1
             self.replies.cheap_bytes += pending.request_bytes
@@ -389,7 +397,7 @@ class RedisClient(ClientState):
             self.before_send(call, 1)
             self.slot_queues.add(_SingleKeyRequest(self, call, pending))
         else:
-            return self.multi_slot([call], partial(self._on_multi_slot_done, pending)).start(is_alone=True)
+            return self.multi_slot([call], partial(self._on_multi_slot_done, pending), pending).start(is_alone=True)
         return None
 
     def _show_to_monitors(self, method: str, arguments: list[bytes]) -> None:
@@ -399,7 +407,7 @@ class RedisClient(ClientState):
     def _run_here_in_order(self, call: CommandCall, wait: Wait | None, pending: PendingReply) -> None:
         """Orders a command that has `serve`, or that blocks, among the client's other commands, and runs it when due."""
         if call.command.handler.pipelined and self.transaction.can_pipeline():
-            # MULTI, or the EXEC of a short transaction. The slot's queue keeps its commands in order.
+            # SELECT, MULTI, or the EXEC of a short transaction, whose commands the slot's queue keeps in order.
             if self.transaction.publishes:
                 self._publishers.add(pending)
             self._run_here(call, wait, pending)
@@ -416,9 +424,13 @@ class RedisClient(ClientState):
         self.complete(pending, QUEUED)
         return None
 
-    def multi_slot(self, calls: list[CommandCall], done: Callable[[MultiSlotRequest], None]) -> MultiSlotRequest:
+    def multi_slot(
+        self, calls: list[CommandCall], done: Callable[[MultiSlotRequest], None], pending: PendingReply | None = None
+    ) -> MultiSlotRequest:
         """Returns a request, not started yet, that runs `calls` for this client in the slots of their keys."""
-        return MultiSlotRequest(self, self.slot_queues, self.table, calls, done)
+        request = MultiSlotRequest(self, self.slot_queues, self.table, calls, done)
+        request.pending = pending
+        return request
 
     def _validate(self, command: RedisCommand, arguments: list[bytes]) -> CommandCall:
         """Checks a command's arguments, the user's rights and the load. Raises: `CommandError`, `RaftCacheError`."""
@@ -441,13 +453,9 @@ class RedisClient(ClientState):
         return call
 
     def _on_multi_slot_done(self, pending: PendingReply, multi_slot: MultiSlotRequest) -> None:
-        self.publish_in_order(pending, multi_slot.messages)
         self.complete(pending, multi_slot.replies[0])
 
     def publish_in_order(self, pending: PendingReply, messages: list[bytes]) -> None:
-        """Publishes the `messages` of an unfinished command's scripts when a PUBLISH in its place would be sent."""
-        if not messages:
-            return
         if pending.messages is None:
             pending.messages = []
             self._waiting_count += 1
@@ -590,6 +598,12 @@ class RedisClient(ClientState):
             self._publishers.discard(pending)
         if pending is self._exclusive:
             self._exclusive = None
+
+
+def _is_cheap(call: CommandCall) -> bool:
+    """See `CHEAP_BYTES_MAX`."""
+    command = call.command
+    return command.is_fast and (call.pinned or command.handler.pipelined or command.has_small_reply(call.arguments))
 
 
 def _memory_of(messages: list[bytes]) -> int:

@@ -422,7 +422,7 @@ class Dispatcher(SenderContext):
         if self.tracking and slot_request.writes:
             self.tracker.on_written(slot_request.client, slot_request.origin.database, slot_request.commands, replies)
         slot_request.succeed(replies)
-        slot_request.owner.on_finished(slot_request.slot)
+        slot_request.owner.on_finished(slot_request)
 
     def _give_up(self, slot_request: SlotRequest, reason: str) -> None:
         """Ends a request that is overdue or withdrawn. If it is overdue, its client is disconnected too."""
@@ -437,7 +437,7 @@ class Dispatcher(SenderContext):
         if isinstance(error, QuotaExceeded):
             error = self.quota_error(slot_request, error.message)
         slot_request.fail(OutcomeUnknown(error.message) if slot_request.delivery.in_doubt else error)
-        slot_request.owner.on_finished(slot_request.slot)
+        slot_request.owner.on_finished(slot_request)
 
 
 def _slot_in_namespace(slot_request: SlotRequest, namespace: int) -> Slot:

@@ -157,7 +157,7 @@ class LocalReads:
         if served < len(parts):
             read.owner.requeue(parts[served:], len(parts) - served)
             parts[-1].read_index = read_index
-        read.owner.on_finished(read.slot)
+        read.owner.on_finished(read)
 
     def _run(self, reader: InlineReader, read: SlotRequest, part: SlotRequest) -> list[bytes]:
         """Returns the encoded replies of one part of `read`. Raises: `RaftCacheError`, `NeedsExecutor`."""

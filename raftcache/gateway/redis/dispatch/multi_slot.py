@@ -12,7 +12,7 @@ from raftcache.gateway.redis.dispatch.senders import LEADER_CALL_SENDER, LeaderC
 from raftcache.gateway.redis.dispatch.slot_queues import IN_FLIGHT_MAX, SlotQueues
 from raftcache.gateway.redis.dispatch.slot_request import SlotRequest
 from raftcache.gateway.redis.state.access import Origin
-from raftcache.gateway.redis.state.client_state import ClientState
+from raftcache.gateway.redis.state.client_state import ClientState, PendingReply
 from raftcache.model.ids import Slot
 from raftcache.redis.protocol.replies import encode, is_error
 from raftcache.redis.runtime.command_table import CommandCall, CommandTable, MultiSlotRule, RedisCommand
@@ -37,8 +37,8 @@ class _SlotPart(SlotRequest):
         self.positions: list[int] = []
         """The position of each of this part's commands among the commands of all parts."""
 
-    def on_messages(self, messages: list[bytes], positions: list[int] | None) -> None:
-        self.parent.on_messages(messages)
+    def pending_reply(self) -> PendingReply | None:
+        return self.parent.pending
 
     def succeed(self, replies: list[bytes]) -> None:
         self.parent.on_part_done(self, replies)
@@ -62,8 +62,8 @@ class MultiSlotRequest:
         """The error of the last slot that has failed as a whole, or None."""
         self.replies: list[bytes] = []
         """The encoded reply of each command. The list is complete when `done` is called."""
-        self.messages: list[bytes] = []
-        """The pub/sub messages of the scripts among the commands, which `done` must publish."""
+        self.pending: PendingReply | None = None
+        """See `SlotRequest.pending_reply`."""
         self.origin: Origin = client.origin()
         self._reply_limit = RedisReplyLimit(client.env.limits.batch_reply_bytes_max)
         self._client = client
@@ -141,10 +141,6 @@ class MultiSlotRequest:
         part.commands.append(arguments)
         part.positions.append(len(self._pieces))
         self._pieces.append(b"")
-
-    def on_messages(self, messages: list[bytes]) -> None:
-        self.messages += messages
-        self._charge(command_memory(messages))
 
     def on_part_done(self, part: _SlotPart, replies: list[bytes]) -> None:
         """Stores one slot's replies, unless the client has disconnected, because no limit would then cover them."""

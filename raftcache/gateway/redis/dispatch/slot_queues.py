@@ -1,16 +1,18 @@
-"""Keeps the order of one connection's commands: within a slot, they take effect in the order in which they were sent.
+"""Keeps the order of one connection's commands: within a slot of a database, they take effect in the order in which they
+were sent.
 
 Rules of this file:
-- Each slot has at most one request in flight. So no later command overtakes a retry, whatever happens to leaders, and
-  no read sees older data than the read before it.
+- Each slot of each database has at most one request in flight. So no later command overtakes a retry, whatever happens
+  to leaders, and no read sees older data than the read before it.
 - The requests that have queued up meanwhile are merged and sent as one. If that is refused, its parts run in smaller
   groups and then one by one, so that each gets the reply that it would have got alone.
 - A pinned database is one slot, `WHOLE_DATABASE`. The commands that arrive together are merged from the first one on,
   so that a pipeline takes one round trip.
+- The limits apply to the connection as a whole, however many databases it uses.
 
-Caveat: in a sharded database, different slots run concurrently, as in a Redis Cluster. Other
-clients may see a pipeline's writes to different slots in another order. `redis.strict_order` prevents that, at the cost
-of a round trip per command.
+Caveat: different databases run concurrently, and so do the slots of a sharded database, as in a Redis Cluster. Other
+clients may see a pipeline's writes to them in another order. `redis.strict_order` prevents that, at the cost of a round
+trip per command.
 """
 
 from bisect import bisect_left
@@ -22,7 +24,6 @@ from raftcache.errors import DeadlineExpired, RaftCacheError, ScriptKilled
 from raftcache.gateway.redis.dispatch.dispatcher import Dispatcher
 from raftcache.gateway.redis.dispatch.senders import LEADER_CALL_SENDER, MergedPuts
 from raftcache.gateway.redis.dispatch.slot_request import RequestOwner, SlotRequest
-from raftcache.model.ids import Slot
 from raftcache.redis.runtime.command_table import WHOLE_DATABASE
 
 IN_FLIGHT_MAX: Final = 128
@@ -88,59 +89,68 @@ class _MergedRequest(SlotRequest):
 
 
 class SlotQueues(RequestOwner):
-    """The queues of one connection, which pass one request per slot at a time to the dispatcher."""
+    """The queues of one connection, which pass one request per database and slot at a time to the dispatcher. A queue is
+    identified by the `SlotRequest.slot_queue_key` of its requests.
+    """
 
     def __init__(self, dispatcher: Dispatcher) -> None:
         self._dispatcher = dispatcher
-        self._busy: set[Slot] = set()
-        """The slots that have a *current* request: one that is in flight, or waits in `_overflow`."""
-        self._waiting: dict[Slot, deque[SlotRequest]] = defaultdict(deque)
-        """For each slot, the requests that wait for an earlier request on that slot to finish, oldest first."""
+        self._busy: set[int] = set()
+        """The queues that have a *current* request: one that is in flight, or waits in `_overflow`."""
+        self._waiting: dict[int, deque[SlotRequest]] = defaultdict(deque)
+        """The requests of each queue that have not been sent, oldest first. Invariant: each key is busy or held."""
+        self._held: list[int] = []
+        """The queues of pinned databases that have no current request, and wait for `release`."""
         self._overflow: deque[SlotRequest] = deque()
-        """The requests that are first in their slots, but wait because `IN_FLIGHT_MAX` others are in flight."""
+        """The requests that are first in their queues, but wait because `IN_FLIGHT_MAX` others are in flight."""
         self._is_backed_up = False
         self._holding = False
-        """Whether requests for a pinned database are held back until `release`, so that they can be merged."""
+        """Whether requests for pinned databases are held back until `release`, so that they can be merged."""
 
     def hold(self) -> None:
-        """Makes the next requests for a pinned database wait until `release` is called, so that they can be merged."""
+        """Makes the next requests for pinned databases wait until `release` is called, so that they can be merged."""
         self._holding = True
 
     def release(self, *, is_backed_up: bool) -> None:
         """Sends the requests that have waited since `hold`, unless an earlier one has not finished. While the client's
-        replies are backed up, it holds the requests instead if their replies could take too much memory.
+        replies are backed up, it holds the requests instead if cheap commands have made the pipeline deeper than
+        `IN_FLIGHT_MAX`, because their replies could take too much memory.
         """
         self._holding, self._is_backed_up = False, is_backed_up
-        if self._waiting and WHOLE_DATABASE not in self._busy:
-            self._start_waiting(WHOLE_DATABASE)
+        if self._held:
+            held, self._held = self._held, []
+            for key in held:
+                self._start_waiting(key)
 
     def add(self, request: SlotRequest) -> None:
         """Sends the connection's next request, or queues it if an earlier request for its slot has not finished."""
-        if request.slot in self._busy or (request.slot == WHOLE_DATABASE and (self._holding or self._waiting)):
-            self._waiting[request.slot].append(request)
+        key = request.slot_queue_key()
+        if key in self._busy or (self._held and key in self._waiting):
+            self._waiting[key].append(request)
+        elif self._holding and request.slot == WHOLE_DATABASE:
+            self._waiting[key].append(request)
+            self._held.append(key)
         else:
-            self._start(request)
+            self._start(key, request)
 
     def requeue(self, requests: list[SlotRequest], merged_max: int) -> None:
         for request in reversed(requests):
             request.merged_max, request.read_index = merged_max, None
-            self._waiting[request.slot].appendleft(request)
+            self._waiting[request.slot_queue_key()].appendleft(request)
 
-    def on_finished(self, slot: Slot) -> None:
+    def on_finished(self, request: SlotRequest) -> None:
         if self._overflow and len(self._busy) - len(self._overflow) <= IN_FLIGHT_MAX:
             self._dispatcher.send(self._overflow.popleft())
-        self._busy.remove(slot)
-        if self._waiting:
-            self._start_waiting(slot)
+        key = request.slot_queue_key()
+        self._busy.remove(key)
+        if self._waiting and key in self._waiting:
+            self._start_waiting(key)
 
-    def _start_waiting(self, slot: Slot) -> None:
-        """Sends the first requests that wait for `slot`, if there are any, merged as far as possible."""
-        waiting = self._waiting.get(slot)
-        if waiting is None:
-            return
-        is_held = self._holding or (self._is_backed_up and len(waiting) > IN_FLIGHT_MAX)
-        # A write that has a sequence number would hold up all clients of its session.
-        if is_held and slot == WHOLE_DATABASE and waiting[0].delivery.session is None:
+    def _start_waiting(self, key: int) -> None:
+        """Sends the first requests that wait in a queue, merged as far as possible, unless they must be held."""
+        waiting = self._waiting[key]
+        if self._must_hold(waiting[0]):
+            self._held.append(key)
             return
         parts = [waiting.popleft()]
         if waiting:
@@ -151,11 +161,24 @@ class SlotQueues(RequestOwner):
                     break
                 parts.append(waiting.popleft())
         if not waiting:
-            del self._waiting[slot]
-        self._start(parts[0] if len(parts) == 1 else _MergedRequest(self, parts))
+            del self._waiting[key]
+        self._start(key, parts[0] if len(parts) == 1 else _MergedRequest(self, parts))
 
-    def _start(self, request: SlotRequest) -> None:
-        self._busy.add(request.slot)
+    def _must_hold(self, first: SlotRequest) -> bool:
+        """Returns whether the queue that begins with `first` must wait for the next `release`."""
+        # A write that has a sequence number would hold up all clients of its session.
+        if first.slot != WHOLE_DATABASE or first.delivery.session is not None:
+            return False
+        if self._holding:
+            return True
+        replies = first.client.replies
+        if not (self._is_backed_up and replies.cheap_count and len(replies.pending) > IN_FLIGHT_MAX):
+            return False
+        # The replies from other databases may be backed up only because they are behind the one for this request.
+        return not (first.client.connection.writable and replies.pending[0] is first.pending_reply())
+
+    def _start(self, key: int, request: SlotRequest) -> None:
+        self._busy.add(key)
         if len(self._busy) - len(self._overflow) > IN_FLIGHT_MAX:
             if self._overflow or not request.is_cheap:
                 self._overflow.append(request)

@@ -11,7 +11,7 @@ from raftcache.config.settings import LimitsSection
 from raftcache.errors import CacheQuotaExceeded, InvalidRequest, NamespaceNotFound, QuotaExceeded, RaftCacheError
 from raftcache.flow_control.reservations import SMALL_CALL_BYTES
 from raftcache.gateway.redis.state.access import Origin
-from raftcache.gateway.redis.state.client_state import ClientState
+from raftcache.gateway.redis.state.client_state import ClientState, PendingReply
 from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.gateway.redis.state.services import RedisServices
 from raftcache.gateway.redis.tracking.client import TrackingClient
@@ -110,8 +110,8 @@ class RequestOwner:
     It is a base class and not a `Protocol`, because compiled code calls the methods of a class directly.
     """
 
-    def on_finished(self, slot: Slot) -> None:
-        """Notes that the request in flight for `slot` has succeeded or failed. By default, nothing waits for that."""
+    def on_finished(self, request: "SlotRequest") -> None:
+        """Notes that `request`, which was in flight, has succeeded or failed. By default, nothing waits for that."""
 
     def requeue(self, requests: list["SlotRequest"], merged_max: int) -> None:
         """Puts parts of a merged request at the head of their slot's queue, to be sent `merged_max` at a time."""
@@ -197,12 +197,16 @@ class SlotRequest:
             delivery.session, delivery.sequence = merged.session, merged.sequence + position
             delivery.small_reply, delivery.in_doubt = merged.small_reply, True
         self.owner.requeue(parts, 1)
-        self.owner.on_finished(self.slot)
+        self.owner.on_finished(self)
 
     def memory(self) -> int:
         """Returns the bytes of memory that the commands hold."""
         self.command_bytes = self.command_bytes or commands_memory(self.commands)
         return self.command_bytes
+
+    def slot_queue_key(self) -> int:
+        """Identifies the request's database and slot among those of its client."""
+        return (self.origin.number << 16) + self.slot
 
     def write_queue_key(self) -> WriteQueueKey:
         """Identifies the `WriteQueue` of a routed write."""
@@ -215,6 +219,10 @@ class SlotRequest:
 
     def part_starts(self) -> list[int] | None:
         """Returns the value of `LeaderCall.part_starts`."""
+        return None
+
+    def pending_reply(self) -> PendingReply | None:
+        """Returns the reply of the pipelined command or EXEC to which this request belongs, if there is just one."""
         return None
 
     def is_blocking(self) -> bool:
@@ -233,10 +241,12 @@ class SlotRequest:
         """Receives what is needed to repeat a read such as XREAD that has found nothing. It precedes `succeed`."""
 
     def on_messages(self, messages: list[bytes], positions: list[int] | None) -> None:
-        """Receives the pub/sub messages of the request's scripts, and must publish them. It precedes `succeed`.
-        `positions` is `LeaderResult.message_positions`.
+        """Has the client publish the pub/sub messages of the request's scripts. It precedes `succeed`. `positions` is
+        `LeaderResult.message_positions`.
         """
-        raise NotImplementedError
+        pending = self.pending_reply()
+        assert pending is not None, "only a client's own command can run a script"
+        self.client.publish_in_order(pending, messages)
 
     def succeed(self, replies: list[bytes]) -> None:
         """Receives the encoded reply of each of the request's commands, in order."""

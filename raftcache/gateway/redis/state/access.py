@@ -57,9 +57,11 @@ class Origin:
     for each database that it has used, and `ClientAccess.require` updates it whenever it accepts a command there.
     """
 
-    def __init__(self, database: str) -> None:
+    def __init__(self, database: str, number: int) -> None:
         self.database = database
         """The name of the database's namespace."""
+        self.number = number
+        """The position of this origin among those of its client."""
         self.user: int = 0
         """The id of the client's user at the time when its last script or command on keys was accepted."""
         self.script_rights = b""
@@ -241,7 +243,7 @@ class ClientAccess:
         """Returns the origin of the client's requests for the database `namespace`."""
         origin = self._origins.get(namespace)
         if origin is None:
-            origin = self._origins[namespace] = Origin(namespace)
+            origin = self._origins[namespace] = Origin(namespace, len(self._origins))
         return origin
 
     def require(self, call: CommandCall, namespace: str) -> None:

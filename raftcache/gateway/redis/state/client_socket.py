@@ -31,6 +31,8 @@ class ClientSocket(asyncio.Protocol):
         """Whether the client has half-closed the connection, or the socket has closed. A blocking command such as BLPOP
         then pops no element, because the client may never read the reply.
         """
+        self.writable = True
+        """Whether the transport's write buffer has room. It fills when the client does not read its replies."""
         self.stopping = False
         """Whether the node is stopping, so that no command may block."""
         self.lost = False
