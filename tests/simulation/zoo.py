@@ -1596,6 +1596,11 @@ def publish_overtakes_writes(patch: Patches) -> None:
     original = patch.set(RedisClient, "after_earlier", after_earlier)
 
 
+@_bug("the requests of two databases are merged", "the order of a pipeline", "databases")
+def databases_share_a_queue(patch: Patches) -> None:
+    patch.set(SlotRequest, "slot_queue_key", lambda self: self.slot)
+
+
 @_bug("a connection checks the kind of its database only once", "a cache without invalidation", "tests")
 def database_kind_checked_once(patch: Patches) -> None:
     original = patch.set(RedisClient, "_update_database_kind", lambda self: self.pinned or original(self))

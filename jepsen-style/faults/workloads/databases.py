@@ -3,8 +3,11 @@
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
+from typing import Any
 
 from redis.asyncio import Redis
+from redis.exceptions import ConnectionError as RedisConnectionError
+from redis.exceptions import RedisError
 
 from faults.checkers import Verdict
 from faults.checkers.admin.databases import check_database
@@ -71,10 +74,23 @@ class Database(Workload):
 
 
 async def _get(key: str, redis: Redis) -> Json:
-    value = await redis.get(key)
+    value = await _run_beside_other_database(redis, "GET", key)
     return None if value is None else decode(value)
 
 
 async def _set(key: str, value: int, redis: Redis) -> Json:
-    await redis.set(key, encode(value))
+    await _run_beside_other_database(redis, "SET", key, encode(value))
     return None
+
+
+async def _run_beside_other_database(redis: Redis, name: str, key: str, *arguments: bytes) -> Any:
+    """Runs a command in a pipeline that goes on to use its key in another database, and returns the command's reply."""
+    pipeline = redis.pipeline(transaction=False)
+    for command in (("SELECT", DATABASE), (name, key, *arguments), ("SELECT", 0), ("EXISTS", key)):
+        pipeline.execute_command(*command)
+    selected, reply, *_ = await pipeline.execute(raise_on_error=False)
+    if isinstance(selected, RedisError):
+        raise RedisConnectionError("the database of the command is unknown") from selected
+    if isinstance(reply, RedisError):
+        raise reply
+    return reply

@@ -12,6 +12,7 @@ from faults.scenarios.queues import HANDOFFS
 from tests.simulation.faults.plan import targeted
 from tests.simulation.run import run
 from tests.simulation.search import assert_passes_with
+from tests.simulation.workloads.exactly_once.databases import CHECKED
 from tests.simulation.workloads.features import REDIS_FEATURES, plan_with
 from tests.simulation.zoo import BUGS, broken
 
@@ -39,6 +40,22 @@ def test_collections_keep_their_promises_in_a_short_seed(feature: str) -> None:
 def test_collections_keep_their_promises(feature: str) -> None:
     """No element is lost or doubled, no field goes back, and no page is orphaned, whatever fails."""
     assert_passes_with(EVENTS[feature], lambda seed: plan_with(seed, feature), seeds_min=12)
+
+
+@pytest.mark.slow
+def test_pipelines_over_two_databases_keep_their_order() -> None:
+    """Amid faults, each write takes effect once, and in the database that was selected for it."""
+    assert_passes_with({CHECKED}, lambda seed: plan_with(seed, "databases"), first_seed=SHORT_SEED)
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+def test_a_build_that_mixes_up_databases_is_caught() -> None:
+    """It merges the writes of both databases into a request for one of them."""
+    with broken("databases_share_a_queue"):
+        verdicts = (run(seed, plan_with(seed, "databases")) for seed in range(SHORT_SEED, SHORT_SEED + 10))
+        found = next((verdict.problems for verdict in verdicts if verdict.problems), [])
+    assert "databases" in {problem.kind for problem in found}
 
 
 @pytest.mark.long

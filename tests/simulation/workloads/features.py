@@ -11,6 +11,7 @@ from tests.simulation.workloads.all_shards.ranges import RangeWorkload
 from tests.simulation.workloads.client_cache.readers import CacheReaders
 from tests.simulation.workloads.client_cache.writers import CacheWriters
 from tests.simulation.workloads.eviction import EvictionWorkload
+from tests.simulation.workloads.exactly_once.databases import TwoDatabasesWorkload
 from tests.simulation.workloads.exactly_once.idempotency import IdempotencyWorkload
 from tests.simulation.workloads.expiry import ExpiryWorkload
 from tests.simulation.workloads.expiry_index import ExpiryIndexWorkload
@@ -85,10 +86,14 @@ def features_of(plan: Plan) -> list[type[Feature]]:
         return [operator, *features_of(replace(plan, planner=False))[-1:]]
     if plan.features is not None:
         named = FEATURES | REDIS_FEATURES | ALL_SHARDS_FEATURES | SMALL_DISK_FEATURES
-        return [(named | {"expiry index": ExpiryIndexWorkload})[name] for name in plan.features]
+        return [
+            (named | {"expiry index": ExpiryIndexWorkload, "databases": TwoDatabasesWorkload})[name]
+            for name in plan.features
+        ]
     drawn = _draw(FEATURES, plan.seed)
     redis = random.Random(f"redis feature {plan.seed}")
     if plan.seed >= FIRST_FRESH_SEED and redis.random() < SHARE:
+        drawn += _draw({"databases": TwoDatabasesWorkload}, plan.seed)
         drawn.append(redis.choice([*[QueueWorkload, HashWorkload, GroupWorkload] * 2, PopWorkload, FieldWorkload]))
     return drawn if plan.seed >= FIRST_SEED else []
 

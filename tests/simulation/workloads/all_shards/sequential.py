@@ -80,6 +80,13 @@ class SequentialWorkload(Feature):
 
     def redis_pipeline(self, database: int, commands: list[bytes], user: str = "root") -> Steps:
         """Does `redis` for several encoded commands, and returns the first error or else the last reply."""
+        replies = yield from self.redis_replies(database, commands, user)
+        if replies is None:
+            return ConnectionError()
+        return next((each for each in replies if isinstance(each, hiredis.ReplyError)), replies[-1])
+
+    def redis_replies(self, database: int, commands: list[bytes], user: str = "root") -> Steps:
+        """Sends encoded commands to a random node, and returns their replies, or None if the connection is lost."""
         node, reader, replies = (yield from self.member()), hiredis.Reader(), []
 
         def send(done: Done) -> None:
@@ -89,8 +96,7 @@ class SequentialWorkload(Feature):
                     replies.append(reply)
                 if not data or len(replies) > len(commands):
                     socket.hang_up(abruptly=True)
-                    errors = (each for each in replies if isinstance(each, hiredis.ReplyError))
-                    done(next(errors, replies[-1]) if data and replies[0] == b"OK" else ConnectionError())
+                    done(replies[1:] if data and replies[0] == b"OK" else None)
 
             socket = SimulatedSocket(node.redis, on_data, user)
             socket.send(b"SELECT %d\r\n%b" % (database, b"".join(commands)))
