@@ -43,6 +43,10 @@ SENDER_SHARE_MIN: Final = 2 / 3
 """The share of a leader's requests that makes a node the *main sender*. Two equal senders stay well below it."""
 SENDER_RATE_MIN: Final = 5
 """The fewest requests per second of a main sender. Probes and idle workers of job queues send fewer."""
+READS_PER_WRITE_MIN: Final = 4
+"""A main sender *mostly reads* if it has this many reads for each other request of the shard. Leading then lowers its
+node's CPU use, because a lease saves more on these reads than the leader's work on a write costs.
+"""
 
 
 @dataclass(slots=True)
@@ -64,6 +68,8 @@ class NodeStats:
     """For how much longer the node is avoided because a replica failed on it."""
     unreachable_rounds: dict[NodeId, int] = field(default_factory=dict)
     """Maps each live node that this node cannot reach to the number of rounds in a row that it was unreachable."""
+    read_rates: dict[ShardId, float] = field(default_factory=dict)
+    """The `LoadReport.own_reads` per second between the node's last two reports. It is empty if the node is silent."""
 
     def stopped_for(self, duration_ms: int) -> set[ReplicaId]:
         """Returns the replicas that have been stopped for `duration_ms`, or none if the node is silent."""
@@ -84,6 +90,12 @@ class NodeStats:
         last = self.report or report
         return 100 * max(0, report.lost_ms - last.lost_ms) // max(1, abs(report.at_ms - last.at_ms))
 
+    def _read_rates_until(self, report: LoadReport) -> dict[ShardId, float]:
+        """Returns the new `read_rates`. A counter that has fallen belongs to a replica that was opened again."""
+        last = self.report or report
+        seconds = max(1, abs(report.at_ms - last.at_ms)) / 1_000
+        return {shard: max(0, now - last.own_reads.get(shard, 0)) / seconds for shard, now in report.own_reads.items()}
+
     def record_round(
         self, report: LoadReport | None, passed_ms: int, settings: ClusterSettings, *, usual_percent: int
     ) -> None:
@@ -91,6 +103,7 @@ class NodeStats:
         round. `usual_percent` is the share of time that the median node's event loop lost to stalls.
         """
         well = False
+        self.read_rates = {} if report is None else self._read_rates_until(report)
         if report is None:
             # The node may have been running until just before the first request that it missed.
             self.silent_ms += passed_ms if self.silent_rounds else 0
@@ -123,8 +136,12 @@ class ShardStats:
     """The number of the balancing round in which the shard's leader last reported."""
     load: float = 0.0
     """The shard's requests per second, as a moving average over `balance.after`."""
+    follower_load: float = 0.0
+    """The same average of the reads that its followers serve while read leases are on."""
     sender: NodeId | None = None
     """The last voter's node that was the main sender in a round."""
+    sender_mostly_reads: bool = False
+    """Whether `sender` mostly read in that round (`READS_PER_WRITE_MIN`)."""
     forwarded_ms: int = 0
     """For how long in this term `sender` has been the main sender in every round, without being the leader."""
     led_ms: int = 0
@@ -134,10 +151,12 @@ class ShardStats:
     has_followed: bool = False
     """Whether the leader came to the main sender. If the clients came to the leader, they would follow any move."""
     busy_ms: int = 0
-    """For how long the node of a leader that `has_followed` has been busy."""
+    """For how long the node of a leader that `has_followed` has been busy, and has not mostly read."""
 
-    def record_senders(self, led: ShardLoad, node_report: LoadReport, wait_ms: int) -> None:
-        """Finds the main sender between `report` and the newer `led`. `wait_ms` is `balance.after`."""
+    def record_senders(self, led: ShardLoad, node_report: LoadReport, read_rates: list[float], wait_ms: int) -> None:
+        """Finds the main sender between `report` and the newer `led`. `read_rates` has the `NodeStats.read_rates` of
+        `led.live_voters`, and `wait_ms` is `balance.after`.
+        """
         last, leader, passed_ms = self.report, led.live_voters[0], node_report.at_ms - self.at_ms
         forwarded_ms, self.forwarded_ms = self.forwarded_ms, 0
         self.led_ms = self.led_ms + passed_ms if led.term == last.term else 0
@@ -147,13 +166,15 @@ class ShardStats:
             self.has_followed = leader == self.sender
             self.moves = min(self.moves + int(self.has_followed), DOUBLINGS_MAX)
         is_busy = self.has_followed and led.term == last.term and node_report.cpu_percent >= BUSY_CPU_PERCENT
-        self.busy_ms = self.busy_ms + passed_ms if is_busy else 0
+        self.busy_ms = self.busy_ms + passed_ms if is_busy and not self.sender_mostly_reads else 0
         if (led.term, led.live_voters) == (last.term, last.live_voters):
-            needed = max(SENDER_SHARE_MIN * (led.sent - last.sent), SENDER_RATE_MIN * passed_ms / 1_000, 1)
-            for node, now, before in zip(led.live_voters, led.sent_by_voters, last.sent_by_voters, strict=False):
-                if now - before >= needed:
+            sent, seconds = led.sent - last.sent, passed_ms / 1_000
+            needed = max(SENDER_SHARE_MIN * (sent + sum(read_rates) * seconds), SENDER_RATE_MIN * seconds, 1)
+            counts = zip(led.live_voters, led.sent_by_voters, last.sent_by_voters, read_rates, strict=False)
+            for node, now, before, read_rate in counts:
+                if now - before + read_rate * seconds >= needed:
                     self.forwarded_ms = forwarded_ms + passed_ms if node == self.sender != leader else 0
-                    self.sender = node
+                    self.sender, self.sender_mostly_reads = node, read_rate * seconds >= READS_PER_WRITE_MIN * sent
 
     def has_sender_waited(self, settings: ClusterSettings) -> bool:
         return self.forwarded_ms >= settings.balance_after_ms << self.moves
@@ -179,6 +200,7 @@ class ClusterStats:
             stats.record_round(report, passed_ms, settings, usual_percent=usual_percent)
             unreachable = [] if report is None else [other for other in report.unreachable if reports.get(other)]
             stats.unreachable_rounds = {other: stats.unreachable_rounds.get(other, 0) + 1 for other in unreachable}
+        for report in reports.values():
             if report is not None:
                 for led in report.led_shards:
                     self._measure(led, report, settings.balance_after_ms)
@@ -204,9 +226,12 @@ class ClusterStats:
         if known is None:
             self.shards[led.shard] = ShardStats(led, at_ms, self.round)
         elif led.term >= known.report.term:
+            nodes = [self.nodes.get(node) for node in led.live_voters]
+            read_rates = [0.0 if each is None else each.read_rates.get(led.shard, 0.0) for each in nodes]
             if led.term == known.report.term and at_ms > known.at_ms:
                 passed_ms = at_ms - known.at_ms
                 load = 1_000 * (led.requests - known.report.requests) / passed_ms
                 known.load += (load - known.load) * passed_ms / (passed_ms + mean_ms)
-            known.record_senders(led, node_report, mean_ms)
+                known.follower_load += (sum(read_rates[1:]) - known.follower_load) * passed_ms / (passed_ms + mean_ms)
+            known.record_senders(led, node_report, read_rates, mean_ms)
             known.report, known.at_ms, known.round = led, at_ms, self.round

@@ -121,11 +121,20 @@ class ShardView:
     slots: int = 0
     """The number of the shard's slots."""
     sender: NodeId | None = None
-    """The node that last sent most of the leader's requests."""
+    """The node that last sent most of the shard's requests. Reads at followers count only while read leases are on."""
+    sender_mostly_reads: bool = False
+    """Whether `sender` reads so much that it uses less CPU time as the leader, which has a lease, than as a follower."""
     sender_may_lead: bool = False
     """Whether `sender` has forwarded them for long enough, and reaches all nodes."""
     sender_busy_ms: int = 0
     """For how long `sender` has been busy, if the leadership has moved there."""
+    follower_load: int = 0
+    """The reads per second that the shard's followers serve while read leases are on. They are not part of `load`."""
+
+    @property
+    def total_load(self) -> int:
+        """The requests per second that count towards `sender`. Unlike `load`, it does not depend on which node leads."""
+        return self.load + self.follower_load
 
 
 @dataclass(slots=True, frozen=True)

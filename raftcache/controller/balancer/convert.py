@@ -141,7 +141,8 @@ def _shard_views(metadata: ClusterMetadata, stats: ClusterStats, now_ms: int) ->
         )
         if (measured := stats.shards.get(number)) is not None:
             view.state_bytes = measured.report.state_bytes
-            view.load = round(measured.load)
+            view.load, view.follower_load = round(measured.load), round(measured.follower_load)
+            view.sender_mostly_reads = measured.sender_mostly_reads
             view.sender, view.sender_busy_ms = measured.sender, measured.busy_ms
             view.sender_may_lead = measured.has_sender_waited(settings) and measured.sender not in cut_off
             if measured.round == stats.round:

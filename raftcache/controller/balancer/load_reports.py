@@ -67,6 +67,8 @@ class LoadReport:
     """The CPU time that the process has used lately, in per cent of one core."""
     snapshot_failures: dict[ShardId, str] = field(default_factory=dict)
     """A message for each shard whose snapshot the node cannot make or receive."""
+    own_reads: dict[ShardId, int] = field(default_factory=dict)
+    """`PendingReads.from_own_clients` of each replica that has any."""
 
 
 LOAD_REPORT = Rpc(60, None, LoadReport, timeout_ms=2000)
@@ -139,6 +141,9 @@ class LoadReporter:
             stopped_ms=self._stopped_ms,
             cpu_percent=self.cpu_percent,
             snapshot_failures=self._snapshots.failures(),
+            own_reads={
+                each.shard: count for each in registry.replicas.values() if (count := each.reads.from_own_clients)
+            },
         )
 
     def _shard_load(self, replica: Replica) -> ShardLoad:

@@ -29,6 +29,10 @@ replicas share more failure domains. Second, each balancing step lowers the sum 
 requests it sends. Balancing moves that node's other leaders instead, and a leader follows its requests only to a node
 that will keep it, so these two goals do not undo each other either.
 
+While read leases are on, a read is cheaper at the leader than at a follower, so the reads that followers serve count as
+requests too. A node that mostly reads therefore gets and keeps the leadership even if it is busy: without the lease it
+would be busier still.
+
 The planner also distrusts its view. A replica counts as lost only if its shard's leader has lost contact with it too.
 While many nodes are unreachable nothing moves, because the network is the likelier cause, and the other nodes have enough
 to do.
@@ -250,7 +254,7 @@ class _Planner:
         self._replicas = _replica_scores(cluster)
         self._leaders = _leader_scores(cluster)
         at_sender = [shard for shard in cluster.data_shards() if shard.sender == shard.voters[0]]
-        self._kept = {shard.voters[0]: shard for shard in sorted(at_sender, key=lambda shard: shard.load)}
+        self._kept = {shard.voters[0]: shard for shard in sorted(at_sender, key=lambda shard: shard.total_load)}
         """The shard that balancing leaves at each node: the busiest one whose leader and main sender the node is."""
         for shard in cluster.shards:
             # A move in a shard without a leader may never end. It must not hold up the others.
@@ -374,16 +378,17 @@ class _Planner:
     def follow_senders(self) -> Decisions:
         """Yields decisions that make the node which sends most of a shard's requests its preferred leader."""
         following = [shard for shard in self._shards.values() if shard.sender_may_lead]
-        for shard in sorted(following, key=lambda each: -each.load):
+        for shard in sorted(following, key=lambda each: -each.total_load):
             source, target = shard.voters[0], shard.sender
             if target is None or target not in shard.voters[1:] or shard.shard == CATALOG_SHARD:
                 continue
+            cpu_percent = max(self._nodes[source].cpu_percent, self._nodes[target].cpu_percent)
             if (
                 self._leader_changes < LEADER_CHANGES_MAX
                 and self._is_healthy_and_idle(shard)
                 and self._eligible_nodes.issuperset((source, target))
-                and max(self._nodes[source].cpu_percent, self._nodes[target].cpu_percent) <= SPARE_CPU_PERCENT
-                and (target not in self._kept or shard.load > 2 * self._kept[target].load)
+                and (shard.sender_mostly_reads or cpu_percent <= SPARE_CPU_PERCENT)
+                and (target not in self._kept or shard.total_load > 2 * self._kept[target].total_load)
             ):
                 self._kept[target] = shard
                 yield self._prefer_leader(shard, target, f"node {self._name(target)} sends most of its requests")
@@ -401,7 +406,7 @@ class _Planner:
                     next_leader is not None
                     and scores.move_improves(number, source, next_leader)
                     and self._is_healthy_and_idle(shard)
-                    and (shard is not self._kept.get(source) or self._nodes[source].cpu_percent >= BUSY_CPU_PERCENT)
+                    and not self._keeps(source, shard)
                 ):
                     reason = f"{self._describe_leaderships(source)}, {self._describe_leaderships(next_leader)}"
                     yield self._prefer_leader(shard, next_leader, reason)
@@ -427,6 +432,11 @@ class _Planner:
         """Returns whether all voters of the shard are live, and no change of it is running or planned."""
         whole = len(shard.live_voters) == len(shard.voters) and self._responsive.issuperset(shard.voters)
         return whole and shard.shard not in self._busy_shards
+
+    def _keeps(self, node: NodeId, shard: ShardView) -> bool:
+        """Returns whether `node` keeps the leadership of `shard`, even if a move would improve the balance."""
+        is_busy = self._nodes[node].cpu_percent >= BUSY_CPU_PERCENT
+        return shard is self._kept.get(node) and (shard.sender_mostly_reads or not is_busy)
 
     def _may_move(self, number: ShardId) -> bool:
         """Returns whether this plan may move a replica of the shard. Healing is exempt from this check."""

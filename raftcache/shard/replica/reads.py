@@ -248,6 +248,10 @@ class PendingReads:
         index if none is known. Until the replica has applied it or caught up with a leader, it serves no stale scans.
         `wake` must have `serve` called soon.
         """
+        self.from_own_clients = 0
+        """The linearizable reads that this node's clients have sent here while read leases were on, whether the replica
+        led or followed. They are not part of `Replica.requests_by_sender`.
+        """
         self._activity = env.activity
         self._pending = pending
         self._raft = raft

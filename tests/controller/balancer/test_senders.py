@@ -148,6 +148,48 @@ def test_leaders_come_to_rest_wherever_the_clients_are(seed: int) -> None:
     assert max(model.carried(led=True)) - min(model.carried(led=True)) <= 1
 
 
+def moves_of(model: ModelCluster, shard: int, rounds: int) -> list[int]:
+    return [each.target for each in model.run(rounds) if each.shard == shard]
+
+
+@pytest.mark.parametrize("shards", [1, pytest.param(3, marks=pytest.mark.slow)])
+def test_busy_reader_gets_the_leader_and_keeps_it_until_it_writes(shards: int) -> None:
+    """The lease relieves a node that mostly reads, so its CPU use neither prevents the move nor undoes it."""
+    model = with_sender(shards, 1_000)
+    model.reads[1, 2], model.cpu_percents[2], model.cpu_percents[0] = 10_000, 95, 60
+    assert [2] == moves_of(model, 1, 30)
+    model.loads[1] = 5_000
+    assert [1] == moves_of(model, 1, 30)
+
+
+def test_busy_reader_keeps_its_shard_when_leaders_are_evened_out() -> None:
+    """Balancing takes another leadership from a node that is busy with reads."""
+    model = with_sender(3, 0)
+    model.voters[1], model.cpu_percents[2], model.reads[1, 2] = [2, 1, 0], 90, 100
+    model.next_view()
+    model.next_view()
+    assert [2] == [each.shard for each in model.settle()]
+
+
+@pytest.mark.parametrize("reads", [{1: 5_000, 2: 5_000}, {0: 3_000, 1: 3_000, 2: 3_000}, {1: 1_000}])
+def test_leader_stays_where_readers_outweigh_the_only_writer(reads: dict[int, int]) -> None:
+    """Node 2 sends all writes, but not two thirds of all requests."""
+    model = with_sender()
+    model.reads.update({(1, node): rate for node, rate in reads.items()})
+    assert [] == model.run(20)
+
+
+@pytest.mark.slow
+def test_reader_of_several_shards_attracts_the_one_that_it_reads_most() -> None:
+    """Reads at followers count when shards are compared, so no leader follows only to be moved away again."""
+    model = ModelCluster(3, 3)
+    model.settle()
+    model.reads.update({(1, 2): 9_000, (2, 2): 1_000, (3, 2): 7_000})
+    model.cpu_percents[2] = 90
+    assert [1] == [each.shard for each in model.settle() if each.target == 2]
+    assert [] == model.run(100)
+
+
 def preferred_under(nodes: InProcessCluster, send: Callable[[], object], ticks: int = 40) -> list[object]:
     """Calls `send` in every tick, and returns the names of the nodes that the balancer has preferred."""
     for _ in range(ticks):
@@ -176,11 +218,30 @@ def test_clients_that_route_to_the_leader_change_no_preference() -> None:
 
 
 @pytest.mark.slow
-def test_reads_that_a_follower_serves_attract_no_leader() -> None:
-    """They need one round trip at either node."""
-    nodes = cluster("balance.after 1s", spares=0)
+@pytest.mark.parametrize(("leases", "expected"), [("off", []), ("on", ["n3"])])
+def test_reads_that_a_follower_serves_attract_the_leader_only_with_leases(leases: str, expected: list[str]) -> None:
+    """Without a lease they need one round trip at either node."""
+    nodes = cluster("balance.after 1s", f"read-leases {leases}", spares=0)
     nodes.make_leader(nodes[2])
-    assert [] == preferred_under(nodes, lambda: nodes.get(nodes[3], b"k"))
+    assert expected == preferred_under(nodes, lambda: nodes.get(nodes[3], b"k"))
+
+
+@pytest.mark.slow
+def test_redis_reads_count_alike_at_a_follower_and_at_the_leader() -> None:
+    """Reads that share a read index count singly in both roles, so a writer does not take the leader from them."""
+    servers = RedisServers()
+    nodes = servers.nodes
+    nodes.make_leader(nodes[2])
+    configure(nodes, "balance.after 1s", "read-leases on")
+    reader, writer = servers.connect(nodes[3]), servers.connect(nodes[2])
+
+    def send() -> None:
+        reader.pipeline(*["GET k"] * 12)
+        for _ in range(3):
+            writer.call("SET k v")
+
+    assert ["n3"] == preferred_under(nodes, send, 250)
+    assert nodes[3].leads(SHARD)
 
 
 @pytest.mark.slow

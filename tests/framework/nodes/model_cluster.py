@@ -54,6 +54,8 @@ class ModelCluster:
         self.loads: Counter[int] = Counter()
         self.senders: dict[int, dict[int, float]] = {}
         """For each shard, the share of its requests that each node sends."""
+        self.reads: Counter[tuple[int, int]] = Counter()
+        """The reads per second that a replica serves while read leases are on, by shard and node."""
         self.cpu_percents: Counter[int] = Counter()
         self.disks: dict[int, int] = {}
         self.survey = ClusterStats()
@@ -62,6 +64,8 @@ class ModelCluster:
         self._requests: Counter[int] = Counter()
         self._terms: Counter[int] = Counter()
         self._sent: Counter[tuple[int, int]] = Counter()
+        self._own_reads: Counter[tuple[int, int]] = Counter()
+        self._all_sent: Counter[int] = Counter()
         self._lost_ms: Counter[int] = Counter()
 
     def grow(self, by: int) -> None:
@@ -107,16 +111,20 @@ class ModelCluster:
         free_bytes = {node: self.disks.get(node, DISK_BYTES) for node in self.nodes}
         heard = {}
         for shard, voters in self.voters.items():
-            self._requests[shard] += self.loads[shard] * ROUND_MS // 1_000
+            self._all_sent[shard] += self.loads[shard] * ROUND_MS // 1_000
+            self._requests[shard] += (self.loads[shard] + self.reads[shard, voters[0]]) * ROUND_MS // 1_000
             for node in voters:
+                if rate := self.reads[shard, node]:
+                    self._own_reads[shard, node] += rate * ROUND_MS // 1_000
                 free_bytes[node] -= replica_bytes(self.sizes[shard])
             up = [node for node in voters if node not in self.down]
             if 2 * len(up) > len(voters):
                 heard[shard] = tuple(up)
                 for node, share in self.senders.get(shard, {}).items():
                     self._sent[shard, node] += int(share * self.loads[shard] * ROUND_MS / 1_000)
-                total, sent = self._requests[shard], tuple(self._sent[shard, node] for node in up)
-                led[up[0]].append(ShardLoad(shard, self._terms[shard], self.sizes[shard], total, up, total, sent))
+                sent = self._all_sent[shard], tuple(self._sent[shard, node] for node in up)
+                load = ShardLoad(shard, self._terms[shard], self.sizes[shard], self._requests[shard], up, *sent)
+                led[up[0]].append(load)
         reports = {
             node: LoadReport(
                 self._now_ms,
@@ -126,6 +134,7 @@ class ModelCluster:
                 False,
                 led[node],
                 cpu_percent=self.cpu_percents[node],
+                own_reads={shard: count for (shard, at), count in self._own_reads.items() if at == node},
             )
             for node in self.nodes
         }
@@ -148,7 +157,8 @@ class ModelCluster:
         if heard:
             stats = self.survey.shards[shard]
             view.sender, view.sender_may_lead = stats.sender, stats.has_sender_waited(self.settings)
-            view.sender_busy_ms = stats.busy_ms
+            view.sender_busy_ms, view.sender_mostly_reads = stats.busy_ms, stats.sender_mostly_reads
+            view.follower_load = round(stats.follower_load)
         return view
 
     def _carry_out(self, decision: Decision) -> None:
