@@ -60,6 +60,9 @@ RECORD_LOADS: Final = 2
 MESSAGE_POSITIONS: Final = 2
 """A leader reports which command of a Redis pipeline has published each message (`ResultWithPositions`)."""
 
+MASTER_AT_LEADER: Final = 2
+"""With read leases, Sentinel's choice of a master favours leaders. Nodes that broke a tie differently could disagree for good."""
+
 ANNOUNCED_SHUTDOWNS: Final = 2
 """A release that supports this level announces its shutdowns (`ANNOUNCE_SHUTDOWN`), whatever the cluster's level is."""
 

@@ -4,7 +4,15 @@ The nodes poll each other, and each names the address that most of them name, am
 to the lowest address. So they agree, and the master stays until it fails or drains: a node that returns adopts the
 others' choice. Nothing is stored or logged, because disagreement is harmless.
 
-The master is an address and not a node, because the nodes of one host share their Redis port.
+While read leases are on, reads are fastest at the leader. So a tie first goes to the node that should lead the most
+pinned databases, and then to the one with voters of the most, to which the balancer can bring their leaders. The master
+never changes for the sake of a leader: that would disconnect all clients, whereas the balancer moves the leader to the
+master without their noticing. The tie is decided by the cluster metadata, and not by who leads at the moment, because a
+master often fails together with the leader. Nodes that saw different stages of that election would choose differently,
+and some would have to switch twice.
+
+The master is an address and not a node, because the nodes of one host share their Redis port. An address ranks as the
+best of its nodes.
 """
 
 from collections import Counter
@@ -14,10 +22,13 @@ from typing import Final
 from raftcache.auth.authorizer import TableState
 from raftcache.catalog.metadata import NodeState
 from raftcache.errors import RaftCacheError
+from raftcache.formats.feature_level import MASTER_AT_LEADER
 from raftcache.gateway.redis.rpcs import POLL_SENTINEL, SentinelReport
 from raftcache.gateway.redis.sentinel.cut_off import CutOffMonitor
+from raftcache.gateway.redis.state.databases import DATABASE_NAMESPACES
 from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.model.ids import NodeId
+from raftcache.statemachine.model.slots import is_pinned, pinned_slot
 
 POLL_SECONDS: Final = POLL_SENTINEL.timeout_ms / 1000
 
@@ -87,19 +98,33 @@ class MasterChooser:
         here, is_connected = self._env.node_id, self._env.node.env.network.connected
         self._reports |= {node: each for node, each in outcomes.items() if isinstance(each, SentinelReport)}
         self._reports = {node: each for node, each in self._reports.items() if node == here or is_connected(node)}
-        self.master = _choose(list(self._reports.values()), self.master) if self._is_usable() else ""
+        self.master = _choose(self._reports, self._database_voters(), self.master) if self._is_usable() else ""
         if self.master:
             old, self._last_master = self._last_master, self.master
             if old not in ("", self.master):
                 self._on_switch(old, self.master)
 
+    def _database_voters(self) -> list[tuple[NodeId, ...]]:
+        """Returns the nodes with voters of each pinned database, the preferred leader first, if those decide a tie."""
+        engine = self._env.node.engine
+        if engine is None or not engine.metadata.settings.read_leases or engine.feature_level < MASTER_AT_LEADER:
+            return []
+        metadata = engine.metadata
+        numbers = [each.number for name in DATABASE_NAMESPACES if (each := metadata.namespaces.by_name.get(name))]
+        shards = [engine.registry.owner(pinned_slot(number)) for number in numbers if is_pinned(number)]
+        return [metadata.shards[shard].voter_nodes() for shard in shards if shard in metadata.shards]
 
-def _choose(reports: list[SentinelReport], current: str) -> str:
+
+def _choose(reports: dict[NodeId, SentinelReport], database_voters: list[tuple[NodeId, ...]], current: str) -> str:
     """Returns the address that a node should name, which has so far named `current`. It is "" if there is none."""
-    votes = Counter(each.master for each in reports if each.master)
+    votes = Counter(each.master for each in reports.values() if each.master)
+    led = Counter(node for voters in database_voters for node in voters[:1])
+    held = Counter(node for voters in database_voters for node in voters)
     ranked = [
-        (each.is_drained, -votes[each.redis_address], each.redis_address) for each in reports if each.redis_address
+        (each.is_drained, -votes[each.redis_address], -led[node], -held[node], each.redis_address)
+        for node, each in reports.items()
+        if each.redis_address
     ]
-    best = min(ranked)[2] if ranked else ""
+    best = min(ranked)[-1] if ranked else ""
     # A node that has just started may not have reached the others' master yet.
     return best if current or votes[best] or not votes else ""

@@ -8,9 +8,11 @@ from raftcache.auth.authorizer import TableState
 from raftcache.auth.roles import Role
 from raftcache.catalog.metadata import NodeState
 from raftcache.config.settings import RedisSection
+from raftcache.formats.feature_level import BASE, NEWEST
 from raftcache.gateway.listener import ClientListener
 from tests.framework.gateway.redis_servers import RedisServers, SecuredServers, Wire
-from tests.framework.nodes.cluster import InProcessNode
+from tests.framework.nodes.balanced_cluster import configure
+from tests.framework.nodes.cluster import SHARD, InProcessNode
 
 ASK = "SENTINEL GET-MASTER-ADDR-BY-NAME mymaster"
 DEADLINE_SECONDS = 8
@@ -230,3 +232,62 @@ def test_discovery_needs_a_login_but_no_right() -> None:
     late = sentinel(servers, 1)
     late.send(sign_in)
     servers.until(lambda: late.closed and not servers.by_node[servers.nodes[1]].sentinel.chooser.master)
+
+
+def with_leases(count: int = 3, *, leases: str = "on", feature_level: int = NEWEST) -> RedisServers:
+    """Returns nodes whose Sentinel ports are still closed. Node 2 should lead the databases."""
+    servers = RedisServers(count, settings=SETTINGS, kind="pinned", feature_level=feature_level)
+    configure(servers.nodes, f"read-leases {leases}")
+    let_pass(servers, 0.5)
+    assert servers.nodes[2].node == servers.nodes[1].engine.metadata.shards[SHARD].replicas[0].node
+    return servers
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("leases", "level", "master"), [("on", NEWEST, 2), ("off", NEWEST, 1), ("on", BASE, 1)])
+def test_first_master_is_the_leader_if_it_has_a_lease(leases: str, level: int, master: int) -> None:
+    """Without leases, or while nodes of 0.5.0 may take part in the choice, the lowest address wins."""
+    servers = with_leases(leases=leases, feature_level=level)
+    for number in (1, 2, 3):
+        open_ports(servers, number)
+    let_pass(servers, 1.2)
+    assert [master] * 3 == named(servers, 1, 2, 3)
+
+
+@pytest.mark.slow
+def test_master_does_not_follow_the_leader(servers: RedisServers) -> None:
+    """Switching leases on disconnects nobody. The balancer brings the leader to the master's clients instead."""
+    nodes, events, wire = servers.nodes, sentinel(servers, 3), client(servers, 1, "app")
+    events.call("SUBSCRIBE +switch-master")
+    nodes.make_leader(nodes[2])
+    configure(nodes, "read-leases on", "balance.after 1s")
+    servers.until(lambda: wire.call("GET k") is None and nodes[1].leads(SHARD))
+    let_pass(servers, 1.2)
+    assert ([1, 1, 1], []) == (named(servers, 1, 2, 3), events.unread)
+
+
+@pytest.mark.slow
+def test_next_master_has_a_replica_to_which_the_leader_can_move() -> None:
+    """When the master dies with the leader, all nodes name the same successor before the election, and keep it."""
+    servers = with_leases(4)
+    voters = servers.nodes[1].engine.metadata.shards[SHARD].voter_nodes()
+    (spare,) = [number for number in (1, 2, 3, 4) if servers.nodes[number].node not in voters]
+    for number in (1, 2, 3, 4):
+        open_ports(servers, number, redis="a-host:7000" if number == spare else "")
+    let_pass(servers, 1.2)
+    assert [2, 2, 2, 2] == named(servers, 1, 2, 3, 4)
+    kill(servers, servers.nodes[2])
+    expected = [min({1, 3, 4} - {spare})] * 3
+    assert expected == named(servers, 1, 3, 4)
+    let_pass(servers, 5)
+    assert expected == named(servers, 1, 3, 4)
+
+
+@pytest.mark.slow
+def test_shared_address_is_the_master_if_one_of_its_nodes_leads() -> None:
+    """The nodes of one host have one Redis port."""
+    servers = with_leases()
+    for number in (1, 2, 3):
+        open_ports(servers, number, redis="" if number == 1 else "host:7003")
+    let_pass(servers, 1.2)
+    assert [3, 3, 3] == named(servers, 1, 2, 3)
