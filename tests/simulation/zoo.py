@@ -48,7 +48,7 @@ from raftcache.gateway.redis.dispatch.call_transfer import CallTransfer
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.dispatch.dispatcher import Dispatcher
 from raftcache.gateway.redis.dispatch.local_reads import LocalReads, _ReadGroup
-from raftcache.gateway.redis.dispatch.slot_queues import SlotQueues, _MergedRequest
+from raftcache.gateway.redis.dispatch.slot_queues import SlotQueues, _PipelineRequest
 from raftcache.gateway.redis.dispatch.slot_request import MERGED_MAX, SlotRequest
 from raftcache.gateway.redis.state.client_state import ClientState
 from raftcache.gateway.redis.state.pubsub.subscriber_nodes import LeaseServers, SubscriberNodes
@@ -1420,10 +1420,10 @@ def retried_pop_applied_twice(patch: Patches) -> None:
 
 @_bug("a pipeline that the leader has ended early is sent again from its start", "thesis §6.3", "queue")
 def cut_pipeline_repeated(patch: Patches) -> None:
-    def succeed(self: _MergedRequest, replies: list[bytes]) -> None:
+    def succeed(self: _PipelineRequest, replies: list[bytes]) -> None:
         original(self, replies if len(replies) == len(self.commands) else [])
 
-    original = patch.set(_MergedRequest, "succeed", succeed)
+    original = patch.set(_PipelineRequest, "succeed", succeed)
 
 
 @_bug("an XADD in doubt is reported as refused", "TRYAGAIN promises that nothing has happened", "groups")

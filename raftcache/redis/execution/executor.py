@@ -228,7 +228,7 @@ class CallExecutor:
                 continues = self._reruns.on_stopped(batch, view, reason)
             except Exception as error:  # noqa: BLE001 - the supervisor of commands: a bug must fail no other call
                 self._env.on_bug(error)
-                batch.unfinished.popleft().respond(RaftCacheError(BUG))
+                batch.unfinished.popleft().respond(Contended(BUG) if run.is_divisible else RaftCacheError(BUG))
             if not continues:
                 return False
             if self._must_yield(batch, view):
@@ -289,6 +289,7 @@ class CallExecutor:
                     run.steps = reply
                 else:
                     run.add_reply(reply)
+                run.check_last_command()
             if run.steps is not None and not self._run_steps(batch, run, view, run.steps):
                 return False
             if run.has_next_command() and self._budget.time.spent():

@@ -13,6 +13,10 @@ While a call runs (`RerunPolicy.on_stopped`):
     `FieldsDue`          a read meets an expired field           the call, as a write that logs the expiry
     `CollectionChanged`  a collection changed between two pages  the batch, as after a conflict
 
+A combined call holds the commands of different clients, and the first four reasons usually concern only one of them. So
+the call does not wait, but is rejected with `Contended`, and its node sends the commands again singly. The same happens if
+one of them turns out to be slow or to have a large reply.
+
 After the calls have run:
 
     `maybe_rerun_for_handoff`  a suspended call has filled a key      the call, in its slot's queue
@@ -89,7 +93,9 @@ class RerunPolicy:
         Raises: `RaftCacheError` if the whole batch fails.
         """
         run = batch.unfinished[0]
-        if isinstance(reason, KeyInFlight):
+        if self._would_hold_up_others(view, run, reason):
+            batch.unfinished.popleft().respond(Contended("a command of the combined call has to wait"))
+        elif isinstance(reason, KeyInFlight):
             self._wait_for_commit(batch, view, run)
         elif isinstance(reason, KeyClaimed):
             # A pipeline begins again immediately instead, and ends before the part that needs the key.
@@ -113,6 +119,16 @@ class RerunPolicy:
         else:
             batch.unfinished.popleft().respond(reason)
         return True
+
+    def _would_hold_up_others(self, view: BatchView, run: RunningCall, reason: RaftCacheError) -> bool:
+        """Returns whether waiting for `reason` would delay clients of a combined call that need not wait. A call that has
+        begun a handoff is treated as a pipeline, so that it keeps its place in it.
+        """
+        if not run.is_divisible or run.has_woken_client(view):
+            return False
+        if isinstance(reason, (KeyInFlight, KeyClaimed)):
+            return len(set(self._table.keys_of(run.call))) > 1
+        return isinstance(reason, (MemoryShort, NotCached))
 
     def _wait_for_commit(self, batch: CallBatch, view: BatchView, run: RunningCall) -> None:
         """Sets the call aside until the batch whose key it needs has ended. If that happens twice, its next batch
@@ -146,7 +162,7 @@ class RerunPolicy:
         batch of its own beside the slot, where its commands are *suspended* at a missing page instead.
         """
         # A pipeline that has woken a client keeps its place in the handoff, and ends before the part that needs the page.
-        if run.view is not None and run.view.claimed_keys is not view.claimed_keys and run.maybe_cut():
+        if run.has_woken_client(view) and run.maybe_cut():
             return True
         run.read_ahead.request(self._table, view.reader, len(run.replies), self._scheduler.budget.time)
         run.read_ahead.restarts += 1

@@ -4,11 +4,11 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Callable
 from typing import Final
 
-from raftcache.errors import OutcomeUnknown, RaftCacheError
+from raftcache.errors import Contended, OutcomeUnknown, RaftCacheError
 from raftcache.redis.execution.read_ahead import ReadAhead
 from raftcache.redis.runtime.batch_view import BatchView
 from raftcache.redis.runtime.env import ExecutionEnv
-from raftcache.redis.runtime.leader_call import AbsenceTag, LeaderCall
+from raftcache.redis.runtime.leader_call import SEVERAL_SENDERS, AbsenceTag, LeaderCall
 from raftcache.redis.runtime.leader_codec import encode_leader_result
 from raftcache.redis.runtime.limits import CostMeter
 from raftcache.redis.runtime.pacing import SteppedReply
@@ -17,6 +17,8 @@ from raftcache.shard.rpc.endpoint import OnResponse
 
 CALL_OVERHEAD_BYTES: Final = 2048
 """The memory that is counted for a call at the leader in addition to its commands."""
+COMBINED_REPLY_BYTES_MAX: Final = 16 << 10
+"""The largest reply of a command in a combined call. A session must be able to keep all of them for a retry."""
 
 Fetch = Callable[[Callable[[RaftCacheError | None], None]], None]
 """Gets the commands of a call from its sender, and then calls back, with an error if that has failed."""
@@ -68,6 +70,22 @@ class RunningCall:
     def may_write(self) -> bool:
         """Whether the call may change keys. Without a stamp it only expires fields, which is safe to repeat."""
         return self.removed_fields_max > 0
+
+    @property
+    def is_divisible(self) -> bool:
+        """Whether the call is a combined one, whose commands will come again singly if it is rejected. A retry is not,
+        because an earlier attempt may have taken effect.
+        """
+        return self.call.sender == SEVERAL_SENDERS and not self.call.is_retry
+
+    def check_last_command(self) -> None:
+        """Raises `Contended` if the call is divisible, and its last command has paused or has a large reply."""
+        if self.is_divisible and (self.steps is not None or len(self.replies[-1]) > COMBINED_REPLY_BYTES_MAX):
+            raise Contended("a command of the combined call is not short")
+
+    def has_woken_client(self, batch: BatchView) -> bool:
+        """Returns whether a finished part of this run has begun a handoff."""
+        return self.view is not None and self.view.claimed_keys is not batch.claimed_keys
 
     def allow_expiry(self, removed_fields_max: int = REMOVED_FIELDS_MAX) -> None:
         """Lets a call that only reads expire the fields of its hashes. It then runs and commits like a write."""

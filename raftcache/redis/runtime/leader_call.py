@@ -5,10 +5,14 @@ a new RPC, or a class around the old one that waits for a feature level, such as
 """
 
 from dataclasses import dataclass
+from typing import Final
 
 from raftcache.formats.struct_format import U8, U32, Local
 from raftcache.model.ids import ShardId, Slot
 from raftcache.statemachine.operations import SessionStamp
+
+SEVERAL_SENDERS: Final = 1 << 32
+"""The `LeaderCall.sender` of a *combined* call, whose commands are the short writes of different connections."""
 
 
 @dataclass(slots=True)
@@ -44,7 +48,9 @@ class LeaderCall:
     """
     commands: list[list[bytes]]
     sender: int
-    """Identifies the client's connection, so that connections can take turns at running scripts."""
+    """Identifies the client's connection, so that connections can take turns at running scripts. It has 32 bits, or is
+    `SEVERAL_SENDERS`.
+    """
     user: U32 = 0
     """The id of the client's user. Each user has its own share of memory, and its own process for scripts."""
     rights: bytes = b""

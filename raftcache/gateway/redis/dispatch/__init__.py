@@ -12,6 +12,7 @@ This package runs on the node to which the client is connected.
 - `local_reads`: serves reads from this node's replicas, behind a shared read index.
 - `senders`: the ways in which a request travels. Each builds its attempts and reads their replies.
 - `write_queue`: holds writes until a session has a sequence number for them.
+- `merging`: makes one request of several, and combines the short writes of different connections.
 - `call_transfer`: carries large calls to the leader in pieces, and long scripts by their hash.
 - `attempts`: detects requests whose leader is gone.
 - `slot_request`: the request that passes through all of these, and the session that numbers it.

@@ -92,6 +92,8 @@ CHEAP_BYTES_MAX: Final = 512 << 10
 *cheap* if it is fast, and either has a small reply, as SET and SELECT do, or uses a pinned database, where `SlotQueues`
 bounds the replies. The limit allows 1,500 SETs of 100 bytes.
 """
+SHORT_WRITE_BYTES_MAX: Final = 4096
+"""The memory of the largest command that shares a leader call with those of other clients."""
 VALIDATED_AT_ONCE_BYTES_MAX: Final = 1 << 20
 """A larger command is started in steps, because finding the slots of so many bytes of keys takes 4 ms."""
 
@@ -108,6 +110,13 @@ class _SingleKeyRequest(SlotRequest):
         self.keys, self.is_cheap = call.keys, pending.is_cheap
         self._client = client
         self._pending = pending
+        self._is_fast = command.is_fast
+
+    def short_write_key(self) -> bytes | None:
+        # What the leader reports for CLIENT TRACKING is about a whole call.
+        if not self._is_fast or self.fast_path is not None or self._client.tracking is not None:
+            return None
+        return self.keys[0] if self.keys and self.delivery.size <= SHORT_WRITE_BYTES_MAX else None
 
     def pending_reply(self) -> PendingReply | None:
         return self._pending

@@ -14,7 +14,8 @@ number, and returns it to a retry instead of applying the write again (Raft thes
 
 1. `send` queues it until `turn`, so that the requests of one event-loop iteration reach the node as one list.
 2. `_route` finds its namespace and shard, which make up its `Delivery`. A read then stays at this node's replica if it
-   can (`local_reads`). A write waits in a `WriteQueue` for its sequence number.
+   can (`local_reads`). A write waits in a `WriteQueue` for its sequence number, which the short writes of
+   several connections may share (`merging`).
 3. Its `Sender` builds an attempt and later reads the reply. This module routes, numbers and retries all senders alike.
 4. It ends in `succeed` or `fail`, or `on_error` sends it back to the first step, usually after a backoff.
 
@@ -239,7 +240,7 @@ class Dispatcher(SenderContext):
             if len(self._write_queues) >= QUEUES_MAX:
                 # Writes in flight keep their session, and the shard closes it when it needs the room.
                 del self._write_queues[next(iter(self._write_queues))]
-            queue = self._write_queues[key] = WriteQueue(slot_request.delivery.shard, self._gateway.limits)
+            queue = self._write_queues[key] = WriteQueue(self, slot_request.delivery.shard, self._gateway.limits)
         queue.add(slot_request)
         self._nonempty_queues[queue] = None
 
@@ -255,14 +256,19 @@ class Dispatcher(SenderContext):
                     queue.waiting.append(write)
 
     def _send_writes(self, queue: WriteQueue, session: GatewaySession) -> None:
-        """Sends the writes in `queue` until `session` has too many in flight. Consecutive plain puts are grouped."""
+        """Sends the writes in `queue` until `session` has too many in flight. Consecutive plain puts are grouped, and
+        short writes are combined.
+        """
         group: GroupedPuts | None = None
         while (slot_request := queue.pop_next(session)) is not None:
             if slot_request.is_withdrawn():
-                self._send_group(group)  # The numbers of a group are consecutive.
-                group = None
                 self._give_up(slot_request, _WITHDRAWN)
                 continue
+            key = None if slot_request.delivery.small_reply else slot_request.short_write_key()
+            if key is not None:
+                queue.combiner.add(slot_request, key, session)
+                continue
+            session.assign_sequence(slot_request)
             put = slot_request.sender.groupable_put(slot_request)
             if put is None:
                 self._send_group(group)
@@ -273,6 +279,8 @@ class Dispatcher(SenderContext):
                 group = GroupedPuts()
                 group.maybe_add(slot_request, put)
         self._send_group(group)
+        for call in queue.combiner.take_calls(session):
+            self._send_attempt(call, call.sender)
 
     def _send_group(self, group: GroupedPuts | None) -> None:
         """Sends `group`, unless it is None. A group of one is sent as a plain put, which is cheaper."""
@@ -369,7 +377,8 @@ class Dispatcher(SenderContext):
             self.send(slot_request)
         elif not _should_retry(slot_request, error):
             if delivery.in_doubt and not isinstance(error, SessionExpired):
-                slot_request.client.give_up()  # An attempt may still arrive, and later commands would overtake it.
+                for part in slot_request.parts():
+                    part.client.give_up()  # An attempt may still arrive, and later commands would overtake it.
             self.fail(slot_request, error)
         elif slot_request.is_blocking():
             slot_request.deadline_ns = 0
@@ -425,9 +434,10 @@ class Dispatcher(SenderContext):
         slot_request.owner.on_finished(slot_request)
 
     def _give_up(self, slot_request: SlotRequest, reason: str) -> None:
-        """Ends a request that is overdue or withdrawn. If it is overdue, its client is disconnected too."""
-        if not (slot_request.is_blocking() or slot_request.is_withdrawn()):
-            slot_request.client.time_out(reason)
+        """Ends a request that is overdue or withdrawn. If it is overdue, its clients are disconnected too."""
+        for part in slot_request.parts():
+            if not (part.is_blocking() or part.is_withdrawn()):
+                part.client.time_out(reason)
         self.fail(slot_request, DeadlineExpired(reason))
 
     def fail(self, slot_request: SlotRequest, error: RaftCacheError) -> None:
@@ -465,7 +475,9 @@ def _ends_doubt(write: SlotRequest, error: RaftCacheError) -> bool:
 
 
 def _should_retry(slot_request: SlotRequest, error: RaftCacheError) -> bool:
-    if isinstance(error, DatabaseKindChanged) or (slot_request.is_blocking() and not slot_request.delivery.in_doubt):
+    if isinstance(error, DatabaseKindChanged):
+        return False
+    if (slot_request.is_blocking() or slot_request.is_combined()) and not slot_request.delivery.in_doubt:
         return False
     if isinstance(error, SessionExpired):
         return not slot_request.delivery.in_doubt

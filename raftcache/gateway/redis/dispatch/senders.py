@@ -32,7 +32,7 @@ from raftcache.gateway.redis.dispatch.slot_request import NO_REPLY_MEMORY, Sende
 from raftcache.gateway.redis.dispatch.write_queue import SMALL_REPLY_BYTES_MAX
 from raftcache.redis.protocol.replies import OK, CommandError, encode, refusal
 from raftcache.redis.runtime.command_table import FastPath
-from raftcache.redis.runtime.leader_call import LeaderCall
+from raftcache.redis.runtime.leader_call import SEVERAL_SENDERS, LeaderCall
 from raftcache.redis.runtime.leader_codec import decode_leader_result
 from raftcache.shard.request import SHARE_BYTES, Reply, Request, failure_of
 from raftcache.statemachine.model.slots import SHARD_WIDE
@@ -240,7 +240,7 @@ class LeaderCallSender(Sender):
             stamp,
             self._watch_versions,
             request.commands,
-            hash((context.env.node_id, client.id)) & 0xFFFF_FFFF,
+            SEVERAL_SENDERS if request.is_combined() else hash((context.env.node_id, client.id)) & 0xFFFF_FFFF,
             request.origin.user,
             request.origin.script_rights,
             size=request.memory(),
@@ -254,7 +254,7 @@ class LeaderCallSender(Sender):
         if request.must_drop_reply(len(response)):
             context.on_error(request, MemoryShort(NO_REPLY_MEMORY))
             return
-        context.record_reply_size(request, len(response))
+        context.record_reply_size(request, len(response) // (len(request.commands) if request.is_combined() else 1))
         result = decode_leader_result(response)
         if result.refusal:
             request.delivery.in_doubt = False

@@ -17,11 +17,11 @@ trip per command.
 
 from bisect import bisect_left
 from collections import defaultdict, deque
-from itertools import accumulate
 from typing import Final
 
 from raftcache.errors import DeadlineExpired, RaftCacheError, ScriptKilled
 from raftcache.gateway.redis.dispatch.dispatcher import Dispatcher
+from raftcache.gateway.redis.dispatch.merging import MergedRequest
 from raftcache.gateway.redis.dispatch.senders import LEADER_CALL_SENDER, MergedPuts
 from raftcache.gateway.redis.dispatch.slot_request import RequestOwner, SlotRequest
 from raftcache.redis.runtime.command_table import WHOLE_DATABASE
@@ -32,23 +32,14 @@ MERGED_BYTES_MAX: Final = 1 << 20
 """The most memory of the commands that are merged into one request."""
 
 
-class _MergedRequest(SlotRequest):
-    """Consecutive requests of one client for one slot, which share a round trip and a log entry."""
+class _PipelineRequest(MergedRequest):
+    """Consecutive requests of one client for one slot."""
 
     def __init__(self, queues: "SlotQueues", parts: list[SlotRequest]) -> None:
-        commands = [command for part in parts for command in part.commands]
         writes = any(part.writes for part in parts)
         sender = MergedPuts(parts) if writes and parts[0].fast_path is not None else LEADER_CALL_SENDER
-        first = parts[0]
-        super().__init__(first.client, first.origin, queues, first.slot, commands, sender, writes=writes)
-        self._parts = parts
+        super().__init__(queues, parts, sender, writes=writes)
         self.is_bulk = len(parts) > IN_FLIGHT_MAX
-
-    def parts(self) -> list[SlotRequest]:
-        return self._parts
-
-    def part_starts(self) -> list[int] | None:
-        return list(accumulate([len(part.commands) for part in self._parts[:-1]])) if self.writes else None
 
     def on_messages(self, messages: list[bytes], positions: list[int] | None) -> None:
         """Passes each part its messages. Without `positions` the first part gets all, which keeps their order, because
@@ -64,13 +55,9 @@ class _MergedRequest(SlotRequest):
 
     def succeed(self, replies: list[bytes]) -> None:
         """Passes each part its replies, and requeues those that the leader has left out."""
-        at = 0
-        for position, part in enumerate(self._parts):
-            if at == len(replies):
-                self.owner.requeue(self._parts[position:], IN_FLIGHT_MAX)
-                return
-            part.succeed(replies[at : at + len(part.commands)])
-            at += len(part.commands)
+        count = self._pass_replies(replies)
+        if count < len(self._parts):
+            self.owner.requeue(self._parts[count:], IN_FLIGHT_MAX)
 
     def fail(self, error: RaftCacheError) -> None:
         """Passes `error` to each part, or requeues the parts after a refusal that had no effect. A killed script is
@@ -162,7 +149,7 @@ class SlotQueues(RequestOwner):
                 parts.append(waiting.popleft())
         if not waiting:
             del self._waiting[key]
-        self._start(key, parts[0] if len(parts) == 1 else _MergedRequest(self, parts))
+        self._start(key, parts[0] if len(parts) == 1 else _PipelineRequest(self, parts))
 
     def _must_hold(self, first: SlotRequest) -> bool:
         """Returns whether the queue that begins with `first` must wait for the next `release`."""

@@ -43,6 +43,10 @@ class GatewaySession:
         """The lowest sequence number whose result is still needed. The shard may forget the results of lower ones."""
         self.in_flight_bytes = 0
         """The total `Delivery.size` of the writes that hold a sequence number."""
+        self.added_writes = 0
+        """How many short writes in flight share the sequence number of another."""
+        self.keys_in_flight: dict[bytes, int] = {}
+        """The `Delivery.keys` of those writes, each with the latest sequence number that writes it."""
         self._released: set[int] = set()
         """The sequence numbers of writes that finished out of order, so that `first_unacked` cannot pass them yet."""
 
@@ -52,10 +56,28 @@ class GatewaySession:
         self.next_sequence += request.sender.sequence_count()
         self.in_flight_bytes += request.delivery.size
 
+    def add_to_write(self, numbered: "Delivery", key: bytes, size: int) -> None:
+        """Counts a short write of `key` and `size` bytes, which will share the sequence number of `numbered`."""
+        assert numbered.keys is not None, "only short writes share a number"
+        numbered.keys.append(key)
+        numbered.size += size
+        self.in_flight_bytes += size
+        self.added_writes += 1
+
+    def note_keys(self, numbered: "Delivery") -> None:
+        """Adds the keys of a write that is being sent to `keys_in_flight`."""
+        for key in numbered.keys or ():
+            self.keys_in_flight[key] = numbered.sequence
+
     def release_sequence(self, request: "SlotRequest") -> None:
         """Releases the sequence number of a write that will not be retried, so the shard may forget its result."""
         sequence, request.delivery.session = request.delivery.sequence, None
         self.in_flight_bytes -= request.delivery.size
+        if request.delivery.keys is not None:
+            self.added_writes -= len(request.delivery.keys) - 1
+            for key in request.delivery.keys:
+                if self.keys_in_flight.get(key) == sequence:
+                    del self.keys_in_flight[key]
         count = request.sender.sequence_count()
         if sequence != self.first_unacked:
             for each in range(sequence, sequence + count):
@@ -92,6 +114,8 @@ class Delivery:
         self.session: GatewaySession | None = None
         """The session with `shard` in which the write holds the number `sequence`, or None while it holds none."""
         self.sequence = 0
+        self.keys: list[bytes] | None = None
+        """The keys of the short writes (see `merging`) that have the number `sequence`, or None for any other write."""
         self.oldest_unacked = False
         """Whether this was the session's oldest unacknowledged write when it was last sent. If such a write gets
         `SessionWindow`, its sequence number can never be applied, so it is no longer in doubt.
@@ -105,7 +129,7 @@ _UNROUTED: Final = Delivery(0, 0, Slot(0), ShardId(-1))
 
 
 class RequestOwner:
-    """The interface through which the dispatcher calls the per-slot request queues of a connection (`SlotQueues`).
+    """The interface through which the dispatcher calls the maker of a request: `SlotQueues` or a `WriteCombiner`.
 
     It is a base class and not a `Protocol`, because compiled code calls the methods of a class directly.
     """
@@ -114,7 +138,7 @@ class RequestOwner:
         """Notes that `request`, which was in flight, has succeeded or failed. By default, nothing waits for that."""
 
     def requeue(self, requests: list["SlotRequest"], merged_max: int) -> None:
-        """Puts parts of a merged request at the head of their slot's queue, to be sent `merged_max` at a time."""
+        """Has parts of a merged request sent again before their clients' later requests, `merged_max` at a time."""
         raise NotImplementedError
 
 
@@ -224,6 +248,14 @@ class SlotRequest:
     def pending_reply(self) -> PendingReply | None:
         """Returns the reply of the pipelined command or EXEC to which this request belongs, if there is just one."""
         return None
+
+    def short_write_key(self) -> bytes | None:
+        """Returns the key if the request is a short write (see `merging`), and otherwise None."""
+        return None
+
+    def is_combined(self) -> bool:
+        """Returns whether the request's parts belong to different clients. `client` is then that of the first part."""
+        return False
 
     def is_blocking(self) -> bool:
         """Returns whether the request runs a command such as BLPOP: it is retried only in doubt, and without a deadline."""

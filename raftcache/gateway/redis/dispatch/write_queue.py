@@ -9,7 +9,8 @@ its own for each database and shard. There are three, each with its own session:
 - `large` is for all other writes. The larger their recent replies were, the fewer of them are in flight at once,
   down to one.
 
-In each, writes leave in the order in which they started.
+In each, writes leave in the order in which they started. The short writes that leave together share a leader call and its
+sequence number (see `merging`).
 """
 
 from bisect import insort
@@ -17,7 +18,8 @@ from collections import deque
 from typing import Final
 
 from raftcache.config.settings import LimitsSection
-from raftcache.gateway.redis.dispatch.slot_request import GatewaySession, SlotRequest
+from raftcache.gateway.redis.dispatch.merging import WriteCombiner
+from raftcache.gateway.redis.dispatch.slot_request import GatewaySession, SenderContext, SlotRequest
 from raftcache.model.ids import ShardId
 
 SMALL_REPLY_BYTES_MAX: Final = 64
@@ -33,13 +35,14 @@ LARGE_IN_FLIGHT_MAX: Final = 512
 class WriteQueue:
     """The writes to one shard that wait for a sequence number from the gateway's session, which they need to be sent."""
 
-    def __init__(self, shard: ShardId, limits: LimitsSection) -> None:
+    def __init__(self, context: SenderContext, shard: ShardId, limits: LimitsSection) -> None:
         self.shard = shard
         self.session: GatewaySession | None = None
         self.opening = False
         """Whether a request for a new session is in flight."""
         self.waiting: deque[SlotRequest] = deque()
         """The writes without a sequence number, oldest first."""
+        self.combiner = WriteCombiner(context)
         self._limits = limits
         self._reply_bytes = 0
         """The size that the next reply is expected to have: the largest recent one."""
@@ -52,19 +55,17 @@ class WriteQueue:
             self.waiting.append(request)
 
     def pop_next(self, session: GatewaySession) -> SlotRequest | None:
-        """Removes the oldest write and numbers it. Returns None if none waits, or `session` has too much in flight."""
+        """Removes the oldest write, to be numbered. Returns None if none waits, or `session` has too much in flight."""
         unacknowledged, limits = session.next_sequence - session.first_unacked, self._limits
         if (
             not self.waiting
             or (unacknowledged and unacknowledged + self.waiting[0].sender.sequence_count() > limits.session_window)
-            or unacknowledged * self._reply_bytes >= limits.session_reply_bytes_max
+            or (unacknowledged + session.added_writes) * self._reply_bytes >= limits.session_reply_bytes_max
             or session.in_flight_bytes >= IN_FLIGHT_BYTES_MAX
             or (unacknowledged >= LARGE_IN_FLIGHT_MAX and not self.waiting[0].delivery.small_reply)
         ):
             return None
-        request = self.waiting.popleft()
-        session.assign_sequence(request)
-        return request
+        return self.waiting.popleft()
 
     def record_reply_size(self, size: int) -> None:
         """Updates the expected reply size. A larger `size` raises it at once; it decays over about 100 small replies."""
