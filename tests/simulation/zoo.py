@@ -1426,6 +1426,14 @@ def cut_pipeline_repeated(patch: Patches) -> None:
     original = patch.set(_PipelineRequest, "succeed", succeed)
 
 
+@_bug("the parts of a combined write in doubt are sent again singly", "thesis §6.3", "pop")
+def combined_write_applied_twice(patch: Patches) -> None:
+    def on_error(self: Dispatcher, slot_request: SlotRequest, error: RaftCacheError) -> None:
+        original(self, slot_request, Unavailable(error.message) if slot_request.is_combined() else error)
+
+    original = patch.set(Dispatcher, "on_error", on_error)
+
+
 @_bug("an XADD in doubt is reported as refused", "TRYAGAIN promises that nothing has happened", "groups")
 def doubt_reported_as_refusal(patch: Patches) -> None:
     def on_error(self: Dispatcher, slot_request: SlotRequest, error: RaftCacheError) -> None:

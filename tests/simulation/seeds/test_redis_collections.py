@@ -113,3 +113,12 @@ def test_each_check_of_consumer_groups_catches_its_bug(bug: str, reason: str) ->
     with broken(bug):
         problems = (each for seed in range(3, 30) for each in run(seed, targeted(seed, "groups")).problems)
         assert any(re.search(reason, problem.text) for problem in problems)
+
+
+@pytest.mark.long
+@pytest.mark.interpreted
+def test_combined_write_that_applies_twice_is_caught() -> None:
+    """So the seeds reach calls in doubt that hold the pushes of several clients."""
+    with broken("combined_write_applied_twice"):
+        problems = (each for seed in range(1, 100) for each in run(seed, targeted(seed, "pop")).problems)
+        assert any(problem.kind == "queue" for problem in problems)

@@ -69,9 +69,12 @@ class ScenarioWorkload(Feature):
         # No simulated time passes within a turn. Without a time budget, long work pauses wherever it can.
         turn_us = draw.choice([0, RedisSection().turn_us])
         kind = draw.choice(self.database_kinds)
-        world.redis_settings = RedisSection(
-            deadline_ms=draw.choice([1_500, 4_000]), turn_us=turn_us, database_kind=kind
-        )
+        deadline_ms = draw.choice([1_500, 4_000])
+        self.is_crowded = turn_us > 0 and draw.random() < 0.6
+        """Whether the clients share a node and send at the same instant, so that their short writes are combined."""
+        # A crowd's call must outlive the 2 s after which the network reports a lost response, or it is never retried.
+        deadline_ms = 4_000 if self.is_crowded else deadline_ms
+        world.redis_settings = RedisSection(deadline_ms=deadline_ms, turn_us=turn_us, database_kind=kind)
 
     def start(self) -> None:
         for client in (*self._clients, *self._scripts):
@@ -80,7 +83,8 @@ class ScenarioWorkload(Feature):
     def _on_idle(self, client: _RedisClient, ended: Exchange | None) -> None:
         """Gives its next operation to a client whose operation has ended, or that has found no node."""
         if self._unread is None:
-            pause_ns = BURST_NS - self.world.now_ns % BURST_NS + self.random.randrange(BURST_SPREAD_NS)
+            spread_ns = 0 if self.is_crowded else self.random.randrange(BURST_SPREAD_NS)
+            pause_ns = BURST_NS - self.world.now_ns % BURST_NS + spread_ns
             self.world.after(pause_ns, lambda: self._begin_next(client), kind=EventKind.CLIENT)
         elif ended is not None and ended.is_conclusive:
             self._unread.remove(ended.key)
@@ -167,6 +171,13 @@ class PopWorkload(ScenarioWorkload):
     """Job queues whose consumers use BRPOP, which may lose an element only together with its connection."""
 
     random_stream, scenario_type = "Pops", PoppedQueues
+
+    def _begin_next(self, client: _RedisClient) -> None:
+        """Sometimes also drops what a crowd's node hears next, because other faults seldom hit a combined call."""
+        super()._begin_next(client)
+        nodes = self.world.reachable()
+        if self.is_crowded and nodes and not self.stopped and self.random.random() < 0.05:
+            self.world.cut([(other.node, nodes[0].node) for other in nodes[1:]], for_ms=BURST_NS // NS_PER_MS)
 
 
 class GroupWorkload(ScenarioWorkload):
@@ -299,7 +310,8 @@ class _RedisClient:
         if self._socket is None and not nodes:
             self.on_idle(self, None)
             return
-        self._socket = self._socket or SimulatedSocket(self._random.choice(nodes).redis, self._on_data)
+        choices = nodes[:1] if self._workload.is_crowded else nodes
+        self._socket = self._socket or SimulatedSocket(self._random.choice(choices).redis, self._on_data)
         self.exchange, self._start_ns = exchange, world.now_ns
         self._generations = {node.node: node.generation for node in nodes}
         self._socket.send(exchange.begin())
