@@ -32,6 +32,7 @@ from raftcache.gateway.namespace_refresh import NamespaceRefresher
 from raftcache.gateway.routes import Routes
 from raftcache.model.ids import base_name, cut_name
 from raftcache.shard.request import Consistency, Request, Submitter
+from raftcache.shard.routing.hot_keys import KeySampler
 from raftcache.statemachine.model.limits import limit_metadata
 from raftcache.statemachine.operations import KeyOperation, LeaseScope, Operation, Requester, SessionStamp
 from raftcache.telemetry.metrics import Metrics
@@ -111,6 +112,8 @@ class Gateway:
     """Records an event of `telemetry.names.EVENTS`, with its fields as keyword arguments."""
     namespace_refresher: NamespaceRefresher = field(default_factory=_refresher_without_catalog)
     """Checks a `NamespaceNotFound` from `routes` before a client gets it."""
+    key_sampler: KeySampler | None = None
+    """Finds the hot keys among the requests for `node`, and must be told of the reads that need no request."""
 
     def report_error(self, login: Login, command: str, namespace: str, error: RaftCacheError | bytes) -> None:
         """Records the event `call_too_large` if `error`, which a client is about to get, names a size limit.

@@ -96,8 +96,7 @@ class ReplicaReader:
             knows_time = replica.is_clock_synced or self.allows_stale
             if not knows_time:
                 shard_time_ms, knows_time = read_index.shard_time_ms, read_index.shard_time_ms > 0
-            read_index.first_machine = read_index.first_machine or machine
-            is_fresh = machine is read_index.first_machine and machine.applied_index >= read_index.index
+            is_fresh = machine is read_index.machine and machine.applied_index >= read_index.index
             if not is_fresh or (machine.has_ttls and not knows_time):
                 raise Unavailable(f"node {engine.registry.node} lags behind the leader of shard {shard}")
         self.shard_time_ms: int = max(shard_time_ms, machine.clock_ms)
@@ -242,6 +241,10 @@ class ReplicaReader:
                 entry = self.peek(key, namespace, is_stored_key=True) if len(key) > PLAIN_KEY_BYTES_MAX else None
                 found.append((namespace, key if entry is None else entry.key))
         return found
+
+    def work_bytes(self) -> int:
+        """Returns `KeyTable.work_bytes`, a counter that each read increases by its cost."""
+        return self._machine.table.work_bytes
 
     def is_cold(self) -> bool:
         """Returns whether reads had to wait for the disk recently."""

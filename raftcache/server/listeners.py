@@ -39,7 +39,7 @@ from raftcache.server.http.console.clients import CONSOLE_CLIENTS, report_client
 from raftcache.server.system.bind import bind_listener
 from raftcache.server.telemetry import NodeTelemetry
 from raftcache.shard.replica.tracing import TracingSubmitter
-from raftcache.shard.request import Submitter
+from raftcache.shard.routing.hot_keys import KeySampler
 from raftcache.storage.data_directory import NO_CLUSTER
 
 TRACED_REQUESTS_PER_SECOND_MAX = 200
@@ -128,7 +128,7 @@ def build_listeners(
     telemetry: NodeTelemetry,
     health: HealthService,
     *,
-    submit: Submitter,
+    sampler: KeySampler,
     descriptors_max: int,
     shared: ListenSection | None,
 ) -> tuple[ListenerGroup, ListenerGroup]:
@@ -139,7 +139,7 @@ def build_listeners(
     trace_limit = TokenBucket(burst=TRACED_REQUESTS_PER_SECOND_MAX, per_second=TRACED_REQUESTS_PER_SECOND_MAX)
     pinned = tuple(DATABASE_NAMESPACES) if config.redis.database_kind == "pinned" else ()
     gateway = Gateway(
-        node=TracingSubmitter(submit, tracer, clock, limit=trace_limit) if tracer.active else submit,
+        node=TracingSubmitter(sampler, tracer, clock, limit=trace_limit) if tracer.active else sampler,
         routes=build_routes(node, config.node.realm),
         clock=clock,
         limits=config.limits,
@@ -150,6 +150,7 @@ def build_listeners(
         metrics=telemetry.metrics,
         on_event=telemetry.observer.event,
         namespace_refresher=NamespaceRefresher(NamespaceUpdater(node).read),
+        key_sampler=sampler,
     )
     clients = ClientLimiter(
         config,

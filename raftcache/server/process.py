@@ -426,7 +426,7 @@ class NodeProcess:
                 self._access.authorizer,
                 telemetry,
                 health,
-                submit=sampler,
+                sampler=sampler,
                 descriptors_max=for_clients,
                 shared=of_host,
             )

@@ -69,18 +69,27 @@ class ResponseBudget:
         return self.bytes_left > 0 and not self.is_congested()
 
 
+_UNCONFIRMED: Final = Index(1 << 60)
+
+
 @dataclass(slots=True)
 class ReadIndex:
-    """The applied index, shard time and namespace epoch at which a group of reads may run."""
+    """The state at which a group of reads may run on this node's replica of `shard`. The `Router` creates it."""
 
-    index: Index
-    """Any state from this applied index on is fresh enough."""
-    shard_time_ms: int
-    """The leader's shard time, or 0 if it has sent none."""
+    shard: ShardId
+    machine: Any
+    """The replica's state machine when the reads began. They must not see a rebuilt one, which may be older than what
+    earlier reads of their connection have seen.
+    """
     namespaces_epoch: int
     allows_stale: bool
-    first_machine: Any = None
-    """The state machine that the first `ReplicaReader` has read. Later ones must not see a rebuilt one, which may be older."""
+    index: Index = _UNCONFIRMED
+    """Any state from this applied index on is fresh enough. Before `confirm`, no state is."""
+    shard_time_ms: int = 0
+    """The leader's shard time, or 0 if it has sent none."""
+
+    def confirm(self, index: Index, shard_time_ms: int) -> None:
+        self.index, self.shard_time_ms = index, shard_time_ms
 
 
 @dataclass(slots=True, eq=False)

@@ -43,11 +43,13 @@ from raftcache.gateway.grpc.kv import ranges, scan
 from raftcache.gateway.grpc.kv.sequencer import _ConcurrentReads
 from raftcache.gateway.redis.blocking.feed import WaiterFeed
 from raftcache.gateway.redis.commands.transactions import _RunningExec
-from raftcache.gateway.redis.dispatch import local_reads
+from raftcache.gateway.redis.dispatch import direct_reads
 from raftcache.gateway.redis.dispatch.call_transfer import CallTransfer
 from raftcache.gateway.redis.dispatch.client import RedisClient
+from raftcache.gateway.redis.dispatch.direct_reads import DirectQueue, DirectReads, _ReadBatch
 from raftcache.gateway.redis.dispatch.dispatcher import Dispatcher
-from raftcache.gateway.redis.dispatch.local_reads import LocalReads, _ReadGroup
+from raftcache.gateway.redis.dispatch.local_reads import LocalReads
+from raftcache.gateway.redis.dispatch.read_indexes import ReadGroup, ReadIndexes
 from raftcache.gateway.redis.dispatch.slot_queues import SlotQueues, _PipelineRequest
 from raftcache.gateway.redis.dispatch.slot_request import MERGED_MAX, SlotRequest
 from raftcache.gateway.redis.state.client_state import ClientState
@@ -1553,26 +1555,42 @@ def pages_orphaned(patch: Patches) -> None:
 
 @_bug("a Redis read at a follower uses the read index of an earlier read", "thesis §6.4", "tests")
 def local_read_reuses_index(patch: Patches) -> None:
-    def maybe_add(self: LocalReads, read: SlotRequest) -> bool:
-        for attempt in self._context._attempts._in_flight:
-            group = attempt.sender
-            if isinstance(group, _ReadGroup) and (attempt.shard, attempt.owner.delivery.namespace) == (
-                read.delivery.shard,
-                read.delivery.namespace,
-            ):
-                group.reads.append(read)
-                return True
-        return original(self, read)
+    def group(self: ReadIndexes, shard: ShardId, namespace: int, slot: Slot, consistency: Consistency) -> Any:
+        for attempt in self._attempts._in_flight:
+            sent = attempt.owner
+            if isinstance(sent, ReadGroup) and (attempt.shard, sent.request.operation.namespace) == (shard, namespace):
+                return sent
+        return original(self, shard, namespace, slot, consistency)
 
-    original = patch.set(LocalReads, "maybe_add", maybe_add)
+    original = patch.set(ReadIndexes, "group", group)
 
 
 @_bug("a follower serves a Redis read whose index the leader has applied in its place", "thesis §6.4", "hash")
 def local_read_ahead_of_apply(patch: Patches) -> None:
-    def serve(self: LocalReads, read: SlotRequest, read_index: ReadIndex, restarts: int) -> None:
-        original(self, read, replace(read_index, index=0, shard_time_ms=read_index.shard_time_ms or 1), restarts)
+    original = patch.set(ReadIndex, "confirm", lambda self, index, shard_time_ms: original(self, 0, shard_time_ms or 1))
 
-    original = patch.set(LocalReads, "_serve", serve)
+
+@_bug("the direct path reads by a lease that has expired", "thesis §6.4.1", "direct reads by lease")
+def direct_read_by_expired_lease(patch: Patches) -> None:
+    original = patch.set(Replica, "can_read_by_lease", lambda self, now_ns: original(self, 1))
+
+
+@_bug("the direct path keeps the read index of its connection's last batch", "thesis §6.4", "reads")
+def direct_read_keeps_index(patch: Patches) -> None:
+    kept: dict[tuple[DirectQueue, ShardId], ReadIndex] = {}
+
+    def on_read_index(self: _ReadBatch, read_index: ReadIndex) -> None:
+        kept[self.queue, read_index.shard] = read_index
+        on_index(self, read_index)
+
+    def request_read_index(self: DirectReads, batch: _ReadBatch, shard: ShardId, keys: list[bytes]) -> bool:
+        if (old := kept.pop((batch.queue, shard), None)) is None:
+            return request(self, batch, shard, keys)
+        batch.read_indexes.append(old)
+        return True
+
+    on_index = patch.set(_ReadBatch, "on_read_index", on_read_index)
+    request = patch.set(DirectReads, "request_read_index", request_read_index)
 
 
 @_bug("a new read gets the read index that the rest of its pipeline has kept", "thesis §6.4", "tests")
@@ -1588,7 +1606,7 @@ def pipeline_shares_old_index(patch: Patches) -> None:
 
 @_bug("a pipeline of small reads never checks its time budget", "a turn is bounded", "tests")
 def cheap_reads_ignore_time(patch: Patches) -> None:
-    patch.set(local_reads, "COMMANDS_PER_CLOCK_READ", MERGED_MAX)
+    patch.set(direct_reads, "COMMANDS_PER_CLOCK_READ", MERGED_MAX)
 
 
 @_bug("a deep pipeline runs on while its client reads no replies", "Redis: unlimited output buffers", "tests")

@@ -20,6 +20,9 @@ else concerns a client, such as a finished command or a change of rights, also j
 5. Apply backpressure: stop reading while much input waits, so that TCP slows the client down.
 6. Report the connection's memory (`_ConnectionMemory`), and close the socket if it is finished.
 
+There is one shortcut. The point reads of an idle client, such as GET, take the direct path (`dispatch.direct_reads`).
+It accepts a little input straight from `data_received`, and writes its replies without a turn.
+
 While a user is short of memory, its connections need a `Reservation` for much input or a large reply, and take turns.
 
 Two kinds of signed-in client get no backpressure. A client that reads no replies may be sending a whole pipeline first,
@@ -39,7 +42,7 @@ How a connection ends:
 
 Rejected alternatives
 ---------------------
-- Running commands in `data_received` would let one deep pipeline stall the event loop, and would send each command to
+- Running all commands in `data_received` would let one deep pipeline stall the event loop, and would send each command to
   the node separately instead of in one batch per iteration.
 - Disconnecting clients whenever memory is short fails applications that only need to wait. Their input now waits in TCP.
 - Replying with errors on a removed node would keep clients from reconnecting to a member of the cluster.
@@ -71,6 +74,7 @@ from raftcache.flow_control.time_budget import ANONYMOUS_BUDGET_NS, SharedBudget
 from raftcache.gateway.gateway import share_of
 from raftcache.gateway.listener import KEEPALIVE_TIME_MS, KEEPALIVE_TIMEOUT_MS, ClientLimiter, ClientListener
 from raftcache.gateway.redis.dispatch.client import PIPELINE_BYTES_MAX, RedisClient
+from raftcache.gateway.redis.dispatch.direct_reads import DirectQueue, DirectReads
 from raftcache.gateway.redis.state.client_socket import ClientSocket
 from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.net.addresses import format_address, host_of
@@ -84,6 +88,10 @@ RECEIVING_BYTES: Final = 1 << 20
 """The memory that is reserved at a time for a command that is still arriving."""
 TURN_INPUT_BYTES_MAX: Final = 256 << 10
 """The maximum bytes of input that one connection parses in one event-loop iteration."""
+DIRECT_INPUT_BYTES_MAX: Final = 4096
+"""Up to this much input is parsed inside `data_received`, if it may be for the direct path. That is about a hundred GETs,
+whose memory need not be reported while they wait.
+"""
 TURN_COMMANDS_MAX: Final = 256
 """The maximum number of commands, empty ones included, that one connection parses in one event-loop iteration."""
 SIGN_IN_TIMEOUT_NS: Final[int] = 10 * NS_PER_SECOND
@@ -149,6 +157,7 @@ class RedisConnection(ClientSocket):
         self._unauthenticated_reply_bytes = 0
         """The bytes of replies written while the client is not signed in. `_require_sign_in` resets the count."""
         self.client: RedisClient = new_client(self)
+        self._direct = DirectQueue(scheduler.direct_reads, self.client)
         self._memory = _ConnectionMemory(self, listener.limiter)
 
     def unparsed_bytes(self) -> int:
@@ -158,7 +167,19 @@ class RedisConnection(ClientSocket):
         return not self._memory.reservation.size and self._listener.limiter.is_short(self.user)
 
     def reserve_for_reply(self, size: int) -> bool:
-        return self.lost or self._listener.limiter.try_charge(self, size) or self._memory.reserve_for_reply(size)
+        return self.lost or self.try_charge(size) or self._memory.reserve_for_reply(size)
+
+    def try_charge(self, size: int) -> bool:
+        return self._listener.limiter.try_charge(self, size)
+
+    def can_reply(self) -> bool:
+        return self.writable and not (self.quitting or self.sign_in_deadline_ns) and self._is_connected()
+
+    def write_directly(self, replies: bytes) -> None:
+        self._write(replies)
+        has_memory_to_report = self.held_bytes > 0 or self.buffered_bytes() > 0
+        if has_memory_to_report or self._parser.has_input() or self.hung_up or self._draining_since_ns:
+            self.request_turn()
 
     # --- Called by the transport --------------------------------------------------------------------------------------
 
@@ -188,13 +209,16 @@ class RedisConnection(ClientSocket):
         tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, KEEPALIVE_PROBES)
 
     def data_received(self, data: bytes) -> None:
-        """Buffers `data` for the next `turn`. A connection that is closing discards it."""
+        """Buffers `data` for the next `turn`, unless the direct path takes it. A connection that is closing discards it."""
         self._env.stats.input_bytes += len(data)
         self._memory.transferred_bytes += len(data)
         if not self.quitting:
+            is_short = len(data) <= DIRECT_INPUT_BYTES_MAX and not (self._turn_requested or self._parser.held_bytes())
             self._parser.feed(data)
-            self.request_turn()
             self._memory.is_stalled = False
+            if is_short and self._read_at_once():
+                return
+            self.request_turn()
             if self._parser.waiting_bytes >= UNAUTHENTICATED_READ_AHEAD_BYTES_MAX:
                 # In a flood, its turn may be many iterations away.
                 self._memory.report()
@@ -203,6 +227,12 @@ class RedisConnection(ClientSocket):
                     self._transport.pause_reading()
         elif self._closed_ns:
             self.active_ns = self._listener.limiter.clock.monotonic_ns()
+
+    def _read_at_once(self) -> bool:
+        """Offers the input to the direct path, without waiting for a turn. Returns whether that has taken all of it."""
+        if self._scheduler.direct_reads.budget.is_used_up():
+            return False
+        return self._direct.take_input(self._parser, self._env.clock.monotonic_ns()) and not self._parser.held_bytes()
 
     def eof_received(self) -> bool:
         """Returns True to keep the socket open for the outstanding replies."""
@@ -253,6 +283,7 @@ class RedisConnection(ClientSocket):
     def _unregister(self) -> None:
         """Drops the unparsed input, and removes the connection from its listener. A second call does nothing."""
         if not self.lost:
+            self._direct.hand_back(self._parser)
             self._parser = RespParser(self._env.limiter.limits.redis_call_bytes_max)
             self.quitting = self.lost = True
             self._listener.unregister(self)
@@ -319,6 +350,8 @@ class RedisConnection(ClientSocket):
         """
         parser, client = self._parser, self.client
         self.quitting = self._must_quit()
+        if self._direct.take_input(parser, now_ns):
+            return self._direct.has_all_input
         client.note_namespaces_epoch(self._scheduler.namespaces_epoch)
         left_bytes_min = parser.waiting_bytes - TURN_INPUT_BYTES_MAX
         for count in range(UNAUTHENTICATED_TURN_COMMANDS_MAX if self.sign_in_deadline_ns else TURN_COMMANDS_MAX):
@@ -349,14 +382,16 @@ class RedisConnection(ClientSocket):
         return self.client.mode == "sentinel" and self._env.gateway.authorizer.state is not TableState.CURRENT
 
     def _accepts_command(self) -> bool:
-        return self.writable and self.client.is_ready()
+        return self.writable and (self.client.is_ready() if self._direct.is_empty() else self._direct.has_room())
 
     def _start_command(self, arguments: list[bytes], now_ns: int) -> bool:
         """Starts one command, and returns whether that was so quick that the time budget need not be checked."""
         self.active_ns = now_ns
         if self._parser.has_input():
             self.client.slot_queues.hold()
-        return self.client.start_command(arguments, now_ns).is_cheap and len(arguments) <= 3
+        return (
+            self.client.start_command(arguments, self._direct.next_arrival_ns(now_ns)).is_cheap and len(arguments) <= 3
+        )
 
     def _plan_next_turn(self, *, has_commands: bool, has_messages: bool) -> None:
         """Requests another turn if this one may have left commands to start, messages to release or replies to write.
@@ -415,6 +450,8 @@ class RedisConnection(ClientSocket):
         """Returns whether a connection that has nothing to start is to be closed now. A graceful close waits for the end
         of a transaction, because a client that reconnects automatically would continue without its WATCH.
         """
+        if not self._direct.is_empty():
+            return False
         if self._eof_received or self.quitting:
             return self.client.is_idle()
         if not self._draining_since_ns or self._parser.held_bytes():
@@ -633,8 +670,9 @@ class _ConnectionMemory:
 class ConnectionScheduler:
     """Calls `turn` of the connections that have work. They share a time budget, so that they do not stall the node."""
 
-    def __init__(self, env: RedisEnv) -> None:
+    def __init__(self, env: RedisEnv, direct_reads: DirectReads) -> None:
         self.env = env
+        self.direct_reads = direct_reads
         self.budget: TimeBudget = TimeBudget(env.clock, env.settings.turn_ns)
         """The time that all connections together may use in one event-loop iteration."""
         self.ready: list[RedisConnection] = []
@@ -665,8 +703,13 @@ class ConnectionScheduler:
         self.budget.restart()
         return env.clock.monotonic_ns()
 
+    def has_work(self) -> bool:
+        """Returns whether `turn` has left something for the next iteration."""
+        return bool(self.ready) or bool(self.direct_reads.ready)
+
     def turn(self) -> None:
         """Serves the waiting connections until `budget` is spent. The rest are first in the next iteration."""
+        self.direct_reads.turn()
         if not self.ready:
             return
         now_ns = self._begin_iteration()

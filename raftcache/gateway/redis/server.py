@@ -23,6 +23,7 @@ from raftcache.gateway.redis.commands.server.info import InfoCommand
 from raftcache.gateway.redis.connection import ConnectionScheduler, RedisConnection
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.dispatch.detached import run_detached
+from raftcache.gateway.redis.dispatch.direct_reads import DirectReads
 from raftcache.gateway.redis.dispatch.dispatcher import Dispatcher
 from raftcache.gateway.redis.rpcs import LEADER_CALL
 from raftcache.gateway.redis.sentinel.commands import SentinelPort
@@ -76,7 +77,7 @@ class RedisServer:
         self.dispatcher: Dispatcher = Dispatcher(self.services, self.table, self._executor)
         node.env.field_expirers[:] = [FieldExpirer(env, self._executor).on_fields_due]
         self._blocked = BlockedClients(env, self.dispatcher)
-        self._connections = ConnectionScheduler(env)
+        self._connections = ConnectionScheduler(env, DirectReads(env, self.dispatcher.read_indexes))
         self._interpreter = LuaInterpreter(
             gateway.clock,
             env.schedule,
@@ -213,7 +214,7 @@ class RedisServer:
         self._connections.turn()
         # Only now: the calls below serve what the connections have just scheduled, so that needs no further turn.
         self.env.scheduled = False
-        if self._connections.ready:
+        if self._connections.has_work():
             self.env.schedule()
         self._blocked.turn()
         self.dispatcher.turn()

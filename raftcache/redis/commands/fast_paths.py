@@ -116,9 +116,8 @@ def _number_reply(operation: KeyOperation, result: Result) -> object:
     return result.value
 
 
-def _ttl_reply(result: Result, unit: int) -> int:
+def ttl_reply(entry: KeyEntry | None, unit: int) -> int:
     """Returns the time left in units of `unit` milliseconds, -1 for a key without TTL, or -2 for an absent key."""
-    entry = _entry_of(result)
     if entry is None:
         return -2
     return (entry.ttl_ms + unit // 2) // unit if entry.ttl_ms else -1
@@ -138,11 +137,11 @@ APPEND: Final[FastPathFunctions[bytes, bytes]] = (lambda key, suffix: Append(key
 EXPIRE: Final[FastPathFunctions[bytes, bytes, ArgumentReader, TimeUnit]] = (_expire, _success_reply)
 TTL: Final[FastPathFunctions[bytes, TimeUnit]] = (
     lambda key, _: TimeToLive(key),
-    lambda _, result: _ttl_reply(result, 1000),
+    lambda _, result: ttl_reply(_entry_of(result), 1000),
 )
 PTTL: Final[FastPathFunctions[bytes, TimeUnit]] = (
     lambda key, _: TimeToLive(key),
-    lambda _, result: _ttl_reply(result, 1),
+    lambda _, result: ttl_reply(_entry_of(result), 1),
 )
 # These get one key: a command with more is first divided into one command for each key.
 MGET: Final[FastPathFunctions[list[bytes]]] = (

@@ -13,6 +13,7 @@ that waited for a slot as one commit, on the condition that the keys which they 
 - `commit_builder`: turns the changes of a batch into a commit, in parts if it is large.
 - `running_call`: the progress of one leader call through its commands.
 - `read_ahead`: requests the pages that a call on cold keys will need.
+- `point_reads`: GET, HGET and the other commands that only look something up, which need no view.
 - `inline_reader`: runs short reads at the replica of the client's node, without a batch.
 - `field_expirer`: removes the expired fields of hashes, by leader calls of its own.
 """

@@ -4,7 +4,7 @@ from typing import Final
 
 from raftcache.errors import Unavailable
 from raftcache.flow_control.time_budget import WorkBudget
-from raftcache.model.ids import ShardId, Slot
+from raftcache.model.ids import ShardId
 from raftcache.node.replica_reader import ReplicaReader
 from raftcache.redis.runtime.batch_view import BatchView
 from raftcache.redis.runtime.command_table import CommandTable, RequiredRight
@@ -15,7 +15,11 @@ from raftcache.redis.runtime.pacing import SteppedReply
 from raftcache.redis.runtime.pausing import AT_ONCE_MAX
 from raftcache.redis.runtime.slot_view import SlotView
 from raftcache.shard.request import ReadIndex
-from raftcache.statemachine.operations import GetResult, KeyOperation
+from raftcache.statemachine.collections.collection import decode_collection
+from raftcache.statemachine.collections.hash import Hash
+from raftcache.statemachine.model.results import ValueType
+from raftcache.statemachine.model.slots import slot_in
+from raftcache.statemachine.operations import KeyEntry, TimeToLive
 
 STEPS_MAX: Final = 16
 """A command that takes more steps, such as HGETALL of some thousand fields, begins again in the `CallExecutor`."""
@@ -26,25 +30,59 @@ class NeedsExecutor(Exception):
 
 
 class InlineReader:
-    """Serves the reads that share a read index, within one turn of the event loop. Its owner must call `close`.
+    """Serves the reads that share a read index, and so a namespace. Its owner must call `close` before the replica can
+    apply anything more, which means within the same callback of the event loop.
 
     All methods may raise a `RaftCacheError`, such as `NotCached` for a cold page.
     """
 
-    def __init__(self, env: ExecutionEnv, shard: ShardId, read_index: ReadIndex) -> None:
+    def __init__(self, env: ExecutionEnv, read_index: ReadIndex) -> None:
         self.read_index = read_index
+        self.shard: ShardId = read_index.shard
         self._env = env
-        self._reader = ReplicaReader(env.node.require_engine(), shard, env.clock.monotonic_ns(), read_index)
+        self._reader = ReplicaReader(env.node.require_engine(), self.shard, env.clock.monotonic_ns(), read_index)
+        self.shard_time_ms: int = self._reader.shard_time_ms
         self.view: SlotView | None = None
         """The view of the last `open_view`. Later reads of its slot may share it, and then decode a collection once."""
+        self._hash: tuple[KeyEntry, Hash] | None = None
+        """The key that was last passed to `hash`, and the result. Further reads of it reuse its decoded branches."""
 
-    def read_key(self, operation: KeyOperation, slot: Slot) -> GetResult:
-        """Executes the operation of a fast path."""
-        return self._reader.read_key(operation, slot)
+    def entry(self, key: bytes, namespace: int, *, is_use: bool) -> KeyEntry | None:
+        """Returns the entry of a key of any type, or None if it is absent. Unless `is_use` is set, the entry has no
+        value, and the read counts neither for eviction nor for a sliding TTL. It raises as `check_valid` does.
+        """
+        slot = slot_in(namespace, key)
+        if is_use:
+            entry = self._reader.get(key, namespace, slot)
+        else:
+            entry = self._reader.read_key(TimeToLive(key, namespace), slot).entry
+        self.check_valid()
+        return entry
+
+    def hash(self, entry: KeyEntry, namespace: int) -> Hash:
+        """Returns the hash under a key, whose `entry` this reader has returned. Its methods may raise `FieldsDue`."""
+        if self._hash is not None and self._hash[0].key == entry.key:
+            return self._hash[1]
+        pages, page_bytes = self._reader.pages_of(entry, namespace), self._env.limits.collection_page_bytes
+        collection = decode_collection(entry.root, pages, page_bytes)
+        fields = Hash(collection, self.shard_time_ms, is_strict=not self._reader.allows_stale)
+        self._hash = entry, fields
+        return fields
+
+    def work_bytes(self) -> int:
+        """Returns a counter that each lookup increases by its cost: the bytes of the record, and an overhead."""
+        return self._reader.work_bytes()
 
     def request_page(self, key: bytes, namespace: int) -> None:
         """Starts loading the page of a key that a later read will need."""
         self._reader.request(key, namespace)
+
+    def cached_hash(self, key: bytes, namespace: int) -> Hash | None:
+        """Returns the hash under `key`, only to request its pages. It is None if the key is no hash, or if the key's own
+        page had to be requested.
+        """
+        entry = self._reader.peek(key, namespace) if self._reader.request(key, namespace) else None
+        return self.hash(entry, namespace) if entry is not None and entry.value_type is ValueType.HASH else None
 
     def open_view(self, call: LeaderCall) -> SlotView:
         """Replaces `view` by one on the slot of `call`, whose user is charged for its memory."""
@@ -62,6 +100,30 @@ class InlineReader:
         if self.view is not None:
             self.view.meter.close()
         self._reader.report_hits()
+
+
+class InlineReaders:
+    """The open `InlineReader` of each shard. Consecutive reads that have the same read index share it."""
+
+    def __init__(self, env: ExecutionEnv) -> None:
+        self._env = env
+        self._open: dict[ShardId, InlineReader] = {}
+
+    def at(self, read_index: ReadIndex) -> InlineReader:
+        """Returns a reader at `read_index`. Raises: `Unavailable` if this node's replica has not applied that."""
+        reader = self._open.get(read_index.shard)
+        if reader is None or reader.read_index is not read_index:
+            if reader is not None:
+                self._open.pop(read_index.shard).close()
+            reader = self._open[read_index.shard] = InlineReader(self._env, read_index)
+        return reader
+
+    def close(self) -> None:
+        """Closes all readers. Call it at the end of the callback, and after an error, which may have invalidated one."""
+        if self._open:
+            for reader in self._open.values():
+                reader.close()
+            self._open.clear()
 
 
 def run_inline(table: CommandTable, view: SlotView, commands: list[list[bytes]], budget: WorkBudget) -> list[bytes]:

@@ -65,6 +65,11 @@ class RespParser:
         self._size = 0
         self._length = _INCOMPLETE
         """The announced length of the next argument, or `_INCOMPLETE` until its header has arrived."""
+        self._returned: list[list[bytes]] = []
+        """The commands that were put back, with the next one last. They take `_returned_bytes`."""
+        self._returned_bytes = 0
+        self._error: CommandError | None = None
+        """The error that was put back, which follows `_returned`."""
 
     def feed(self, data: bytes) -> None:
         """Appends the bytes of one read from the socket. `data` must not be empty."""
@@ -72,12 +77,25 @@ class RespParser:
         self.waiting_bytes += len(data)
 
     def has_input(self) -> bool:
-        """Returns whether bytes have arrived that parsing has not reached yet."""
-        return self._at < len(self._buffer) or self.waiting_bytes > 0
+        """Returns whether a command was put back, or bytes have arrived that parsing has not reached yet."""
+        return self._at < len(self._buffer) or self.waiting_bytes > 0 or self.has_returned_commands()
+
+    def put_back(self, arguments: list[bytes]) -> None:
+        """Makes `next` return a command again, before any that was put back earlier."""
+        self._returned.append(arguments)
+        self._returned_bytes += _memory_of(arguments)
+
+    def put_back_error(self, error: CommandError) -> None:
+        """Makes `next` raise an error again, once it has returned all commands that are put back."""
+        self._error = error
+
+    def has_returned_commands(self) -> bool:
+        return len(self._returned) > 0
 
     def held_bytes(self) -> int:
         """Returns the memory of the input that has arrived and has not been returned as a command yet."""
-        return self.waiting_bytes + ARGUMENT_OVERHEAD_BYTES * len(self._reads) + len(self._buffer) + self._size
+        unparsed = self.waiting_bytes + ARGUMENT_OVERHEAD_BYTES * len(self._reads) + len(self._buffer)
+        return unparsed + self._size + self._returned_bytes
 
     def next(self) -> list[bytes] | None:
         """Returns the next command, or None if more bytes must arrive first.
@@ -86,6 +104,11 @@ class RespParser:
 
         Raises: `CommandError`, after which the connection must end.
         """
+        if self._returned:
+            self._returned_bytes -= _memory_of(self._returned[-1])
+            return self._returned.pop()
+        if self._error is not None:
+            raise self._error
         if not self._missing:
             if self._at == len(self._buffer):
                 self._buffer, self._at = b"", 0
@@ -211,6 +234,13 @@ class RespParser:
 def hide_from_collector(arguments: list[bytes], count: int) -> list[bytes]:
     """Returns `arguments`, untracked if its final `count` is large. The collector takes 50 ms to visit a million."""
     return untracked(arguments) if count > STEP_ARGUMENTS else arguments
+
+
+def _memory_of(arguments: list[bytes]) -> int:
+    size = 0
+    for argument in arguments:
+        size += len(argument) + ARGUMENT_OVERHEAD_BYTES
+    return size
 
 
 def _ends_line(buffer: bytes, at: int) -> bool:

@@ -37,7 +37,8 @@ from raftcache.shard.replica.tracing import EntryTraces
 from raftcache.shard.replica.writes import PendingWrites
 from raftcache.shard.request import Request
 from raftcache.statemachine.machine import StateMachine
-from raftcache.statemachine.operations import PutManyResult, Result
+from raftcache.statemachine.model.slots import SHARD_WIDE
+from raftcache.statemachine.operations import CheckUnchanged, PutManyResult, Result
 from raftcache.statemachine.operations.operation import LOOKUPS_AT_ONCE
 from raftcache.statemachine.tables.keys import RECORD_WORK_BYTES
 from raftcache.storage.state.store import StateStore
@@ -269,6 +270,22 @@ class Replica:
     def serves_follower_reads(self, now_ns: int) -> bool:
         """Returns whether this is a running follower of an open shard that can serve a linearizable read soon."""
         return self.is_open and not self.stopped and self.reads.rounds.accepts_as_follower(now_ns)
+
+    def can_read_by_lease(self, now_ns: int) -> bool:
+        """Returns whether this replica's state has every write that was acknowledged before the monotonic time `now_ns`,
+        because it has applied all committed entries and no other leader can exist yet (thesis §6.4.1).
+        """
+        raft = self.raft
+        return self.is_clock_synced and self.is_open and raft.applied >= raft.commit and now_ns < raft.lease_ends_ns()
+
+    def count_lease_reads(self, node: NodeId, reads: CheckUnchanged) -> None:
+        """Counts the reads of `reads.next_keys`, which clients of this `node` do without a request, as `enqueue` would.
+        The replica stays active, because only its heartbeats renew the lease.
+        """
+        self.unquiesce()
+        self.requests_received += reads.operation_count()
+        self.count_sent(node, reads.operation_count())
+        self.slot_sampler.observe_operation(reads, SHARD_WIDE)
 
     def enqueue(self, requests: list[Request]) -> None:
         """Queues linearizable reads for `reads.rounds.start` and, at a leader, writes for `propose`."""

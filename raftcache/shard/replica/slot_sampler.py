@@ -11,7 +11,7 @@ from typing import Final
 
 from raftcache.shard.request import Request
 from raftcache.statemachine.model.slots import slot_in
-from raftcache.statemachine.operations import CheckUnchanged, PutMany
+from raftcache.statemachine.operations import CheckUnchanged, Operation, PutMany
 
 MEAN_GAP: Final = 32
 """On average, one in this many operations is sampled."""
@@ -33,21 +33,21 @@ class SlotSampler:
         self._previous: dict[int, int] = {}
 
     def observe(self, requests: list[Request]) -> None:
-        until_sample = self._until_sample
         for request in requests:
-            until_sample -= request.operation.operation_count()
-            while until_sample <= 0:
-                operation = request.operation
-                slot = request.slot
-                if isinstance(operation, PutMany):
-                    slot = slot_in(operation.namespace, operation.keys[until_sample - 1])
-                elif isinstance(operation, CheckUnchanged) and operation.next_keys:
-                    slot = slot_in(operation.namespace, operation.next_keys[until_sample - 1])
-                if slot >= 0:
-                    self._current[slot] = self._current.get(slot, 0) + 1
-                self._state = self._state * _MULTIPLIER % _MODULUS
-                until_sample += 1 + self._state % (2 * MEAN_GAP - 1)
-        self._until_sample = until_sample
+            self.observe_operation(request.operation, request.slot)
+
+    def observe_operation(self, operation: Operation, slot: int) -> None:
+        """Counts an operation on `slot`. One that lists its keys counts for their slots instead."""
+        self._until_sample -= operation.operation_count()
+        while self._until_sample <= 0:
+            if isinstance(operation, PutMany):
+                slot = slot_in(operation.namespace, operation.keys[self._until_sample - 1])
+            elif isinstance(operation, CheckUnchanged) and operation.next_keys:
+                slot = slot_in(operation.namespace, operation.next_keys[self._until_sample - 1])
+            if slot >= 0:
+                self._current[slot] = self._current.get(slot, 0) + 1
+            self._state = self._state * _MULTIPLIER % _MODULUS
+            self._until_sample += 1 + self._state % (2 * MEAN_GAP - 1)
 
     def end_period(self) -> None:
         """Starts a new period, and forgets the samples from before the one that has just ended."""

@@ -45,10 +45,14 @@ class KeySampler:
 
     def submit(self, requests: Sequence[Request], sink: ReplySink) -> None:
         for request in requests:
-            self._operations += request.operation.operation_count()
-            while self._next_sample <= self._operations:
-                self._sample(request.operation)
+            self.observe(request.operation)
         self._node.submit(requests, sink)
+
+    def observe(self, operation: Operation) -> None:
+        """Counts an operation. A gateway calls this for the reads that it serves without a request."""
+        self._operations += operation.operation_count()
+        while self._next_sample <= self._operations:
+            self._sample(operation)
 
     def end_window(self) -> tuple[int, dict[NamespacedKey, int]]:
         """Starts a new sampling window. Returns the number of operations in the old one, and the estimated number for

@@ -1441,12 +1441,13 @@ def errors_of(asked: list[PendingRequest]) -> list[RaftCacheError]:
     return [each.result for each in asked if isinstance(each.result, RaftCacheError)]
 
 
-def test_reads_locally_agrees_with_the_routing() -> None:
+def test_begin_read_agrees_with_the_routing() -> None:
     """A follower serves no reads of the catalog, and none while requests of its shard are parked."""
     nodes = InProcessCluster(3)
     follower = next(node for node in others(nodes, nodes.lead()) if not node.leads(CATALOG_SHARD))
     nodes.tick(3)
     router = follower.engine.router
-    assert [True, False] == [router.reads_locally(shard, Consistency.LINEARIZABLE) for shard in (SHARD, CATALOG_SHARD)]
+    assert router.begin_read(SHARD, Consistency.LINEARIZABLE)
+    assert not router.begin_read(CATALOG_SHARD, Consistency.LINEARIZABLE)
     router.parked.by_shard[SHARD] = [Request(None, Get(b"k"), slot_of(b"k"), 0)]
-    assert not router.reads_locally(SHARD, Consistency.LINEARIZABLE)
+    assert not router.begin_read(SHARD, Consistency.LINEARIZABLE)

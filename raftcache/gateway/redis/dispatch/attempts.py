@@ -25,7 +25,7 @@ class Attempt:
 
     def __init__(self, owner: object, shard: ShardId, leader: NodeId | None) -> None:
         self.owner = owner
-        """The object that waits for the response: a slot request, or a write queue if the attempt opens its session."""
+        """The object that waits for the response: a slot request, a group of reads, or a write queue that opens its session."""
         self.sender: Sender | None = None
         """Interprets the reply to `request`, if `owner` is a `SlotRequest`."""
         self.shard = shard

@@ -268,6 +268,33 @@ class RedisClient(ClientState):
             and not self._has_part_of_calls(4)
         )
 
+    def may_read_directly(self) -> bool:
+        """Returns whether the client is idle, and uses nothing that only the ordinary path supports (`direct_reads`)."""
+        if self.replies.pending or self.tracking is not None or self.transaction.open or self.subscriptions:
+            return False
+        if self._replies_off or self._skips_reply or self.services.monitors.recordings or self.mode == "sentinel":
+            return False
+        self.env.gateway.authorizer.check_hold()
+        is_admitted = self.access.is_current() and self.access.usable
+        return is_admitted and self.consistency is Consistency.LINEARIZABLE and self.connection.can_reply()
+
+    def admit_reads(self, commands: list[list[bytes]], keys: list[bytes], *, pinned: bool) -> bool:
+        """Returns whether point reads of `keys` may run together on the direct path. Whatever stops them, including
+        an error, is left to the ordinary path to report. Raises: `CommandError`, `RaftCacheError`.
+        """
+        self.access.admit("redis.get")
+        if not self.access.may_read(keys, self.namespace):
+            return False
+        for command_filter in self.filters:
+            for arguments in commands:
+                command = self.table.find(arguments)
+                command_filter(self, CommandCall(command, arguments, command.keys(arguments), pinned))
+        return True
+
+    def is_user_busy(self) -> bool:
+        """Returns whether the client's user has so much in flight that it should get no deep pipelines."""
+        return self._has_part_of_calls(4) or self.connection.is_throttled()
+
     def _has_part_of_calls(self, divisor: int) -> bool:
         """Returns whether the client's user has at least `1 / divisor` of the calls in flight that it may have."""
         calls = self.connection.user.calls

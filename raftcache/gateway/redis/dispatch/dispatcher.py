@@ -72,6 +72,7 @@ from raftcache.flow_control.time_budget import TimeBudget
 from raftcache.gateway.redis.dispatch.attempts import Attempt, AttemptTracker
 from raftcache.gateway.redis.dispatch.call_transfer import CallTransfer
 from raftcache.gateway.redis.dispatch.local_reads import LocalReads
+from raftcache.gateway.redis.dispatch.read_indexes import ReadIndexes
 from raftcache.gateway.redis.dispatch.senders import GroupedPuts, LeaderCallSender, error_in, fall_back
 from raftcache.gateway.redis.dispatch.slot_request import (
     NO_REPLY_MEMORY,
@@ -114,8 +115,10 @@ class Dispatcher(SenderContext):
 
     def __init__(self, services: RedisServices, table: CommandTable, executor: CallExecutor) -> None:
         super().__init__(services, Tracker(services, table))
-        self.local_reads: LocalReads = LocalReads(self, table, executor)
         env = services.env
+        self._attempts = AttemptTracker(env, self._on_call_lost)
+        self.read_indexes: ReadIndexes = ReadIndexes(env, self._attempts)
+        self.local_reads: LocalReads = LocalReads(self, table, executor, self.read_indexes)
         self.transfer: CallTransfer = CallTransfer(env)
         self._gateway = env.gateway
         self._timeout_ns: int = env.settings.deadline_ns
@@ -132,7 +135,6 @@ class Dispatcher(SenderContext):
         """The write queues in which writes wait, in the order in which they are served."""
         self._owners: Sequence[ShardId] = env.gateway.routes.slot_owners()
         """The shard of each slot, as of the last call of `turn`."""
-        self._attempts = AttemptTracker(env, self._on_call_lost)
         self._requests: list[Request] = []
 
     def send(self, slot_request: SlotRequest) -> None:
@@ -153,7 +155,7 @@ class Dispatcher(SenderContext):
         if self._due:
             due, self._due = self._due, []
             self._route(due)
-            self.local_reads.submit()
+        self.read_indexes.submit()
         if self._nonempty_queues and self._now_ns >= self._review_queues_ns:
             self._review_queues()
         self._serve_write_queues()

@@ -339,6 +339,13 @@ class ClientAccess:
         """Returns whether the user may read or write any key of `namespace`."""
         return self.permissions.in_namespace(namespace).any_key
 
+    def may_read(self, keys: list[bytes], namespace: str) -> bool:
+        """Returns whether the user may read all these keys of `namespace`. A refusal is not written to the audit log."""
+        if not self._unchecked:
+            readable = self._rights_in(namespace).readable
+            return readable.everything or all(readable.contains(key) for key in keys)
+        return True
+
     def may_monitor(self) -> bool:
         """Returns whether the user may see the counters of the whole node, and the connections of other users."""
         return self.permissions.has(Privilege.MONITOR)

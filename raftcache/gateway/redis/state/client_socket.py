@@ -62,6 +62,18 @@ class ClientSocket(asyncio.Protocol):
         """Returns whether there is memory for a reply of `size` bytes. If not, the connection waits in line for it."""
         return True
 
+    def try_charge(self, size: int) -> bool:
+        """Like `reserve_for_reply`, but the connection does not wait in line if memory is short."""
+        return True
+
+    def can_reply(self) -> bool:
+        """Returns whether the connection accepts commands, and its socket is open and has room for replies."""
+        return False
+
+    def write_directly(self, replies: bytes) -> None:
+        """Writes replies outside the connection's turn. It requires `can_reply`, and that no earlier reply is pending."""
+        raise NotImplementedError
+
     def request_turn(self) -> None:
         """Makes the connection write its ready replies and start further commands in the next event-loop iteration."""
         raise NotImplementedError

@@ -64,6 +64,10 @@ class PendingReply:
         self.reply: bytes | None = None
         """The encoded reply, or None while the command runs."""
 
+    def shown_arguments(self) -> list[bytes]:
+        """Returns the arguments as the slow log shows them. Those of a large command were shortened when it started."""
+        return shortened(self.arguments) if self.request_bytes <= WHOLE_COMMAND_BYTES_MAX else self.arguments
+
     def is_sent(self, reply: bytes) -> bool:
         """Returns whether the client gets `reply`. As in Redis, CLIENT REPLY suppresses no pushed confirmation."""
         return not self.silent or (self.method.endswith("subscribe") and not is_error(reply))
@@ -312,25 +316,25 @@ class ClientState:
             if not pending.method:
                 continue
             if pending.begun_ns <= slow_until_ns and self.access.signed_in:
-                self._log_slow(pending, now_ns - pending.begun_ns)
+                self.log_slow(pending.method, pending.shown_arguments(), now_ns - pending.begun_ns, pending.user_id)
             if pending.reply is not None and is_error(pending.reply):
-                self._count_calls(pending, _grpc_code(pending.reply), 1, now_ns)
+                self.count_calls(pending.method, _grpc_code(pending.reply), 1, begun_ns=pending.begun_ns, now_ns=now_ns)
                 self.env.stats.count_error(pending.method, pending.reply)
             elif pending.method == first.method and pending.begun_ns == first.begun_ns:
                 alike += 1
             else:
-                self._count_calls(pending, "OK", 1, now_ns)
+                self.count_calls(pending.method, "OK", 1, begun_ns=pending.begun_ns, now_ns=now_ns)
         if alike:
-            self._count_calls(first, "OK", alike, now_ns)
+            self.count_calls(first.method, "OK", alike, begun_ns=first.begun_ns, now_ns=now_ns)
 
-    def _count_calls(self, pending: PendingReply, code: str, count: int, now_ns: int) -> None:
-        self.env.limiter.on_ended(pending.method, code, now_ns - pending.begun_ns, count)
-        self.env.stats.count_calls(pending.method, count, begun_ns=pending.begun_ns, now_ns=now_ns)
+    def count_calls(self, method: str, code: str, count: int, *, begun_ns: int, now_ns: int) -> None:
+        """Counts `count` finished commands in the metrics and for INFO. `code` is the name of a gRPC status."""
+        self.env.limiter.on_ended(method, code, now_ns - begun_ns, count)
+        self.env.stats.count_calls(method, count, begun_ns=begun_ns, now_ns=now_ns)
 
-    def _log_slow(self, pending: PendingReply, took_ns: int) -> None:
-        # The arguments of a larger command were shortened when it started.
-        shown = shortened(pending.arguments) if pending.request_bytes <= WHOLE_COMMAND_BYTES_MAX else pending.arguments
-        self.env.slow_log.add(pending.method, shown, took_ns, pending.user_id, self.connection.address, self.info.name)
+    def log_slow(self, method: str, shown: list[bytes], took_ns: int, user_id: int) -> None:
+        """Adds a command to the slow log. `shown` are its shortened arguments."""
+        self.env.slow_log.add(method, shown, took_ns, user_id, self.connection.address, self.info.name)
 
 
 def _grpc_code(error: bytes) -> str:

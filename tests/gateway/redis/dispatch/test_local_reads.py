@@ -72,7 +72,7 @@ def test_the_reads_of_a_turn_share_one_request_and_each_counts(kind: str) -> Non
     servers, follower, _ = at_follower(kind=kind)
     server, replica, counts = servers.by_node[follower], follower.replica(), follower.engine.pending.read_counts
     sampler = KeySampler(server.env.gateway.node, random.Random(1))
-    server.dispatcher._gateway = replace(server.env.gateway, node=sampler)
+    server.env.gateway = replace(server.env.gateway, node=sampler)
     received, served = replica.requests_received, counts.by_follower
     for _ in range(60):
         servers.connect(follower).send("GET k", "HGET h f", "GET none")
@@ -273,11 +273,11 @@ def test_a_new_read_does_not_get_the_read_index_of_its_pipeline() -> None:
     """A write is acknowledged, and the read arrives, while the pipeline is half served."""
     servers, follower, wire = at_follower(kind="pinned", settings=RedisSection(turn_us=0))
     nodes, writer = servers.nodes, servers.connect(servers.nodes.lead())
-    wire.send(*["HGET h f"] * 7)
+    wire.send(*["HGETALL h"] * 7)
     with paused(follower, lambda: bool(wire._replies)):
         nodes.run()
         nodes.isolate(follower)
-        assert (0, [b"old"]) == (writer.call("HSET h f new"), wire._replies)
+        assert (0, [[b"f", b"old"]]) == (writer.call("HSET h f new"), wire._replies)
     nodes.heal()
     wire.send("HGET h f")
     assert b"new" == wire.replies(8)[-1]
@@ -367,9 +367,9 @@ def test_reads_wait_while_their_client_is_far_behind_with_reading(kind: str, mon
     with monkeypatch.context() as patch:
         patch.setattr(wire, "get_write_buffer_size", lambda: servers.limits.in_flight_bytes_max // 4)
         wire.received.clear()
-        wire.send("GET k", "HGET h f")
+        wire.send("GET k", "HLEN h")
         assert (b"v", b"") == (servers.connect(follower).call("GET k"), wire.received)
-    assert [b"v", b"old"] == wire.replies(2)
+    assert [b"v", 1] == wire.replies(2)
 
 
 @pytest.mark.parametrize("command", ["READONLY", "READWRITE"])

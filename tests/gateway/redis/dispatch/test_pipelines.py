@@ -83,14 +83,14 @@ def test_a_deep_pipeline_of_reads_pauses_while_its_client_does_not_read() -> Non
     node, value = servers.nodes[1], bytes(100_000)
     wire = servers.connect(node)
     wire.call([b"SET", b"k", value])
-    wire.send(*["GET k"] * 600)
+    wire.send("STRLEN none", *["GET k"] * 600)  # The first command keeps the others off the direct path.
     while not wire._replies:
         node.scheduler.step()
     wire.connection.pause_writing()
     servers.tick()
     assert servers.by_node[node].env.stats.hits <= IN_FLIGHT_MAX
     wire.connection.resume_writing()
-    assert [value] * 600 == wire.replies(600)
+    assert [0, *[value] * 600] == wire.replies(601)
 
 
 @pytest.mark.slow
