@@ -81,6 +81,8 @@ def test_every_workload_has_its_name() -> None:
         "pop",
         "groups",
         "hash",
+        "reads",
+        "reads-sharded",
         "database",
     } == {*WORKLOADS}
 

@@ -6,4 +6,5 @@ simulator in simulated time, so both send the same commands and are judged by th
 - `queues`: lists that serve as job queues.
 - `consumer_groups`: streams that serve as job queues.
 - `hashes`: hashes of many pages.
+- `point_reads`: registers that are read by GET, HGET and the like.
 """

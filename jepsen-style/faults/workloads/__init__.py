@@ -7,7 +7,7 @@
 - `numbers`: counters.
 - `lists`: lists that grow by compare-and-swap.
 - `redis_lists`: lists that grow through the Redis port.
-- `redis_collections`: Redis queues, consumer groups and hashes.
+- `redis_collections`: Redis queues, consumer groups, hashes and point reads.
 - `databases`: registers in a database that is flushed, dropped, converted and backed up.
 - `sets`: sets that are read by scans.
 - `bank`: transfers by transactions.
@@ -25,7 +25,14 @@ from faults.workloads.expiring import Expiring
 from faults.workloads.leases import Leases, Locks
 from faults.workloads.lists import Lists
 from faults.workloads.numbers import Counter
-from faults.workloads.redis_collections import RedisConsumerGroups, RedisHashes, RedisPops, RedisQueues
+from faults.workloads.redis_collections import (
+    RedisConsumerGroups,
+    RedisHashes,
+    RedisPointReads,
+    RedisPops,
+    RedisQueues,
+    ShardedRedisPointReads,
+)
 from faults.workloads.redis_lists import RedisLists, ShardedRedisLists
 from faults.workloads.registers import Registers, Sessions, StaleReads
 from faults.workloads.sets import Sets
@@ -52,5 +59,7 @@ WORKLOADS: dict[str, type[Workload]] = {
     "pop": RedisPops,
     "groups": RedisConsumerGroups,
     "hash": RedisHashes,
+    "reads": RedisPointReads,
+    "reads-sharded": ShardedRedisPointReads,
     "database": Database,
 }

@@ -12,8 +12,10 @@ from faults.clients import Client, Outcome
 from faults.history import Op
 from faults.scenarios.consumer_groups import ConsumerGroups
 from faults.scenarios.hashes import Hashes
+from faults.scenarios.point_reads import PointReads
 from faults.scenarios.queues import PoppedQueues, ReliableQueues
 from faults.scenarios.scenario import SCRIPT_PAUSE_MS, ClientScript, Scenario
+from faults.workloads.redis_lists import create_sharded_database
 from faults.workloads.workload import FINAL_SECONDS, Workload, pause_unless, until_answered
 
 
@@ -101,3 +103,16 @@ class RedisHashes(ScenarioWorkload):
     """A workload of hashes of many pages."""
 
     scenario_type = Hashes
+
+
+class RedisPointReads(ScenarioWorkload):
+    """A workload of registers that are read on the direct path."""
+
+    scenario_type = PointReads
+
+
+class ShardedRedisPointReads(RedisPointReads):
+    """The workload `RedisPointReads` in a sharded database."""
+
+    async def prepare(self, client: Client) -> None:
+        await create_sharded_database(client, 0)

@@ -53,9 +53,13 @@ class ShardedRedisLists(RedisLists):
     database = 1
 
     async def prepare(self, client: Client) -> None:
-        settings = admin_pb2.NamespaceSettings(kind=admin_pb2.NAMESPACE_KIND_SHARDED)
-        request = admin_pb2.CreateNamespaceRequest(name=f"redis-{self.database}", settings=settings)
-        await until_answered(partial(client.administer, "CreateNamespace", request))
+        await create_sharded_database(client, self.database)
+
+
+async def create_sharded_database(client: Client, database: int) -> None:
+    settings = admin_pb2.NamespaceSettings(kind=admin_pb2.NAMESPACE_KIND_SHARDED)
+    request = admin_pb2.CreateNamespaceRequest(name=f"redis-{database}", settings=settings)
+    await until_answered(partial(client.administer, "CreateNamespace", request))
 
 
 async def _read(key: str, redis: Redis) -> Json:

@@ -1186,6 +1186,11 @@ def _deposed_leaseholders(plan: Plan, script: _Script, *, kind: str) -> Plan:
     return replace(plan, read_leases=True, clients=4, client_timeout_ms=100, delay_ms_max=1, sync_ms_max=2)
 
 
+def _direct_reads_by_lease(plan: Plan, script: _Script) -> Plan:
+    """Redis clients read from leaders that are cut off while they hold a lease."""
+    return replace(_deposed_leaseholders(plan, script, kind="isolate leader"), features=("reads",), clients=0)
+
+
 def _copied_directory(plan: Plan, script: _Script) -> Plan:
     """A node's data directory is copied, the node restarts, and then a process starts on the copy in its place."""
     node = script.draw.randint(1, 3)
@@ -1312,6 +1317,7 @@ TARGETED_PLANS: dict[str, Callable[[Plan, _Script], Plan]] = {
     "repeated imports": _repeated_imports,
     "paused leaseholders": partial(_deposed_leaseholders, kind="pause leader"),
     "isolated leaseholders": partial(_deposed_leaseholders, kind="isolate leader"),
+    "direct reads by lease": _direct_reads_by_lease,
     "copied directory": _copied_directory,
     "resumed backups": _resumed_backups,
     "conversions": _conversions,

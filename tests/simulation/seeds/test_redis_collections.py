@@ -23,6 +23,7 @@ EVENTS = {
     "groups": {"Redis ack: ok", WAKE_UPS},
     "hash": {"Redis hincrby: ok"},
     "field": {"Redis hpersist: ok"},
+    "reads": {"Redis reads: ok"},
 }
 """For each workload, what must happen in its runs."""
 

@@ -23,6 +23,7 @@ from tests.simulation.workloads.redis_collections import (
     FieldWorkload,
     GroupWorkload,
     HashWorkload,
+    PointReadWorkload,
     PopWorkload,
     QueueWorkload,
 )
@@ -50,6 +51,7 @@ REDIS_FEATURES: dict[str, type[Feature]] = {
     "groups": GroupWorkload,
     "hash": HashWorkload,
     "field": FieldWorkload,
+    "reads": PointReadWorkload,
 }
 """The workloads that need the Redis server. A seed draws at most one, because each doubles its CPU time."""
 ALL_SHARDS_FEATURES: dict[str, type[Feature]] = {
@@ -95,6 +97,8 @@ def features_of(plan: Plan) -> list[type[Feature]]:
     if plan.seed >= FIRST_FRESH_SEED and redis.random() < SHARE:
         drawn += _draw({"databases": TwoDatabasesWorkload}, plan.seed)
         drawn.append(redis.choice([*[QueueWorkload, HashWorkload, GroupWorkload] * 2, PopWorkload, FieldWorkload]))
+    elif plan.seed >= FIRST_FRESH_SEED and redis.random() < SHARE / 2:
+        drawn.append(PointReadWorkload)
     return drawn if plan.seed >= FIRST_SEED else []
 
 

@@ -3,6 +3,7 @@
 queue               an element is lost, doubled, invented, moved by nobody, or out of order
 groups              a consumer group loses or repeats an entry, an XACK is undone, or a consumer misses its wake-up
 hash                a field is not linearizable, an increment counts twice, or a read shows a part of a write
+register            a point read is not linearizable
 field               a field of a hash expires early, comes back, expires although it has lost its TTL, or is never removed
 replies             an error that no fault explains, or a value that nobody has written
 pages               a page of a collection is missing, or belongs to no key
@@ -23,6 +24,7 @@ from faults.history import Op
 from faults.scenarios.consumer_groups import ConsumerGroups
 from faults.scenarios.exchange import Command, Exchange, Steps
 from faults.scenarios.hashes import Hashes
+from faults.scenarios.point_reads import PointReads
 from faults.scenarios.queues import PoppedQueues, ReliableQueues
 from faults.scenarios.scenario import SCRIPT_PAUSE_MS, ClientScript, Scenario
 from raftcache.clock import NS_PER_MS
@@ -190,6 +192,13 @@ class HashWorkload(ScenarioWorkload):
     """Hashes of many pages."""
 
     random_stream, scenario_type = "Hashes", Hashes
+    database_kinds = ("pinned", "sharded")
+
+
+class PointReadWorkload(ScenarioWorkload):
+    """Registers that are read on the direct path."""
+
+    random_stream, scenario_type = "PointReads", PointReads
     database_kinds = ("pinned", "sharded")
 
 
