@@ -55,12 +55,29 @@ GRPC_LOADS = {
 REDIS_LOADS = {
     **{
         name: BY_NAME[name]
-        for name in ("get-1", "get-50", "get-pipelined", "get-50-writes", "set-1", "set-50", "lua-spread")
+        for name in (
+            "get-1",
+            "get-50",
+            "get-pipelined",
+            "get-50-writes",
+            "get-16k",
+            "get-100k",
+            "set-1",
+            "set-50",
+            "lua-spread",
+        )
     },
     "hget-50": replace(BY_NAME["get-50"], operation="hget"),
     "hset-50": replace(BY_NAME["set-50"], operation="hset"),
+    "hset-many": replace(BY_NAME["set-50"], operation="hset-many"),
+    "zadd-50": replace(BY_NAME["set-50"], operation="zadd"),
+    "mget-50": BY_NAME["read-mget"],
+    "get-1-lease": BY_NAME["get-1"],
+    "get-50-lease": BY_NAME["get-50"],
     "redis-call": replace(BY_NAME["set-50"], operation="calls", clients=4),
 }
+LEASE_LOADS = ("get-1-lease", "get-50-lease")
+"""The loads for which both clusters have `read-leases on`, and their clients at the leader."""
 JOBS_PER_SAMPLE = {"celery": 100, "rq": 20, "bullmq": 100}
 LOADS = (*GRPC_LOADS, *REDIS_LOADS, *JOBS_PER_SAMPLE)
 LIGHT_LOADS = ("set-1", *JOBS_PER_SAMPLE)
@@ -130,7 +147,13 @@ def cpu_us(
 
 def compare_load(name: str, old: Raftcache, new: Raftcache, count: int, *, at_leader: bool = False) -> None:
     """Compares the CPU time and the p99 of one of `LOADS`. With `at_leader`, Redis clients of `new` are at its leader."""
-    with _prepared(name, old, at_leader=False) as first, _prepared(name, new, at_leader=at_leader) as second:
+    by_lease = name in LEASE_LOADS
+    for system in (old, new):
+        system.set("read-leases", "on" if by_lease else "off")
+    with (
+        _prepared(name, old, at_leader=by_lease) as first,
+        _prepared(name, new, at_leader=at_leader or by_lease) as second,
+    ):
         pairs = take_pairs(count, partial(_checked, old, first), partial(_checked, new, second))
     what = f"{name}, the leader has moved" if at_leader else name
     calls = CALLS_PER_SCRIPT if name == "redis-call" else 1
@@ -149,7 +172,9 @@ def _prepared(name: str, system: Raftcache, *, at_leader: bool) -> Iterator[Call
         plan = Plan(1, SAMPLE_SECONDS, 0.0, system.cluster.root, lambda _: None)
         yield partial(unary, system, plan, "", path, requests, outstanding, writes=path == PUT)
     elif name in REDIS_LOADS:
-        load = RedisLoad(endpoint, replace(REDIS_LOADS[name], keys=10_000, seconds=1), PINNED)
+        load = RedisLoad(
+            endpoint, replace(REDIS_LOADS[name], keys=min(10_000, REDIS_LOADS[name].keys), seconds=1), PINNED
+        )
         load.prepare()
         yield load.sample
     else:

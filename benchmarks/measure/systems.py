@@ -20,7 +20,7 @@ from benchmarks.load.messages import ETCD_PUT, ETCD_RANGE
 from benchmarks.measure import prometheus
 from benchmarks.measure.delays import NO_DELAYS, Delays
 from benchmarks.measure.valkey import RedisEndpoint
-from raftcache.admin.v1 import admin_pb2
+from raftcache.admin.v1 import admin_pb2, admin_pb2_grpc
 from raftcache.v1 import kv_pb2
 from tests.framework.processes.cluster import Cluster, Node, wait_until
 from tests.framework.processes.ports import free_port, free_ports
@@ -119,14 +119,12 @@ class Raftcache:
         request = admin_pb2.ChangeSettingRequest(name=name, value=value)
         self.cluster.admin(self.cluster.nodes[0]).ChangeSetting(request, timeout=CALL_SECONDS)
         stubs = [self.cluster.admin(node) for node in self.cluster.nodes]
-        wait_until(
-            lambda: all(
-                value == stub.GetCluster(admin_pb2.GetClusterRequest(), timeout=CALL_SECONDS).settings[name]
-                for stub in stubs
-            ),
-            f"all nodes to have {name}",
-            SETTLE_SECONDS,
-        )
+
+        def has_it(stub: admin_pb2_grpc.AdminServiceStub) -> bool:
+            cluster = stub.GetCluster(admin_pb2.GetClusterRequest(), timeout=CALL_SECONDS)
+            return value == {**cluster.default_settings, **cluster.settings}.get(name)
+
+        wait_until(lambda: all(map(has_it, stubs)), f"all nodes to have {name}", SETTLE_SECONDS)
 
     def metrics(self) -> dict[str, float]:
         """Returns the metrics of the node that leads shard 1."""

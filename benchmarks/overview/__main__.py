@@ -48,6 +48,7 @@ from benchmarks.run import EXIT_INTERRUPTED, EXIT_PROBLEMS, EXIT_SKIPPED, TOP, s
 
 PARTS: dict[str, tuple[Callable[[Sampler, Sequence[Workload]], None], tuple[Program, ...]]] = {
     "redis-get": (redis_port.measure, (VALKEY_SERVER, VALKEY_BENCHMARK)),
+    "reads": (redis_port.measure, (VALKEY_SERVER, VALKEY_BENCHMARK)),
     "redis-set": (redis_port.measure, (VALKEY_SERVER, VALKEY_BENCHMARK)),
     "redis-lua": (redis_port.measure, (VALKEY_SERVER, VALKEY_BENCHMARK)),
     "grpc": (grpc_port.measure, (ETCD,)),

@@ -12,7 +12,7 @@ from benchmarks.measure.measurement import CpuMeter, Measurement
 from benchmarks.measure.systems import DEFAULT_SHARDS, raftcache_cluster
 from benchmarks.measure.valkey import RedisEndpoint, valkey_servers
 from benchmarks.overview.sampler import Contender, Sampler
-from benchmarks.overview.workloads import AT_LEADER, RAFTCACHE, REPLICATED, VALKEY, Workload
+from benchmarks.overview.workloads import AT_LEADER, MGET_KEYS, RAFTCACHE, REPLICATED, VALKEY, WITH_LEASES, Workload
 
 RATE_LIMITER = """
 local count = redis.call('INCR', KEYS[1])
@@ -40,12 +40,13 @@ def measure(sampler: Sampler, workloads: Sequence[Workload], delays: Delays = NO
     """Starts the systems that the workloads need, and samples each workload on them."""
     systems = {system for workload in workloads for system in workload.systems}
     with contextlib.ExitStack() as stack:
-        ours = stack.enter_context(
-            raftcache_cluster(
-                sampler.scratch / "redis", shards=DEFAULT_SHARDS, redis=sampler.database_kind, delays=delays
-            )
-        )
+        cluster = partial(raftcache_cluster, shards=DEFAULT_SHARDS, redis=sampler.database_kind, delays=delays)
+        ours = stack.enter_context(cluster(sampler.scratch / "redis"))
         endpoints = {RAFTCACHE: ours.redis_endpoint(), AT_LEADER: ours.redis_endpoint(at_leader=True)}
+        if WITH_LEASES in systems:
+            with_leases = stack.enter_context(cluster(sampler.scratch / "leases"))
+            with_leases.set("read-leases", "on")
+            endpoints[WITH_LEASES] = with_leases.redis_endpoint(at_leader=True)
         for system, replicas in ((VALKEY, 0), (REPLICATED, 2)):
             if system in systems:
                 servers = valkey_servers(sampler.scratch / f"valkey{replicas}", replicas=replicas, delays=delays)
@@ -83,7 +84,14 @@ class RedisLoad:
         self._prefix = f"{'count' if workload.operation == 'script' else workload.value_bytes}:{workload.keys}:"
         key = f"{self._prefix}__rand_int__"
         self._set = ["SET", key, "__data__"]
-        commands = {"set": self._set, "hset": ["HSET", "hash", key, "__data__"], "hget": ["HGET", "hash", key]}
+        commands = {
+            "set": self._set,
+            "mget": ["MGET", *[key] * MGET_KEYS],
+            "hget": ["HGET", "hash", key],
+            "hset": ["HSET", "hash", key, "__data__"],
+            "hset-many": ["HSET", f"hash:{key}", "field", "__rand_int__"],
+            "zadd": ["ZADD", "ranks", "__rand_int__", key],
+        }
         self._command = commands.get(workload.operation, ["GET", key])
         self._gets_per_second = 0.0
         """The rate of the last sample, from which the rate of the SETs beside the next one follows."""
@@ -99,6 +107,8 @@ class RedisLoad:
                 client.evalsha(digest, 1, self._key(0), WINDOW_SECONDS)
             elif workload.operation in ("hget", "hset"):
                 self._fill(lambda values: client.hset("hash", mapping=values))
+            elif workload.operation == "zadd":
+                self._fill(lambda values: client.zadd("ranks", dict.fromkeys(values, 0)))
             elif workload.operation == "calls":
                 self._command = ["EVALSHA", client.script_load(MANY_CALLS), "1", "calls", "__rand_int__"]
                 client.execute_command(*self._command)
@@ -146,7 +156,7 @@ class RedisLoad:
         shared += ["--dbnum", self._endpoint.database]
         options = [*shared, "-c", workload.clients, "-P", workload.pipeline]
         sets_per_second = round(self._gets_per_second * workload.write_share / (1 - workload.write_share))
-        waits = self._endpoint.replicas > 0 and workload.operation not in ("get", "hget")
+        waits = self._endpoint.replicas > 0 and workload.operation not in ("get", "mget", "hget")
         with ValkeyBenchmark(
             port, options, self._command, waits=waits, times_wait=workload.part == "delayed"
         ) as measured:
@@ -165,6 +175,14 @@ class RedisLoad:
             with self._endpoint.client() as client:
                 if (fields := client.hlen("calls")) != CALLS_PER_SCRIPT:
                     found.append(f"the scripts have written {fields} fields")
+        elif workload.operation == "zadd":
+            with self._endpoint.client() as client:
+                if not client.zcount("ranks", 1, "+inf"):
+                    found.append("no score has changed")
+        elif workload.operation == "hset-many":
+            with self._endpoint.client() as client:
+                if not client.exists(*[f"hash:{self._key(number)}" for number in range(workload.keys)]):
+                    found.append("no hash was written")
         elif workload.operation != "script":
             with self._endpoint.client() as client:
                 read = partial(client.hget, "hash") if workload.operation in ("hget", "hset") else client.get

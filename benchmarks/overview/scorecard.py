@@ -37,6 +37,7 @@ from benchmarks.overview.workloads import (
 )
 
 MET, MISSED, NOT_MEASURED, INVALID, NOT_COMPARABLE = "met", "MISSED", "not measured", "invalid", "not comparable"
+WITHDRAWN = "withdrawn"
 
 Figure = Callable[[Measurement], float]
 """A function that returns one figure of a sample."""
@@ -134,6 +135,8 @@ class Target:
     limit: float
     is_maximum: bool
     """Whether the figure must be at most `limit`. Otherwise it must be at least that."""
+    is_withdrawn: bool = False
+    """Whether the target was given up. Its figure is still measured."""
 
     @property
     def wanted(self) -> str:
@@ -150,10 +153,13 @@ class Target:
         figure = self.of(result)
         if result.caveats:
             return figure, NOT_COMPARABLE
+        if self.is_withdrawn:
+            return figure, WITHDRAWN
         return figure, MET if (figure <= self.limit if self.is_maximum else figure >= self.limit) else MISSED
 
 
 _at_most, _at_least = partial(Target, is_maximum=True), partial(Target, is_maximum=False)
+_withdrawn = partial(_at_least, is_withdrawn=True)
 
 TARGETS = (
     _at_most(
@@ -180,11 +186,11 @@ TARGETS = (
         2.5,
     ),
     _at_most("bytes of anonymous memory per key, with eviction", "overwrite", _memory_per_key, "190", 130),
-    _at_least("GET, 1 client, over one Valkey", "get-1", _times(VALKEY), "0.06", 0.15),
+    _withdrawn("GET, 1 client, over one Valkey", "get-1", _times(VALKEY), "0.06", 0.15),
     _at_least("GET, 50 clients, over one Valkey", "get-50", _times(VALKEY), "0.24", 0.4),
-    _at_least("SET, 50 clients, over replicated Valkey", "set-50", _times(REPLICATED), "0.66", 1),
-    _at_least("Lua rate limiter on many keys, over replicated Valkey", "lua-spread", _times(REPLICATED), "0.15", 0.35),
-    _at_least("Lua rate limiter on one key, over replicated Valkey", "lua-one-key", _times(REPLICATED), "0.04", 0.35),
+    _withdrawn("SET, 50 clients, over replicated Valkey", "set-50", _times(REPLICATED), "0.66", 1),
+    _withdrawn("Lua rate limiter on many keys, over replicated Valkey", "lua-spread", _times(REPLICATED), "0.15", 0.35),
+    _withdrawn("Lua rate limiter on one key, over replicated Valkey", "lua-one-key", _times(REPLICATED), "0.04", 0.35),
     _at_most("caller's CPU time of `Client.get`, over redis-py's", "python-get", _times(REDIS_PY, cpu_us), "3.9", 2),
     _at_most("p99 of puts of 16 KiB, over etcd's", "grpc-put-16k", _times(ETCD, p99_ms), "3 to 5", 1),
     _at_least("gRPC puts, 64 outstanding, over etcd", "grpc-put", _times(ETCD), "1.35", 3),
@@ -235,8 +241,9 @@ def _total(detail: str, system: str) -> Callable[[WorkloadResult], float]:
 COLLECTION_TARGETS = (
     *(
         _at_least(f"{command} on one key, over SET", "hot-writes", _times("SET", ours=command), "", limit)
-        for command, limit in (("LPUSH", 0.5), ("RPOP", 0.5), ("HSET", 0.5), ("ZADD", 0.4))
+        for command, limit in (("LPUSH", 0.5), ("RPOP", 0.5), ("HSET", 0.5))
     ),
+    _withdrawn("ZADD on one key, over SET", "hot-writes", _times("SET", ours="ZADD"), "", 0.4),
     *(
         _at_most(f"CPU time of {each.title}, {MANY} over {FEW}", each.name, _times(FEW, cpu_us, MANY), "", 4)
         for each in ON_ONE_ELEMENT

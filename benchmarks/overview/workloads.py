@@ -11,6 +11,8 @@ ONE_SHARD = "raftcache, one shard"
 THREE_SHARDS = "raftcache, three shards"
 AT_LEADER = "raftcache, at the leader"
 """The same nodes as `RAFTCACHE`, whose Redis clients are at a follower."""
+WITH_LEASES = "raftcache, at the leader, with leases"
+"""Three other nodes with `read-leases on`, whose Redis clients are at the leader."""
 NO_DEADLINE = "raftcache, no deadline"
 """The same nodes as `ONE_SHARD`, called without deadlines. All other gRPC calls have a deadline that differs in each."""
 ETCD = "etcd"
@@ -65,6 +67,11 @@ class Workload:
 
 def _get(name: str, title: str, clients: int, **others: int) -> Workload:
     return Workload(name, "redis-get", f"GET, {title}", "get", (RAFTCACHE, VALKEY), clients, **others)
+
+
+def _read(name: str, title: str, operation: str, clients: int, **others: int) -> Workload:
+    systems = (RAFTCACHE, WITH_LEASES, VALKEY)
+    return Workload(f"read-{name}", "reads", title, operation, systems, clients, keys=10_000, **others)
 
 
 def _get_beside_writes(name: str, title: str, clients: int) -> Workload:
@@ -123,6 +130,15 @@ ROUND_TRIPS = (
     _round_trips("multi", "40 pipelined MULTIs", "MULTI; INCR counter; EXEC", pipeline=40),
 )
 
+MGET_KEYS = 20
+READS = (
+    _read("get-1", "GET, 1 client", "get", 1),
+    _read("get-50", "GET, 50 clients", "get", 50),
+    _read("pipelined", "GET, 50 clients, pipelines of 16", "get", 50, pipeline=16),
+    _read("mget", f"MGET of {MGET_KEYS} keys, 50 clients", "mget", 50),
+    _read("hget", "HGET, 50 clients", "hget", 50),
+)
+
 OVERVIEW = (
     _get("get-1", "1 client", 1, seconds=2),
     _get("get-50", "50 clients", 50, seconds=2),
@@ -131,6 +147,7 @@ OVERVIEW = (
     _get_beside_writes("get-50-writes", "50 clients", 50),
     _get("get-16k", "50 clients, 16 KiB", 50, value_bytes=16 * KIB, keys=2_000),
     _get("get-100k", "50 clients, 100 KiB", 50, value_bytes=100 * KIB, keys=500),
+    *READS,
     _set("set-1", "1 client", 1),
     _set("set-50", "50 clients", 50, seconds=2),
     _set("set-16k", "50 clients, 16 KiB", 50, value_bytes=16 * KIB, keys=2_000),

@@ -46,11 +46,13 @@ from benchmarks.overview.workloads import (
     OVERVIEW,
     PINNED,
     RAFTCACHE,
+    READS,
     REDIS_PY,
     REPLICATED,
     ROUND_TRIPS,
     SHARDED,
     VALKEY,
+    WITH_LEASES,
     WORKLOADS,
 )
 from benchmarks.report import many_keys
@@ -165,6 +167,20 @@ def redis_table(found: Results) -> str:
     return _table(
         ("commands per second", "database", RAFTCACHE, VALKEY, REPLICATED, "over one", "over replicated"), rows
     )
+
+
+def reads_table(found: Results) -> str:
+    """Returns the table of Redis reads by default and with leases, beside Valkey."""
+    rows = [
+        (
+            BY_NAME[name].title,
+            *(_rate_and_cpu(result, system) for system in (RAFTCACHE, WITH_LEASES, VALKEY)),
+            *(_ratio(result, system, VALKEY) for system in (RAFTCACHE, WITH_LEASES)),
+        )
+        for name, result in _valid(found, *(each.name for each in READS))
+    ]
+    head = ("commands per second", "by default", "with leases", VALKEY, "default over Valkey", "leases over Valkey")
+    return _table(head, rows)
 
 
 def hot_key_table(found: Results) -> str:
@@ -434,6 +450,7 @@ BLOCKS: dict[str, Callable[[Results], str]] = {
     "size": size_table,
     "recovery": recovery_table,
     "redis": redis_table,
+    "reads": reads_table,
     "grpc": grpc_table,
     "delayed": delayed_table,
     "round_trips": round_trips_table,

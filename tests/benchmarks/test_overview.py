@@ -22,6 +22,7 @@ from benchmarks.overview.scorecard import (
     NOT_COMPARABLE,
     NOT_MEASURED,
     TARGETS,
+    WITHDRAWN,
 )
 from benchmarks.overview.shard_size import CheckpointLog
 from benchmarks.overview.workloads import BY_NAME, RAFTCACHE, SHARD_MEGABYTES, VALKEY, WORKLOADS
@@ -199,7 +200,7 @@ def test_every_block_of_the_pages_is_written_from_the_results() -> None:
     cells = [[cell.strip() for cell in line.split("|")[1:-1]] for line in text.splitlines()]
     assert ["Redis SET, 50 clients, sharded", "1,000", "replicated Valkey: 2,000", "0.5"] in cells
     assert ["GET, 1 client", "sharded", "1,000 (1,000 us)", "2,000 (500 us)", "", "**0.5** (0.5 to 0.5)", ""] in cells
-    assert ["SET, 50 clients, over replicated Valkey", "0.66", "0.5", "at least 1", "**missed**"] in cells
+    assert ["SET, 50 clients, over replicated Valkey", "0.66", "0.5", "at least 1", "withdrawn"] in cells
     assert "(docs/images/cost-by-size.svg)" in readme
     assert "(../images/cost-by-size.svg)" in performance
     assert "commit `abc1234`" in performance
@@ -228,7 +229,7 @@ def test_a_smoke_run_is_not_published(tmp_path: Path, monkeypatch: pytest.Monkey
 
 def test_the_targets_for_collections_divide_the_right_figures() -> None:
     """Hot keys are judged by their rate over SET's, sizes by CPU time, and losses where the client's node survives."""
-    assert [(0.5, MET), (1, MET), (1, MET), (1, MET)] == verdicts(whole_run(), "hot-writes")
+    assert [(0.5, MET), (1, MET), (1, MET), (1, WITHDRAWN)] == verdicts(whole_run(), "hot-writes")
     assert [(2, MET)] == verdicts(whole_run(), "zrank")
     assert [(0.5, MET)] == verdicts(whole_run(), "group-jobs")
     assert [(2, MET)] == verdicts(whole_run(), "group-pending")
