@@ -21,6 +21,7 @@ from raftcache.errors import (
     RecordLost,
     Unavailable,
     UnsupportedVersion,
+    WrongShard,
     error_from_reason,
 )
 from raftcache.model.ids import ShardId, Slot
@@ -39,7 +40,6 @@ from raftcache.statemachine.operations import (
     Get,
     GetResult,
     KeyEntry,
-    KeyOperation,
     ListKeys,
     ListKeysResult,
     Operation,
@@ -159,22 +159,52 @@ class ReplicaReader:
 
     def get(self, key: bytes, namespace: int, slot: Slot) -> KeyEntry | None:
         """Returns the entry of a key of any type, or None if it is absent or due to expire. It counts for eviction."""
-        return self.read_key(Get(key, namespace, any_type=True), slot).entry
-
-    def read_key(self, operation: KeyOperation, slot: Slot) -> GetResult:
-        """Returns the result of a `Get` or `TimeToLive`. Raises: `WrongShard`, `NamespaceNotFound`, `WrongType`."""
-        result = self._read(operation, slot, self.shard_time_ms)
+        result = self._read(Get(key, namespace, any_type=True), slot, self.shard_time_ms)
         assert isinstance(result, GetResult), f"a get returned {type(result).__name__}"
-        entry, allows_stale = result.entry, self.allows_stale
-        if entry is not None:
-            needs_entry = entry.sliding_ms > 0 and type(operation) is Get and (allows_stale or needs_renewal(entry))
-        else:
-            self._check_complete()
-            needs_entry = self._machine.read_hid_expired_key and not allows_stale
         self._note_read()
-        if needs_entry:
+        if self._needs_log_entry(result.entry, is_use=True):
             self.is_snapshot = False
-        return result
+        return result.entry
+
+    def check_namespace(self, namespace: int) -> None:
+        """Makes the checks for any number of calls of `look_up` that follow before the replica applies anything more.
+
+        Raises: `NamespaceNotFound`; `Unavailable` if the replica is not running, or is in the middle of a command.
+        """
+        self.check_replica()
+        if refusal := self._machine.namespaces.refusal(namespace, self._namespaces_epoch):
+            raise error_from_reason(refusal.reason, refusal.message, definite=True)
+        self._note_read()
+        if not self.is_snapshot:
+            raise Unavailable("the read must wait for a log entry")
+
+    def look_up(self, key: bytes, namespace: int, *, is_use: bool) -> KeyEntry | None:
+        """A faster `get` for use after `check_namespace`, which never waits. Unless `is_use` is set, the read counts neither
+        for eviction nor for a sliding TTL.
+
+        Raises: `WrongShard`; `Unavailable` if the result needs a log entry, such as the key's expiry.
+        """
+        table = self._machine.table
+        if not table.owned[slot_in(namespace, key)]:
+            raise WrongShard(f"shard {self._replica.shard} does not own the slot of {describe_key(key)}")
+        try:
+            entry = self._machine.look_up(key, namespace, self.shard_time_ms)
+        except RecordLost as lost:
+            raise KeyLost(lost.message) from lost
+        except (Corruption, StateLost, UnsupportedVersion) as error:
+            raise self._stop_replica(error) from error
+        if self._needs_log_entry(entry, is_use=is_use):
+            raise Unavailable("the read must wait for a log entry")
+        if is_use and entry is not None and table.indexes.eviction_policies:
+            table.count_use(entry, namespace, in_log=False)
+        return entry
+
+    def _needs_log_entry(self, entry: KeyEntry | None, *, is_use: bool) -> bool:
+        """Returns whether the last lookup, which has found `entry`, must first have its expiry or its renewal logged."""
+        if entry is not None:
+            return is_use and entry.sliding_ms > 0 and (self.allows_stale or needs_renewal(entry))
+        self._check_complete()
+        return self._machine.read_hid_expired_key and not self.allows_stale
 
     def report_hits(self) -> None:
         """Passes the keys that were read to `ReadGossip`, so that the leader does not evict them next."""

@@ -14,12 +14,11 @@ from raftcache.redis.runtime.limits import CostMeter
 from raftcache.redis.runtime.pacing import SteppedReply
 from raftcache.redis.runtime.pausing import AT_ONCE_MAX
 from raftcache.redis.runtime.slot_view import SlotView
-from raftcache.shard.request import ReadIndex
+from raftcache.shard.request import NO_NAMESPACE, ReadIndex
 from raftcache.statemachine.collections.collection import decode_collection
 from raftcache.statemachine.collections.hash import Hash
 from raftcache.statemachine.model.results import ValueType
-from raftcache.statemachine.model.slots import slot_in
-from raftcache.statemachine.operations import KeyEntry, TimeToLive
+from raftcache.statemachine.operations import KeyEntry
 
 STEPS_MAX: Final = 16
 """A command that takes more steps, such as HGETALL of some thousand fields, begins again in the `CallExecutor`."""
@@ -44,20 +43,16 @@ class InlineReader:
         self.shard_time_ms: int = self._reader.shard_time_ms
         self.view: SlotView | None = None
         """The view of the last `open_view`. Later reads of its slot may share it, and then decode a collection once."""
+        self._checked_namespace = NO_NAMESPACE
         self._hash: tuple[KeyEntry, Hash] | None = None
         """The key that was last passed to `hash`, and the result. Further reads of it reuse its decoded branches."""
 
     def entry(self, key: bytes, namespace: int, *, is_use: bool) -> KeyEntry | None:
-        """Returns the entry of a key of any type, or None if it is absent. Unless `is_use` is set, the entry has no
-        value, and the read counts neither for eviction nor for a sliding TTL. It raises as `check_valid` does.
-        """
-        slot = slot_in(namespace, key)
-        if is_use:
-            entry = self._reader.get(key, namespace, slot)
-        else:
-            entry = self._reader.read_key(TimeToLive(key, namespace), slot).entry
-        self.check_valid()
-        return entry
+        """Returns the entry of a key of any type, or None if it is absent. See `ReplicaReader.look_up`."""
+        if namespace != self._checked_namespace:
+            self._reader.check_namespace(namespace)
+            self._checked_namespace = namespace
+        return self._reader.look_up(key, namespace, is_use=is_use)
 
     def hash(self, entry: KeyEntry, namespace: int) -> Hash:
         """Returns the hash under a key, whose `entry` this reader has returned. Its methods may raise `FieldsDue`."""

@@ -22,6 +22,7 @@ from raftcache.statemachine.merkle.node import (
     ENTRY_BYTES,
     entry_of,
     find_entry,
+    find_key,
     has_checksum_at,
     has_keys,
     is_large_at,
@@ -67,8 +68,8 @@ class VerifiedRecords:
         """
         if key[0] != _DATA:
             return self.store.get(key)
-        entries, key_hash = self.tree.entries_for(key), key_hash_of(key)
-        at = find_entry(entries, key_hash)
+        entries = self.tree.entries_for(key)
+        at = find_key(entries, key)
         if at < 0:
             return None
         if is_large_at(entries, at):
@@ -77,8 +78,9 @@ class VerifiedRecords:
         if record is None:
             # Either another key has the same hash, or the store hides this one.
             self._check_absent(key, probe=nonblocking)
-        elif not has_checksum_at(entries, at, record) and find_entry(entries, key_hash + record[-CHECKSUM_BYTES:]) < 0:
-            raise _outdated_error(key, record)
+        elif not has_checksum_at(entries, at, record):
+            if find_entry(entries, key_hash_of(key) + record[-CHECKSUM_BYTES:]) < 0:
+                raise _outdated_error(key, record)
         return record
 
     def _check_absent(self, key: bytes, *, probe: bool) -> None:

@@ -99,8 +99,18 @@ KEYS_END: Final = table_end(TABLE_DATA)
 DEFAULT_PREFIX: Final = TABLE_DATA + _NAMESPACE.pack(DEFAULT_NAMESPACE)
 
 
+_PREFIXES: Final[dict[int, bytes]] = {}
+"""Recent results of `data_prefix`, which every lookup needs. Building one takes as long as a fifth of the lookup."""
+_PREFIXES_MAX: Final = 4096
+
+
 def data_prefix(namespace: int) -> bytes:
-    return DEFAULT_PREFIX if namespace == DEFAULT_NAMESPACE else TABLE_DATA + _NAMESPACE.pack(namespace)
+    prefix = _PREFIXES.get(namespace)
+    if prefix is None:
+        if len(_PREFIXES) >= _PREFIXES_MAX:
+            _PREFIXES.clear()
+        prefix = _PREFIXES[namespace] = TABLE_DATA + _NAMESPACE.pack(namespace)
+    return prefix
 
 
 # --- Checksums --------------------------------------------------------------------------------------------------------
