@@ -47,6 +47,8 @@ GRPC_LOADS = {
     "grpc-get-1": ("get", 1, KEYS, VALUE),
     "grpc-get-64": ("get", 64, KEYS, VALUE),
     "grpc-get-256": ("get", 256, KEYS, VALUE),
+    "grpc-get-1-lease": ("get", 1, KEYS, VALUE),
+    "grpc-get-64-lease": ("get", 64, KEYS, VALUE),
     "grpc-put-1": ("put", 1, KEYS, VALUE),
     "grpc-put-64": ("put", 64, KEYS, VALUE),
     "grpc-put-16k": ("put", 64, 2_000, bytes(16 << 10)),
@@ -76,7 +78,7 @@ REDIS_LOADS = {
     "get-50-lease": BY_NAME["get-50"],
     "redis-call": replace(BY_NAME["set-50"], operation="calls", clients=4),
 }
-LEASE_LOADS = ("get-1-lease", "get-50-lease")
+LEASE_LOADS = ("get-1-lease", "get-50-lease", "grpc-get-1-lease", "grpc-get-64-lease")
 """The loads for which both clusters have `read-leases on`, and their clients at the leader."""
 JOBS_PER_SAMPLE = {"celery": 100, "rq": 20, "bullmq": 100}
 LOADS = (*GRPC_LOADS, *REDIS_LOADS, *JOBS_PER_SAMPLE)

@@ -31,7 +31,7 @@ from raftcache.gateway.caller import NO_DEADLINE, Peer
 from raftcache.gateway.namespace_refresh import NamespaceRefresher
 from raftcache.gateway.routes import Routes
 from raftcache.model.ids import base_name, cut_name
-from raftcache.shard.request import Consistency, Request, Submitter
+from raftcache.shard.request import Consistency, Reply, Request, Submitter
 from raftcache.shard.routing.hot_keys import KeySampler
 from raftcache.statemachine.model.limits import limit_metadata
 from raftcache.statemachine.operations import KeyOperation, LeaseScope, Operation, Requester, SessionStamp
@@ -114,6 +114,8 @@ class Gateway:
     """Checks a `NamespaceNotFound` from `routes` before a client gets it."""
     key_sampler: KeySampler | None = None
     """Finds the hot keys among the requests for `node`, and must be told of the reads that need no request."""
+    get_by_lease: Callable[[list[Request]], list[Reply]] | None = None
+    """Answers some of the requests immediately, in place of `node` (see `node.lease_reads`)."""
 
     def report_error(self, login: Login, command: str, namespace: str, error: RaftCacheError | bytes) -> None:
         """Records the event `call_too_large` if `error`, which a client is about to get, names a size limit.

@@ -9,6 +9,7 @@ talk to.
 - `restarts`: announces a shutdown to the other members, so that they can tell a planned restart from a failure.
 - `outages`: reports when another member goes down, and when it is back.
 - `replica_reader`: lets a protocol server read the keys of a replica on this node, without waiting.
+- `lease_reads`: answers gets immediately while this node holds the leader's lease.
 - `namespace_sync`: brings the list of namespaces to the shards, and finds out when they have it.
 - `namespaces`: lets a protocol server change the list of namespaces for its clients.
 - `auth_sync`: gives the authorizer the current users and roles, and notices when they may be out of date.

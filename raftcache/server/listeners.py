@@ -33,6 +33,7 @@ from raftcache.gateway.routes import MetadataRoutes
 from raftcache.gateway.traffic import OperationCounter
 from raftcache.net.tls import ClientPortTls
 from raftcache.node.admin.cluster import ClusterAdmin
+from raftcache.node.lease_reads import get_by_lease
 from raftcache.node.namespaces import NamespaceUpdater
 from raftcache.node.node import Node
 from raftcache.server.http.console.clients import CONSOLE_CLIENTS, report_clients
@@ -151,6 +152,7 @@ def build_listeners(
         on_event=telemetry.observer.event,
         namespace_refresher=NamespaceRefresher(NamespaceUpdater(node).read),
         key_sampler=sampler,
+        get_by_lease=partial(get_by_lease, node),
     )
     clients = ClientLimiter(
         config,

@@ -1,0 +1,66 @@
+"""Answers `Get` requests immediately if this node leads their shard and holds the lease (Raft thesis §6.4.1).
+
+That saves them the way through the router, the replica's queues and a turn of the engine. Anything unusual, such as a page
+that is not cached or a key that is due to expire, is left to that way. The Redis port does the same for its point reads
+(`gateway.redis.dispatch.direct_reads`).
+"""
+
+from typing import Final, cast
+
+from raftcache.errors import RaftCacheError
+from raftcache.model.ids import Revision, ShardId
+from raftcache.node.node import Node
+from raftcache.node.replica_reader import ReplicaReader
+from raftcache.shard.request import Consistency, Reply, Request
+from raftcache.statemachine.operations import Get, GetResult
+
+READ_BYTES_MAX: Final = 256 << 10
+"""Once one call of `get_by_lease` has read this much, the other requests are left to the engine's budget for reads."""
+
+
+def get_by_lease(node: Node, requests: list[Request]) -> list[Reply]:
+    """Returns the replies to those of `requests` that need not wait, and marks them as `replied`. The caller must submit
+    the others. All namespaces must have been looked up in the node's current list.
+    """
+    engine = node.engine
+    replies: list[Reply] = []
+    if engine is None or not engine.metadata.settings.read_leases:
+        return replies
+    groups: dict[tuple[ShardId, int], list[Request]] = {}
+    for request in requests:
+        get = request.operation
+        if type(get) is Get and request.consistency is Consistency.LINEARIZABLE and not request.traceparent:
+            groups.setdefault((engine.owner(request.slot), get.namespace), []).append(request)
+    bytes_left = READ_BYTES_MAX
+    for (shard, namespace), gets in groups.items():
+        if bytes_left > 0:
+            bytes_left = _answer(node, shard, namespace, gets, replies, bytes_left)
+    return replies
+
+
+def _answer(
+    node: Node, shard: ShardId, namespace: int, gets: list[Request], replies: list[Reply], bytes_left: int
+) -> int:
+    """Appends the replies to the first `gets`, which concern one shard and namespace, and returns the bytes left."""
+    keys = [cast(Get, request.operation).key for request in gets]
+    try:
+        engine = node.require_engine()
+        read_index = engine.router.read_by_lease(shard, namespace, keys)
+        if read_index is None:
+            return bytes_left
+        reader = ReplicaReader(engine, shard, node.clock.monotonic_ns(), read_index)
+        reader.check_namespace(namespace)
+        for at, request in enumerate(gets):
+            entry = reader.look_up(keys[at], namespace, is_use=True)
+            if entry is not None and entry.root:
+                break  # A collection gets an error, and a bitmap must be assembled.
+            request.replied = True
+            replies.append(Reply(request.token, GetResult(Revision(reader.revision), entry), shard, read_index.index))
+            node.env.activity.count_lookup(namespace, hit=entry is not None)
+            bytes_left -= 0 if entry is None else len(entry.value)
+            if bytes_left <= 0:
+                break
+        reader.report_hits()
+    except RaftCacheError:
+        pass
+    return bytes_left
