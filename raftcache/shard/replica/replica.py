@@ -278,13 +278,13 @@ class Replica:
         raft = self.raft
         return self.is_clock_synced and self.is_open and raft.applied >= raft.commit and now_ns < raft.lease_ends_ns()
 
-    def count_lease_reads(self, node: NodeId, reads: CheckUnchanged) -> None:
-        """Counts the reads of `reads.next_keys`, which clients of this `node` do without a request, as `enqueue` would.
+    def count_lease_reads(self, reads: CheckUnchanged) -> None:
+        """Counts the reads of `reads.next_keys`, which this node's clients do without a request, as `enqueue` would.
         The replica stays active, because only its heartbeats renew the lease.
         """
         self.unquiesce()
         self.requests_received += reads.operation_count()
-        self.count_sent(node, reads.operation_count())
+        self.reads.from_own_clients += reads.operation_count()
         self.slot_sampler.observe_operation(reads, SHARD_WIDE)
 
     def enqueue(self, requests: list[Request]) -> None:

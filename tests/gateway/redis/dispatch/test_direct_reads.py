@@ -379,10 +379,10 @@ def test_reads_under_a_lease_count_everywhere(kind: str) -> None:
     sampler = KeySampler(env.gateway.node, random.Random(1))
     env.gateway, env.limiter.on_ended = replace(env.gateway, key_sampler=sampler), lambda *call: ended.append(call)
     counts = leader.engine.pending.read_counts
-    before = replica.requests_received, replica.requests_by_sender[leader.node], counts.by_leader
+    before = replica.requests_received, replica.reads.from_own_clients, counts.by_leader
     for _ in range(50):
         assert 3 == len(at_once(wire, "GET k", "GET k", "MGET t none"))
-    after = replica.requests_received, replica.requests_by_sender[leader.node], counts.by_leader
+    after = replica.requests_received, replica.reads.from_own_clients, counts.by_leader
     assert [200] * 3 == [now - earlier for earlier, now in zip(before, after, strict=True)]
     assert {b"k": 100, b"t": 50, b"none": 50} == {key: count for (_, key), count in sampler.end_window()[1].items()}
     assert (kind == "sharded") == bool({slot_of(b"none"), slot_of(b"k")} & set(replica.slot_sampler.samples()))
