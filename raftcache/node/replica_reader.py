@@ -106,7 +106,8 @@ class ReplicaReader:
         """Called by a read that has requested pages. The read is tried again when it returns."""
         self._replica = replica
         self._machine = machine
-        self._term = replica.raft.term
+        self.shard = shard
+        self.term: int = replica.raft.term
         self._time_of_day_ms = replica.clock.time_of_day(now_ns)[0] if replica.is_clock_synced else 0
         self.revision: int = machine.revision
         """The shard's revision before the first read."""
@@ -129,7 +130,7 @@ class ReplicaReader:
         replica = self._replica
         if (
             replica.stopped
-            or (self.read_index is None and not (replica.is_leader and replica.raft.term == self._term))
+            or (self.read_index is None and not (replica.is_leader and replica.raft.term == self.term))
             or (replica.raft.log.write_stalled and not (replica.is_leader or self.allows_stale))
             or replica.machine is not self._machine
             or self._engine.pending.closed

@@ -6,6 +6,7 @@ from raftcache.errors import Unavailable
 from raftcache.flow_control.time_budget import WorkBudget
 from raftcache.model.ids import ShardId
 from raftcache.node.replica_reader import ReplicaReader
+from raftcache.redis.execution.hash_cache import HashCache
 from raftcache.redis.runtime.batch_view import BatchView
 from raftcache.redis.runtime.command_table import CommandTable, RequiredRight
 from raftcache.redis.runtime.env import ExecutionEnv
@@ -15,7 +16,6 @@ from raftcache.redis.runtime.pacing import SteppedReply
 from raftcache.redis.runtime.pausing import AT_ONCE_MAX
 from raftcache.redis.runtime.slot_view import SlotView
 from raftcache.shard.request import NO_NAMESPACE, ReadIndex
-from raftcache.statemachine.collections.collection import decode_collection
 from raftcache.statemachine.collections.hash import Hash
 from raftcache.statemachine.model.results import ValueType
 from raftcache.statemachine.operations import KeyEntry
@@ -35,7 +35,7 @@ class InlineReader:
     All methods may raise a `RaftCacheError`, such as `NotCached` for a cold page.
     """
 
-    def __init__(self, env: ExecutionEnv, read_index: ReadIndex) -> None:
+    def __init__(self, env: ExecutionEnv, read_index: ReadIndex, hashes: HashCache) -> None:
         self.read_index = read_index
         self.shard: ShardId = read_index.shard
         self._env = env
@@ -44,8 +44,7 @@ class InlineReader:
         self.view: SlotView | None = None
         """The view of the last `open_view`. Later reads of its slot may share it, and then decode a collection once."""
         self._checked_namespace = NO_NAMESPACE
-        self._hash: tuple[KeyEntry, Hash] | None = None
-        """The key that was last passed to `hash`, and the result. Further reads of it reuse its decoded branches."""
+        self._hashes = hashes
 
     def entry(self, key: bytes, namespace: int, *, is_use: bool) -> KeyEntry | None:
         """Returns the entry of a key of any type, or None if it is absent. See `ReplicaReader.look_up`."""
@@ -55,14 +54,11 @@ class InlineReader:
         return self._reader.look_up(key, namespace, is_use=is_use)
 
     def hash(self, entry: KeyEntry, namespace: int) -> Hash:
-        """Returns the hash under a key, whose `entry` this reader has returned. Its methods may raise `FieldsDue`."""
-        if self._hash is not None and self._hash[0].key == entry.key:
-            return self._hash[1]
-        pages, page_bytes = self._reader.pages_of(entry, namespace), self._env.limits.collection_page_bytes
-        collection = decode_collection(entry.root, pages, page_bytes)
-        fields = Hash(collection, self.shard_time_ms, is_strict=not self._reader.allows_stale)
-        self._hash = entry, fields
-        return fields
+        """Returns the hash under a key, whose `entry` this reader has returned. It is valid until the next call of this
+        method on any reader, and its methods may raise `FieldsDue`.
+        """
+        collection = self._hashes.get(self._reader, entry, namespace)
+        return Hash(collection, self.shard_time_ms, is_strict=not self._reader.allows_stale)
 
     def work_bytes(self) -> int:
         """Returns a counter that each lookup increases by its cost: the bytes of the record, and an overhead."""
@@ -103,6 +99,7 @@ class InlineReaders:
     def __init__(self, env: ExecutionEnv) -> None:
         self._env = env
         self._open: dict[ShardId, InlineReader] = {}
+        self._hashes = HashCache(env.limits.collection_page_bytes)
 
     def at(self, read_index: ReadIndex) -> InlineReader:
         """Returns a reader at `read_index`. Raises: `Unavailable` if this node's replica has not applied that."""
@@ -110,7 +107,7 @@ class InlineReaders:
         if reader is None or reader.read_index is not read_index:
             if reader is not None:
                 self._open.pop(read_index.shard).close()
-            reader = self._open[read_index.shard] = InlineReader(self._env, read_index)
+            reader = self._open[read_index.shard] = InlineReader(self._env, read_index, self._hashes)
         return reader
 
     def close(self) -> None:
@@ -119,6 +116,7 @@ class InlineReaders:
             for reader in self._open.values():
                 reader.close()
             self._open.clear()
+            self._hashes.release_reader()
 
 
 def run_inline(table: CommandTable, view: SlotView, commands: list[list[bytes]], budget: WorkBudget) -> list[bytes]:
