@@ -111,6 +111,20 @@ def test_broken_collections_are_caught(tmp_path: Path, workload: str, nemesis: s
 
 
 @pytest.mark.long
+@pytest.mark.parametrize(
+    ("nemesis", "bug", "kind"),
+    [
+        ("pause-leader", "", "ok"),
+        pytest.param("flaky-links", "direct_read_keeps_index", "violation", marks=pytest.mark.interpreted),
+    ],
+)
+def test_point_reads_see_the_last_write(tmp_path: Path, nemesis: str, bug: str, kind: str) -> None:
+    """Their connections do nothing else, so they take the direct path."""
+    facts = run(Plan("reads", nemesis, SEED, 2 * SECONDS, tmp_path / "run", bug=bug), lambda text: None)
+    assert kind == outcome(facts).kind, outcome(facts).reason
+
+
+@pytest.mark.long
 @pytest.mark.parametrize(("nemesis", "done"), [("heal", "decommissions"), ("upgrade", "rolling restarts")])
 def test_jobs_finish_amid_faults(tmp_path: Path, nemesis: str, done: str) -> None:
     """Healing and upgrades finish despite crashes and partitions, and the history is correct."""

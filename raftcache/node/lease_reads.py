@@ -12,7 +12,7 @@ from raftcache.model.ids import Revision, ShardId
 from raftcache.node.node import Node
 from raftcache.node.replica_reader import ReplicaReader
 from raftcache.shard.request import Consistency, Reply, Request
-from raftcache.statemachine.operations import Get, GetResult
+from raftcache.statemachine.operations import CheckUnchanged, Get, GetResult
 
 READ_BYTES_MAX: Final = 256 << 10
 """Once one call of `get_by_lease` has read this much, the other requests are left to the engine's budget for reads."""
@@ -45,8 +45,8 @@ def _answer(
     keys = [cast(Get, request.operation).key for request in gets]
     try:
         engine = node.require_engine()
-        read_index = engine.router.read_by_lease(shard, namespace, keys)
-        if read_index is None:
+        read_index = engine.router.begin_read(shard, Consistency.LINEARIZABLE)
+        if read_index is None or not engine.router.confirm_by_lease(read_index, CheckUnchanged([], namespace, keys)):
             return bytes_left
         reader = ReplicaReader(engine, shard, node.clock.monotonic_ns(), read_index)
         reader.check_namespace(namespace)

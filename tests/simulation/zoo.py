@@ -159,6 +159,7 @@ from raftcache.statemachine.model.collection_records import PAGES
 from raftcache.statemachine.model.layout import is_sealed
 from raftcache.statemachine.model.lease_records import LEASES
 from raftcache.statemachine.model.records import Records
+from raftcache.statemachine.model.slots import slot_in
 from raftcache.statemachine.model.ttl import Lifetime
 from raftcache.statemachine.operations import (
     CloseShard,
@@ -1558,7 +1559,7 @@ def local_read_reuses_index(patch: Patches) -> None:
     def group(self: ReadIndexes, shard: ShardId, namespace: int, slot: Slot, consistency: Consistency) -> Any:
         for attempt in self._attempts._in_flight:
             sent = attempt.owner
-            if isinstance(sent, ReadGroup) and (attempt.shard, sent.request.operation.namespace) == (shard, namespace):
+            if isinstance(sent, ReadGroup) and (attempt.shard, sent.check.namespace) == (shard, namespace):
                 return sent
         return original(self, shard, namespace, slot, consistency)
 
@@ -1583,14 +1584,15 @@ def direct_read_keeps_index(patch: Patches) -> None:
         kept[self.queue, read_index.shard] = read_index
         on_index(self, read_index)
 
-    def request_read_index(self: DirectReads, batch: _ReadBatch, shard: ShardId, keys: list[bytes]) -> bool:
-        if (old := kept.pop((batch.queue, shard), None)) is None:
-            return request(self, batch, shard, keys)
+    def join_group(self: DirectReads, batch: _ReadBatch, keys: list[bytes]) -> bool:
+        if (old := kept.pop((batch.queue, batch.owners[slot_in(batch.namespace, keys[0])]), None)) is None:
+            return join(self, batch, keys)
         batch.read_indexes.append(old)
+        batch.queue.make_ready()
         return True
 
     on_index = patch.set(_ReadBatch, "on_read_index", on_read_index)
-    request = patch.set(DirectReads, "request_read_index", request_read_index)
+    join = patch.set(DirectReads, "_join_group", join_group)
 
 
 @_bug("a new read gets the read index that the rest of its pipeline has kept", "thesis §6.4", "tests")

@@ -216,7 +216,7 @@ class RedisConnection(ClientSocket):
             is_short = len(data) <= DIRECT_INPUT_BYTES_MAX and not (self._turn_requested or self._parser.held_bytes())
             self._parser.feed(data)
             self._memory.is_stalled = False
-            if is_short and self._read_at_once():
+            if is_short and self._read_directly(len(data)):
                 return
             self.request_turn()
             if self._parser.waiting_bytes >= UNAUTHENTICATED_READ_AHEAD_BYTES_MAX:
@@ -228,9 +228,9 @@ class RedisConnection(ClientSocket):
         elif self._closed_ns:
             self.active_ns = self._listener.limiter.clock.monotonic_ns()
 
-    def _read_at_once(self) -> bool:
-        """Offers the input to the direct path, without waiting for a turn. Returns whether that has taken all of it."""
-        if self._scheduler.direct_reads.budget.is_used_up():
+    def _read_directly(self, size: int) -> bool:
+        """Offers `size` bytes of input to the direct path, without a turn. Returns whether that has taken all of them."""
+        if not self._scheduler.direct_reads.admit_input(size):
             return False
         return self._direct.take_input(self._parser, self._env.clock.monotonic_ns()) and not self._parser.held_bytes()
 

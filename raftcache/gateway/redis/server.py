@@ -77,7 +77,8 @@ class RedisServer:
         self.dispatcher: Dispatcher = Dispatcher(self.services, self.table, self._executor)
         node.env.field_expirers[:] = [FieldExpirer(env, self._executor).on_fields_due]
         self._blocked = BlockedClients(env, self.dispatcher)
-        self._connections = ConnectionScheduler(env, DirectReads(env, self.dispatcher.read_indexes))
+        direct_reads = DirectReads(env, self.dispatcher.read_indexes, self.dispatcher.local_reads.readers)
+        self._connections = ConnectionScheduler(env, direct_reads)
         self._interpreter = LuaInterpreter(
             gateway.clock,
             env.schedule,

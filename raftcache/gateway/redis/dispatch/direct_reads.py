@@ -11,7 +11,7 @@ The design
 While a connection has nothing else in flight and its input consists of point reads, such as GET, its `DirectQueue` takes
 them from the parser as a *batch*. The batch gets a read index from each shard that it reads. It then runs on this node's
 replicas, and its replies go to the socket in one write. A leader that holds a lease needs to ask nobody for a read index,
-so there all this happens inside `data_received`.
+so it replies before it polls its sockets again. For a lone client, all this even happens inside `data_received`.
 
 The path is optimistic, which is safe because a read that has not been answered has had no effect. At anything unusual,
 the queue *hands back* all unanswered reads: they return to the parser, and take the ordinary path from its beginning. So
@@ -28,6 +28,8 @@ Rejected alternatives
   all their threads over one connection, and would then wait for up to two round trips. So each batch gets its own read
   index, and the batches are only answered in order.
 - Handing back a read whose page is not cached would cost every cold read a second read index. The batch waits instead.
+- Answering every client inside `data_received` took up to a third more time with 50 clients. Each then pays for its own
+  check of the lease and its own reader, and each reply wakes the client's process separately.
 - Leases at followers would let every node reply immediately. But each write would then have to wait for all of them.
 
 An example
@@ -42,9 +44,10 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
-from raftcache.clock import NS_PER_SECOND, Clock
+from raftcache.clock import NS_PER_SECOND
 from raftcache.errors import MemoryShort, NotCached, RaftCacheError
 from raftcache.flow_control.reservations import SMALL_CALL_BYTES
+from raftcache.flow_control.time_budget import WorkBudget
 from raftcache.gateway.redis.dispatch.client import CHEAP_BYTES_MAX, RedisClient
 from raftcache.gateway.redis.dispatch.read_indexes import ReadIndexes, WaitingRead
 from raftcache.gateway.redis.dispatch.slot_request import NO_REPLY_MEMORY
@@ -61,13 +64,20 @@ from raftcache.redis.protocol.replies import CommandError
 from raftcache.redis.runtime.limits import command_memory
 from raftcache.redis.runtime.pacing import COMMANDS_PER_CLOCK_READ
 from raftcache.shard.request import Consistency, ReadIndex
-from raftcache.statemachine.model.slots import is_pinned, pinned_slot, slot_in, slot_of
-from raftcache.statemachine.operations import CheckUnchanged
+from raftcache.statemachine.model.slots import is_pinned, slot_in, slot_of
 
 BATCH_READS_MAX: Final = 256
 """The most reads in a batch. That is as many commands as a connection parses in one turn on the ordinary path."""
 BATCH_BYTES: Final = 64 << 10
 """A batch takes no further read once its commands have this much memory."""
+INPUT_BYTES_MAX: Final = 256 << 10
+"""The most input that all connections together parse inside `data_received` between two turns. That takes about 10 ms."""
+CALLBACK_BYTES: Final = 256
+"""A call of `data_received` takes about as long as parsing this much input."""
+QUIET_NS: Final = 50_000
+"""Input that arrives this long after the last reply is assumed to be alone in its iteration of the event loop. The
+callbacks of one iteration follow each other within about 10 microseconds.
+"""
 
 
 class _ReadBatch(WaitingRead):
@@ -100,10 +110,10 @@ class _ReadBatch(WaitingRead):
         self.queue.on_failed(self, error)
 
     def resume(self) -> None:
-        """Notes that one of the things for which the batch waits has arrived."""
+        """Notes that one of the things for which the batch waits has arrived. The caller must arrange for a turn."""
         self.awaited -= 1
         if not self.awaited:
-            self.queue.serve_soon()
+            self.queue.make_ready()
 
     def keys(self) -> list[bytes]:
         keys: list[bytes] = []
@@ -112,8 +122,6 @@ class _ReadBatch(WaitingRead):
         return keys
 
     def keys_by_shard(self, keys: list[bytes]) -> dict[ShardId, list[bytes]]:
-        if is_pinned(self.namespace):
-            return {self.owners[pinned_slot(self.namespace)]: keys}
         by_shard: dict[ShardId, list[bytes]] = {}
         for key in keys:
             shard = self.owners[slot_of(key)]
@@ -168,18 +176,12 @@ class DirectQueue:
 
     def _take_batch(self, parser: RespParser, now_ns: int) -> bool:
         """Parses and starts a batch. Returns False if its commands are back in `parser` instead."""
-        batch, reads = _ReadBatch(self, now_ns), self._reads
-        reads.budget.start()
-        is_taken = self._parse(batch, parser) and (not batch.commands or self._start(batch))
-        if not is_taken:
+        batch = _ReadBatch(self, now_ns)
+        if not (self._parse(batch, parser) and (not batch.commands or self._start(batch))):
             self._return_to(parser, batch)
-        elif batch.commands and not batch.awaited:
-            self.serve()
-            reads.readers.close()
-        reads.budget.stop()
-        if reads.budget.is_used_up():
-            self._env.schedule()
-        return is_taken
+            return False
+        self._reads.on_new_batch(self._client.id, now_ns)
+        return True
 
     def _parse(self, batch: _ReadBatch, parser: RespParser) -> bool:
         """Fills `batch` from `parser`. Returns False if it has met anything but a point read, and put that back."""
@@ -203,17 +205,20 @@ class DirectQueue:
 
     def _start(self, batch: _ReadBatch) -> bool:
         """Admits a batch and requests its read indexes. Returns False if it must take the ordinary path."""
-        client, routes, keys = self._client, self._env.gateway.routes, batch.keys()
+        client, keys = self._client, batch.keys()
         # Replicas of different shards lag by different amounts, so reads that run together may seem to be out of order.
         if self._env.settings.strict_order and (self._batches or len(batch.commands) > 1):
             return False
         try:
-            batch.namespace, batch.owners = routes.namespace(client.namespace), routes.slot_owners()
+            registry = self._env.node.require_engine().registry
+            namespace = registry.metadata.namespaces.by_name.get(client.namespace)
+            if namespace is None:
+                return False
+            batch.namespace, batch.owners = namespace.number, registry.slot_owners()
             if not client.admit_reads(batch.commands, keys, pinned=is_pinned(batch.namespace)):
                 return False
-            for shard, shard_keys in batch.keys_by_shard(keys).items():
-                if not self._reads.request_read_index(batch, shard, shard_keys):
-                    return False
+            if not self._reads.request_read_indexes(batch, keys):
+                return False
         except (CommandError, RaftCacheError):
             return False
         client.connection.active_ns = batch.begun_ns
@@ -266,16 +271,17 @@ class DirectQueue:
 
     # --- Serving them -------------------------------------------------------------------------------------------------
 
-    def serve_soon(self) -> None:
-        self._reads.serve_soon(self)
+    def make_ready(self) -> None:
+        self._reads.ready.append(self)
+
+    def _on_pages_read(self, batch: _ReadBatch) -> None:
+        batch.resume()
+        self._env.schedule()
 
     def serve(self) -> None:
         """Answers the batches that are ready, in order, until the budget is spent."""
         try:
-            while self._batches and not (self._batches[0].awaited or self._must_hand_back):
-                if self._reads.budget.spent():
-                    self.serve_soon()
-                    break
+            while self._has_ready_batch():
                 batch = self._batches[0]
                 if self._client.may_read_directly():
                     self._serve(batch)
@@ -283,9 +289,15 @@ class DirectQueue:
                     self._hand_back_soon()
                 if batch.served == len(batch.commands):
                     self._count(self._batches.popleft(), -1)
+                if self._has_ready_batch() and self._reads.budget.spent():
+                    self.make_ready()
+                    break
         except Exception as error:  # noqa: BLE001 - the supervisor of direct reads: a bug ends only its connection
             self._env.on_bug(error)
             self._client.connection.abort()
+
+    def _has_ready_batch(self) -> bool:
+        return bool(self._batches) and not (self._batches[0].awaited or self._must_hand_back)
 
     def _serve(self, batch: _ReadBatch) -> None:
         """Runs the next reads of `batch`, and writes their replies to the socket."""
@@ -324,7 +336,8 @@ class DirectQueue:
                 raise
             request_pages(lookups, batch.commands[batch.served :])
             batch.restarts, batch.awaited = batch.restarts + 1, 1
-            env.node.env.prefetcher.wait(batch.resume, batch.begun_ns + env.settings.deadline_ns)
+            deadline_ns = batch.begun_ns + env.settings.deadline_ns
+            env.node.env.prefetcher.wait(partial(self._on_pages_read, batch), deadline_ns)
         finally:
             env.stats.count_lookups(batch.namespace, hits=hits, misses=misses)
 
@@ -342,89 +355,76 @@ class DirectQueue:
         client.info.last_command = reads[batch.served - 1].name
 
 
-class _Budget:
-    """Limits the time that the direct path takes, and the bytes that it reads, between two turns of the Redis server.
-
-    Most of its work happens in callbacks of sockets, which cannot tell when an iteration of the event loop begins.
-    Scheduling a callback for that would cost a lone client an iteration per command. So the time of all callbacks is
-    added up instead, and only a budget that is used up needs a turn, which renews it.
-    """
-
-    def __init__(self, clock: Clock, budget_ns: int) -> None:
-        self._clock = clock
-        self._budget_ns = self._left_ns = budget_ns
-        self._ends_ns = 0
-        self._bytes = 0
-
-    def renew(self) -> None:
-        self._left_ns, self._bytes = self._budget_ns, 0
-
-    def start(self) -> None:
-        """Begins to count time."""
-        self._ends_ns = self._clock.monotonic_ns() + self._left_ns
-
-    def stop(self) -> None:
-        self._left_ns = self._ends_ns - self._clock.monotonic_ns()
-
-    def charge(self, size: int) -> None:
-        self._bytes += size
-
-    def spent(self) -> bool:
-        """Returns whether the work since `start` must end. After `renew`, there is always time for one reply."""
-        return self._bytes >= TURN_BYTES_MAX or (self._bytes > 0 and self._clock.monotonic_ns() >= self._ends_ns)
-
-    def is_used_up(self) -> bool:
-        """Like `spent`, between `stop` and the next `start`."""
-        return self._bytes >= TURN_BYTES_MAX or self._left_ns <= 0
-
-
 class DirectReads:
     """Serves the `DirectQueue`s of all connections of a node."""
 
-    def __init__(self, env: RedisEnv, read_indexes: ReadIndexes) -> None:
-        self.budget = _Budget(env.clock, env.settings.turn_ns)
-        self.readers = InlineReaders(env)
+    def __init__(self, env: RedisEnv, read_indexes: ReadIndexes, readers: InlineReaders) -> None:
+        self.budget = WorkBudget(env.clock, TURN_BYTES_MAX, env.settings.turn_ns)
+        self.readers = readers
         self.ready: deque[DirectQueue] = deque()
         """The queues that may have a batch to serve. A queue can be listed more than once."""
         self._env = env
         self._read_indexes = read_indexes
+        self._input_bytes = 0
+        """What `admit_input` has counted since the last turn or immediate reply."""
+        self._last_client = 0
+        """The id of the client that has sent the last batch."""
+        self._quiet_from_ns = 0
+        """The time from which a batch of another client counts as being alone."""
 
-    def request_read_index(self, batch: _ReadBatch, shard: ShardId, keys: list[bytes]) -> bool:
-        """Gets `batch` a read index for its `keys` in `shard`, immediately if this node holds the leader's lease. Returns
-        False if this node has no replica that can serve it. Raises: `Unavailable` outside a cluster.
+    def admit_input(self, size: int) -> bool:
+        """Returns whether `data_received` may parse `size` bytes, or must leave them to its connection's turn."""
+        self._input_bytes += CALLBACK_BYTES + size
+        return self._input_bytes <= INPUT_BYTES_MAX
+
+    def request_read_indexes(self, batch: _ReadBatch, keys: list[bytes]) -> bool:
+        """Makes `batch` wait for a read index from each shard of its `keys`. Returns False if this node lacks a replica
+        that can serve them. Raises: `Unavailable` outside a cluster.
         """
-        env = self._env
-        read_index = env.node.require_engine().router.read_by_lease(shard, batch.namespace, keys)
-        if read_index is not None:
-            batch.read_indexes.append(read_index)
-            if env.gateway.key_sampler is not None:
-                env.gateway.key_sampler.observe(CheckUnchanged([], batch.namespace, keys))
-            return True
+        if len(keys) == 1 or is_pinned(batch.namespace):
+            return self._join_group(batch, keys)
+        return all(self._join_group(batch, shard_keys) for shard_keys in batch.keys_by_shard(keys).values())
+
+    def _join_group(self, batch: _ReadBatch, keys: list[bytes]) -> bool:
         slot = slot_in(batch.namespace, keys[0])
-        group = self._read_indexes.group(shard, batch.namespace, slot, Consistency.LINEARIZABLE)
+        group = self._read_indexes.group(batch.owners[slot], batch.namespace, slot, Consistency.LINEARIZABLE)
         if group is None:
             return False
-        group.add(batch, batch.begun_ns + env.settings.deadline_ns)
+        group.add(batch, batch.begun_ns + self._env.settings.deadline_ns)
         group.keys += keys
         batch.awaited += 1
-        env.schedule()
         return True
+
+    def on_new_batch(self, client_id: int, now_ns: int) -> None:
+        """Serves a batch immediately if a lease allows that and no other batch is likely to follow it in this iteration
+        of the event loop. Otherwise it schedules a turn, in which the batches share their work.
+        """
+        env = self._env
+        is_alone = not env.scheduled and (client_id == self._last_client or now_ns >= self._quiet_from_ns)
+        self._last_client = client_id
+        if is_alone and self._read_indexes.confirm_by_lease():
+            self._input_bytes = 0
+            self._serve_ready(now_ns)
+        if self.ready or self._read_indexes.has_new_groups():
+            env.schedule()
 
     def lookups(self, batch: _ReadBatch) -> Lookups:
         """Returns the replicas' state at the read indexes of `batch`. Raises: `Unavailable` if one has not applied its."""
         readers = [self.readers.at(read_index) for read_index in batch.read_indexes]
         return Lookups(batch.namespace, readers, batch.owners, self._env.limits)
 
-    def serve_soon(self, queue: DirectQueue) -> None:
-        self.ready.append(queue)
-        self._env.schedule()
-
     def turn(self) -> None:
         """Serves the queues that are ready, until the budget is spent. The rest stay in `ready`."""
-        self.budget.renew()
+        self._input_bytes = 0
+        self._read_indexes.confirm_by_lease()
         if self.ready:
-            self.budget.start()
-            while self.ready and not self.budget.spent():
-                self.ready.popleft().serve()
-            self.readers.close()
-            self.budget.stop()
+            self._serve_ready(self._env.clock.monotonic_ns())
+
+    def _serve_ready(self, now_ns: int) -> None:
+        self.budget.restart()
+        while self.ready and not self.budget.spent():
+            self.ready.popleft().serve()
+        self.readers.close()
+        # The pause grows with the work, so that a series of immediate replies cannot take more than half of an iteration.
+        ended_ns = self._env.clock.monotonic_ns()
+        self._quiet_from_ns = ended_ns + max(QUIET_NS, ended_ns - now_ns)

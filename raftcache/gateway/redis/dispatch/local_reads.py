@@ -64,7 +64,7 @@ class LocalReads:
         self._budget = WorkBudget(env.clock, TURN_BYTES_MAX, env.settings.turn_ns)
         self._ready: deque[tuple[SlotRequest, ReadIndex, int]] = deque()
         """The reads that have their read index, each with the number of times that it has waited for the disk."""
-        self._readers = InlineReaders(env)
+        self.readers = InlineReaders(env)
 
     def maybe_add(self, read: SlotRequest) -> bool:
         """Accepts a routed read if this node has a replica that can serve it, and returns whether it did."""
@@ -95,7 +95,7 @@ class LocalReads:
                 self._env.loop.call_later(BACKED_UP_POLL_SECONDS, partial(self.make_ready, read, read_index, restarts))
             else:
                 self._serve(read, read_index, restarts)
-        self._readers.close()
+        self.readers.close()
         if self._ready:
             self._env.loop.call_soon(self._env.schedule)
 
@@ -103,7 +103,7 @@ class LocalReads:
         """Serves as many parts of `read` as it can at once. If that is none, it passes the read on."""
         parts, served = read.parts(), 0
         try:
-            reader = self._readers.at(read_index)
+            reader = self.readers.at(read_index)
             self._budget.charge(1)
             try:
                 for part in parts:
@@ -121,7 +121,7 @@ class LocalReads:
         except Exception as error:  # noqa: BLE001 - the supervisor of local reads: a bug leaves no client waiting
             if not isinstance(error, (RaftCacheError, NeedsExecutor)):
                 self._env.on_bug(error)
-            self._readers.close()
+            self.readers.close()
             if not served:
                 self._pass_on(read, read_index, restarts, error)
                 return

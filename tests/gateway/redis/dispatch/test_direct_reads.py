@@ -8,6 +8,7 @@ import pytest
 
 from raftcache.config.settings import RedisSection
 from raftcache.gateway.redis.dispatch.client import CHEAP_BYTES_MAX
+from raftcache.gateway.redis.dispatch.direct_reads import CALLBACK_BYTES, INPUT_BYTES_MAX
 from raftcache.gateway.redis.state.client_state import WRITE_BYTES_MAX
 from raftcache.redis.execution.point_reads import STEP_BYTES_MAX
 from raftcache.redis.execution.scheduler import TURN_BYTES_MAX
@@ -73,6 +74,15 @@ def at_once(wire: Wire, *commands: Words) -> list[object]:
     return replies
 
 
+def readers_of(servers: RedisServers, node: InProcessNode, count: int) -> list[Wire]:
+    """Returns clients of `node` that have read before, and so have had their rights checked."""
+    wires = [servers.connect(node) for _ in range(count)]
+    for wire in wires:
+        wire.call("GET k")
+    servers.tick()
+    return wires
+
+
 def waits_directly(wire: Wire) -> bool:
     return not wire.connection._direct.is_empty()
 
@@ -87,6 +97,22 @@ def test_a_leader_with_a_lease_replies_within_the_callback(kind: str) -> None:
     assert REPLIES == at_once(wire, *POINT_READS)
     assert not leader.scheduler.step()
     assert_nothing_is_held(servers)
+
+
+def test_clients_that_read_together_under_a_lease_are_answered_by_the_next_callback() -> None:
+    """The first may be alone, for all that the node knows. The others share a turn, and submit no request."""
+    servers, leader, _ = with_lease()
+    wires = readers_of(servers, leader, 3)
+    assert [[b"v"], [], []] == [at_once(wire, "GET k") for wire in wires]
+    leader.scheduler.step()
+    assert ([[], [b"v"], [b"v"]], False) == ([wire.unread for wire in wires], leader.scheduler.step())
+
+
+def test_other_reads_under_a_lease_submit_no_request_either() -> None:
+    """LRANGE takes the ordinary path."""
+    _, leader, wire = with_lease()
+    with paused(leader, lambda: len(leader.engine.pending) > 0):
+        assert [b"1"] == wire.call("LRANGE l 0 -1")
 
 
 @BOTH_KINDS
@@ -425,9 +451,7 @@ def test_a_little_input_produces_a_bounded_amount_of_replies_at_once() -> None:
     """The budget holds across connections, and the rest follows in later turns."""
     servers, leader, wire = with_lease()
     wire.call([b"SET", b"large", bytes(MIB)])
-    wires = [wire, *(servers.connect(leader) for _ in range(3))]
-    for each in wires:
-        each.call("GET k")
+    wires = readers_of(servers, leader, 4)
     for each in wires:
         each.send(*["GET large"] * 10)
     assert TURN_BYTES_MAX // MIB == sum(len(each.unread) for each in wires)
@@ -448,15 +472,37 @@ def test_one_command_reads_a_bounded_amount_at_once(command: str) -> None:
     assert wire.replies(1)[0] in (12, [bytes(MIB)] * 12)
 
 
-def test_the_time_of_many_callbacks_adds_up() -> None:
-    """Each write to a socket takes a millisecond. When the budget is used up, the next read waits for a turn."""
+def test_immediate_replies_take_at_most_half_of_an_iteration() -> None:
+    """Each write to a socket takes a millisecond, so another client is alone only after a pause of that length."""
     servers, leader, wire = with_lease()
-    write = wire.write
-    wire.write = lambda data: (write(data), leader.clock.advance_ns(1_000_000))
-    replies = [at_once(wire, "GET k") for _ in range(6)]
-    assert [[b"v"]] * 5 + [[]] == replies
-    assert ([b"v"], [b"v"]) == (wire.replies(1), at_once(wire, "GET k"))
+    others = readers_of(servers, leader, 2)
+    for each in (wire, *others):
+        each.write = lambda data, write=each.write: (write(data), leader.clock.advance_ns(1_000_000))
+    assert [b"v"] == at_once(wire, "GET k")
+    leader.clock.advance_ns(1_000_000)
+    assert [b"v"] == at_once(others[0], "GET k")
+    leader.clock.advance_ns(900_000)
+    assert ([], [b"v"]) == (at_once(others[1], "GET k"), others[1].replies(1))
     assert_nothing_is_held(servers)
+
+
+@pytest.mark.slow
+def test_the_callbacks_of_one_iteration_parse_a_bounded_amount() -> None:
+    """The other connections wait for their turns, and the next iteration has room again."""
+    servers, follower, _ = at_follower()
+    wires, reads = readers_of(servers, follower, 80), [["GET", "x" * 900]] * 4
+    for each in wires:
+        each.send(*reads)
+    assert INPUT_BYTES_MAX // (len(packed(*reads)) + CALLBACK_BYTES) == sum(map(waits_directly, wires))
+    assert [[None] * 4] * 80 == [each.replies(4) for each in wires]
+    assert ([], True) == (at_once(wires[-1], *reads), waits_directly(wires[-1]))
+
+
+@pytest.mark.slow
+def test_a_lone_client_never_runs_out_of_immediate_replies() -> None:
+    """No turn comes between its reads, which add up to more input than one iteration may parse."""
+    _, _, wire = with_lease()
+    assert all([None] == at_once(wire, ["GET", "x" * 4000]) for _ in range(2 * INPUT_BYTES_MAX // 4000))
 
 
 @pytest.mark.slow
