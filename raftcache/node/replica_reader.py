@@ -106,7 +106,6 @@ class ReplicaReader:
         """Called by a read that has requested pages. The read is tried again when it returns."""
         self._replica = replica
         self._machine = machine
-        self.shard = shard
         self.term: int = replica.raft.term
         self._time_of_day_ms = replica.clock.time_of_day(now_ns)[0] if replica.is_clock_synced else 0
         self.revision: int = machine.revision
@@ -119,6 +118,8 @@ class ReplicaReader:
         """`StateMachine.pauses` at the last read. A change means that more of a long entry was applied."""
         self._unchanged: KeyEntry | None = None
         """The key that `page` last found unchanged, and need not check again until the shard applies anything."""
+        self._last_collection: KeyEntry | None = None
+        """The last collection that `look_up` has found since `check_namespace`. Many clients often read the same one."""
         self._work_before_read = 0
         self._metadata: ClusterMetadata | None = None
         self.random = engine.random
@@ -176,6 +177,7 @@ class ReplicaReader:
         if refusal := self._machine.namespaces.refusal(namespace, self._namespaces_epoch):
             raise error_from_reason(refusal.reason, refusal.message, definite=True)
         self._note_read()
+        self._last_collection = None
         if not self.is_snapshot:
             raise Unavailable("the read must wait for a log entry")
 
@@ -188,8 +190,11 @@ class ReplicaReader:
         table = self._machine.table
         if not table.owned[slot_in(namespace, key)]:
             raise WrongShard(f"shard {self._replica.shard} does not own the slot of {describe_key(key)}")
+        entry = self._last_collection
         try:
-            entry = self._machine.look_up(key, namespace, self.shard_time_ms)
+            if entry is None or entry.key != key:
+                entry = self._machine.look_up(key, namespace, self.shard_time_ms)
+                self._last_collection = entry if entry is not None and entry.root else None
         except RecordLost as lost:
             raise KeyLost(lost.message) from lost
         except (Corruption, StateLost, UnsupportedVersion) as error:

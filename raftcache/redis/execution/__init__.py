@@ -15,5 +15,6 @@ that waited for a slot as one commit, on the condition that the keys which they 
 - `read_ahead`: requests the pages that a call on cold keys will need.
 - `point_reads`: GET, HGET and the other commands that only look something up, which need no view.
 - `inline_reader`: runs short reads at the replica of the client's node, without a batch.
+- `hash_cache`: keeps the branches of large hashes decoded for those reads.
 - `field_expirer`: removes the expired fields of hashes, by leader calls of its own.
 """

@@ -35,12 +35,12 @@ class HashCache(PageSource):
         self._added_bytes = 0
         self._pages = _NO_PAGES
 
-    def get(self, reader: ReplicaReader, entry: KeyEntry, namespace: int) -> Collection:
+    def get(self, reader: ReplicaReader, shard: ShardId, namespace: int, entry: KeyEntry) -> Collection:
         """Returns the hash under a key, whose `entry` has come from `reader`. The caller must not change it."""
         if self._added_bytes > CACHE_BYTES_MAX:
             self._hashes.clear()
             self._added_bytes = 0
-        name = reader.shard, namespace, entry.key
+        name = shard, namespace, entry.key
         kept = self._hashes.get(name)
         if kept is not None and kept[0] == reader.term and kept[1] == entry.mod_revision:
             collection = kept[2]

@@ -57,7 +57,7 @@ class InlineReader:
         """Returns the hash under a key, whose `entry` this reader has returned. It is valid until the next call of this
         method on any reader, and its methods may raise `FieldsDue`.
         """
-        collection = self._hashes.get(self._reader, entry, namespace)
+        collection = self._hashes.get(self._reader, self.shard, namespace, entry)
         return Hash(collection, self.shard_time_ms, is_strict=not self._reader.allows_stale)
 
     def work_bytes(self) -> int:

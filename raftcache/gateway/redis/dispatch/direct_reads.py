@@ -327,7 +327,7 @@ class DirectQueue:
                 replies.append(reply)
                 batch.served += 1
                 batch.restarts, hits, misses = 0, lookups.hits, lookups.misses
-                work_bytes = lookups.work_bytes()
+                work_bytes = max(lookups.work_bytes(), len(reply))
                 budget.charge(work_bytes)
                 if (work_bytes > SMALL_CALL_BYTES or not len(replies) % COMMANDS_PER_CLOCK_READ) and budget.spent():
                     break

@@ -141,7 +141,7 @@ class LocalReads:
             except NeedsView:
                 point_read = None
             else:
-                self._budget.charge(lookups.work_bytes())
+                self._budget.charge(max(lookups.work_bytes(), len(replies[0])))
                 hits, misses, ttl_ms = lookups.hits, lookups.misses, lookups.ttl_ms
         if point_read is None:
             view = reader.view
