@@ -83,7 +83,7 @@ class RespParser:
     def put_back(self, arguments: list[bytes]) -> None:
         """Makes `next` return a command again, before any that was put back earlier."""
         self._returned.append(arguments)
-        self._returned_bytes += _memory_of(arguments)
+        self._returned_bytes += arguments_memory(arguments)
 
     def put_back_error(self, error: CommandError) -> None:
         """Makes `next` raise an error again, once it has returned all commands that are put back."""
@@ -105,7 +105,7 @@ class RespParser:
         Raises: `CommandError`, after which the connection must end.
         """
         if self._returned:
-            self._returned_bytes -= _memory_of(self._returned[-1])
+            self._returned_bytes -= arguments_memory(self._returned[-1])
             return self._returned.pop()
         if self._error is not None:
             raise self._error
@@ -236,7 +236,8 @@ def hide_from_collector(arguments: list[bytes], count: int) -> list[bytes]:
     return untracked(arguments) if count > STEP_ARGUMENTS else arguments
 
 
-def _memory_of(arguments: list[bytes]) -> int:
+def arguments_memory(arguments: list[bytes]) -> int:
+    """Estimates the memory of `arguments` without their list, so that the sizes of several lists add up."""
     size = 0
     for argument in arguments:
         size += len(argument) + ARGUMENT_OVERHEAD_BYTES

@@ -66,6 +66,7 @@ from raftcache.gateway.redis.state.slow_log import redacted
 from raftcache.gateway.redis.tracking.client import TrackingClient
 from raftcache.gateway.redis.tracking.tracker import START_POLL_SECONDS, Tracker
 from raftcache.redis.commands.arguments import namespace_of_database
+from raftcache.redis.protocol.parser import arguments_memory
 from raftcache.redis.protocol.replies import (
     CROSSSLOT,
     NULL_ARRAY,
@@ -496,7 +497,7 @@ class RedisClient(ClientState):
             pending.messages = []
             self._waiting_count += 1
         pending.messages += messages
-        self.charge(_memory_of(messages))
+        self.charge(arguments_memory(messages))
 
     def after_earlier(self, pending: PendingReply, resume: Callable[[], None]) -> None:
         """Calls `resume` when the commands before `pending` have finished, and their messages have been sent."""
@@ -539,7 +540,7 @@ class RedisClient(ClientState):
         for pending in commands:
             own, pending.messages = pending.messages or [], None
             messages += own
-            size += _memory_of(own)
+            size += arguments_memory(own)
             self._waiting_count -= 1
             if size >= self.env.limits.step_bytes or pending is commands[-1]:
                 self.charge(-size)
@@ -640,11 +641,6 @@ def _is_cheap(call: CommandCall) -> bool:
     """See `CHEAP_BYTES_MAX`."""
     command = call.command
     return command.is_fast and (call.pinned or command.handler.pipelined or command.has_small_reply(call.arguments))
-
-
-def _memory_of(messages: list[bytes]) -> int:
-    """Estimates the memory of `messages` without their list, so that the sizes of several lists add up."""
-    return command_memory(messages) - command_memory([])
 
 
 def on_rejected(client: RedisClient, name: bytes, error: CommandError | RaftCacheError) -> object:
