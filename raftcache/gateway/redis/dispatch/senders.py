@@ -56,7 +56,7 @@ class FastPathSender(Sender):
         self._may_group = may_group
 
     def prepare(self, request: SlotRequest, limits: LimitsSection) -> bool:
-        operation = fast_path_operation(request, request.delivery.namespace)
+        operation = _fast_path_operation(request, request.delivery.namespace)
         if operation is None:
             return False
         if request.writes:
@@ -209,7 +209,7 @@ class MergedPuts(_PutManySender):
             return
         request.continue_in_doubt_as(self._parts)
         for part in self._parts:
-            part.delivery.operation = fast_path_operation(part, request.delivery.namespace)
+            part.delivery.operation = _fast_path_operation(part, request.delivery.namespace)
 
 
 class LeaderCallSender(Sender):
@@ -312,7 +312,7 @@ def error_in(reply: Reply) -> RaftCacheError:
     return error
 
 
-def fast_path_operation(request: SlotRequest, namespace: int) -> KeyOperation | None:
+def _fast_path_operation(request: SlotRequest, namespace: int) -> KeyOperation | None:
     """Returns the fast-path operation for `request` in `namespace`, or None if it has none. Raises: `CommandError`."""
     fast_path = request.fast_path
     operation = None if fast_path is None else fast_path.operation(request.commands[0])
@@ -322,9 +322,9 @@ def fast_path_operation(request: SlotRequest, namespace: int) -> KeyOperation | 
 
 
 def _part_operation(part: SlotRequest, namespace: int) -> KeyOperation | None:
-    """Like `fast_path_operation`, but an invalid command gets None too, so that the leader reports its error."""
+    """Like `_fast_path_operation`, but an invalid command gets None too, so that the leader reports its error."""
     try:
-        return fast_path_operation(part, namespace)
+        return _fast_path_operation(part, namespace)
     except CommandError:
         return None
 
