@@ -41,6 +41,7 @@ _BRANCH: Final[VersionedFormat[tuple[list[bytes], list[int], list[bytes]]]] = Ve
 _digest: Final = xxh3_64_digest
 
 assert ENTRY_BYTES == HASH_BYTES, "`has_keys` compares entries and whole hashes column by column"
+assert KEY_HASH_BYTES == 3, "`find_key` compares the three bytes one by one"
 
 
 class MerkleNode:
