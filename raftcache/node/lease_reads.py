@@ -51,7 +51,7 @@ def _answer(
         reader = ReplicaReader(engine, shard, node.clock.monotonic_ns(), read_index)
         reader.check_namespace(namespace)
         for at, request in enumerate(gets):
-            entry = reader.look_up(keys[at], namespace, is_use=True)
+            entry = reader.look_up(keys[at], namespace, counts_as_use=True)
             if entry is not None and entry.root:
                 break  # A collection gets an error, and a bitmap must be assembled.
             request.replied = True

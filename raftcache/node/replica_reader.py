@@ -164,7 +164,7 @@ class ReplicaReader:
         result = self._read(Get(key, namespace, any_type=True), slot, self.shard_time_ms)
         assert isinstance(result, GetResult), f"a get returned {type(result).__name__}"
         self._note_read()
-        if self._needs_log_entry(result.entry, is_use=True):
+        if self._needs_log_entry(result.entry, counts_as_use=True):
             self.is_snapshot = False
         return result.entry
 
@@ -181,9 +181,9 @@ class ReplicaReader:
         if not self.is_snapshot:
             raise Unavailable("the read must wait for a log entry")
 
-    def look_up(self, key: bytes, namespace: int, *, is_use: bool) -> KeyEntry | None:
-        """A faster `get` for use after `check_namespace`, which never waits. Unless `is_use` is set, the read counts neither
-        for eviction nor for a sliding TTL.
+    def look_up(self, key: bytes, namespace: int, *, counts_as_use: bool) -> KeyEntry | None:
+        """Returns what `get` would, but faster, because `check_namespace` must have made the checks. It ignores
+        `wait_for_pages`. The read affects eviction and a sliding TTL only if it `counts_as_use`.
 
         Raises: `WrongShard`; `Unavailable` if the result needs a log entry, such as the key's expiry.
         """
@@ -199,16 +199,16 @@ class ReplicaReader:
             raise KeyLost(lost.message) from lost
         except (Corruption, StateLost, UnsupportedVersion) as error:
             raise self._stop_replica(error) from error
-        if self._needs_log_entry(entry, is_use=is_use):
+        if self._needs_log_entry(entry, counts_as_use=counts_as_use):
             raise Unavailable("the read must wait for a log entry")
-        if is_use and entry is not None and table.indexes.eviction_policies:
+        if counts_as_use and entry is not None and table.indexes.eviction_policies:
             table.count_use(entry, namespace, in_log=False)
         return entry
 
-    def _needs_log_entry(self, entry: KeyEntry | None, *, is_use: bool) -> bool:
+    def _needs_log_entry(self, entry: KeyEntry | None, *, counts_as_use: bool) -> bool:
         """Returns whether the last lookup, which has found `entry`, must first have its expiry or its renewal logged."""
         if entry is not None:
-            return is_use and entry.sliding_ms > 0 and (self.allows_stale or needs_renewal(entry))
+            return counts_as_use and entry.sliding_ms > 0 and (self.allows_stale or needs_renewal(entry))
         self._check_complete()
         return self._machine.read_hid_expired_key and not self.allows_stale
 

@@ -213,10 +213,10 @@ class RedisConnection(ClientSocket):
         self._env.stats.input_bytes += len(data)
         self._memory.transferred_bytes += len(data)
         if not self.quitting:
-            is_short = len(data) <= DIRECT_INPUT_BYTES_MAX and not (self._turn_requested or self._parser.held_bytes())
+            has_backlog = self._turn_requested or self._parser.held_bytes() > 0
             self._parser.feed(data)
             self._memory.is_stalled = False
-            if is_short and self._read_directly(len(data)):
+            if not has_backlog and len(data) <= DIRECT_INPUT_BYTES_MAX and self._read_directly(len(data)):
                 return
             self.request_turn()
             if self._parser.waiting_bytes >= UNAUTHENTICATED_READ_AHEAD_BYTES_MAX:
@@ -351,7 +351,7 @@ class RedisConnection(ClientSocket):
         parser, client = self._parser, self.client
         self.quitting = self._must_quit()
         if self._direct.take_input(parser, now_ns):
-            return self._direct.has_all_input
+            return self._direct.needs_input
         client.note_namespaces_epoch(self._scheduler.namespaces_epoch)
         left_bytes_min = parser.waiting_bytes - TURN_INPUT_BYTES_MAX
         for count in range(UNAUTHENTICATED_TURN_COMMANDS_MAX if self.sign_in_deadline_ns else TURN_COMMANDS_MAX):
@@ -389,9 +389,8 @@ class RedisConnection(ClientSocket):
         self.active_ns = now_ns
         if self._parser.has_input():
             self.client.slot_queues.hold()
-        return (
-            self.client.start_command(arguments, self._direct.next_arrival_ns(now_ns)).is_cheap and len(arguments) <= 3
-        )
+        arrived_ns = self._direct.pop_arrival_ns(now_ns)
+        return self.client.start_command(arguments, arrived_ns).is_cheap and len(arguments) <= 3
 
     def _plan_next_turn(self, *, has_commands: bool, has_messages: bool) -> None:
         """Requests another turn if this one may have left commands to start, messages to release or replies to write.

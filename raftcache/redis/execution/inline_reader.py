@@ -46,12 +46,12 @@ class InlineReader:
         self._checked_namespace = NO_NAMESPACE
         self._hashes = hashes
 
-    def entry(self, key: bytes, namespace: int, *, is_use: bool) -> KeyEntry | None:
+    def entry(self, key: bytes, namespace: int, *, counts_as_use: bool) -> KeyEntry | None:
         """Returns the entry of a key of any type, or None if it is absent. See `ReplicaReader.look_up`."""
         if namespace != self._checked_namespace:
             self._reader.check_namespace(namespace)
             self._checked_namespace = namespace
-        return self._reader.look_up(key, namespace, is_use=is_use)
+        return self._reader.look_up(key, namespace, counts_as_use=counts_as_use)
 
     def hash(self, entry: KeyEntry, namespace: int) -> Hash:
         """Returns the hash under a key, whose `entry` this reader has returned. It is valid until the next call of this

@@ -70,9 +70,9 @@ class Lookups:
         if reply_bytes > self._reply_bytes_max or self.work_bytes() > STEP_BYTES_MAX:
             raise NeedsView
 
-    def entry(self, key: bytes, *, is_use: bool = True) -> KeyEntry | None:
-        """Returns the entry of a key of any type, or None if it is absent. See `InlineReader.entry` for `is_use`."""
-        entry = self._reader_of(key).entry(key, self._namespace, is_use=is_use)
+    def entry(self, key: bytes, *, counts_as_use: bool = True) -> KeyEntry | None:
+        """Returns the entry of a key of any type, or None if it is absent. See `ReplicaReader.look_up`."""
+        entry = self._reader_of(key).entry(key, self._namespace, counts_as_use=counts_as_use)
         if entry is None:
             self.misses += 1
         else:
@@ -176,7 +176,7 @@ class _ExistsRead(PointRead):
     def _reply(self, lookups: Lookups, arguments: list[bytes], protocol: int) -> bytes:
         count = 0
         for at in range(1, len(arguments)):
-            count += int(lookups.entry(arguments[at], is_use=False) is not None)
+            count += int(lookups.entry(arguments[at], counts_as_use=False) is not None)
             lookups.check_size(0)
         return encode(count, protocol)
 
@@ -187,7 +187,7 @@ class _TtlRead(PointRead):
         self._unit_ms = unit_ms
 
     def _reply(self, lookups: Lookups, arguments: list[bytes], protocol: int) -> bytes:
-        return encode(ttl_reply(lookups.entry(arguments[1], is_use=False), self._unit_ms), protocol)
+        return encode(ttl_reply(lookups.entry(arguments[1], counts_as_use=False), self._unit_ms), protocol)
 
 
 class _HashRead(PointRead):

@@ -136,7 +136,7 @@ class DirectQueue:
     """The reads of one connection that are on the direct path."""
 
     def __init__(self, reads: "DirectReads", client: RedisClient) -> None:
-        self.has_all_input = False
+        self.needs_input = False
         """Whether the last `take_input` has left no complete command in the parser."""
         self._reads = reads
         self._env = client.env
@@ -163,7 +163,7 @@ class DirectQueue:
         Returns False if the connection must continue on the ordinary path. The queue is then empty, and all commands
         that it has not answered are back in `parser`.
         """
-        self.has_all_input = False
+        self.needs_input = False
         if parser.has_returned_commands():
             return False
         if not self._must_hand_back and self._client.may_read_directly():
@@ -192,7 +192,7 @@ class DirectQueue:
                 parser.put_back_error(error)
                 return False
             if arguments is None:
-                self.has_all_input = True
+                self.needs_input = True
                 break
             read = point_read_of(arguments)
             if read is None:
@@ -247,8 +247,10 @@ class DirectQueue:
             parser.put_back(batch.commands.pop())
             self._handed_back_count += 1
 
-    def next_arrival_ns(self, now_ns: int) -> int:
-        """Returns when the command arrived that the connection starts next: `now_ns`, unless it was handed back."""
+    def pop_arrival_ns(self, now_ns: int) -> int:
+        """Returns the arrival time of the command that the connection is starting, which is `now_ns` unless the command
+        was handed back. It must be called once for each command.
+        """
         if not self._handed_back_count:
             return now_ns
         self._handed_back_count -= 1
