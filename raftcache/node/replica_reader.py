@@ -206,7 +206,10 @@ class ReplicaReader:
         return entry
 
     def _needs_log_entry(self, entry: KeyEntry | None, *, counts_as_use: bool) -> bool:
-        """Returns whether the last lookup, which has found `entry`, must first have its expiry or its renewal logged."""
+        """Returns whether the last lookup, which has found `entry`, must first have the key's expiry or renewal logged.
+
+        Raises: `Unavailable` if a stale read has found nothing, and this replica may be missing keys.
+        """
         if entry is not None:
             return counts_as_use and entry.sliding_ms > 0 and (self.allows_stale or needs_renewal(entry))
         self._check_complete()

@@ -14,8 +14,8 @@ While a call runs (`RerunPolicy.on_stopped`):
     `CollectionChanged`  a collection changed between two pages  the batch, as after a conflict
 
 A combined call holds the commands of different clients, and the first four reasons usually concern only one of them. So
-the call does not wait, but is rejected with `Contended`, and its node sends the commands again singly. The same happens if
-one of them turns out to be slow or to have a large reply.
+the call is rejected with `Contended`, and its node sends the commands again singly. The same happens if one of them turns
+out to be slow or to have a large reply. The call does wait if all its commands need the same key, or if it is a retry.
 
 After the calls have run:
 

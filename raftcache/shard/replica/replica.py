@@ -279,8 +279,8 @@ class Replica:
         return self.is_clock_synced and self.is_open and raft.applied >= raft.commit and now_ns < raft.lease_ends_ns()
 
     def count_lease_reads(self, reads: CheckUnchanged) -> None:
-        """Counts the reads of `reads.next_keys`, which this node's clients do without a request, as `enqueue` would.
-        The replica stays active, because only its heartbeats renew the lease.
+        """Counts the keys in `reads.next_keys` as load. This node's clients read them under the lease, so they never
+        pass `enqueue`. It also keeps the replica from quiescing, because only heartbeats renew the lease.
         """
         self.unquiesce()
         self.requests_received += reads.operation_count()

@@ -96,7 +96,7 @@ class _ReadBatch(WaitingRead):
         """The shard of each slot, as it was when the batch began."""
         self.read_indexes: list[ReadIndex] = []
         self.awaited = 0
-        """The number of read indexes, or reads from the disk, for which the batch waits."""
+        """The number of read indexes for which the batch waits, or 1 while it waits for the disk."""
         self.served = 0
         """The number of commands that have been answered."""
         self.restarts = 0
@@ -399,7 +399,7 @@ class DirectReads:
 
     def on_new_batch(self, client_id: int, now_ns: int) -> None:
         """Serves a batch immediately if a lease allows that and no other batch is likely to follow it in this iteration
-        of the event loop. Otherwise it schedules a turn, in which the batches share their work.
+        of the event loop. Otherwise it schedules a turn, in which the batches share their work. The batch may be empty.
         """
         env = self._env
         is_alone = not env.scheduled and (client_id == self._last_client or now_ns >= self._quiet_from_ns)

@@ -9,9 +9,10 @@ waits as a whole, and no client may suffer from what another one sends.
 
 The design
 ----------
-A *short write* is a single, small command on one key that takes constant time and has no fast path. The short writes that
-leave a `WriteQueue` together are *combined* into one call with one sequence number. Each has passed the dispatcher's
-checks of its own client before, and the queue is that of one user and database. A combined call has these rules:
+A *short write* is a single, small command on one key that has Redis' flag `fast` but no fast path, such as HSET or ZADD.
+Its client must not use CLIENT TRACKING. The short writes that leave a `WriteQueue` together are *combined* into one call
+with one sequence number. They have the same user and database, because their queue does, and the dispatcher has already
+checked each of them for its own client. A combined call has these rules:
 
 - Unless it is in doubt, it is never sent again. After any error its parts go singly, so each gets the outcome that it
   would have got alone.

@@ -46,7 +46,7 @@ class GatewaySession:
         self.added_writes = 0
         """How many short writes in flight share the sequence number of another."""
         self.keys_in_flight: dict[bytes, int] = {}
-        """The `Delivery.keys` of those writes, each with the latest sequence number that writes it."""
+        """The keys of all short writes in flight, combined or not, each with the latest sequence number that writes it."""
         self._released: set[int] = set()
         """The sequence numbers of writes that finished out of order, so that `first_unacked` cannot pass them yet."""
 
