@@ -122,7 +122,7 @@ class RerunPolicy:
 
     def _would_hold_up_others(self, view: BatchView, run: RunningCall, reason: RaftCacheError) -> bool:
         """Returns whether waiting for `reason` would delay clients of a combined call that need not wait. A call that has
-        begun a handoff is treated as a pipeline, so that it keeps its place in it.
+        begun a handoff is treated as a pipeline, so that it keeps its place in the handoff.
         """
         if not run.is_divisible or run.has_woken_client(view):
             return False

@@ -73,8 +73,8 @@ class RunningCall:
 
     @property
     def is_divisible(self) -> bool:
-        """Whether the call is a combined one, whose commands will come again singly if it is rejected. A retry is not,
-        because an earlier attempt may have taken effect.
+        """Whether the leader may reject the call to get its commands again singly. That is true of a combined call,
+        unless it is a retry, because an earlier attempt may then have taken effect.
         """
         return self.call.sender == SEVERAL_SENDERS and not self.call.is_retry
 

@@ -15,8 +15,8 @@ validates the command, and `_begin` then chooses one of these ways, each with as
 - A command on keys becomes a `SlotRequest`, or a `MultiSlotRequest` if it has several keys. Such commands run
   concurrently, because `SlotQueues` keeps their order within each slot. So does a short transaction in a pinned
   database.
-- SELECT runs at once, because each request keeps the database in which it has started (`Origin`). So different databases
-  run concurrently, as different slots do.
+- SELECT waits for nothing, because each request keeps the database in which it has started (`Origin`). So different
+  databases run concurrently, as different slots do.
 - PUBLISH waits for the earlier commands, because a subscriber may read what they have written. No later command on
   keys waits for it. A script may publish too, so its messages wait in its place, as if they were a PUBLISH.
 - Every other command, and every blocking one, runs *exclusively*: it waits for the replies of the earlier commands, and
@@ -160,7 +160,7 @@ class RedisClient(ClientState):
         self.pinned = False
         """Whether the client's last command on keys used a database that is a pinned namespace."""
         self._pinned_by_database: dict[str, bool] = {}
-        """The value of `pinned` for the last command in each database, and so for all that are in flight there."""
+        """Whether each database was pinned when the client last used it. All commands in flight there assume the same."""
         self._checked_database = ""
         """The database for which `pinned` was last updated in `_namespaces_epoch`, or ""."""
         self._namespaces_epoch = 0
@@ -280,8 +280,9 @@ class RedisClient(ClientState):
         return is_admitted and self.consistency is Consistency.LINEARIZABLE and self.connection.can_reply()
 
     def admit_reads(self, commands: list[list[bytes]], keys: list[bytes], *, pinned: bool) -> bool:
-        """Returns whether point reads of `keys` may run together on the direct path. Whatever stops them, including
-        an error, is left to the ordinary path to report. Raises: `CommandError`, `RaftCacheError`.
+        """Returns whether the point reads `commands`, which read `keys`, may run on the direct path.
+
+        Raises: `CommandError`, `RaftCacheError`. The caller treats them as False, and the ordinary path reports them.
         """
         self.access.admit("redis.get")
         if not self.access.may_read(keys, self.namespace):
@@ -350,8 +351,9 @@ class RedisClient(ClientState):
             self._on_begun(arguments[0], pending, error)
 
     def _must_wait_for_earlier(self, command: RedisCommand) -> bool:
-        """Returns whether `command` is a script whose messages could lose their place. Before the feature level
-        `MESSAGE_POSITIONS`, those of a merged request are published together, so no other may belong between them.
+        """Returns whether `command` is a script whose messages could be published out of order. Before the feature level
+        `MESSAGE_POSITIONS`, all messages of a merged request are published together. So a script must not be merged
+        with an earlier one across a PUBLISH, or across a command in another database.
         """
         if command.needs is not RequiredRight.EVAL or self.env.has_message_positions():
             return False
@@ -638,7 +640,7 @@ class RedisClient(ClientState):
 
 
 def _is_cheap(call: CommandCall) -> bool:
-    """See `CHEAP_BYTES_MAX`."""
+    """Returns whether `call` is cheap, as `CHEAP_BYTES_MAX` defines it."""
     command = call.command
     return command.is_fast and (call.pinned or command.handler.pipelined or command.has_small_reply(call.arguments))
 

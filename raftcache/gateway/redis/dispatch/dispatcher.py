@@ -266,6 +266,7 @@ class Dispatcher(SenderContext):
             if slot_request.is_withdrawn():
                 self._give_up(slot_request, _WITHDRAWN)
                 continue
+            # Puts and short writes have separate queues, so no short write takes a number in the middle of a group.
             key = None if slot_request.delivery.small_reply else slot_request.short_write_key()
             if key is not None:
                 queue.combiner.add(slot_request, key, session)

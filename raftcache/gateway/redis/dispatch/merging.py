@@ -55,9 +55,11 @@ from raftcache.gateway.redis.dispatch.slot_request import (
 COMBINED_MAX: Final = 32
 """The most parts of a combined call. More would save little, and make a rejection both likelier and costlier."""
 DEBT_PER_RETURNED_WRITE: Final = 100
-"""How many short writes make up for one that had to be sent again singly. So the 99th percentile of latency stays."""
+"""The number of short writes that must pass for each write that is sent again singly. So in the long run only 1 % of
+the writes take a second round trip, which does not raise the 99th percentile of latency.
+"""
 DEBT_MAX: Final[int] = 2 * COMBINED_MAX * DEBT_PER_RETURNED_WRITE
-"""Combining pauses while the debt is higher. Two rejected calls in a row may be chance."""
+"""Combining pauses while `WriteCombiner._debt` exceeds this. It tolerates two full rejected calls, which may be chance."""
 
 
 class MergedRequest(SlotRequest):
@@ -133,8 +135,9 @@ class WriteCombiner(RequestOwner):
 
     def add(self, write: SlotRequest, key: bytes, session: GatewaySession) -> None:
         """Adds a short write of `key` to a call. If it begins a new call, it gets a sequence number of `session`."""
-        delivery, awaited = write.delivery, key if key in session.keys_in_flight else None
-        kind = delivery.slot, delivery.namespaces_epoch, write.client.protocol, write.deadline_ns, awaited
+        delivery = write.delivery
+        awaited_key = key if key in session.keys_in_flight else None
+        kind = delivery.slot, delivery.namespaces_epoch, write.client.protocol, write.deadline_ns, awaited_key
         self._debt = max(0, self._debt - 1)
         may_combine = write.merged_max > 1 and self._debt <= DEBT_MAX
         parts = self._open_calls.get(kind) if may_combine else None

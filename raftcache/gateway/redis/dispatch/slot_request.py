@@ -138,7 +138,9 @@ class RequestOwner:
         """Notes that `request`, which was in flight, has succeeded or failed. By default, nothing waits for that."""
 
     def requeue(self, requests: list["SlotRequest"], merged_max: int) -> None:
-        """Has parts of a merged request sent again before their clients' later requests, `merged_max` at a time."""
+        """Sends `requests`, which were parts of a merged request, again before any later request of their clients. At
+        most `merged_max` of them may be merged next time.
+        """
         raise NotImplementedError
 
 
@@ -273,8 +275,8 @@ class SlotRequest:
         """Receives what is needed to repeat a read such as XREAD that has found nothing. It precedes `succeed`."""
 
     def on_messages(self, messages: list[bytes], positions: list[int] | None) -> None:
-        """Has the client publish the pub/sub messages of the request's scripts. It precedes `succeed`. `positions` is
-        `LeaderResult.message_positions`.
+        """Passes the pub/sub messages of the request's scripts to the client, which publishes them. It precedes
+        `succeed`. `positions` is `LeaderResult.message_positions`.
         """
         pending = self.pending_reply()
         assert pending is not None, "only a client's own command can run a script"

@@ -236,7 +236,7 @@ class ClientState:
         raise NotImplementedError
 
     def check_rights_again(self, commands: list[list[bytes]], database: str) -> None:
-        """Raises `PermissionDenied` if the client has lost the right to run any of these admitted commands there."""
+        """Raises `PermissionDenied` if the client has lost the right to run any of these admitted commands in `database`."""
         raise NotImplementedError
 
     def publish_in_order(self, pending: PendingReply, messages: list[bytes]) -> None:
