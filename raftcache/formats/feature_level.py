@@ -61,7 +61,9 @@ MESSAGE_POSITIONS: Final = 2
 """A leader reports which command of a Redis pipeline has published each message (`ResultWithPositions`)."""
 
 MASTER_AT_LEADER: Final = 2
-"""With read leases, Sentinel's choice of a master favours leaders. Nodes that broke a tie differently could disagree for good."""
+"""With read leases, Sentinel breaks a tie between masters in favour of the preferred leader. All nodes must use the same
+rule, or they might never agree on a master.
+"""
 
 ANNOUNCED_SHUTDOWNS: Final = 2
 """A release that supports this level announces its shutdowns (`ANNOUNCE_SHUTDOWN`), whatever the cluster's level is."""

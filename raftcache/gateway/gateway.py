@@ -113,7 +113,7 @@ class Gateway:
     namespace_refresher: NamespaceRefresher = field(default_factory=_refresher_without_catalog)
     """Checks a `NamespaceNotFound` from `routes` before a client gets it."""
     key_sampler: KeySampler | None = None
-    """Finds the hot keys among the requests for `node`, and must be told of the reads that need no request."""
+    """Finds the hot keys. It sees all requests for `node`, but reads under a lease must be passed to its `observe`."""
     get_by_lease: Callable[[list[Request]], list[Reply]] | None = None
     """Answers some of the requests immediately, in place of `node` (see `node.lease_reads`)."""
 

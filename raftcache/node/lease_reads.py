@@ -1,8 +1,8 @@
 """Answers `Get` requests immediately if this node leads their shard and holds the lease (Raft thesis §6.4.1).
 
-That saves them the way through the router, the replica's queues and a turn of the engine. Anything unusual, such as a page
-that is not cached or a key that is due to expire, is left to that way. The Redis port does the same for its point reads
-(`gateway.redis.dispatch.direct_reads`).
+Such a request skips the router, the replica's queues and a turn of the engine. If it meets anything unusual, such as a page
+that is not cached or a key that is due to expire, it is submitted as usual. The Redis port does the same for its point
+reads (`gateway.redis.dispatch.direct_reads`).
 """
 
 from typing import Final, cast
@@ -62,5 +62,5 @@ def _answer(
                 break
         reader.report_hits()
     except RaftCacheError:
-        pass
+        pass  # The caller submits the remaining gets, and the engine waits or reports the error.
     return bytes_left

@@ -169,7 +169,7 @@ class ReplicaReader:
         return result.entry
 
     def check_namespace(self, namespace: int) -> None:
-        """Makes the checks for any number of calls of `look_up` that follow before the replica applies anything more.
+        """Checks the replica and the namespace for `look_up`. The check is valid until the replica applies anything more.
 
         Raises: `NamespaceNotFound`; `Unavailable` if the replica is not running, or is in the middle of a command.
         """

@@ -70,6 +70,7 @@ class ResponseBudget:
 
 
 _UNCONFIRMED: Final = Index(1 << 60)
+"""An index that no replica reaches, so that nothing can be read at a `ReadIndex` before it is confirmed."""
 
 
 @dataclass(slots=True)

@@ -141,7 +141,7 @@ class ShardStats:
     sender: NodeId | None = None
     """The last voter's node that was the main sender in a round."""
     sender_mostly_reads: bool = False
-    """Whether `sender` mostly read in that round (`READS_PER_WRITE_MIN`)."""
+    """Whether `sender` sent mostly reads in that round (see `READS_PER_WRITE_MIN`)."""
     forwarded_ms: int = 0
     """For how long in this term `sender` has been the main sender in every round, without being the leader."""
     led_ms: int = 0
@@ -151,7 +151,7 @@ class ShardStats:
     has_followed: bool = False
     """Whether the leader came to the main sender. If the clients came to the leader, they would follow any move."""
     busy_ms: int = 0
-    """For how long the node of a leader that `has_followed` has been busy, and has not mostly read."""
+    """For how long the node of a leader that `has_followed` has been busy while not `sender_mostly_reads`."""
 
     def record_senders(self, led: ShardLoad, node_report: LoadReport, read_rates: list[float], wait_ms: int) -> None:
         """Finds the main sender between `report` and the newer `led`. `read_rates` has the `NodeStats.read_rates` of
@@ -200,6 +200,7 @@ class ClusterStats:
             stats.record_round(report, passed_ms, settings, usual_percent=usual_percent)
             unreachable = [] if report is None else [other for other in report.unreachable if reports.get(other)]
             stats.unreachable_rounds = {other: stats.unreachable_rounds.get(other, 0) + 1 for other in unreachable}
+        # A shard is measured with the `read_rates` of all its voters, so all nodes must be recorded first.
         for report in reports.values():
             if report is not None:
                 for led in report.led_shards:

@@ -40,7 +40,9 @@ class Lookups:
     def __init__(
         self, namespace: int, readers: list[InlineReader], owners: Sequence[ShardId], limits: LimitsSection
     ) -> None:
-        """`readers` has one reader for each shard that owns one of the keys, according to the table of slots `owners`."""
+        """`readers` has one reader for each shard that owns one of the keys. `owners` has the shard of each slot, and may
+        be empty if there is only one reader.
+        """
         self.hits = 0
         """The number of keys that were found. `misses` counts those that were absent."""
         self.misses = 0

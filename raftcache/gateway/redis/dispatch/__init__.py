@@ -4,13 +4,13 @@ most once.
 This package runs on the node to which the client is connected.
 
 - `detached`: runs commands that have arrived without a Redis connection.
-- `direct_reads`: answers the point reads of idle connections, bypassing the modules down to `dispatcher`.
+- `direct_reads`: answers the point reads of idle connections without slot requests, queues or the dispatcher.
 - `client`: validates and starts the commands of one client.
 - `multi_shard`: runs commands that read whole shards, such as SCAN.
 - `multi_slot`: divides commands such as MGET by slot, and merges their replies.
 - `slot_queues`: keeps one request per database and slot in flight for each connection.
 - `dispatcher`: sends the requests of all connections to the leaders, and retries them.
-- `local_reads`: serves reads from this node's replicas.
+- `local_reads`: serves the dispatcher's reads from this node's replicas.
 - `read_indexes`: lets the reads of one event-loop iteration share a read index.
 - `senders`: the ways in which a request travels. Each builds its attempts and reads their replies.
 - `write_queue`: holds writes until a session has a sequence number for them.

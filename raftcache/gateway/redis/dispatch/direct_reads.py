@@ -71,7 +71,9 @@ BATCH_READS_MAX: Final = 256
 BATCH_BYTES: Final = 64 << 10
 """A batch takes no further read once its commands have this much memory."""
 INPUT_BYTES_MAX: Final = 256 << 10
-"""The most input that all connections together parse inside `data_received` between two turns. That takes about 10 ms."""
+"""The most input that all connections together parse inside `data_received` between two turns. That takes about 10 ms.
+The limit for a single call is `connection.DIRECT_INPUT_BYTES_MAX`.
+"""
 CALLBACK_BYTES: Final = 256
 """A call of `data_received` takes about as long as parsing this much input."""
 QUIET_NS: Final = 50_000
@@ -375,7 +377,7 @@ class DirectReads:
         """The time from which a batch of another client counts as being alone."""
 
     def admit_input(self, size: int) -> bool:
-        """Returns whether `data_received` may parse `size` bytes, or must leave them to its connection's turn."""
+        """Counts `size` bytes, and returns whether `data_received` may parse them. If not, they wait for a turn."""
         self._input_bytes += CALLBACK_BYTES + size
         return self._input_bytes <= INPUT_BYTES_MAX
 
@@ -411,7 +413,7 @@ class DirectReads:
             env.schedule()
 
     def lookups(self, batch: _ReadBatch) -> Lookups:
-        """Returns the replicas' state at the read indexes of `batch`. Raises: `Unavailable` if one has not applied its."""
+        """Returns the `Lookups` for `batch`. Raises: `Unavailable` if a replica has not applied the batch's read index."""
         readers = [self.readers.at(read_index) for read_index in batch.read_indexes]
         return Lookups(batch.namespace, readers, batch.owners, self._env.limits)
 

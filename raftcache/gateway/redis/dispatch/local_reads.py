@@ -65,6 +65,7 @@ class LocalReads:
         self._ready: deque[tuple[SlotRequest, ReadIndex, int]] = deque()
         """The reads that have their read index, each with the number of times that it has waited for the disk."""
         self.readers = InlineReaders(env)
+        """`DirectReads` uses these readers too, so that a node has only one `HashCache`."""
 
     def maybe_add(self, read: SlotRequest) -> bool:
         """Accepts a routed read if this node has a replica that can serve it, and returns whether it did."""

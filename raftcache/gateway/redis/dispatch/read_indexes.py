@@ -37,6 +37,7 @@ class ReadGroup:
         self.keys: list[bytes] = []
         """The keys of the reads, for the statistics of load and hot keys."""
         self.check = CheckUnchanged([], namespace, self.keys)
+        """The operation that gets the read index. It compares nothing, and shares the list `keys`."""
         self._slot = slot
         self._deadline_ns = 0
 
@@ -85,7 +86,7 @@ class ReadIndexes:
         return bool(self._groups)
 
     def confirm_by_lease(self) -> bool:
-        """Gives the new groups their read indexes where this node holds the lease. Returns whether there was any such."""
+        """Confirms the new groups of the shards whose lease this node holds. Returns whether it has confirmed any."""
         engine, sampler = self._env.node.engine, self._env.gateway.key_sampler
         if not self._groups or engine is None or not engine.metadata.settings.read_leases:
             return False
