@@ -48,9 +48,7 @@ SEEDS_PER_TRIAL = 10_000
 """The distance between the first seeds of two trials, so that they share none."""
 SPECIAL_PLANS = (
     {"followers": reading_at_followers, "checkpoints": checkpointing, "cold pages": reading_cold_pages}
-    | {"field": lambda seed: plan_with(seed, "field")}
-    | {"hash": lambda seed: plan_with(seed, "hash")}
-    | {"reads": lambda seed: plan_with(seed, "reads")}
+    | {name: lambda seed, name=name: plan_with(seed, name) for name in ("field", "hash", "reads", "databases")}
     | {name: lambda seed, name=name: targeted(seed, name) for name in TARGETED_PLANS}
     | {fault: partial(impaired, fault=fault) for fault in LASTING_FAULTS}
     | {name: partial(filling_disks, workload=name) for name in SMALL_DISK_FEATURES}
