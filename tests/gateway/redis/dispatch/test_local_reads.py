@@ -20,6 +20,7 @@ from raftcache.statemachine.operations import Put
 from tests.framework.gateway.redis_servers import BOTH_KINDS, RedisServers, SecuredServers, Wire, Words, opened, script
 from tests.framework.gateway.tracking import CachingWire
 from tests.framework.nodes.cluster import InProcessNode, paused
+from tests.framework.nodes.replica_state import cold_pages
 from tests.simulation.zoo import broken
 
 FIELDS = " ".join(f"f{number}" for number in range(600))
@@ -198,13 +199,16 @@ def test_clients_that_share_a_view_keep_their_protocols() -> None:
 
 
 @pytest.mark.slow
-def test_a_turn_produces_a_bounded_amount_of_replies() -> None:
-    """A pipeline of large values is served in parts, in order, and behind one read index."""
+@pytest.mark.parametrize("last", ["GET k", "GETRANGE k 0 -1"], ids=["direct", "ordinary"])
+def test_a_turn_produces_a_bounded_amount_of_replies(last: str) -> None:
+    """A pipeline of large values is served in parts, in order, and behind one read index. Its last command decides
+    which path it takes.
+    """
     servers, follower, wire = at_follower(kind="pinned")
     value, stats = bytes(1 << 20), servers.by_node[follower].env.stats
     wire.call([b"SET", b"large", value])
     received, most = follower.replica().requests_received, 0
-    wire.send(*["GET large"] * 40, "GET k")
+    wire.send(*["GET large"] * 40, last)
     for _ in range(1000):
         before = stats.hits
         for node in servers.nodes:
@@ -213,6 +217,18 @@ def test_a_turn_produces_a_bounded_amount_of_replies() -> None:
         most = max(most, stats.hits - before)
     assert (TURN_BYTES_MAX // len(value), [value] * 40 + [b"v"]) == (most, wire.replies(41))
     assert 41 == follower.replica().requests_received - received
+
+
+@pytest.mark.slow
+def test_cold_reads_of_a_merged_request_wait_for_the_disk_together() -> None:
+    """STRLEN keeps the pipeline off the direct path."""
+    servers, follower, wire = at_follower(kind="pinned")
+    keys = [f"cold{number}" for number in range(100)]
+    wire.pipeline(*[["SET", key, "x" * 3000] for key in keys])
+    with cold_pages(servers.nodes):
+        waits = follower.page_cache.waits
+        assert [b"x" * 3000] * 100 + [1] == wire.pipeline(*[f"GET {key}" for key in keys], "STRLEN k")
+        assert follower.page_cache.waits - waits < 20
 
 
 @pytest.mark.slow
@@ -334,8 +350,8 @@ def test_reads_of_two_databases_share_no_view(kind: str) -> None:
     second = servers.connect(follower)
     second.pipeline("SELECT 1", "HSET h f other")
     for wire in (first, second):
-        wire.send("HGET h f")
-    assert [b"old", b"other"] == first.replies(1) + second.replies(1)
+        wire.send("HGET h f", "HVALS h")
+    assert [b"old", [b"old"], b"other", [b"other"]] == first.replies(2) + second.replies(2)
 
 
 def test_clients_that_share_a_view_keep_their_rights() -> None:
