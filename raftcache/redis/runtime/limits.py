@@ -13,6 +13,7 @@ from typing import Final
 from raftcache.config.settings import VALUE_BYTES_CEILING, LimitsSection
 from raftcache.errors import BatchTooLarge, MemoryShort, OutcomeUnknown
 from raftcache.flow_control.reservations import Reservation
+from raftcache.redis.protocol.parser import arguments_memory
 from raftcache.redis.protocol.replies import EncodedReply, encode, encoded_bytes, refusal
 from raftcache.redis.runtime.env import ExecutionEnv
 from raftcache.redis.runtime.pausing import AT_ONCE_MAX, pause
@@ -198,10 +199,7 @@ def check_string_read(size: int) -> None:
 
 def command_memory(arguments: list[bytes]) -> int:
     """Estimates the bytes of memory that one command with these arguments holds."""
-    size = 64
-    for argument in arguments:
-        size += 48 + len(argument)
-    return size
+    return 64 + arguments_memory(arguments)
 
 
 def commands_memory(commands: list[list[bytes]]) -> int:
