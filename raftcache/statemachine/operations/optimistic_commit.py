@@ -257,7 +257,7 @@ class CheckUnchanged(ReadOperation):
     seen: list[tuple[bytes, VersionTag]]
     namespace: U32 = DEFAULT_NAMESPACE
     next_keys: Local[list[bytes] | None] = None
-    """One key of each read that the caller will do next. They only feed the statistics of load and hot keys."""
+    """The keys that the caller will read next, at least one for each read. They only feed the statistics of load and hot keys."""
     key_set: KeySetTag = b""
     """A tag that detects created or removed keys, like `OptimisticCommit.key_set`. b"" skips the check."""
 

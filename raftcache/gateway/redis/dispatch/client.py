@@ -511,7 +511,7 @@ class RedisClient(ClientState):
             self.connection.request_turn()
 
     def resume_waiting(self, *, only_messages: bool = False) -> None:
-        """A message need not wait for the reply to an earlier PUBLISH."""
+        """Neither a PUBLISH nor a script's message waits for the reply to an earlier PUBLISH."""
         if not self._waiting_count:
             return
         is_publishing, nodes, user = False, self.services.pubsub.nodes, self.access.permissions.user_id
