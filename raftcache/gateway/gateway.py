@@ -113,7 +113,7 @@ class Gateway:
     namespace_refresher: NamespaceRefresher = field(default_factory=_refresher_without_catalog)
     """Checks a `NamespaceNotFound` from `routes` before a client gets it."""
     key_sampler: KeySampler | None = None
-    """Finds the hot keys. It sees all requests for `node`, but reads under a lease must be passed to its `observe`."""
+    """Finds the hot keys. It sees all requests for `node`, but Redis reads under a lease must be passed to `observe`."""
     get_by_lease: Callable[[list[Request]], list[Reply]] | None = None
     """Answers some of the requests immediately, in place of `node` (see `node.lease_reads`)."""
 

@@ -12,15 +12,16 @@ from raftcache.model.ids import Revision, ShardId
 from raftcache.node.node import Node
 from raftcache.node.replica_reader import ReplicaReader
 from raftcache.shard.request import Consistency, Reply, Request
+from raftcache.shard.routing.hot_keys import KeySampler
 from raftcache.statemachine.operations import CheckUnchanged, Get, GetResult
 
 READ_BYTES_MAX: Final = 256 << 10
 """Once one call of `get_by_lease` has read this much, the other requests are left to the engine's budget for reads."""
 
 
-def get_by_lease(node: Node, requests: list[Request]) -> list[Reply]:
+def get_by_lease(node: Node, sampler: KeySampler, requests: list[Request]) -> list[Reply]:
     """Returns the replies to those of `requests` that need not wait, and marks them as `replied`. The caller must submit
-    the others. All namespaces must have been looked up in the node's current list.
+    the others to `sampler`. All namespaces must have been looked up in the node's current list.
     """
     engine = node.engine
     replies: list[Reply] = []
@@ -35,6 +36,9 @@ def get_by_lease(node: Node, requests: list[Request]) -> list[Reply]:
     for (shard, namespace), gets in groups.items():
         if bytes_left > 0:
             bytes_left = _answer(node, shard, namespace, gets, replies, bytes_left)
+    for request in requests:
+        if request.replied:
+            sampler.observe(request.operation)
     return replies
 
 

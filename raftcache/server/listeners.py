@@ -152,7 +152,7 @@ def build_listeners(
         on_event=telemetry.observer.event,
         namespace_refresher=NamespaceRefresher(NamespaceUpdater(node).read),
         key_sampler=sampler,
-        get_by_lease=partial(get_by_lease, node),
+        get_by_lease=partial(get_by_lease, node, sampler),
     )
     clients = ClientLimiter(
         config,

@@ -38,8 +38,7 @@ class Leader:
             node.clock,
             LimitsSection(),
             GatewaySettings(),
-            key_sampler=self.sampler,
-            get_by_lease=partial(get_by_lease, node.server),
+            get_by_lease=partial(get_by_lease, node.server, self.sampler),
         )
         self._submit = KvService(gateway).attach(self._sink)
 

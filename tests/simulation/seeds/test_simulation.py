@@ -132,7 +132,7 @@ def test_a_broken_build_is_caught(name: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.interpreted
-@pytest.mark.parametrize("name", ["lease_by_an_old_clock", "promise_ignored"])
+@pytest.mark.parametrize("name", ["lease_by_an_old_clock", "promise_ignored", "direct_read_by_expired_lease"])
 def test_a_broken_read_lease_is_caught(name: str) -> None:
     """Each deliberate bug in read leases causes a stale read, in a world that passes without the bug."""
     plan = assert_caught(name, leased, by="stale read", first_seed=12)

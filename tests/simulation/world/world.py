@@ -28,8 +28,10 @@ from raftcache.catalog.metadata import initial_metadata
 from raftcache.clock import NS_PER_MS
 from raftcache.config.settings import RedisSection
 from raftcache.model.ids import ClusterId, NodeId, ReplicaId, ShardId
+from raftcache.node.lease_reads import get_by_lease
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.request import ReplySink, Request
+from raftcache.shard.routing.hot_keys import KeySampler
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import Get, GetResult
 from raftcache.storage.backup.archive import BackupArchive
@@ -327,11 +329,19 @@ class World:
 
     def submit(self, node: SimulatedNode, request: Request, sink: ReplySink) -> None:
         """Delivers a client's request to the node: at once, or when its pause ends, or never if its process ends
-        first.
+        first. Half of the gets are offered to `get_by_lease` first, as the gRPC gateway does with a unary call.
         """
         server = node.server
         assert server is not None, "clients turn to nodes that run"
-        self.after(0, lambda: server.submit([request], sink), kind=EventKind.CLIENT, node=node)
+
+        def deliver() -> None:
+            replies = get_by_lease(server, KeySampler(server, self.random), [request]) if self.events % 2 else []
+            if replies:
+                sink.deliver(replies)
+            else:
+                server.submit([request], sink)
+
+        self.after(0, deliver, kind=EventKind.CLIENT, node=node)
 
     def reachable(self) -> list[SimulatedNode]:
         """Returns the nodes that clients may use: those that run, and once some are healed, only those."""
