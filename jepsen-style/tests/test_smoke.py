@@ -112,16 +112,18 @@ def test_broken_collections_are_caught(tmp_path: Path, workload: str, nemesis: s
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("nemesis", "bug", "kind"),
+    ("nemesis", "seed", "leases", "bug"),
     [
-        ("pause-leader", "", "ok"),
-        pytest.param("flaky-links", "direct_read_keeps_index", "violation", marks=pytest.mark.interpreted),
+        ("pause-leader", SEED, "on", ""),
+        ("pause-leader", SEED + 2, "off", ""),
+        pytest.param("flaky-links", SEED + 2, "off", "direct_read_keeps_index", marks=pytest.mark.interpreted),
     ],
 )
-def test_point_reads_see_the_last_write(tmp_path: Path, nemesis: str, bug: str, kind: str) -> None:
-    """Their connections do nothing else, so they take the direct path."""
-    facts = run(Plan("reads", nemesis, SEED, 2 * SECONDS, tmp_path / "run", bug=bug), lambda text: None)
-    assert kind == outcome(facts).kind, outcome(facts).reason
+def test_point_reads_see_the_last_write(tmp_path: Path, nemesis: str, seed: int, leases: str, bug: str) -> None:
+    """Their connections do nothing else, so they take the direct path. The seed decides whether leases are on."""
+    facts = run(Plan("reads", nemesis, seed, 2 * SECONDS, tmp_path / "run", bug=bug), lambda text: None)
+    assert ("violation" if bug else "ok") == outcome(facts).kind, outcome(facts).reason
+    assert leases == facts.config["read-leases"]
 
 
 @pytest.mark.long

@@ -6,7 +6,6 @@ from functools import partial
 from typing import Any
 
 from redis.asyncio import Redis
-from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import RedisError
 
 from faults.checkers import Verdict
@@ -53,7 +52,8 @@ class Database(Workload):
 
     async def read(self, client: Client, key: str) -> Outcome:
         if client.random.random() < 0.3:
-            return await client.attempt_redis(Invocation("read", key), partial(_get, key), DATABASE)
+            redis_get = partial(_get, key, is_alone=client.random.random() < 0.5)
+            return await client.attempt_redis(Invocation("read", key), redis_get, DATABASE)
         get = kv_pb2.GetRequest(key=key.encode(), namespace=NAMESPACE)
         return await client.attempt(Invocation("read", key), "Get", get, value_of_get)
 
@@ -73,8 +73,9 @@ class Database(Workload):
         return [check_database(history)]
 
 
-async def _get(key: str, redis: Redis) -> Json:
-    value = await _run_beside_other_database(redis, "GET", key)
+async def _get(key: str, redis: Redis, *, is_alone: bool) -> Json:
+    """Reads a register. A GET that is alone takes the server's direct path, and one in a pipeline the ordinary path."""
+    value = await (redis.get(key) if is_alone else _run_beside_other_database(redis, "GET", key))
     return None if value is None else decode(value)
 
 
@@ -86,11 +87,11 @@ async def _set(key: str, value: int, redis: Redis) -> Json:
 async def _run_beside_other_database(redis: Redis, name: str, key: str, *arguments: bytes) -> Any:
     """Runs a command in a pipeline that goes on to use its key in another database, and returns the command's reply."""
     pipeline = redis.pipeline(transaction=False)
-    for command in (("SELECT", DATABASE), (name, key, *arguments), ("SELECT", 0), ("EXISTS", key)):
+    for command in ((name, key, *arguments), ("SELECT", 0), ("EXISTS", key), ("SELECT", DATABASE)):
         pipeline.execute_command(*command)
-    selected, reply, *_ = await pipeline.execute(raise_on_error=False)
+    reply, *_, selected = await pipeline.execute(raise_on_error=False)
     if isinstance(selected, RedisError):
-        raise RedisConnectionError("the database of the command is unknown") from selected
+        await redis.connection_pool.disconnect()  # The next command would run in the wrong database.
     if isinstance(reply, RedisError):
         raise reply
     return reply
