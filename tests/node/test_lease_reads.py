@@ -13,6 +13,7 @@ from raftcache.server.listeners import build_routes
 from raftcache.shard.routing.hot_keys import KeySampler
 from raftcache.statemachine.model.ttl import TtlKind
 from raftcache.statemachine.operations import Put
+from raftcache.telemetry.metrics import Metrics
 from raftcache.v1 import kv_pb2, types_pb2
 from tests.framework.gateway.memory_node import CollectingSink, call_of
 from tests.framework.gateway.redis_servers import RedisServers
@@ -32,12 +33,14 @@ class Leader:
         nodes.put(node, b"k", b"v")
         nodes.tick(nodes.settings.raft.heartbeat_ticks)
         self.sampler, self._sink = KeySampler(node.server, random.Random(1)), CollectingSink()
+        self.metrics = Metrics()
         gateway = Gateway(
             self.sampler,
             build_routes(node.server, ""),
             node.clock,
             LimitsSection(),
             GatewaySettings(),
+            metrics=self.metrics,
             get_by_lease=partial(get_by_lease, node.server, self.sampler),
         )
         self._submit = KvService(gateway).attach(self._sink)
@@ -67,12 +70,13 @@ def test_the_responses_are_those_of_the_engine(leader: Leader) -> None:
 
 
 def test_each_get_counts_once(leader: Leader) -> None:
-    """The hot keys, the namespace's hits and misses, and the load of the replica see it."""
+    """The hot keys, the namespace's hits and misses, the load of the replica and the node's metrics see it."""
     activity, replica = leader.node.server.env.activity.of(0), leader.node.replica()
     received = replica.requests_received
     assert 5 == leader.get(b"k", b"k", b"k", b"none", b"none")[0]
     assert {(0, b"k"): 3, (0, b"none"): 2} == leader.sampler.end_window()[1]
     assert (3, 2, 5) == (activity.hits, activity.misses, replica.requests_received - received)
+    assert 5 == leader.metrics.grpc_operations
 
 
 @pytest.mark.parametrize("kind", [TtlKind.FIXED, TtlKind.SLIDING], ids=lambda kind: kind.name)
