@@ -31,7 +31,8 @@ that will keep it, so these two goals do not undo each other either.
 
 While read leases are on, a read is cheaper at the leader than at a follower, so the reads that followers serve count as
 requests too. A node that mostly reads therefore gets and keeps the leadership even if it is busy: without the lease it
-would be busier still.
+would be busier still. It also gets the leadership while another voter is down, because Redis clients have then often just
+moved to a new node.
 
 The planner also distrusts its view. A replica counts as lost only if its shard's leader has lost contact with it too.
 While many nodes are unreachable nothing moves, because the network is the likelier cause, and the other nodes have enough
@@ -379,15 +380,12 @@ class _Planner:
         """Yields decisions that make the node which sends most of a shard's requests its preferred leader."""
         following = [shard for shard in self._shards.values() if shard.sender_may_lead]
         for shard in sorted(following, key=lambda each: -each.total_load):
-            source, target = shard.voters[0], shard.sender
+            target = shard.sender
             if target is None or target not in shard.voters[1:] or shard.shard == CATALOG_SHARD:
                 continue
-            cpu_percent = max(self._nodes[source].cpu_percent, self._nodes[target].cpu_percent)
             if (
                 self._leader_changes < LEADER_CHANGES_MAX
-                and self._is_healthy_and_idle(shard)
-                and self._eligible_nodes.issuperset((source, target))
-                and (shard.sender_mostly_reads or cpu_percent <= SPARE_CPU_PERCENT)
+                and self._may_follow(shard, target)
                 and (target not in self._kept or shard.total_load > 2 * self._kept[target].total_load)
             ):
                 self._kept[target] = shard
@@ -432,6 +430,15 @@ class _Planner:
         """Returns whether all voters of the shard are live, and no change of it is running or planned."""
         whole = len(shard.live_voters) == len(shard.voters) and self._responsive.issuperset(shard.voters)
         return whole and shard.shard not in self._busy_shards
+
+    def _may_follow(self, shard: ShardView, sender: NodeId) -> bool:
+        """Returns whether the shard and the nodes are in a state in which the leadership may go to its main `sender`."""
+        if shard.sender_mostly_reads:
+            is_idle = shard.shard not in self._busy_shards
+            return is_idle and sender in shard.live_voters and sender in self._eligible_nodes
+        nodes = shard.voters[0], sender
+        have_time = all(self._nodes[node].cpu_percent <= SPARE_CPU_PERCENT for node in nodes)
+        return have_time and self._is_healthy_and_idle(shard) and self._eligible_nodes.issuperset(nodes)
 
     def _keeps(self, node: NodeId, shard: ShardView) -> bool:
         """Returns whether `node` keeps the leadership of `shard`, even if a move would improve the balance."""

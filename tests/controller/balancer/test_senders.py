@@ -162,6 +162,19 @@ def test_busy_reader_gets_the_leader_and_keeps_it_until_it_writes(shards: int) -
     assert [1] == moves_of(model, 1, 30)
 
 
+@pytest.mark.slow
+def test_reader_gets_the_leader_while_the_preferred_node_is_down() -> None:
+    """Three nodes cannot rebuild the lost replica, so the clients would otherwise miss the lease until its node returns."""
+    nodes = cluster("balance.after 1s", "read-leases on", spares=0)
+    preferred, leader, reader = (nodes[node] for node in nodes[1].engine.metadata.shards[SHARD].voter_nodes())
+    preferred.kill()
+    nodes.make_leader(leader)
+    for _ in range(300):
+        nodes.get(reader, b"k")
+        nodes.tick()
+    assert reader.leads(SHARD)
+
+
 def test_busy_reader_keeps_its_shard_when_leaders_are_evened_out() -> None:
     """Balancing takes another leadership from a node that is busy with reads."""
     model = with_sender(3, 0)
