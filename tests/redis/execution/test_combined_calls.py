@@ -120,6 +120,23 @@ def test_reply_sizes_limit_the_writes_in_flight_and_not_the_calls(together: int)
 
 
 @pytest.mark.slow
+def test_each_small_reply_of_a_call_lowers_the_expected_size() -> None:
+    """After one large reply, few writes may be in flight. That must not last for more round trips if they share calls."""
+    servers = RedisServers(kind="pinned")
+    wires, nodes = clients(servers, 100), servers.nodes
+    wires[0].call([b"RPUSH", b"list", bytes(200_000)])
+    wires[0].call("LPOP list")
+    nodes.hold_calls, round_trips = is_leader_call, 0
+    send(wires, [f"HSET h{number} f 1" for number in range(100)])
+    while nodes.held:
+        held, nodes.held, round_trips = nodes.held, [], round_trips + 1
+        for call in held:
+            nodes.let_go(call)
+        nodes.run()
+    assert ([1] * 100, True) == (replies(wires), round_trips <= 6)
+
+
+@pytest.mark.slow
 def test_only_short_writes_of_one_database_and_protocol_share_a_call(servers: RedisServers) -> None:
     """Scripts, transactions, commands that may be slow or are large, and those of tracking clients go by themselves."""
     wires = clients(servers, 9)

@@ -338,7 +338,9 @@ class Dispatcher(SenderContext):
         if slot_request.delivery.session is not None:
             queue = self._write_queues.get(slot_request.write_queue_key())
             if queue is not None:
-                queue.record_reply_size(size)
+                count = len(slot_request.commands) if slot_request.is_combined() else 1
+                for _ in range(count):
+                    queue.record_reply_size(size // count)
 
     def _on_session_reply(self, queue: WriteQueue, reply: Reply) -> None:
         """Gives the opened session to `queue`, or the error to every write that waits there."""

@@ -254,7 +254,7 @@ class LeaderCallSender(Sender):
         if request.must_drop_reply(len(response)):
             context.on_error(request, MemoryShort(NO_REPLY_MEMORY))
             return
-        context.record_reply_size(request, len(response) // (len(request.commands) if request.is_combined() else 1))
+        context.record_reply_size(request, len(response))
         result = decode_leader_result(response)
         if result.refusal:
             request.delivery.in_doubt = False

@@ -361,7 +361,9 @@ class SenderContext:
         raise NotImplementedError
 
     def record_reply_size(self, slot_request: SlotRequest, size: int) -> None:
-        """Reports the size of a write's reply, in bytes. The write queue uses it to limit the writes in flight."""
+        """Reports the size of a write's reply, in bytes. The write queue uses it to limit the writes in flight. Each
+        part of a combined call counts as a reply of its own.
+        """
         raise NotImplementedError
 
     def succeed(self, slot_request: SlotRequest, replies: list[bytes]) -> None:
