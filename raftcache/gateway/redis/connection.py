@@ -329,6 +329,8 @@ class RedisConnection(ClientSocket):
             self._write(replies)
 
         # 5. Limit the input.
+        if not self.writable:
+            self._direct.forget_arrival()
         self._apply_backpressure(needs_input=needs_input, has_replied=bool(replies))
         if self.sign_in_deadline_ns:
             self._unauthenticated_reply_bytes += len(replies)

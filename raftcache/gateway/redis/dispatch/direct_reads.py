@@ -258,6 +258,12 @@ class DirectQueue:
         self._handed_back_count -= 1
         return self._handed_back_ns
 
+    def forget_arrival(self) -> None:
+        """Makes the reads that were handed back count as new commands. They now wait for their client to read its
+        replies, and that time must not count as a wait for this node.
+        """
+        self._handed_back_count = 0
+
     def _hand_back_soon(self) -> None:
         self._must_hand_back = True
         self._client.connection.request_turn()

@@ -9,7 +9,7 @@ import pytest
 from raftcache.config.settings import RedisSection
 from raftcache.gateway.redis.dispatch.client import CHEAP_BYTES_MAX
 from raftcache.gateway.redis.dispatch.direct_reads import CALLBACK_BYTES, INPUT_BYTES_MAX
-from raftcache.gateway.redis.state.client_state import WRITE_BYTES_MAX
+from raftcache.gateway.redis.state.client_state import HUNG_UP_WAIT_NS, WRITE_BYTES_MAX
 from raftcache.redis.execution.point_reads import STEP_BYTES_MAX
 from raftcache.redis.execution.scheduler import TURN_BYTES_MAX
 from raftcache.shard.routing.hot_keys import KeySampler
@@ -518,6 +518,24 @@ def test_reads_pause_while_their_client_does_not_read() -> None:
     wire.write = write
     wire.connection.resume_writing()
     assert [bytes(100_000)] * 100 == wire.replies(100)
+
+
+@pytest.mark.slow
+def test_the_time_in_which_a_client_does_not_read_is_no_wait_for_a_reply() -> None:
+    """Otherwise its reads would fill the slow log, and its later write would be dropped because it has half-closed."""
+    servers, follower, wire = at_follower()
+    wire.call([b"SET", b"large", bytes(100_000)])
+    write = wire.write
+    wire.write = lambda data: (write(data), wire.connection.pause_writing())
+    wire.send(*["GET large"] * 20)
+    servers.nodes.run()
+    wire.send("SET done 1")
+    wire.connection.eof_received()
+    resumes_ns = follower.clock.monotonic_ns() + HUNG_UP_WAIT_NS
+    servers.until(lambda: follower.clock.monotonic_ns() > resumes_ns)
+    wire.write = write
+    wire.connection.resume_writing()
+    assert (b"OK", 0) == (wire.replies(21)[-1], servers.connect(follower).call("SLOWLOG LEN"))
 
 
 def test_a_large_reply_needs_its_users_memory() -> None:
