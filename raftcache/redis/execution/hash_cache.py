@@ -18,6 +18,8 @@ CACHE_BYTES_MAX: Final = 8 << 20
 """The cache is emptied whenever it has taken in this much, which is about the branches of two million short fields."""
 _ITEM_BYTES: Final = 160
 """The memory of one decoded child of a branch: its separator key, three numbers, and their places in the lists."""
+_LEAF_PAGES: Final = 8
+"""The most memory of the one leaf that a tree keeps, in pages. The tree itself counts only the first leaf that it reads."""
 _NO_PAGES: Final = PageSource()
 
 
@@ -50,6 +52,7 @@ class HashCache(PageSource):
                 return collection  # It has no pages. Such hashes are many, and cheap to decode.
             self._hashes[name] = reader.term, entry.mod_revision, collection
             self.count_kept_page(len(entry.key) + len(entry.root), len(entry.root) // CHILD_OVERHEAD_BYTES)
+            self._added_bytes += _LEAF_PAGES * self._page_bytes
         self._pages = reader.pages_of(entry, namespace)
         return collection
 

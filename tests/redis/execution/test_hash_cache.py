@@ -79,3 +79,15 @@ def test_a_full_cache_is_emptied_and_small_hashes_stay_out() -> None:
     assert [b"1"] * 50 == scene.wire.call(["HMGET", "h", *(f"f{number}" for number in range(50))])
     assert b"2" == scene.wire.call("HGET next f0")
     assert [b"next"] == [key for _, _, key in scene.cache._hashes]
+
+
+@pytest.mark.slow
+def test_the_estimate_covers_a_large_leaf_that_replaces_a_small_one() -> None:
+    """A tree keeps the last leaf that it has read, but counts only the first."""
+    servers = RedisServers(1, kind="pinned")
+    node = servers.nodes[1]
+    wire, cache = servers.connect(node), servers.by_node[node].dispatcher.local_reads.readers._hashes
+    large = bytes(3 * LIMITS.collection_page_bytes)
+    wire.call([b"HSET", b"h", b"a", b"1", b"b", large, b"c", large])
+    assert [b"1", large] == wire.call("HMGET h a b")
+    assert cache._added_bytes > 2 * len(large)
