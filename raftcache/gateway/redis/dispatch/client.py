@@ -432,12 +432,13 @@ class RedisClient(ClientState):
         wait = None if command.waits is None else command.parser.call(command.waits, call.arguments)
         if command.handler.serve is not None or wait is not None:
             self._run_here_in_order(call, wait, pending)
-        elif len(call.keys) == 1 and (command.fast_path is not None or command.multi_slot is None):
+            return None
+        pending.only_reads = not command.writes and command.needs is not RequiredRight.EVAL
+        if len(call.keys) == 1 and (command.fast_path is not None or command.multi_slot is None):
             self.before_send(call, 1)
             self.slot_queues.add(_SingleKeyRequest(self, call, pending))
-        else:
-            return self.multi_slot([call], partial(self._on_multi_slot_done, pending), pending).start(is_alone=True)
-        return None
+            return None
+        return self.multi_slot([call], partial(self._on_multi_slot_done, pending), pending).start(is_alone=True)
 
     def _show_to_monitors(self, method: str, arguments: list[bytes]) -> None:
         shown = redacted(method, arguments)
@@ -511,7 +512,9 @@ class RedisClient(ClientState):
             self.connection.request_turn()
 
     def resume_waiting(self, *, only_messages: bool = False) -> None:
-        """Neither a PUBLISH nor a script's message waits for the reply to an earlier PUBLISH."""
+        """Neither a PUBLISH nor a script's message waits for the reply to an earlier PUBLISH. A script's message does not
+        wait for a read either: the script's writes are visible already, and a client can delay its reads indefinitely.
+        """
         if not self._waiting_count:
             return
         is_publishing, nodes, user = False, self.services.pubsub.nodes, self.access.permissions.user_id
@@ -529,7 +532,9 @@ class RedisClient(ClientState):
                 pending.resume = None
                 self._waiting_count -= 1
                 resume()
-            if pending.reply is None:
+            if pending.reply is None and pending.only_reads:
+                only_messages = True
+            elif pending.reply is None:
                 if not pending.is_publish:
                     break
                 is_publishing = True

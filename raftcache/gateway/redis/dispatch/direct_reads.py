@@ -27,6 +27,8 @@ Rejected alternatives
 - Making new input wait for the connection's current batch is simpler. But clients such as Lettuce send the commands of
   all their threads over one connection, and would then wait for up to two round trips. So each batch gets its own read
   index, and the batches are only answered in order.
+- Answering the reads in flight before a later write starts would delay that write by a round trip. They are handed back
+  instead, although a read that is then merged with the write has to wait for its commit.
 - Handing back a read whose page is not cached would cost every cold read a second read index. The batch waits instead.
 - Answering every client inside `data_received` took up to a third more time with 50 clients. Each then pays for its own
   check of the lease and its own reader, and each reply wakes the client's process separately.

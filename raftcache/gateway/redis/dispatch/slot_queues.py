@@ -42,8 +42,8 @@ class _PipelineRequest(MergedRequest):
         self.is_bulk = len(parts) > IN_FLIGHT_MAX
 
     def on_messages(self, messages: list[bytes], positions: list[int] | None) -> None:
-        """Passes each part its messages. Without `positions` the first part gets all, which keeps their order, because
-        `RedisClient` then lets no other messages come between the parts.
+        """Passes each part its messages. Without `positions` the first part gets all. `RedisClient` then lets no PUBLISH
+        come between the parts, but a script in another slot may.
         """
         start = commands = 0
         for part in self._parts:

@@ -57,6 +57,8 @@ class PendingReply:
         self.is_cheap = False
         """Whether the command is so cheap that only its bytes count against the limits of a pipeline."""
         self.is_publish = False
+        self.only_reads = False
+        """Whether the command reads keys and has no effect, so that the messages of later scripts need not wait for it."""
         self.messages: list[bytes] | None = None
         """The pub/sub messages of the command's scripts while they wait for earlier commands, and otherwise None."""
         self.resume: Callable[[], None] | None = None
