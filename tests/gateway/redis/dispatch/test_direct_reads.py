@@ -7,11 +7,13 @@ from unittest.mock import patch
 import pytest
 
 from raftcache.config.settings import RedisSection
+from raftcache.errors import Corruption, NotCached, Unavailable, WrongShard
 from raftcache.gateway.redis.dispatch.client import CHEAP_BYTES_MAX
 from raftcache.gateway.redis.dispatch.direct_reads import CALLBACK_BYTES, INPUT_BYTES_MAX
 from raftcache.gateway.redis.state.client_state import HUNG_UP_WAIT_NS, WRITE_BYTES_MAX
 from raftcache.redis.execution.point_reads import STEP_BYTES_MAX
 from raftcache.redis.execution.scheduler import TURN_BYTES_MAX
+from raftcache.shard.request import Consistency
 from raftcache.shard.routing.hot_keys import KeySampler
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.model.ttl import TtlKind
@@ -29,7 +31,7 @@ from tests.framework.gateway.redis_servers import (
     opened,
     packed,
 )
-from tests.framework.nodes.cluster import InProcessNode, administer, paused
+from tests.framework.nodes.cluster import SHARD, InProcessNode, administer, paused
 from tests.framework.nodes.replica_state import checkpoint, cold_pages, damage_record, machine_of, make_cold
 from tests.simulation.zoo import broken
 
@@ -267,6 +269,30 @@ def test_a_read_sees_a_write_that_followed_its_connections_last_read() -> None:
     assert b"new" == wire.call("GET k")
 
 
+def test_an_open_reader_does_not_serve_a_later_read_index() -> None:
+    """Reads of several read indexes run in one turn, and the replica may have applied only the earlier ones."""
+    servers, follower, _ = at_follower()
+    readers, applied = servers.by_node[follower].dispatcher.local_reads.readers, machine_of(follower).applied_index
+    earlier, later = (follower.engine.router.begin_read(SHARD, Consistency.LINEARIZABLE) for _ in range(2))
+    earlier.confirm(applied, 1)
+    later.confirm(applied + 1, 1)
+    readers.at(earlier)
+    with pytest.raises(Unavailable, match="lags behind"):
+        readers.at(later)
+
+
+def test_a_reader_rejects_the_key_of_another_shard() -> None:
+    """It would otherwise report the key as absent."""
+    servers = RedisServers(kind="sharded", shards=2)
+    node = servers.nodes.lead()
+    server, read_index = servers.by_node[node], node.engine.router.begin_read(SHARD, Consistency.LINEARIZABLE)
+    read_index.confirm(machine_of(node).applied_index, 0)
+    reader = server.dispatcher.local_reads.readers.at(read_index)
+    key = next(key for key in (b"bar", b"foo") if node.engine.owner(slot_of(key)) != SHARD)
+    with pytest.raises(WrongShard):
+        reader.entry(key, server.services.databases.number_of("redis-0"), counts_as_use=True)
+
+
 def test_a_lease_ends_by_the_clock() -> None:
     """The leader has been paused, so it has not ticked, and has not heard of any election."""
     servers, leader, wire = with_lease()
@@ -303,6 +329,22 @@ def test_a_lease_ends_when_the_leader_asks_another_to_campaign() -> None:
     assert (True, []) == (successor.leads(), at_once(wire, "GET k"))
 
 
+def test_a_lease_ends_with_its_term() -> None:
+    """The lease's time is not over, and the old leader has not heard of its successor's write."""
+    servers, leader, wire = with_lease()
+    successor = next(node for node in servers.nodes if node is not leader)
+    wire.call("PERSIST t")  # With any TTL, a follower could not reply because it lacks the shard time.
+    writer, began_ns = servers.connect(successor), leader.clock.monotonic_ns()
+    assert [b"v"] == at_once(wire, "GET k")
+    servers.nodes.make_leader(successor)
+    servers.nodes.isolate(leader)
+    assert b"OK" == writer.call("SET k new")
+    assert leader.clock.monotonic_ns() - began_ns < leader.replica().raft.config.lease_ns // 2
+    assert [] == at_once(wire, "GET k")
+    servers.nodes.heal()
+    assert [b"new"] == wire.replies(1)
+
+
 def test_a_leader_that_has_not_applied_its_commits_does_not_reply_at_once() -> None:
     """A follower may already have served the committed write. The read waits for it to be applied."""
     servers, leader, wire = with_lease()
@@ -314,6 +356,15 @@ def test_a_leader_that_has_not_applied_its_commits_does_not_reply_at_once() -> N
     assert (True, [], True) == (raft.applied < raft.commit, at_once(wire, "GET k"), waits_directly(wire))
     leader.replica().space.awaits_checkpoint = False
     assert [b"new"] == wire.replies(1)
+
+
+def test_a_lease_serves_no_read_during_a_restore() -> None:
+    """The shard holds only a part of the backup."""
+    _, leader, wire = with_lease()
+    leader.engine.registry.restoring = True
+    assert [] == at_once(wire, "GET k")
+    leader.engine.registry.restoring = False
+    assert [b"v"] == wire.replies(1)
 
 
 @pytest.mark.slow
@@ -332,6 +383,26 @@ def test_a_read_under_a_lease_sees_no_half_applied_command() -> None:
             readers[-1].connection.client.refresh_access()
             readers[-1].send("MGET m0 m39")
     assert {(b"new", b"new")} == {tuple(each.replies(1)[0]) for each in readers}
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+def test_a_read_with_an_earlier_read_index_sees_no_half_applied_command() -> None:
+    """The MGET is confirmed before the MSET begins, but gets its turn only when the first key has been written."""
+    servers, leader, wire = with_lease(kind="pinned", limits=replace(LIMITS, step_records=2), apply_bytes_per_turn=1)
+    writer, machine, queue = servers.connect(leader), machine_of(leader), wire.connection._direct
+    namespace = servers.by_node[leader].services.databases.number_of("redis-0")
+    with patch.object(queue, "make_ready"):
+        wire.send("MGET m0 m39")
+    writer.send(["MSET", *(word for number in range(40) for word in (f"m{number}", "new"))])
+    while machine.table.stored(b"m0", namespace) is None:
+        for node in servers.nodes:
+            node.scheduler.step()
+        servers.nodes.deliver_mail()
+    assert (True, True) == (machine.mid_command, waits_directly(wire))
+    queue.make_ready()
+    servers.by_node[leader]._connections.direct_reads.turn()
+    assert [[b"new", b"new"]] == wire.replies(1)
 
 
 @pytest.mark.parametrize("read", ["GET k", "EXISTS k", "HGET h f"])
@@ -394,6 +465,29 @@ def test_a_right_that_is_lost_while_the_read_waits_is_respected() -> None:
     assert waits_directly(wire)
     servers.auth.set_roles("bob")
     assert wire.replies(1)[0].startswith("NOPERM")
+
+
+def test_a_read_that_has_arrived_during_a_pause_waits_for_the_missed_revocation() -> None:
+    """No turn comes before the read that could notice the pause."""
+    servers = SecuredServers()
+    turn_leases_on(servers)
+    wire = servers.signed_in("bob", prefix_role(b"m:"))
+    wire.call("SET m:a 1")
+    servers.nodes.tick(servers.nodes.settings.raft.heartbeat_ticks)
+    assert [b"1"] == at_once(wire, "GET m:a")
+    servers.authorizer.hold_from(1)
+    assert [] == at_once(wire, "GET m:a")
+    servers.auth.set_roles("bob")
+    servers.authorizer.hold_from(0)
+    assert wire.replies(1)[0].startswith("NOPERM")
+
+
+def test_a_client_that_only_reads_is_not_idle() -> None:
+    """CLIENT LIST shows the time since its last read."""
+    servers, leader, wire = with_lease()
+    servers.nodes.tick(20)
+    assert [b"v"] == at_once(wire, "GET k")
+    assert b" idle=0 " in servers.connect(leader).call(f"CLIENT LIST ID {wire.connection.client.id}")
 
 
 @BOTH_KINDS
@@ -551,6 +645,16 @@ def test_a_large_reply_needs_its_users_memory() -> None:
 
 
 @pytest.mark.slow
+def test_the_memory_of_a_large_reply_is_released_once_it_is_written() -> None:
+    """The client sends nothing more that would give its connection a turn."""
+    servers, _, wire = with_lease()
+    wire.call([b"SET", b"large", bytes(100_000)])
+    assert [bytes(100_000)] == at_once(wire, "GET large")
+    servers.nodes.run()
+    assert_nothing_is_held(servers)
+
+
+@pytest.mark.slow
 def test_waiting_reads_are_counted_and_bounded() -> None:
     """The follower gets no read index for now, and leaves the rest of a long pipeline unparsed."""
     servers, follower, wire = at_follower()
@@ -591,6 +695,15 @@ def test_cold_reads_wait_for_the_disk_together_and_keep_their_read_index(kind: s
 
 
 @pytest.mark.slow
+@pytest.mark.interpreted
+def test_a_read_whose_page_keeps_being_evicted_is_handed_back() -> None:
+    """The direct path has no deadline for the disk, so it must limit how often a read begins again."""
+    _, follower, wire = at_follower()
+    with patch.object(machine_of(follower), "look_up", side_effect=[NotCached("the page was evicted")] * 50):
+        assert b"v" == wire.call("GET k")
+
+
+@pytest.mark.slow
 def test_a_damaged_record_is_repaired_before_it_is_served() -> None:
     """The read has a lease, and still verifies the checksum."""
     servers, leader, wire = with_lease()
@@ -603,11 +716,12 @@ def test_a_damaged_record_is_repaired_before_it_is_served() -> None:
 
 @pytest.mark.slow
 @pytest.mark.interpreted
-def test_a_lost_state_stops_the_replica_and_another_serves_the_read() -> None:
+@pytest.mark.parametrize("error", [StateLost, Corruption])
+def test_a_lost_state_stops_the_replica_and_another_serves_the_read(error: type[Exception]) -> None:
     """The error reaches the replica's supervisor, and not the client."""
     _, leader, wire = with_lease()
     replica = leader.replica()
-    with patch.object(type(machine_of(leader).table.records), "get", side_effect=StateLost("the file is gone")):
+    with patch.object(type(machine_of(leader).table.records), "get", side_effect=error("the file is unusable")):
         assert [] == at_once(wire, "GET k")
     assert (True, [b"v"]) == (replica.rebuilding, wire.replies(1))
 
