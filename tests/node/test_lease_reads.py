@@ -96,6 +96,18 @@ def test_a_stale_get_and_a_collection_are_left_to_the_engine(leader: Leader) -> 
     assert (0, False) == (at_once, isinstance(response, bytes))
 
 
+@pytest.mark.slow
+def test_a_get_sees_a_swap_of_which_its_node_has_not_heard(leader: Leader) -> None:
+    """The node looks up the old namespace, and its replica refuses that."""
+    wire, registry = leader.servers.connect(), leader.node.engine.registry
+    wire.pipeline("SET k old", "SELECT 1", "SET k new")
+    old = registry.metadata
+    assert 1 == leader.get(b"k", namespace="redis-0")[0]
+    assert b"OK" == wire.call("SWAPDB 0 1")
+    registry.metadata = old
+    assert 0 == leader.get(b"k", namespace="redis-0")[0]
+
+
 def test_large_values_are_left_to_the_budget_of_the_engine(leader: Leader) -> None:
     """Only the first ones are read immediately."""
     leader.nodes.put(leader.node, b"large", bytes(READ_BYTES_MAX // 2))
