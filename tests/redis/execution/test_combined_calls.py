@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from raftcache.config.settings import LimitsSection, RedisSection
-from raftcache.errors import OutcomeUnknown, RaftCacheError, Unavailable
+from raftcache.errors import MemoryShort, OutcomeUnknown, RaftCacheError, Unavailable
 from raftcache.gateway.redis.dispatch.merging import COMBINED_MAX, DEBT_PER_RETURNED_WRITE
 from raftcache.gateway.redis.rpcs import LEADER_CALL
 from raftcache.redis.execution.running_call import RunningCall
@@ -245,6 +245,21 @@ def test_bug_in_one_command_fails_no_other(servers: RedisServers, monkeypatch: p
     monkeypatch.setattr(leader.table.commands[b"SADD"], "run", lambda *_: 1 / 0)
     send(wires, ["HINCRBY a f 1", "SADD b m"])
     assert ["1", "UNCERTAIN"] == [str(each)[:9] for each in replies(wires)]
+
+
+@pytest.mark.interpreted
+def test_lack_of_memory_ends_the_sharing(servers: RedisServers, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The other clients do not wait for the memory that one command needs."""
+    wires, command = clients(servers, 2), servers.by_node[servers.nodes.lead()].table.commands[b"SADD"]
+
+    def fail_once(*_: object) -> None:
+        monkeypatch.undo()
+        raise MemoryShort("the user has no memory left")
+
+    monkeypatch.setattr(command, "run", fail_once)
+    calls = record_calls(servers)
+    send(wires, ["HINCRBY a f 1", "SADD b m"])
+    assert ([1, 1], [["a", "b"], ["a"], ["b"]]) == (replies(wires), calls)
 
 
 @pytest.mark.slow
