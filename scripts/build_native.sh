@@ -18,6 +18,6 @@ mkdir -p "$tree" dist
 scripts/copy_tree.sh "$tree"
 HATCH_BUILD_HOOK_ENABLE_CUSTOM=1 "$python" -m hatchling build -t wheel -d "$tree/dist"
 "$python" -m zipfile -e "$tree"/dist/*.whl "$tree"
-(cd "$tree" && PYTHONPATH=$PWD "$python" -c 'from raftcache.version import BUILD; assert BUILD == "compiled", BUILD')
+(cd "$tree" && PYTHONPATH=$PWD "$python" -c 'import raftcache.server.process; from raftcache.version import BUILD; assert BUILD == "compiled", BUILD')
 cp "$tree"/dist/*.whl dist/
 ls dist/*.whl

@@ -78,7 +78,7 @@ class ReadIndex:
     """The state at which a group of reads may run on this node's replica of `shard`. The `Router` creates it."""
 
     shard: ShardId
-    machine: object
+    machine: Any
     """The replica's state machine when the reads began. They must not see a rebuilt one, which may be older than what
     earlier reads of their connection have seen.
     """

@@ -194,3 +194,17 @@ def test_no_compiled_function_catches_two_types_under_one_name() -> None:
     }
     canary = "def f():\n try: pass\n except OSError as error: pass\n except KeyError as {}: pass"
     assert ([4], []) == (reused_exception_names(canary.format("error")), reused_exception_names(canary.format("other")))
+
+
+def object_fields(source: str) -> list[int]:
+    """The lines of the dataclass fields whose type is `object`."""
+    classes = [node for node in ast.parse(source).body if isinstance(node, ast.ClassDef)]
+    bodies = [node.body for node in classes if any("dataclass" in ast.unparse(each) for each in node.decorator_list)]
+    fields = [each for body in bodies for each in body if isinstance(each, ast.AnnAssign)]
+    return [each.lineno for each in fields if ast.unparse(each.annotation) == "object"]
+
+
+def test_no_compiled_dataclass_has_a_field_of_type_object() -> None:
+    """mypyc looks that name up in the module's globals, so the import raises `KeyError`. Use `Any` instead."""
+    assert {} == {str(path.relative_to(TOP)): lines for path in FILES if (lines := object_fields(path.read_text()))}
+    assert [3] == object_fields("@dataclass\nclass A:\n a: object\n b: Any")
