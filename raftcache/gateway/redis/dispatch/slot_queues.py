@@ -8,7 +8,8 @@ Rules of this file:
   groups and then one by one, so that each gets the reply that it would have got alone.
 - A pinned database is one slot, `WHOLE_DATABASE`. The commands that arrive together are merged from the first one on,
   so that a pipeline takes one round trip.
-- The limits apply to the connection as a whole, however many databases it uses.
+- The limits apply to the connection as a whole, however many databases it uses. Replies leave in order, so a pinned
+  database pauses while it is too far ahead of the others (`AHEAD_BYTES_MAX`).
 
 Caveat: different databases run concurrently, and so do the slots of a sharded database, as in a Redis Cluster. Other
 clients may see a pipeline's writes to them in another order. `redis.strict_order` prevents that, at the cost of a round
@@ -156,9 +157,9 @@ class SlotQueues(RequestOwner):
         # A write that has a sequence number would hold up all clients of its session.
         if first.slot != WHOLE_DATABASE or first.delivery.session is not None:
             return False
-        if self._holding:
-            return True
         replies = first.client.replies
+        if self._holding or replies.is_too_far_ahead(first.origin.database):
+            return True
         if not (self._is_backed_up and replies.cheap_count and len(replies.pending) > IN_FLIGHT_MAX):
             return False
         # The replies from other databases may be backed up only because they are behind the one for this request.

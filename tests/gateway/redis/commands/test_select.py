@@ -13,6 +13,7 @@ from raftcache.formats.feature_level import BASE, NEWEST
 from raftcache.gateway.redis.dispatch.client import PIPELINE_BYTES_MAX
 from raftcache.gateway.redis.dispatch.slot_queues import IN_FLIGHT_MAX
 from raftcache.gateway.redis.rpcs import LEADER_CALL, PUBLISH
+from raftcache.gateway.redis.state.client_state import AHEAD_BYTES_MAX
 from raftcache.redis.execution.scheduler import TURN_BYTES_MAX
 from tests.framework.auth import prefix_role
 from tests.framework.gateway.redis_servers import BOTH_KINDS, RedisServers, SecuredServers, Wire, Words, script
@@ -302,10 +303,25 @@ def test_a_database_is_not_held_back_by_the_replies_that_wait_for_it() -> None:
     hold(servers)
     wire.send("RPUSH l x")
     servers.tick()
-    wire.send(*["LLEN l"] * 2 * IN_FLIGHT_MAX, "SELECT 1", *["GET k"] * 50)
+    wire.send(*["LLEN l"] * 2 * IN_FLIGHT_MAX, "SELECT 1", ["MGET", *["k"] * 50])
     servers.until(lambda: wire.connection.client.replies.finished_bytes > PIPELINE_BYTES_MAX)
     let_go(servers)
-    assert 50 == wire.replies(2 * IN_FLIGHT_MAX + 52).count(VALUE)
+    assert [VALUE] * 50 == wire.replies(2 * IN_FLIGHT_MAX + 3)[-1]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("databases", [2, 8])
+def test_the_replies_of_one_database_do_not_pile_up_behind_another(databases: int) -> None:
+    """The pipeline is shorter than `IN_FLIGHT_MAX`. Its replies would otherwise take the memory of its user's clients."""
+    servers = with_large_values(databases, nodes=1)
+    node = servers.nodes[1]
+    wire, stats, most_bytes = servers.connect(node), servers.by_node[node].env.stats, 0
+    wire.send(*[command for number in range(64) for command in (f"SELECT {number % databases}", "GET k")])
+    while stats.hits < 64:
+        node.scheduler.step()
+        most_bytes = max(most_bytes, wire.connection.client.replies.finished_bytes)
+    assert most_bytes < 2 * AHEAD_BYTES_MAX
+    assert 64 == wire.replies(128).count(VALUE)
 
 
 def test_reads_pause_behind_a_slow_publish() -> None:
