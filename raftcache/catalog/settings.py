@@ -116,8 +116,8 @@ class ClusterSettings:
         metadata=_declare(
             "read-leases",
             description="Whether a leader serves linearizable reads under its lease, without contacting other "
-            "nodes (Raft thesis, section 6.4.1). A single read then takes a third of the time, but is "
-            "safe only while the clocks run.",
+            "nodes (Raft thesis, section 6.4.1). A single read at the leader is then several times as fast, "
+            "but is safe only while the clocks run.",
         ),
     )
     heal: bool = field(

@@ -75,8 +75,8 @@ def set_(name: str, value: str, wait: bool, yes: bool, target: Target, output: s
     it lowers the count.
 
     read-leases (on, off; default off): leaders serve reads without confirming their leadership with the other nodes,
-    so a single read takes a third of the time. The risk: a virtual machine that is paused together with its clock may
-    return an old value when it resumes.
+    so a single read at the leader is several times as fast. The risk: a virtual machine that is paused together with its
+    clock may return an old value when it resumes.
 
     \b
     heal                   on    rebuild dead nodes' replicas elsewhere
