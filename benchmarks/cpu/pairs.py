@@ -38,6 +38,8 @@ from raftcache.admin.v1 import admin_pb2
 from raftcache.v1 import kv_pb2, types_pb2
 
 SAMPLE_SECONDS = 0.5
+WARM_UP_SAMPLES = 3
+"""The samples of each side that are discarded, because the nodes are still writing the load's keys to their databases."""
 LAG_SAMPLE_SECONDS = 3.0
 BATCH_PUTS, BATCHES_OUTSTANDING, BATCHES_PER_SAMPLE = 100, 8, 400
 """The puts per batch, batches in flight and batches per sample. The puts in flight fit into `limits.session_window`."""
@@ -156,6 +158,7 @@ def compare_load(name: str, old: Raftcache, new: Raftcache, count: int, *, at_le
         _prepared(name, old, at_leader=by_lease) as first,
         _prepared(name, new, at_leader=at_leader or by_lease) as second,
     ):
+        take_pairs(WARM_UP_SAMPLES, first, second)
         pairs = take_pairs(count, partial(_checked, old, first), partial(_checked, new, second))
     what = f"{name}, the leader has moved" if at_leader else name
     calls = CALLS_PER_SCRIPT if name == "redis-call" else 1
