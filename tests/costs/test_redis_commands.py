@@ -18,6 +18,7 @@ import pytest
 from raftcache.config.settings import LimitsSection
 from raftcache.gateway.listener import ClientListener
 from raftcache.gateway.redis.commands import pubsub
+from raftcache.redis.execution import point_reads
 from raftcache.redis.protocol import parser
 from raftcache.redis.runtime import command_table
 from raftcache.redis.runtime import limits as costs
@@ -147,6 +148,8 @@ def scaled() -> Iterator[None]:
             assert users, f"no module has {name}"
             for module in users:
                 patch.setattr(module, name, value)
+        for read in point_reads._POINT_READS.values():  # These have copied the constant.
+            patch.setattr(read, "count_max", min(read.count_max, SCALED["AT_ONCE_MAX"]))
         yield
 
 

@@ -192,6 +192,7 @@ def test_no_command_converts_a_whole_argument_to_upper_case() -> None:
         "command.name",
         "options.name",
         "parent.name",
+        "read.name",
         "self.name",
         "ValueType[first.type",
     } == converted

@@ -239,6 +239,7 @@ def test_a_waiting_write_is_checked_again_in_its_own_database(kept: str, reply: 
     assert reply == str(wire.replies(3)[1]).split()[0]
 
 
+@pytest.mark.interpreted
 def test_errors_are_reported_for_their_own_database(monkeypatch: pytest.MonkeyPatch) -> None:
     """Only the selected database has an eviction policy, so the error of the other suggests one."""
     servers = two_databases()
