@@ -20,7 +20,18 @@ from faults.campaigns.results import LOST, WRONG_ABSENCE, WRONG_VALUE, Results, 
 from faults.campaigns.runner import Campaign, LoadedCluster, RoundScript, run_campaign
 from faults.nemeses.disks import FREQUENT_CHECKPOINTS
 from faults.preload import NAMESPACE, key_of
-from faults.system.damage import FLIP, HARD_STATE, PARTS, RECORDS, STATE, WAYS, contents, damage, state_spans
+from faults.system.damage import (
+    FLIP,
+    HARD_STATE,
+    PARTS,
+    RECORDS,
+    STATE,
+    WAYS,
+    DamageSite,
+    contents,
+    damage,
+    state_spans,
+)
 from raftcache import AsyncClient
 from raftcache.storage.lmdb.pages import read_root
 
@@ -63,6 +74,17 @@ def test_damage_is_where_it_is_said_to_be(tmp_path: Path) -> None:
         assert not any(place.remains() for place in places)
         done |= {(place.part, place.way) for place in places}
     assert {(part, way) for part in PARTS for way in WAYS} == done
+
+
+def test_damage_in_the_free_space_of_a_page_needs_no_repair(tmp_path: Path) -> None:
+    """A lost write also changes stale copies of its record there, which no node ever reads or rewrites."""
+    file = tmp_path / DATABASE
+    content = directory(tmp_path, 1)[file]
+    pointers = next(span for part, span in state_spans(file) if part == RECORDS and len(span) < 100)
+    last_used, first_free = (
+        DamageSite(RECORDS, FLIP, file, at, content[at : at + 1]) for at in (pointers.stop - 1, pointers.stop)
+    )
+    assert (True, False) == (last_used.remains(), first_free.remains())
 
 
 def test_bytes_in_use_are_all_present_values_and_no_former_ones(tmp_path: Path) -> None:

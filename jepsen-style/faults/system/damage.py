@@ -84,19 +84,21 @@ class DamageSite:
 
     def remains(self) -> bool:
         """Whether the damage is still there."""
+        damaged = range(self.offset, self.offset + len(self.content))
         try:
             found = self.file.read_bytes()
-            if self.part in STATE and not _is_in_use(self.file, self.offset // PAGE):
+            if self.part in STATE and not _is_in_use(self.file, damaged):
                 return False
         except FileNotFoundError:
             return False
-        return _at(found, range(self.offset, self.offset + len(self.content))) == self.content
+        return _at(found, damaged) == self.content
 
 
-def _is_in_use(file: Path, page: int) -> bool:
+def _is_in_use(file: Path, damaged: range) -> bool:
+    """Returns whether the checkpoint uses any of these bytes. The free space within a page often holds old records."""
     # This is polled on the event loop of the proxies, and finding the large values takes time for each record.
     attempts = (state_spans(file, large_values=large_values) for large_values in (False, True))
-    return any(span.start // PAGE == page for spans in attempts for _, span in spans)
+    return any(span.start < damaged.stop and damaged.start < span.stop for spans in attempts for _, span in spans)
 
 
 def contents(data: Path) -> dict[Path, bytes]:
@@ -293,7 +295,8 @@ def _tree_spans(content: bytes, root: int, large_values: bool) -> Iterator[tuple
         with contextlib.suppress(struct.error, OverflowError):
             flags, lower, upper = _PAGE_HEADER.unpack_from(content, page)
             part = BRANCHES if flags & _BRANCH else RECORDS
-            yield from ((part, range(page, page + min(lower, PAGE))), (part, range(page + upper, page + PAGE)))
+            header_and_pointers = range(page, page + min(max(lower, _PAGE_HEADER.size), PAGE))
+            yield from ((part, header_and_pointers), (part, range(page + upper, page + PAGE)))
             if not flags & _BRANCH and not large_values:
                 continue
             for (node,) in struct.iter_unpack("<H", content[page + _PAGE_HEADER.size : page + lower]):
