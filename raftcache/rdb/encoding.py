@@ -11,8 +11,8 @@ from typing import IO, Final
 import lzf
 from anycrc import Model
 
-REDIS_VERSION_MAX: Final = 13
-"""The RDB version of Redis 8.6. Redis 7.4 has version 12, Redis 7.2 and Valkey 8 have 11, and Redis 7.0 has 10."""
+REDIS_VERSION_MAX: Final = 14
+"""The RDB version of Redis 8.8. Redis 7.4 has version 12, Redis 7.2 and Valkey 8 have 11, and Redis 7.0 has 10."""
 VALKEY_VERSION: Final = 80
 """The RDB version of Valkey 9."""
 STRING_BYTES_MAX: Final = 1 << 30

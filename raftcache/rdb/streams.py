@@ -1,12 +1,15 @@
 """Streams in RDB.
 
-    stream     [id, node]..., length, last id, first id*, highest deleted id*, entries added*, [group]...
+    stream     [id, node]..., length, last id, first id*, highest deleted id*, entries added*, [group]..., producers***
     node       a listpack: live entries, deleted entries, [shared field]..., 0, and then the entries
     entry      flags, its id minus the node's, [field, value]... or the values of the shared fields, its number of items
-    group      name, last id, entries read*, [pending id, time, deliveries]..., [consumer]...
+    group      name, last id, entries read*, [pending id, time, deliveries]..., [consumer]..., [released id]...****
     consumer   name, time last seen, time last active**, [pending id]...
+    producers  two limits, [name, [idempotency id, entry id]...]..., two counters
 
-Each list follows its length. `*` came with the type `WITH_COUNTERS`, and `**` with `WITH_ACTIVITY`.
+Each list follows its length. `*` came with the type `WITH_COUNTERS`, `**` with `WITH_ACTIVITY`, `***` with
+`WITH_PRODUCERS` and `****` with `WITH_RELEASES`. raftcache has neither XADD's option IDMP nor XNACK. So it skips the
+producers, and rejects a stream with released entries, which are pending without a consumer.
 """
 
 from collections.abc import Iterable, Iterator
@@ -38,7 +41,9 @@ from raftcache.rdb.parts import (
 PLAIN: Final = 15
 WITH_COUNTERS: Final = 19
 WITH_ACTIVITY: Final = 21
-VERSIONS: Final = {PLAIN: 9, WITH_COUNTERS: 10, WITH_ACTIVITY: 11}
+WITH_PRODUCERS: Final = 26
+WITH_RELEASES: Final = 27
+VERSIONS: Final = {PLAIN: 9, WITH_COUNTERS: 10, WITH_ACTIVITY: 11, WITH_PRODUCERS: 13, WITH_RELEASES: 14}
 """The RDB version that has introduced each type of stream."""
 
 _DELETED: Final = 1
@@ -93,7 +98,18 @@ class StreamDecoder:
             if groups.setdefault(group.name, group) is not group:
                 reader.reject("a consumer group occurs twice")
         state.groups = list(groups.values())
+        if self._type >= WITH_PRODUCERS:
+            self._skip_producers()
         return state
+
+    def _skip_producers(self) -> None:
+        reader = self._reader
+        reader.length(), reader.length()
+        for _ in self._records():
+            reader.string()
+            for _ in self._records():
+                reader.string(), self._id()
+        reader.length(), reader.length()
 
     def _group(self) -> GroupState:
         reader = self._reader
@@ -109,10 +125,13 @@ class StreamDecoder:
             consumer, seen_ms = reader.string(), self._time()
             if consumer in consumers:
                 reader.reject("a consumer occurs twice")
-            active_ms = self._time() if self._type == WITH_ACTIVITY else seen_ms
+            active_ms = self._time() if self._type >= WITH_ACTIVITY else seen_ms
             consumers[consumer] = ConsumerState(consumer, seen_ms, active_ms)
             for _ in self._records():
                 owners[reader.take(_ID.size)], owned = consumer, owned + 1
+        for _ in self._records() if self._type >= WITH_RELEASES else ():
+            reader.take(_ID.size)
+            reader.reject("a pending entry was released by XNACK, which raftcache does not support")
         pending = []
         for entry_id, time_ms, count in deliveries:
             reader.charge(0)

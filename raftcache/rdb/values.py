@@ -1,7 +1,7 @@
 """The values of keys in RDB. A value follows a byte that names its type and its encoding.
 
-Every encoding of Redis 2 to 8.4 and of Valkey up to 9 is read. A value is written in the oldest encoding that can hold
-it, so that as many servers as possible accept it. Redis and Valkey encode the TTLs of hash fields differently, and refuse
+Every encoding of Redis 2 to 8.8 and of Valkey up to 9 is read, except that of arrays. A value is written in the oldest
+encoding that can hold it, so that as many servers as possible accept it. Redis and Valkey encode the TTLs of hash fields differently, and refuse
 each other's encoding: such a hash is written for Redis 7.4.
 """
 
