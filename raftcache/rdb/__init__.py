@@ -8,6 +8,7 @@ All input is hostile. Nothing is allocated for a count that the input states, an
 - `values`: reads a value of any type and version, and writes one.
 - `streams`: the same for streams and their consumer groups.
 - `packed`: listpacks and their predecessors, which hold many elements in one string.
+- `hyperloglog`: the two encodings of a HyperLogLog inside its string.
 - `parts`: the form in which all readers and writers exchange collections.
 - `encoding`: lengths, strings, and the footer of a payload.
 

@@ -11,6 +11,7 @@ import math
 import struct
 from typing import Final
 
+from raftcache.rdb.hyperloglog import DENSE_BYTES, INDEX_BITS, REGISTERS, decode_sparse
 from raftcache.redis.protocol.replies import CommandError
 from raftcache.redis.runtime.command_table import RedisCommand
 from raftcache.redis.runtime.limits import CostMeter
@@ -19,22 +20,15 @@ from raftcache.redis.runtime.slot_view import SlotView
 from raftcache.redis.runtime.syntax import KEY, KEYS, STRINGS
 from raftcache.statemachine.model.limits import INTEGER_MAX
 
-_INDEX_BITS: Final = 14
-_REGISTERS: Final = 1 << _INDEX_BITS
-_RANK_MAX: Final = 64 - _INDEX_BITS + 1
+_RANK_MAX: Final = 64 - INDEX_BITS + 1
 """The highest value of a register. It is the number of hash bits that remain after the register's index, plus one."""
-_DENSE_BYTES: Final = _REGISTERS * 6 // 8
 _HEADER: Final = b"HYLL" + bytes(11) + b"\x80"
 """The header of the dense encoding. Its last bit marks the count that Redis caches there as out of date."""
-_EVEN: Final = int.from_bytes(b"\x3f\xf0\x03" * (_REGISTERS // 4), "little")
+_EVEN: Final = int.from_bytes(b"\x3f\xf0\x03" * (REGISTERS // 4), "little")
 """The bit mask that selects the even-numbered registers of a HyperLogLog that is packed into one integer."""
-_GUARDS: Final = int.from_bytes(b"\x40\x00\x04" * (_REGISTERS // 4), "little")
+_GUARDS: Final = int.from_bytes(b"\x40\x00\x04" * (REGISTERS // 4), "little")
 """The bit just above each even-numbered register. With these bits set, one subtraction compares all those registers."""
 _LOW_SIX_BITS: Final = bytes(range(64)) * 4
-_RUNS: Final = [
-    bytes(code + 1) if code < 0x80 else bytes([(code >> 2 & 31) + 1] * (code % 4 + 1)) for code in range(256)
-]
-"""For each one-byte opcode of the sparse encoding, its run of registers, with one byte per register."""
 _WORD: Final = (1 << 64) - 1
 _MULTIPLIER: Final = 0xC6A4A7935BD1E995
 _SEED: Final = 0xADC83B19
@@ -62,34 +56,10 @@ def _hash(element: bytes, meter: CostMeter) -> int:
 
 def _is_sparse(value: bytes) -> bool:
     """Returns whether a HyperLogLog has the sparse encoding. Raises: `CommandError` if `value` is no HyperLogLog."""
-    is_dense = value.startswith(b"HYLL\0") and len(value) == len(_HEADER) + _DENSE_BYTES
+    is_dense = value.startswith(b"HYLL\0") and len(value) == len(_HEADER) + DENSE_BYTES
     if not is_dense and not (value.startswith(b"HYLL\1") and len(value) >= len(_HEADER)):
         raise CommandError("WRONGTYPE Key is not a valid HyperLogLog string value.")
     return not is_dense
-
-
-def _decode_sparse(codes: bytes) -> int:
-    """Decodes the body of a sparse HyperLogLog into packed registers.
-
-    Each code is a run of x + 1 equal registers: `00xxxxxx` and `01xxxxxx xxxxxxxx` of zeros, and `1vvvvvxx` of the
-    value v + 1. Raises: `CommandError` if the runs do not cover exactly all registers.
-    """
-    ranks, remaining = bytearray(), iter(codes)
-    for code in remaining:
-        if 0x40 <= code < 0x80:
-            ranks += bytes(1 + ((code & 63) << 8 | next(remaining, 0)))
-            if len(ranks) > _REGISTERS:
-                break
-        else:
-            ranks += _RUNS[code]
-    if len(ranks) != _REGISTERS:
-        raise CommandError("INVALIDOBJ Corrupted HLL object detected")
-    # Every three bytes hold four registers. Each of the four is put at the start of those bytes, and then shifted.
-    spread, registers = bytearray(_DENSE_BYTES), 0
-    for position in range(4):
-        spread[::3] = ranks[position::4]
-        registers |= int.from_bytes(spread, "little") << 6 * position
-    return registers
 
 
 def _raise_register(dense: bytearray, index: int, rank: int) -> None:
@@ -115,11 +85,13 @@ def _union(view: SlotView, keys: list[bytes], *, counted: bool) -> bytes:
         if value is None:
             continue
         # A valid sparse encoding has at most two bytes for each register, so a longer one fails on this part of it.
-        body, is_sparse = value[len(_HEADER) : len(_HEADER) + 2 * _REGISTERS + 2], _is_sparse(value)
-        view.meter.count_scan(4 * _DENSE_BYTES + (_SLOWDOWN * len(body) if is_sparse else 0))
-        registers = _decode_sparse(body) if is_sparse else int.from_bytes(body, "little")
+        body, is_sparse = value[len(_HEADER) : len(_HEADER) + 2 * REGISTERS + 2], _is_sparse(value)
+        view.meter.count_scan(4 * DENSE_BYTES + (_SLOWDOWN * len(body) if is_sparse else 0))
+        registers = decode_sparse(body) if is_sparse else int.from_bytes(body, "little")
+        if registers is None:
+            raise CommandError("INVALIDOBJ Corrupted HLL object detected")
         even, odd = _maxima(even, registers & _EVEN), _maxima(odd, registers >> 6 & _EVEN)
-    return (even | odd << 6).to_bytes(_DENSE_BYTES, "little")
+    return (even | odd << 6).to_bytes(DENSE_BYTES, "little")
 
 
 def _maxima(first: int, second: int) -> int:
@@ -135,14 +107,14 @@ def _estimate(dense: bytes) -> int:
     """Returns the estimated number of distinct elements for the packed registers `dense`."""
     registers = int.from_bytes(dense, "little")
     # Every three bytes hold four registers. Each shift moves one of the four to the start of those bytes.
-    groups = [(registers >> shift).to_bytes(_DENSE_BYTES, "little")[::3] for shift in (0, 6, 12, 18)]
+    groups = [(registers >> shift).to_bytes(DENSE_BYTES, "little")[::3] for shift in (0, 6, 12, 18)]
     ranks = b"".join(groups).translate(_LOW_SIX_BITS)
-    total = _REGISTERS * _tau(1 - ranks.count(_RANK_MAX) / _REGISTERS)
+    total = REGISTERS * _tau(1 - ranks.count(_RANK_MAX) / REGISTERS)
     for rank in range(_RANK_MAX - 1, 0, -1):
         total = (total + ranks.count(rank)) / 2
-    total += _REGISTERS * _sigma(ranks.count(0) / _REGISTERS)
+    total += REGISTERS * _sigma(ranks.count(0) / REGISTERS)
     # Only a forged value has all registers at their maximum.
-    return min(int(0.5 / math.log(2) * _REGISTERS * _REGISTERS / total + 0.5), INTEGER_MAX) if total else INTEGER_MAX
+    return min(int(0.5 / math.log(2) * REGISTERS * REGISTERS / total + 0.5), INTEGER_MAX) if total else INTEGER_MAX
 
 
 def _sigma(share: float) -> float:
@@ -174,7 +146,7 @@ def _pfadd(view: SlotView, key: bytes, elements: list[bytes]) -> object:
     old = _union(view, [key], counted=False)
     dense = bytearray(old)
     for element in elements:
-        rest, index = divmod(_hash(element, view.meter), _REGISTERS)
+        rest, index = divmod(_hash(element, view.meter), REGISTERS)
         # The rank is the position of the lowest set bit, counted from 1.
         _raise_register(dense, index, (rest & -rest).bit_length() or _RANK_MAX)
     if dense == old and view.find(key) is not None:
@@ -186,7 +158,7 @@ def _pfadd(view: SlotView, key: bytes, elements: list[bytes]) -> object:
 def _pfcount(view: SlotView, keys: list[bytes]) -> object:
     """Runs PFCOUNT, which returns the estimated number of distinct elements in the union of HyperLogLogs."""
     dense = _union(view, keys, counted=True)
-    view.meter.count_scan(32 * _DENSE_BYTES)
+    view.meter.count_scan(32 * DENSE_BYTES)
     return _estimate(dense)
 
 
