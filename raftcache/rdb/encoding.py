@@ -77,7 +77,10 @@ class RdbReader:
 
     def byte(self) -> int:
         """Reads one byte, such as a type or an opcode."""
-        return self.take(1)[0]
+        if (at := self._at) == len(self._data):
+            return self.take(1)[0]
+        self._at = at + 1
+        return self._data[at]
 
     def integer(self, size: int) -> int:
         """Reads a signed little-endian integer of `size` bytes."""

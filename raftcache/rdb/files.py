@@ -45,7 +45,7 @@ class FileKey:
     """
 
 
-def read_file(head: bytes, file: IO[bytes], on_library: Callable[[bytes], None]) -> Iterator[FileKey]:
+def read_file(head: bytes, file: IO[bytes], on_library: Callable[[bytes], object]) -> Iterator[FileKey]:
     """Yields the keys, and calls `on_library` with the code of each function library. `head` has been read from `file`,
     and matches `HEADER`.
 

@@ -4,6 +4,7 @@ size needs little memory. Payloads, files and servers are all read into parts, a
 
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
+from itertools import chain
 from typing import NamedTuple
 
 COLLECTION_TYPES = ("hash", "set", "list", "zset", "stream")
@@ -126,7 +127,13 @@ def split_id(entry_id: bytes) -> tuple[int, int]:
 
 def bytes_of(elements: list[Element]) -> int:
     """Returns the total length of all strings in `elements`."""
-    return sum(len(word) for element in elements for word in element)
+    return sum(map(len, chain.from_iterable(elements)))
+
+
+def fits_one_part(elements: list[Element]) -> bool:
+    """Returns whether `batch_elements` makes exactly one list of `elements`."""
+    size = STRING_OVERHEAD_BYTES * sum(map(len, elements)) + bytes_of(elements)
+    return len(elements) == 1 or (1 < len(elements) <= PART_ELEMENTS_MAX and size <= PART_BYTES_MAX)
 
 
 def batch_elements(elements: Iterable[Element]) -> Iterator[list[Element]]:

@@ -7,26 +7,30 @@ interrupted and repeated.
 The temporary key is in the slot of the real one and begins like it, so the same rights cover both. It expires if the
 transfer dies. A stream always uses one, because each of its entries is a command that can fail.
 
-The parts wait in a temporary file until the last one has come. Only RESTORE can create consumer groups exactly, and it
-replaces the key, so a stream begins as the payload of the groups in its last part.
+The parts wait in a temporary file until the last one has come.
 
 A call whose outcome is unknown is repeated if that is harmless. A RENAME, or an addition to a list or a stream, cannot
 be repeated, so the collection is then built again from the file.
 """
 
-import heapq
 import marshal
 import secrets
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import chain, count, islice
-from os import SEEK_END
+from itertools import count
 from tempfile import SpooledTemporaryFile
-from typing import IO, Any
+from typing import Any
 
+from raftcache.cli.transfer.background import BackgroundCall
+from raftcache.cli.transfer.collection_commands import (
+    SPOOL_MEMORY_BYTES,
+    add_commands,
+    spooled_elements,
+    stream_commands,
+)
 from raftcache.cli.transfer.namespace_commands import Command, RunCommands
 from raftcache.clock import NS_PER_MS, SystemClock
 from raftcache.errors import InvalidRequest, OutcomeUnknown, PermissionDenied, PreconditionFailed, RaftCacheError
@@ -34,16 +38,11 @@ from raftcache.rdb.parts import (
     PART_BYTES_MAX,
     PART_ELEMENTS_MAX,
     CollectionPart,
-    Element,
-    PendingState,
-    StreamMetadata,
     batch_elements,
     bytes_of,
-    split_id,
+    fits_one_part,
 )
-from raftcache.rdb.values import dump_collection
 from raftcache.statemachine.model.slots import slot_of, tag_of
-from raftcache.statemachine.model.ttl import FIELD_EXPIRY_MS_MAX
 
 TEMPORARY_MARK = b":raftcache-import:"
 TEMPORARY_PREFIX_BYTES = 400
@@ -52,15 +51,9 @@ TEMPORARY_TTL_MS = 600_000
 """The TTL of the temporary key under which a large collection is built. Each part that is written renews it."""
 BATCH_WORDS_MAX = 6000
 """The most arguments in a batch of small collections. `PART_BYTES_MAX` limits it too, and `PART_ELEMENTS_MAX` its commands."""
-RESTORED_PENDING_MAX = 10_000
-"""The most pending entries of a stream that one RESTORE creates, in about a second. The others are claimed one by one.
-That counts as an activity of their consumers.
-"""
-SPOOL_MEMORY_BYTES = 16 << 20
 ATTEMPTS_MAX = 3
 """The most attempts of a write whose outcome stays unknown."""
 
-_ADD = {"hash": b"HSET", "set": b"SADD", "list": b"RPUSH", "zset": b"ZADD"}
 _REFUSALS = (InvalidRequest, PermissionDenied, PreconditionFailed)
 """The errors that refuse only one key. Any other error ends the import."""
 
@@ -100,6 +93,9 @@ class CollectionWriter:
         self._batch: dict[bytes, list[Command]] = {}
         """The commands that write each small collection that is not sent yet, by key."""
         self._batch_bytes = self._batch_commands = self._batch_words = 0
+        self._background = BackgroundCall()
+        self._refusals: list[tuple[bytes, RaftCacheError]] = []
+        """The keys of the batch in the background that were refused. The caller's thread reports them."""
         self._expects_parts = False
         """Whether a large collection has begun, and is neither written nor abandoned yet."""
         self._temporary = b""
@@ -115,7 +111,8 @@ class CollectionWriter:
         Only the `ttl` that comes with the last part is used.
         """
         is_whole = not part.number and not part.more
-        if is_whole and (commands := self._commands_if_small(part)):
+        if is_whole and part.type != "stream" and fits_one_part(part.elements):
+            commands = add_commands(part.key, part.type, part.elements)
             self.add_to_batch(part.key, [[b"DEL", part.key], *commands, ttl.command(part.key)])
             return
         if not part.number:
@@ -132,11 +129,6 @@ class CollectionWriter:
             self.abandon()
             self._on_refused(part.key, error)
 
-    def _commands_if_small(self, whole: CollectionPart) -> list[Command]:
-        """Returns the commands that create a collection if they may be batched, and otherwise []."""
-        is_small = whole.type != "stream" and len(list(batch_elements(whole.elements))) == 1
-        return _add_commands(whole.key, whole.type, whole.elements) if is_small else []
-
     def add_to_batch(self, key: bytes, commands: list[Command]) -> None:
         """Buffers the `commands` that replace `key`, after sending the buffer if that is full."""
         size, words = bytes_of(commands), sum(map(len, commands))
@@ -145,7 +137,7 @@ class CollectionWriter:
             or self._batch_commands + len(commands) > PART_ELEMENTS_MAX
             or self._batch_words + words > BATCH_WORDS_MAX
         ):
-            self.flush()
+            self.start_batch()
         self._batch[key] = commands
         self._batch_bytes += size
         self._batch_commands += len(commands)
@@ -159,9 +151,25 @@ class CollectionWriter:
             self._run([[b"DEL", self._temporary]])
 
     def flush(self) -> None:
-        """Writes the buffered collections. If that is refused, it writes them one by one to find the key at fault."""
+        """Writes the buffered collections, and waits until all are written."""
+        self.start_batch()
+        self._finish_batch()
+
+    def start_batch(self) -> None:
+        """Waits until the previous batch is written, and starts to write the buffered collections in the background."""
+        self._finish_batch()
         batch, self._batch = self._batch, {}
         self._batch_bytes = self._batch_commands = self._batch_words = 0
+        if batch:
+            self._background.start(partial(self._write_batch, batch))
+
+    def _finish_batch(self) -> None:
+        self._background.wait()
+        while self._refusals:
+            self._on_refused(*self._refusals.pop(0))
+
+    def _write_batch(self, batch: dict[bytes, list[Command]]) -> None:
+        """Writes small collections. If that is refused, it writes them one by one to find the key at fault."""
         if len(batch) > 1 and self._try([command for commands in batch.values() for command in commands]) is None:
             self.written += len(batch)
             return
@@ -169,22 +177,22 @@ class CollectionWriter:
             if (error := self._try(commands)) is None:
                 self.written += 1
             else:
-                self._on_refused(key, error)
+                self._refusals.append((key, error))
 
     def _build(self, part: CollectionPart, ttl: KeyTtl) -> None:
         """Writes the collection whose last part is `part`. Each attempt has a temporary key of its own."""
         if self._is_created:
             self._run([[b"DEL", self._temporary]])
         key = self._temporary = temporary_key(part.key)
-        self._is_created, elements = False, _spooled_elements(self._spool)
+        self._is_created, elements = False, spooled_elements(self._spool)
         # A further field keeps a hash from vanishing when all its fields so far have expired.
         keep = [[b"HSET", key, key, b""]] if part.type == "hash" else []
         if part.type == "stream":
-            for commands in batch_elements(_stream_commands(key, elements, part.stream)):
+            for commands in batch_elements(stream_commands(key, elements, part.stream)):
                 self._extend(commands)
         else:
             for batch in batch_elements(elements):
-                add = partial(self._extend, [*keep, *_add_commands(key, part.type, batch)])
+                add = partial(self._extend, [*keep, *add_commands(key, part.type, batch)])
                 _repeat_if_unknown(add, attempts=1 if part.type == "list" else ATTEMPTS_MAX)
         self._finish(part.key, [[b"HDEL", key, key]] if keep else [], ttl)
 
@@ -249,75 +257,3 @@ def _check(replies: list[Any]) -> None:
 
 def _vanished_error() -> PreconditionFailed:
     return PreconditionFailed("its temporary key was evicted, was deleted or has expired before it was complete")
-
-
-def _add_commands(key: bytes, type_name: str, elements: list[Element]) -> list[Command]:
-    """Returns the commands that add `elements` to the collection under `key`, which must not be a stream."""
-    if type_name == "bitmap":
-        return [[b"SETRANGE", key, *element] for element in elements]
-    step = -1 if type_name == "zset" else 1
-    words = [word for element in elements for word in element[:2][::step]]
-    times = [(each[0], min(int(each[2]), FIELD_EXPIRY_MS_MAX)) for each in elements if len(each) == 3]
-    expire = [[b"HPEXPIREAT", key, b"%d" % at_ms, b"FIELDS", b"1", name] for name, at_ms in times]
-    return [[_ADD[type_name], key, *words], *expire]
-
-
-def _create_command(key: bytes, state: StreamMetadata) -> Command:
-    """Returns the command that creates a stream without entries, but with its groups and their first pending entries."""
-    if not state.groups:
-        return [b"XADD", key, b"MAXLEN", b"0", b"0-1", b"", b""]
-    groups = [group._replace(pending=group.pending[: _restored_pending(state)]) for group in state.groups]
-    empty = CollectionPart(key, "stream", stream=StreamMetadata(b"0-0", state.entries_added, None, groups))
-    return [b"RESTORE", key, b"0", dump_collection("stream", [empty])]
-
-
-def _spooled_elements(spool: IO[bytes]) -> Iterator[Element]:
-    end = spool.seek(0, SEEK_END)
-    spool.seek(0)
-    while spool.tell() < end:
-        yield from marshal.load(spool)
-
-
-def _stream_commands(key: bytes, entries: Iterator[Element], state: StreamMetadata | None) -> Iterator[Command]:
-    """Yields the commands that create a stream with its entries, its groups and its counters."""
-    first = list(islice(entries, 1))
-    if state is not None and (state.groups or not first):
-        yield _create_command(key, state)
-    claims = [(group.name, group.pending[_restored_pending(state) :]) for group in state.groups] if state else []
-    yield from _entry_commands(key, chain(first, entries), claims)
-    if state is not None:
-        added = [] if state.entries_added is None else [b"ENTRIESADDED", b"%d" % state.entries_added]
-        deleted = [] if state.max_deleted_id is None else [b"MAXDELETEDID", state.max_deleted_id]
-        yield [b"XSETID", key, state.last_id, *added, *deleted]
-
-
-def _entry_commands(
-    key: bytes, entries: Iterator[Element], claims: list[tuple[bytes, list[PendingState]]]
-) -> Iterator[Command]:
-    """Yields the commands that add a stream's `entries`, and then make some of them pending. `claims` has the name of
-    each group, with the pending entries that RESTORE has not created.
-
-    XCLAIM ignores an id without an entry. So a pending entry that was deleted from the stream is added as a
-    placeholder, and is removed again after the claims.
-    """
-    claimed = [([each.id] for each in pending) for _, pending in claims if pending]
-    length, previous_id, deleted_ids = 0, b"", []
-    # An entry comes before the claims of its id. Without claims, the ids are left for XADD to check.
-    for entry_id, *fields in heapq.merge(entries, *claimed, key=lambda each: split_id(each[0])) if claimed else entries:
-        if fields or entry_id != previous_id:
-            yield [b"XADD", key, entry_id, *(fields or [b"", b""])]
-            if length and not fields:
-                deleted_ids.append(entry_id)
-        length, previous_id = length + bool(fields), entry_id
-    for name, pending in claims:
-        for entry_id, consumer, time_ms, deliveries in pending:
-            options = [b"TIME", b"%d" % time_ms, b"RETRYCOUNT", b"%d" % deliveries, b"FORCE", b"JUSTID"]
-            yield [b"XCLAIM", key, name, consumer, b"0", entry_id, *options]
-    yield from ([b"XDEL", key, entry_id] for entry_id in deleted_ids)
-    if claimed:  # The placeholders before the first entry are trimmed: XSETID cannot reset the highest deleted id.
-        yield [b"XTRIM", key, b"MAXLEN", b"%d" % length]
-
-
-def _restored_pending(state: StreamMetadata) -> int:
-    """Returns the share of `RESTORED_PENDING_MAX` that each group gets."""
-    return RESTORED_PENDING_MAX // len(state.groups)

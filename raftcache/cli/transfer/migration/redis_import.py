@@ -78,20 +78,22 @@ def _copy_databases(source: RemoteRedis, run: DatabaseImport, sizes: dict[int, i
         cursor = cursor if database == first else 0
         with run.loading(database) as loader:
             try:
+                token = f"{prefix}-{database}-{cursor}-{run.report.losses}"
                 while True:
-                    token = f"{prefix}-{database}-{cursor}-{run.report.losses}"
                     run.report.maybe_show_progress()
                     reached, keys = source.call(b"SCAN", b"%d" % cursor, b"COUNT", b"%d" % PAGE_KEYS)
                     _copy_page(source, keys, loader, run.report)
+                    token = f"{prefix}-{database}-{cursor}-{run.report.losses}"
                     if not (cursor := int(reached)):
                         break
+                loader.flush()
             except (CliError, RaftCacheError, KeyboardInterrupt):
                 note(f"stopped after {plural(run.written(), 'key')}; continue with --resume {token}")
                 raise
 
 
 def _copy_page(source: RemoteRedis, keys: list[bytes], loader: NamespaceLoader, report: MigrationReport) -> None:
-    """Reads the values and TTLs of one SCAN page from Redis, and writes its keys into the cluster."""
+    """Copies the keys of one SCAN page. Its last collections may still be on their way, but earlier pages are written."""
     asked_ns, others, collections = SystemClock().monotonic_ns(), list[bytes](), list[tuple[bytes, str]]()
     for key, value, ttl_ms in source.read_strings(keys):
         if isinstance(value, CliError):
@@ -100,7 +102,7 @@ def _copy_page(source: RemoteRedis, keys: list[bytes], loader: NamespaceLoader, 
             others.append(key)
         else:
             loader.write(key, value, KeyTtl(None if ttl_ms == NO_TTL else ttl_ms, since_ns=asked_ns))
-    loader.flush()
+    loader.values.flush()
     for key, type_name in zip(others, source.types(others), strict=True):
         if type_name in COLLECTION_TYPES:
             collections.append((key, type_name))
@@ -110,7 +112,7 @@ def _copy_page(source: RemoteRedis, keys: list[bytes], loader: NamespaceLoader, 
             report.leave_out(key, type_name)
     for at in range(0, len(collections), GROUP_KEYS):
         _copy_collections(source, dict(collections[at : at + GROUP_KEYS]), loader, report)
-    loader.flush()
+    loader.collections.start_batch()
 
 
 def _copy_collections(

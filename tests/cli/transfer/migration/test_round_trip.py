@@ -12,7 +12,7 @@ from click.testing import CliRunner
 
 from raftcache.cli import main
 from raftcache.cli.toolkit.exits import ExitCode
-from raftcache.cli.transfer import collection_writer
+from raftcache.cli.transfer import collection_commands, collection_writer
 from raftcache.cli.transfer.migration import report
 from raftcache.rdb.encoding import FOOTER_BYTES, encode_length, encode_string, encode_time
 from tests.framework.gateway.redis_data import PROGRAMS, connect, content, fill, real_server
@@ -157,7 +157,7 @@ def test_pending_entries_beyond_one_payload_are_claimed(
     node: Node, monkeypatch: pytest.MonkeyPatch, removal: str
 ) -> None:
     """They keep their consumers, times and counts, also if their entries are deleted or trimmed."""
-    monkeypatch.setattr(collection_writer, "RESTORED_PENDING_MAX", 4)
+    monkeypatch.setattr(collection_commands, "RESTORED_PENDING_MAX", 4)
     filled(node.port, 0, 9)
     entries = call(node.port, 0, "XRANGE", "9:stream", "-", "+")
     assert isinstance(entries, list)
