@@ -3,7 +3,7 @@
 Rules of this file:
 - An import writes nothing. For strings it needs only SCAN, MGET and PTTL, and SELECT for a database other than 0.
   Collections also need TYPE and the commands that read their type. Every other command may be denied, renamed or missing.
-- An import uses one connection and never reconnects. Redis may have restarted, and then a SCAN cursor would skip keys
+- An import that scans uses one connection and never reconnects. Redis may have restarted, and then a SCAN cursor would skip keys
   silently.
 - Replies are read one at a time, so only one value of a page is in memory.
 """
@@ -11,9 +11,10 @@ Rules of this file:
 import os
 import re
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
+from socket import socket
 from typing import Any
-from urllib.parse import SplitResult, unquote_to_bytes, urlsplit
+from urllib.parse import SplitResult, parse_qsl, unquote_to_bytes, urlsplit
 
 import click
 from redis import Connection, SSLConnection
@@ -28,19 +29,34 @@ DATABASES_PROBED_MAX = 1024
 """The most databases that are counted one by one if INFO is denied. Each costs two round trips; Redis has 16 by default."""
 NO_TTL = -1
 """The reply of PTTL for a key that never expires. For a key that is gone it is -2."""
+_URL_FORM = "write the URL as redis[s]://[USER@]HOST[:PORT][/DATABASE]"
+_TLS_PARAMETERS = ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile")
+"""The query parameters of a URL, named as in redis-py and Celery. By default Redis requires a client certificate."""
 _PASSWORD_HINT = "put Redis' password into REDISCLI_AUTH, or write redis://default@HOST to be asked for it"
 
 
 class RemoteRedis:
     """A running Redis. Its methods raise `CliError`, whose message never has the password."""
 
-    def __init__(self, connection: Connection, database: int | None) -> None:
+    def __init__(self, connect: Callable[[], Connection], database: int | None) -> None:
         self.database = database
         """The database that the URL names, if it names one."""
         self.can_watch = True
         """False once Redis has denied WATCH or MULTI. The import may then miss that a key changes while it is read."""
         self._selected = 0
-        self._connection = connection
+        self._connect = connect
+        self._connection = connect()
+
+    def close(self) -> None:
+        self._connection.disconnect()  # type: ignore[no-untyped-call] # redis-py leaves it untyped
+
+    def open_socket(self) -> socket:
+        """Opens another connection and logs in. Returns its socket, which the caller must close."""
+        connection = self._connect()
+        # redis-py has no public way to read the bytes of a replication stream.
+        opened, connection._sock = connection._sock, None
+        assert isinstance(opened, socket), "the connection is open"
+        return opened
 
     def call(self, *words: bytes) -> Any:
         """Sends one command to Redis and returns its reply. Raises: `CliError` if the reply is an error."""
@@ -54,11 +70,11 @@ class RemoteRedis:
         self._send([words])
         return self._receive()
 
-    def info(self) -> dict[str, str]:
+    def info(self, *sections: bytes) -> dict[str, str]:
         """Returns the fields of Redis' INFO by name, or an empty dict if Redis refuses the command. Raises: `CliError`
         for a sentinel, which would look like an empty Redis.
         """
-        reply = self.try_call(b"INFO")
+        reply = self.try_call(b"INFO", *sections)
         lines = reply.decode(errors="replace").splitlines() if isinstance(reply, bytes) else []
         if "redis_mode:sentinel" in lines or "server_mode:sentinel" in lines:
             raise CliError("this is a sentinel, which has no keys", code=ExitCode.USAGE, hint="name its master")
@@ -88,7 +104,7 @@ class RemoteRedis:
 
     def reconnect(self) -> None:
         """Makes the next command open a new connection to the same database, free of unread replies."""
-        self._connection.disconnect()  # type: ignore[no-untyped-call] # redis-py leaves it untyped
+        self.close()
         self._connection.db = self._selected
 
     def _probe_databases(self) -> dict[int, int] | None:
@@ -180,6 +196,7 @@ def open_remote(url: str, timeout: float) -> Iterator[RemoteRedis]:
     Raises: `CliError`.
     """
     parts = _parse_url(url)
+    tls_files = _tls_files(parts)
     user, password = unquote_to_bytes(parts.username or ""), os.environb.get(b"REDISCLI_AUTH")
     if not password and user and has_terminal():
         password = os.fsencode(click.prompt("Password for Redis", hide_input=True, err=True))
@@ -192,16 +209,31 @@ def open_remote(url: str, timeout: float) -> Iterator[RemoteRedis]:
         "driver_info": None,  # No CLIENT SETINFO, a failed call before Redis 7.2 (redis/redis-py#3085).
         "socket_timeout": timeout,
         "socket_connect_timeout": timeout,
+        **tls_files,
     }
-    connection = (SSLConnection if parts.scheme == "rediss" else Connection)(**options)
-    try:
-        connection.connect()  # type: ignore[no-untyped-call] # redis-py leaves it untyped
-    except RedisError as error:
-        raise _to_cli_error(error) from None
-    try:
-        yield RemoteRedis(connection, int(parts.path[1:]) if parts.path[1:] else None)
-    finally:
-        connection.disconnect()  # type: ignore[no-untyped-call] # and this one
+
+    def connect() -> Connection:
+        connection = (SSLConnection if parts.scheme == "rediss" else Connection)(**options)
+        try:
+            connection.connect()  # type: ignore[no-untyped-call] # redis-py leaves it untyped
+        except RedisError as error:
+            raise _to_cli_error(error) from None
+        return connection
+
+    with closing(RemoteRedis(connect, int(parts.path[1:]) if parts.path[1:] else None)) as remote:
+        yield remote
+
+
+def _tls_files(parts: SplitResult) -> dict[str, Any]:
+    """Returns the files that the query of a URL names. Raises: `CliError` if it has anything else, or a file is missing."""
+    files = dict(parse_qsl(parts.query, keep_blank_values=True))
+    if files and (parts.scheme != "rediss" or not files.keys() <= set(_TLS_PARAMETERS)):
+        hint = f"a rediss:// URL may end in ?{'&'.join(f'{name}=FILE' for name in _TLS_PARAMETERS)}"
+        raise CliError(_URL_FORM, code=ExitCode.USAGE, hint=hint)
+    for name, path in files.items():
+        if not os.access(path, os.R_OK):
+            raise CliError(f"cannot read the file {path}, which the URL names as {name}", code=ExitCode.USAGE)
+    return files
 
 
 def _parse_url(url: str) -> SplitResult:
@@ -214,8 +246,8 @@ def _parse_url(url: str) -> SplitResult:
         valid = (parts.hostname or "").encode("idna") and parts.port != 0 and re.fullmatch(r"/?[0-9]{0,9}", parts.path)
     except ValueError:
         valid = None
-    if not valid or parts.query or parts.fragment:
-        raise CliError("write the URL as redis[s]://[USER@]HOST[:PORT][/DATABASE]", code=ExitCode.USAGE)
+    if not valid or parts.fragment:
+        raise CliError(_URL_FORM, code=ExitCode.USAGE)
     if parts.password:
         raise CliError(
             "the URL holds a password, which other users of this machine can see in the process list",
