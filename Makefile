@@ -145,6 +145,10 @@ site: .venv-site/.installed ## Build the documentation site in build/site, and c
 redis: ## Install the Redis 7.4 with which the tests compare replies, in build/redis.
 	@scripts/install_redis.sh $(CURDIR)/build/redis
 
+redis-sources: redis ## Install the Redis 8 and the Valkey 9 that the long tests of `import --follow` copy from.
+	@scripts/install_redis.sh $(CURDIR)/build/redis-8 redis-server=8.8.0
+	@scripts/install_redis.sh $(CURDIR)/build/valkey-9 valkey-server=9.1.0
+
 # make check-long CHECKS="zoo sim"    runs only these
 # make check-long MINUTES=60          gives sim, jepsen and fuzz an hour each; the default is 20 minutes
 # The benchmarks, soak and mutants are left out, because a person must judge their results.

@@ -30,6 +30,11 @@ def of_drop(namespace: admin_pb2.Namespace) -> str:
     return f"this deletes namespace {namespace.name} for good, which holds {_content(namespace)}"
 
 
+def of_emptying(namespace: admin_pb2.Namespace) -> str:
+    """Returns a warning that says how much data emptying `namespace` deletes."""
+    return f"this deletes all keys of namespace {namespace.name}, which holds {_content(namespace)}"
+
+
 def of_replacement(namespace: admin_pb2.Namespace) -> str:
     """Returns a warning that says how much data a restore in place takes away from the clients of `namespace`."""
     return f"this replaces namespace {namespace.name}, which holds {_content(namespace)}; those are kept under another name, and its locks end"

@@ -13,6 +13,7 @@ Support for the tests of one part:
 - `eviction`: request traces and reference implementations of the eviction policies.
 - `fakes`: in-memory replacements for the disk, the clock, threads and LMDB.
 - `gateway`: gRPC and Redis gateways over nodes in the test's own process.
+- `migration`: real Redis servers to follow, random writes for them, and the follower as a process.
 - `network`: peers, HTTP/2 clients and servers that a test controls frame by frame.
 - `statemachine`: one shard's state machine in memory, and generated commands for it.
 - `storage`: drivers and models for the write-ahead log and the stored state.

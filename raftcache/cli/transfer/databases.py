@@ -1,6 +1,7 @@
 """Finds and creates the namespaces that Redis clients know as their databases, and notices evictions by an import."""
 
 import re
+from dataclasses import dataclass
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli import losses
@@ -13,6 +14,40 @@ from raftcache.errors import NamespaceNotFound, PermissionDenied, RaftCacheError
 
 def is_database(namespace: str) -> bool:
     return re.fullmatch(r"redis-([0-9]|1[0-5])", namespace) is not None
+
+
+@dataclass(frozen=True, slots=True)
+class DatabaseMapping:
+    """Which of Redis' databases an import takes, and into which namespaces."""
+
+    only: int | None
+    """The one database that is imported, or None for all and the function libraries."""
+    chosen_namespace: str
+    """The namespace that the user has named for that database, or ""."""
+
+    @classmethod
+    def of(cls, target: Target, database: int | None) -> "DatabaseMapping":
+        """Takes `database`, or else database 0 if `target` names a namespace, or else all."""
+        return cls(0 if database is None and target.namespace else database, target.namespace)
+
+    def includes(self, database: int) -> bool:
+        return self.only is None or self.only == database
+
+    def has_namespace(self, database: int) -> bool:
+        return bool(self.chosen_namespace) or is_database(f"redis-{database}")
+
+    def namespace(self, database: int) -> str:
+        """Returns the name of the namespace of `database`. Raises: `CliError` if there is none."""
+        if not self.has_namespace(database):
+            hint = "name one database at a time in the URL, and give this one a namespace with --namespace"
+            raise CliError(f"Redis has keys in database {database}, but raftcache has only 16 databases", hint=hint)
+        return self.chosen_namespace or f"redis-{database}"
+
+    def existing(self, admin: AdminClient) -> dict[int, admin_pb2.Namespace]:
+        """Returns the namespaces that exist for the included databases, by database. Raises: `CliError`, `RaftCacheError`."""
+        numbers = {self.namespace(each): each for each in (range(16) if self.only is None else [self.only])}
+        listed = admin.query(admin_pb2.ListNamespacesRequest()).namespaces
+        return {numbers[each.name]: each for each in listed if each.name in numbers}
 
 
 def has_databases(admin: AdminClient) -> bool:

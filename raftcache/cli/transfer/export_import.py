@@ -4,6 +4,7 @@ import re
 from collections.abc import Iterable, Iterator
 from functools import partial
 from itertools import chain
+from typing import IO
 
 import click
 
@@ -75,10 +76,14 @@ def export(url: str | None, prefix: bytes | None, target: Target) -> None:
 @click.argument("source", metavar="[FILE|URL]", default="-")
 @click.option("--database", type=click.IntRange(0), metavar="N", help="Only this database of an RDB file.")
 @click.option("--resume", default="", metavar="TOKEN", help="Continue an import from Redis that printed TOKEN.")
+@click.option("--follow", is_flag=True, help="Copy a Redis, and then apply its writes until Ctrl-C.")
+@click.option("--verify", is_flag=True, help="Change nothing, but compare a Redis with the cluster.")
 @yes_option
 @keys_options
 @output_option
-def import_keys(source: str, database: int | None, resume: str, yes: bool, target: Target, output: str) -> None:
+def import_keys(
+    source: str, database: int | None, resume: str, follow: bool, verify: bool, yes: bool, target: Target, output: str
+) -> None:
     """Read keys from JSON lines, an RDB file or Redis.
 
     It overwrites keys that exist, and skips those that have expired. It is not atomic, and may be repeated. It asks first if a
@@ -93,27 +98,47 @@ def import_keys(source: str, database: int | None, resume: str, yes: bool, targe
     If a key cannot be copied, for example because it is malformed or belongs to a module, the import names it and continues.
     The exit code is 0 only if nothing was left out or evicted.
 
+    With --follow, Redis' writers can keep running during the copy. The command connects as a replica, empties the
+    destination after asking, and prints its lag. To switch, wait for "in sync", stop the writers, and press Ctrl-C.
+    With --follow and with --verify, the exit code is 0 only if both sides have the same data, including TTLs.
+
     \b
     raftcache import keys.jsonl --namespace redis-0
     raftcache import dump.rdb
     raftcache import redis://localhost:6379
+    raftcache import redis://localhost:6379 --follow
+    raftcache import redis://localhost:6379 --verify
     redis-cli --rdb - | raftcache import
     zcat users.jsonl.gz | raftcache import --namespace sessions
     echo '{"key": "greeting", "value": "hello"}' | raftcache import --namespace staging
     """
+    modes = [name for name, given in (("--follow", follow), ("--verify", verify), ("--resume", resume)) if given]
+    if len(modes) > 1:
+        raise click.UsageError(f"{modes[0]} and {modes[1]} cannot be combined; run one after the other")
     if source.startswith(_SCHEMES):
         if database is not None:
             raise click.UsageError("name the database at the end of the URL, as in redis://localhost/2")
+        from raftcache.cli.transfer.migration.follow.follower import follow_redis
         from raftcache.cli.transfer.migration.redis_import import import_redis
+        from raftcache.cli.transfer.migration.verify import verify_redis
 
-        import_redis(source, resume, target, output, yes=yes)
+        if follow:
+            follow_redis(source, target, output, yes=yes)
+        elif verify:
+            verify_redis(source, target, output)
+        else:
+            import_redis(source, resume, target, output, yes=yes)
         return
     if "://" in source:
         # The error for a missing file would quote the URL, with its password.
         raise click.UsageError("a URL begins with redis:// or rediss://")
-    if resume:
-        raise click.UsageError("--resume is for an import from a URL")
-    file = click.File("rb")(source, ctx=click.get_current_context())
+    if modes:
+        raise click.UsageError(f"{modes[0]} is for an import from a URL, such as redis://localhost:6379")
+    _import_file(click.File("rb")(source, ctx=click.get_current_context()), database, target, output, yes=yes)
+
+
+def _import_file(file: IO[bytes], database: int | None, target: Target, output: str, *, yes: bool) -> None:
+    """Imports JSON lines or an RDB file, whichever `file` begins with. Raises: `CliError`, `click.UsageError`."""
     first = file.readline(LINE_BYTES_MAX)
     if HEADER.match(first):
         import_rdb(first, file, database, target, output, yes=yes)

@@ -31,7 +31,11 @@ class NamespaceCommands:
         self._namespace = namespace
 
     def read(self, commands: list[Command]) -> list[Any]:
-        """Runs commands that change nothing, and returns their replies. It retries while no node responds."""
+        """Runs commands that change nothing, and returns their replies."""
+        return self.run_with_retries(commands)
+
+    def run_with_retries(self, commands: list[Command]) -> list[Any]:
+        """Runs commands that are safe to repeat, and returns their replies. It retries while no node responds."""
         response = self._admin.call_with_retries(self._request(commands))
         return [_decode(BytesIO(reply)) for reply in response.replies]
 

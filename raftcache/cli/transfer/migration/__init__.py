@@ -3,6 +3,9 @@
 A migration takes all databases and the function libraries, or only the one database that the user names. Exit code 0 means
 that all of that has arrived. A key that is left out, evicted or copied in part fails the command, after all others are copied.
 
+- `follow`: copies a running Redis, and then applies its writes.
+- `verify`: compares a running Redis with the cluster.
+- `markers`: what a running follower keeps in the cluster.
 - `redis_import`: scans a running Redis.
 - `rdb_import`: reads an RDB file.
 - `redis_export`: writes into a running Redis.

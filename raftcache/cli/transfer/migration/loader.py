@@ -11,7 +11,7 @@ from raftcache.cli.toolkit.connect import open_client
 from raftcache.cli.toolkit.options import Target
 from raftcache.cli.toolkit.output import note, plural, printable, show
 from raftcache.cli.transfer.collection_writer import CollectionWriter, KeyTtl
-from raftcache.cli.transfer.databases import check_no_evictions, is_database, prepare_namespace
+from raftcache.cli.transfer.databases import DatabaseMapping, check_no_evictions, prepare_namespace
 from raftcache.cli.transfer.importer import ClusterClock
 from raftcache.cli.transfer.migration.report import MigrationReport
 from raftcache.cli.transfer.namespace_commands import NamespaceCommands
@@ -23,6 +23,12 @@ from raftcache.errors import InvalidRequest, PermissionDenied, RaftCacheError
 from raftcache.rdb.encoding import RdbError
 from raftcache.rdb.parts import CollectionPart, bitmap_parts
 from raftcache.statemachine.model.ttl import TTL_MS_MAX
+
+
+def string_as_bitmap(key: bytes, value: bytes) -> Iterator[CollectionPart]:
+    """Returns the parts of a string that exceeds the limit on values, and warns that it can be read only in ranges."""
+    note(f"the string {printable(key[:80])} is too long for GET: only GETRANGE and bit commands can read it")
+    return bitmap_parts(key, len(value), [(0, value)])
 
 
 class NamespaceLoader:
@@ -56,8 +62,7 @@ class NamespaceLoader:
         elif not key:
             self._report.refuse(key, "the key is empty")
         elif len(content) > VALUE_BYTES_CEILING:
-            note(f"the string {printable(key[:80])} is too long for GET: only GETRANGE and bit commands can read it")
-            for part in bitmap_parts(key, len(content), [(0, content)]):
+            for part in string_as_bitmap(key, content):
                 self.collections.write(part, ttl)
         else:
             seconds = (left_ms or math.inf) / 1000
@@ -75,13 +80,11 @@ class NamespaceLoader:
 
 
 class DatabaseImport:
-    """One run of an import into the cluster `target`. It takes `database`, or else database 0 if `target` names a
-    namespace, or else all.
-    """
+    """One run of an import into the cluster `target`, of the databases that `DatabaseMapping.of` chooses."""
 
     def __init__(self, admin: AdminClient, target: Target, database: int | None, *, yes: bool) -> None:
-        self.only = 0 if database is None and target.namespace else database
-        """The one database that is imported, or None for all and the function libraries."""
+        self._mapping = DatabaseMapping.of(target, database)
+        self.only = self._mapping.only
         self.report = MigrationReport()
         self.run_command = NamespaceCommands(admin, "").write
         """Runs a command that belongs to no database."""
@@ -93,7 +96,7 @@ class DatabaseImport:
 
     def takes(self, database: int) -> bool:
         """Returns whether `database` is to be imported, and has a namespace."""
-        return self.only in (None, database) and bool(self._target.namespace or is_database(f"redis-{database}"))
+        return self._mapping.includes(database) and self._mapping.has_namespace(database)
 
     def written(self) -> int:
         """Returns the number of keys that the cluster has acknowledged."""
@@ -102,7 +105,7 @@ class DatabaseImport:
     @contextmanager
     def loading(self, database: int) -> Iterator[NamespaceLoader]:
         """Prepares the namespace of `database`, yields its loader, and flushes that. Raises: `CliError`, `RaftCacheError`."""
-        target = replace(self._target, namespace=self._target.namespace or f"redis-{database}")
+        target = replace(self._target, namespace=self._mapping.namespace(database))
         self._admin.restart_deadline()
         evictions = prepare_namespace(self._admin, target, yes=self._yes)
         self._evictions_before.setdefault(target.namespace, evictions)
@@ -110,8 +113,10 @@ class DatabaseImport:
             self._loaders.append(NamespaceLoader(client, NamespaceCommands(self._admin, target.namespace), self.report))
             try:
                 yield self._loaders[-1]
-            except (KeyboardInterrupt, RdbError):
+            except (KeyboardInterrupt, RdbError) as error:
                 self._loaders[-1].collections.abandon()
+                if isinstance(error, RdbError):
+                    self._loaders[-1].flush()
                 raise
             self._loaders[-1].flush()
 
@@ -127,7 +132,7 @@ class DatabaseImport:
             note(f"shortened {plural(cut_ttls, 'TTL')} to 100 years")
         for number, size in (others or {}).items():
             text = f"left out: database {number} with {plural(size, 'key')}"
-            if self.only in (None, number):
+            if self._mapping.includes(number):
                 report.lose("database", f"{text}; raftcache has 16, so import it alone, with --namespace")
             else:
                 note(f"{text}; to import all, name no database and no namespace")

@@ -1,0 +1,229 @@
+"""The run of a follower: it loads the snapshot, replays the stream until Ctrl-C, and checks the copy.
+
+Exit code 0 means that the copy is equal to Redis. So after Ctrl-C the follower goes on until Redis' writers have stopped
+and everything is applied. Then it compares the numbers of keys, and as many keys as it can within a second. The writers are
+stopped meanwhile, which is why it does not compare all.
+"""
+
+import os
+import re
+import signal
+import sqlite3
+import tempfile
+from contextlib import ExitStack, closing
+from typing import IO
+
+from raftcache.cli import signals
+from raftcache.cli.toolkit.admin_client import AdminClient
+from raftcache.cli.toolkit.exits import CliError, ExitCode
+from raftcache.cli.toolkit.failures import translate_errors
+from raftcache.cli.toolkit.options import Target
+from raftcache.cli.toolkit.output import note, plural, show
+from raftcache.cli.transfer.databases import DatabaseMapping
+from raftcache.cli.transfer.migration.follow.batches import describe
+from raftcache.cli.transfer.migration.follow.deadlines import DeadlineIndex
+from raftcache.cli.transfer.migration.follow.destination import Destination
+from raftcache.cli.transfer.migration.follow.progress import FollowProgress
+from raftcache.cli.transfer.migration.follow.replayer import Replayer
+from raftcache.cli.transfer.migration.follow.replication import (
+    POLL_SECONDS,
+    ReplicationLink,
+    ServerTime,
+    SourceLost,
+    SourcePosition,
+    check_source,
+)
+from raftcache.cli.transfer.migration.follow.spool import SPACE_HINT
+from raftcache.cli.transfer.migration.remote import RemoteRedis, open_remote
+from raftcache.cli.transfer.migration.verify import Verification
+from raftcache.cli.transfer.namespace_commands import Command
+from raftcache.clock import NS_PER_SECOND, SystemClock
+from raftcache.errors import RaftCacheError
+from raftcache.rdb.encoding import RdbError
+from raftcache.rdb.files import read_file
+
+MAINTAIN_EVERY_NS = NS_PER_SECOND
+QUIET_NS = NS_PER_SECOND
+"""How long Redis must have had no writes before its writers count as stopped."""
+STOP_WAIT_NS = 30 * NS_PER_SECOND
+"""How long after Ctrl-C the follower waits for the writers to stop, or for Redis to come back."""
+SPOT_CHECK_SECONDS = 1.0
+CLOCK_DIFFERENCE_MS_MAX = 1000
+"""Deadlines are times of day, so a TTL is wrong by as much as the clocks of Redis and of the cluster differ."""
+_EXPIRY_COMMANDS = (b"DEL", b"UNLINK", b"HDEL")
+"""Redis sends these by itself for expired keys and fields, so they do not show that a writer is running."""
+
+_now_ns = SystemClock().monotonic_ns
+
+
+def follow_redis(url: str, target: Target, output: str, *, yes: bool) -> None:
+    """Makes the cluster `target` a copy of the Redis at `url`, and keeps it up to date until SIGINT, SIGTERM or SIGHUP.
+
+    Raises: `CliError` unless the copy is equal to Redis at the end.
+    """
+    with ExitStack() as stack:
+        stack.enter_context(translate_errors(writes=False))
+        source = stack.enter_context(open_remote(url, target.timeout))
+        admin = stack.enter_context(AdminClient(target))
+        source_clock = check_source(source)
+        mapping = DatabaseMapping.of(target, source.database)
+        follower = stack.enter_context(closing(Follower(source, admin, target, mapping)))
+        keys = follower.run(source_clock, yes=yes)
+    text = f"raftcache has the same data as Redis: {plural(keys, 'key')}; you can start the writers with its address"
+    show(output, "import-follow", {"keys": str(keys), "writes": str(follower.progress.writes)}, text)
+
+
+class Follower:
+    """One run of `raftcache import --follow`."""
+
+    def __init__(self, source: RemoteRedis, admin: AdminClient, target: Target, mapping: DatabaseMapping) -> None:
+        self._link = ReplicationLink(source)
+        self.progress = FollowProgress(self._link)
+        self._verification = Verification(source, admin, target, mapping)
+        self._destination = Destination(admin, target, mapping, self._on_commit)
+        self._deadlines = DeadlineIndex(self._destination)
+        self._replayer = Replayer(self._destination, self._deadlines, self._between_transactions)
+        self._maintained_ns = _now_ns()
+        self._stop_ns = 0
+        """When the user pressed Ctrl-C, or 0."""
+        self._last_write: tuple[int, Command] = 0, []
+        """By when Redis had run the latest write of a client, on the local monotonic clock, and how that begins."""
+
+    def close(self) -> None:
+        self._link.close()
+        self._deadlines.close()
+
+    def run(self, source_clock: ServerTime, *, yes: bool) -> int:
+        """Copies and follows Redis, and returns the number of keys in the end. Raises: `CliError`, `RaftCacheError`."""
+        filled = self._destination.confirm_emptying(yes=yes)
+        note("waiting for Redis' snapshot")
+        stop_signals = signals.signal_handlers((signal.SIGINT, signal.SIGTERM, signal.SIGHUP), self._on_signal)
+        with tempfile.TemporaryFile() as snapshot, stop_signals:
+            self._link.start(snapshot)
+            try:
+                self._destination.prepare(filled)
+                self._check_clocks(source_clock)
+                self._load(snapshot)
+                return self._check_copy(self._follow())
+            except (CliError, RaftCacheError, sqlite3.Error, KeyboardInterrupt) as error:
+                note("raftcache does not have an exact copy of Redis, so do not switch to it")
+                if isinstance(error, sqlite3.Error):
+                    raise CliError(f"cannot write to a temporary file: {error}", hint=SPACE_HINT) from error
+                raise
+
+    def _on_signal(self, *_: object) -> None:
+        if self._stop_ns or self.progress.applied is None:
+            raise KeyboardInterrupt
+        self._stop_ns = _now_ns()
+
+    def _on_commit(self) -> None:
+        self._deadlines.raise_if_missed()
+        self.progress.maybe_show()
+
+    def _between_transactions(self) -> None:
+        """Lets a batch end here, and does the periodic work if it is due."""
+        self._destination.end_transaction()
+        if _now_ns() - self._maintained_ns >= MAINTAIN_EVERY_NS:
+            self._link.raise_if_failed()
+            self._destination.flush(even_if_empty=True)
+            if self.progress.applied is not None:
+                self._deadlines.release_expired(self.progress.applied.clock.time_ms)
+            self._deadlines.hold_near()
+            self.progress.maybe_show()
+            self._maintained_ns = _now_ns()
+
+    def _load(self, snapshot: IO[bytes]) -> None:
+        """Queues the keys and libraries of the snapshot, and frees its space."""
+        size, replayer = os.fstat(snapshot.fileno()).st_size, self._replayer
+        try:
+            for saved in read_file(b"", snapshot, lambda code: replayer.replay([b"FUNCTION", b"LOAD", code])):
+                self.progress.keys += replayer.load(saved)
+                self.progress.loaded_share = snapshot.tell() / size
+        except RdbError as error:
+            hint = "this Redis has data or a format that raftcache does not know; without --follow the import skips such keys"
+            raise CliError(f"Redis' snapshot cannot be read: {error}", hint=hint) from error
+        snapshot.truncate(0)
+        note(f"copied the snapshot, with {plural(self.progress.keys, 'key')}; following Redis' writes until Ctrl-C")
+
+    def _follow(self) -> SourcePosition:
+        """Replays the stream until the user stops the follower, and gives all keys their real TTLs. Returns the position
+        that the copy has.
+        """
+        try:
+            while not self._stop_ns:
+                self._advance()
+            note("finishing as soon as Redis' writers have stopped and all is applied; another Ctrl-C aborts")
+            while not self._is_finished():
+                self._advance()
+        except SourceLost:
+            # If Redis is gone for good, the copy may be the best that the user has.
+            self._end_copy()
+            raise
+        self._end_copy()
+        assert self.progress.applied is not None, "Ctrl-C aborts the run until a position is applied"
+        return self.progress.applied
+
+    def _advance(self) -> None:
+        """Applies the stream up to the next position, if one arrives soon."""
+        self._between_transactions()
+        if (position := self._link.next_position()) is None:
+            return
+        for command in self._link.commands(position):
+            if self._replayer.replay(command):
+                self.progress.writes += 1
+                if command[0] not in _EXPIRY_COMMANDS:
+                    self._last_write = position.clock.answered_ns, command[:3]
+        self._destination.flush()
+        self.progress.applied, self._link.committed_offset = position, position.offset
+
+    def _is_finished(self) -> bool:
+        """Returns whether Redis' writers have stopped, and all is applied. Raises: `SourceLost` if that takes too long."""
+        assert self.progress.applied is not None
+        applied_ns, (write_ns, command) = self.progress.applied.clock.asked_ns, self._last_write
+        if applied_ns >= max(self._stop_ns, write_ns + QUIET_NS) and not self._link.has_next_position():
+            return True
+        if write_ns > self._stop_ns + STOP_WAIT_NS:
+            hint = "stop all programs that write to Redis, including workers and schedulers, before you press Ctrl-C"
+            raise SourceLost(f"Redis is still receiving writes, such as `{describe(command)}`", hint=hint)
+        if not self._link.is_connected and _now_ns() > self._stop_ns + STOP_WAIT_NS:
+            raise SourceLost("Redis cannot be reached, so its latest writes are unknown", code=ExitCode.UNAVAILABLE)
+        return False
+
+    def _end_copy(self) -> None:
+        self._link.close()
+        self._deadlines.release_all()
+        self._destination.delete_markers()
+
+    def _check_clocks(self, theirs: ServerTime) -> None:
+        ours = self._destination.clock
+        if (lead_ms := max(theirs.lead_ms(ours), ours.lead_ms(theirs))) > CLOCK_DIFFERENCE_MS_MAX:
+            raise CliError(
+                f"the clocks of Redis and of the cluster differ by {lead_ms / 1000:.1f} s, and so would all TTLs",
+                hint="synchronize the clocks, for example with NTP, and start again",
+            )
+
+    def _check_copy(self, position: SourcePosition) -> int:
+        """Returns the number of keys in the cluster. Raises: `CliError` if it is not an exact copy of Redis."""
+        self._check_clocks(position.clock)
+        hint = "nothing else may write to the destination; `raftcache import URL --verify` names all differences"
+        for attempts_left in reversed(range(10)):  # The statistics may miss the last writes for a moment.
+            counts = self._destination.count_keys()
+            wrong = [each for each, count in counts.items() if count not in _key_range(position.keyspace.get(each, ""))]
+            if not wrong:
+                break
+            if not attempts_left:
+                raise CliError(f"database {wrong[0]} has another number of keys in raftcache than in Redis", hint=hint)
+            signals.sleep(POLL_SECONDS)
+        self._verification.run(SPOT_CHECK_SECONDS)
+        if self._verification.differing or self._verification.changing:
+            raise CliError("the copy differs from Redis", hint=hint)
+        return sum(counts.values())
+
+
+def _key_range(keyspace: str) -> range:
+    """Returns the numbers of keys that a copy may have, given the line of INFO that describes its database. Redis also
+    counts keys that have expired.
+    """
+    counts = {name: int(count) for name, count in re.findall(r"(\w+)=(\d+)", keyspace)}
+    may_expire = sum(counts.get(name, 0) for name in ("expires", "subexpiry", "keys_with_volatile_items"))
+    return range(counts.get("keys", 0) - may_expire, counts.get("keys", 0) + 1)
