@@ -47,6 +47,7 @@ ELSEWHERE = frozenset(
     | {"task_acks_late", "visibility_timeout", "broker_transport_options", "result_backend_always_retry"}
     | {"RedisStreamBroker", "RedisStreamSentinelBroker", "min_idle_time", "claim_min_idle_time"}
     | {"visit.rb", "grpc.per_rpc_retry_buffer_size", "crash.log", "loading_loaded_perc", "loading_eta_seconds"}
+    | {"Any", "Decimal", "Depends", "SecretStr", "StrEnum", "TYPE_CHECKING", "ZoneInfo"}
 )
 """Names of others, and of files that are made later."""
 

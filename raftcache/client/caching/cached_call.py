@@ -12,6 +12,7 @@ Rules of this file:
   at Facebook", 3.2.1);
 - invalidating a tag deletes its token. Tags are in other slots, so they are checked on every read: the fingerprint is a
   hash of the tokens as they were before the computation;
+- the fingerprint covers the name of the codec, so a client that does not have that codec sees a miss;
 - the fingerprint of another variant also covers the revision that created `{cached:KEY}`, so deleting that key
   invalidates all variants;
 - losing any of these keys, by expiry or eviction, causes a miss and never a wrong hit;
@@ -42,11 +43,12 @@ from typing import Any, TypeVar
 
 from raftcache.client.caching.cache_keys import CallKey
 from raftcache.client.caching.heartbeat import INTERVAL_SECONDS, ClaimHeartbeat
+from raftcache.client.caching.typed_codec import TypedCodec
 from raftcache.client.flows.calls import get_many, grant_lease, revoke_lease
 from raftcache.client.flows.retry import ClientCore
 from raftcache.client.flows.steps import Flow, Pause, Waiter, WaitFor, shielded
 from raftcache.client.flows.unary import run_operation
-from raftcache.client.model import ops, when
+from raftcache.client.model import codecs, ops, when
 from raftcache.client.model.codecs import Codec
 from raftcache.client.model.errors import AmbiguousResult, DeadlineExceeded
 from raftcache.client.model.expiry import TTL_SECONDS_MAX
@@ -104,8 +106,47 @@ class CachePolicy:
     jitter: float
     compute_timeout: float
     codec: Codec
+    typed_codec: TypedCodec | None = None
+    """Stores the results that `codec` rejects. It is None if the user has chosen the codec."""
     background: bool = False
     """Whether an old result is recomputed in the background, instead of by the caller that finds it."""
+
+    def encode(self, result: Any) -> "EncodedResult":
+        """Encodes `result` with the first codec that can keep it. Raises: `TypeError` if none can."""
+        try:
+            data, value = (None, None) if result is None else codecs.round_trip(self.codec, result)
+        except TypeError:
+            if self.typed_codec is None:
+                raise
+        else:
+            if self.typed_codec is not None:
+                self.typed_codec.on_json_result(value)
+            return EncodedResult(self.codec.name, data, value)
+        return EncodedResult(self.typed_codec.name, *self.typed_codec.round_trip(result))
+
+    def codec_names(self) -> list[str]:
+        """Returns the names of the codecs with which a result may be stored."""
+        return [codec.name for codec in (self.codec, self.typed_codec) if codec is not None]
+
+    def decode(self, codec_name: str, data: bytes | None) -> Any:
+        """Decodes a stored result. Raises: `ValueError` if it is unreadable, or not what the function returns."""
+        if self.typed_codec is not None and codec_name != self.codec.name:
+            return self.typed_codec.decode(data or b"")
+        value = None if data is None else self.codec.decode(data)
+        if self.typed_codec is not None and not self.typed_codec.accepts_json(value):
+            raise ValueError("the stored result does not match the function's return annotation")
+        return value
+
+
+@dataclass(frozen=True, slots=True)
+class EncodedResult:
+    """A result of the function that is ready to be stored."""
+
+    codec_name: str
+    data: bytes | None
+    """The encoded result, or None for a result of None."""
+    value: Any
+    """The result as it is decoded from `data`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,9 +168,9 @@ class ComputeClaim:
     key: bytes
     token: bytes
     """The random value that the claim's key must still have when the result is stored."""
-    fingerprint: bytes
-    """A hash of the invalidation tags' tokens, taken before the computation and stored with the result. Invalidating a
-    tag changes the hash, which makes the result invalid.
+    fingerprints: dict[str, bytes]
+    """By codec name, a hash of the invalidation tags' tokens, taken before the computation and stored with the result.
+    Invalidating a tag changes the hash, which makes the result invalid.
     """
 
 
@@ -249,13 +290,14 @@ class CachedCall:
         hit = self._validate(found)
         return hit is not None and hit.revision == revision and (yield from self._try_claim(found))
 
-    def store(self, data: bytes | None) -> Flow[None]:
-        """Stores the encoded result if this caller still holds the claim. `data` is None for a result of None."""
-        policy, claim = self._policy, self._claim
+    def store(self, result: EncodedResult) -> Flow[None]:
+        """Stores the result if this caller still holds the claim."""
+        policy, claim, data = self._policy, self._claim, result.data
         if claim is None:
             return
         ttl = (policy.negative_ttl if data is None else policy.ttl) * self._core.random.uniform(1 - policy.jitter, 1)
-        value = _HEADER.pack(self._variant, claim.fingerprint, policy.stale_ttl, data is None) + (data or b"")
+        fingerprint = claim.fingerprints[result.codec_name]
+        value = _HEADER.pack(self._variant, fingerprint, policy.stale_ttl, data is None) + (data or b"")
         put = ops.put(claim.key, value, ttl=ttl + policy.stale_ttl)
         store = ops.txn([when.value(self._claim_key) == claim.token], [put, ops.delete(self._claim_key)])
         yield from self._run(store)
@@ -340,13 +382,16 @@ class CachedCall:
         if entry is None or len(entry.value) < _HEADER.size:
             return None
         _, fingerprint, stale_seconds, is_none = _HEADER.unpack_from(entry.value)
-        if fingerprint != self._fingerprint(found, [b"" if tag is None else tag.value for tag in found.tags]):
+        policy, tokens = self._policy, [b"" if tag is None else tag.value for tag in found.tags]
+        codec_name = next(
+            (name for name in policy.codec_names() if fingerprint == _fingerprint(name, found, tokens)), None
+        )
+        if codec_name is None:
             return None
         try:
-            value = None if is_none else self._policy.codec.decode(entry.value[_HEADER.size :])
+            value = policy.decode(codec_name, None if is_none else entry.value[_HEADER.size :])
         except ValueError:
             return None
-        policy = self._policy
         # The shortest TTL that jitter allows is used, so that a new result never needs a refresh at once.
         ahead_seconds = REFRESH_AHEAD_FRACTION * (policy.negative_ttl if is_none else policy.ttl) * (1 - policy.jitter)
         needs_refresh = policy.background and entry.ttl <= (stale_seconds or ahead_seconds)
@@ -373,8 +418,9 @@ class CachedCall:
             self._heartbeat.start(self._policy.compute_timeout - CLAIM_SECONDS + INTERVAL_SECONDS)
             if (yield from self._run(ops.txn(unchanged, [ops.put(self._claim_key, token, ttl=ttl, lease=lease)]))):
                 self._claims_seen_ns[token] = self._core.clock.monotonic_ns()
-                fingerprint = self._fingerprint(found, (yield from self._tag_tokens(found.tags)))
-                self._claim = ComputeClaim(found.key, token, fingerprint)
+                tokens = yield from self._tag_tokens(found.tags)
+                fingerprints = {name: _fingerprint(name, found, tokens) for name in self._policy.codec_names()}
+                self._claim = ComputeClaim(found.key, token, fingerprints)
                 _CLAIMANTS.set((*(outer for outer in _CLAIMANTS.get() if outer._claim), self))
         finally:
             if self._claim is None:
@@ -441,7 +487,8 @@ class CachedCall:
         """Returns the shards that hold the result and its tags. An unknown shard is -1."""
         return [self._core.routes.shard_of(slot) for slot in self._slots]
 
-    def _fingerprint(self, found: _Lookup, tokens: list[bytes]) -> bytes:
-        """Returns the hash that a stored result must have to be valid, given the current `tokens` of its tags."""
-        parts = [_FORMAT, self._policy.codec.name.encode(), b"%d" % found.generation, *tokens]
-        return hashlib.sha256(b"\0".join(parts)).digest()[:16]
+
+def _fingerprint(codec_name: str, found: _Lookup, tokens: list[bytes]) -> bytes:
+    """Returns the hash that a stored result must have to be valid, given the current `tokens` of its tags."""
+    parts = [_FORMAT, codec_name.encode(), b"%d" % found.generation, *tokens]
+    return hashlib.sha256(b"\0".join(parts)).digest()[:16]

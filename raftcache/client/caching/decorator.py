@@ -6,6 +6,7 @@ import functools
 import inspect
 import logging
 import sys
+import warnings
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Literal, ParamSpec, Protocol, TypeVar, cast
@@ -15,6 +16,7 @@ from raftcache.client.async_driver import AsyncDriver
 from raftcache.client.caching.cache_keys import CallKey, KeyTemplate, canonical_text, custom_key
 from raftcache.client.caching.cached_call import CachedCall, CacheHit, CachePolicy
 from raftcache.client.caching.function_identity import identify
+from raftcache.client.caching.typed_codec import TypedCodec
 from raftcache.client.flows.circuit_breaker import CircuitOpen
 from raftcache.client.flows.retry import ClientCore
 from raftcache.client.flows.steps import Flow
@@ -94,7 +96,7 @@ def cached(
     stale_ttl: Duration | None = None,
     refresh: Literal["caller", "background"] = "caller",
     jitter: float = 0.1,
-    codec: Codec = codecs.JSON,
+    codec: Codec | None = None,
     compute_timeout: Duration = 30.0,
     fail_open: bool = True,
 ) -> Callable[[Callable[P, T]], CachedFunction[P, T]]:
@@ -113,8 +115,10 @@ def cached(
     - `key`, `tags`: templates such as `"user:{user_id}"`, or functions of the same arguments. The default key is the
       function's name with all arguments. `function.invalidate(...)` deletes one result, `client.invalidate_tag` all
       with a tag.
-    - `codec`: how results are stored. A call raises `TypeError` if its result would not come back equal, as a tuple or
-      a dict with integer keys would not from JSON.
+    - `codec`: how results are stored. By default, a result is stored as plain JSON if possible. Otherwise it is stored
+      with its types, which works for pydantic models, dataclasses, tuples, `datetime`, `Decimal` and more. A call raises
+      `TypeError` if its result would not come back equal. If the return annotation already shows that, decorating the
+      function issues a `RuntimeWarning`.
     - `compute_timeout`: if a computation takes longer than this, another caller computes too. Nobody waits longer than
       twice this. If the computing process dies, another caller takes over within five seconds, whatever the timeout.
     - `fail_open`: if the cluster fails, log a warning and call the function. Invalidations always raise. After a
@@ -129,7 +133,7 @@ def cached(
         raise InvalidRequest(
             f'refresh must be "caller" or "background", not {refresh!r}', metadata={"field": "refresh"}
         )
-    if not isinstance(codec, Codec):
+    if not isinstance(codec, Codec | None):
         raise TypeError(f"codec must be a Codec such as `codecs.JSON`, not {codec!r}")
     policy = CachePolicy(
         ttl=to_milliseconds("ttl", ttl) / 1000,
@@ -137,14 +141,15 @@ def cached(
         stale_ttl=to_milliseconds("stale_ttl", stale_ttl) / 1000 if stale_ttl else 0.0,
         jitter=jitter,
         compute_timeout=to_milliseconds("compute_timeout", compute_timeout) / 1000,
-        codec=codec,
+        codec=codec or codecs.JSON,
         background=refresh == "background",
     )
 
     def decorate(function: Callable[P, T]) -> CachedFunction[P, T]:
         if inspect.iscoroutinefunction(function) != isinstance(client, AsyncClient):
             raise TypeError(f"{function!r}: `def` is cached with a Client, `async def` with an AsyncClient")
-        cache = _FunctionCache(function, policy, _key_maker(client, function, key), tags, fail_open=fail_open)
+        own_policy = policy if codec else replace(policy, typed_codec=_typed_codec(function))
+        cache = _FunctionCache(function, own_policy, _key_maker(client, function, key), tags, fail_open=fail_open)
         call, invalidate = cache.for_asyncio(client) if isinstance(client, AsyncClient) else cache.for_threads(client)
         # A real function, so that it works as a method and frameworks see whether to await it.
         wrapper: Any = functools.wraps(function)(call)
@@ -153,6 +158,16 @@ def cached(
         return cast(CachedFunction[P, T], wrapper)
 
     return decorate
+
+
+def _typed_codec(function: Callable[..., Any]) -> TypedCodec:
+    """Returns the typed codec for `function`, and warns if its return annotation has a class that cannot be stored."""
+    codec = TypedCodec(function, _signature_of(function).return_annotation)
+    if problems := codec.problems():
+        name = getattr(function, "__qualname__", function)
+        message = f"cached cannot store what {name} is declared to return ({'; '.join(problems)}): {codecs.ADVICE}"
+        warnings.warn(message, RuntimeWarning, stacklevel=3)
+    return codec
 
 
 def _key_maker(
@@ -328,7 +343,7 @@ class _FunctionCache:
         Raises: `RuntimeError` if the arguments were modified meanwhile, so that the result may belong to another key.
         """
         self._repeat_call(core, request)
-        yield from cached_call.store(None if result is None else codecs.round_trip(self._policy.codec, result)[0])
+        yield from cached_call.store(self._policy.encode(result))
 
     def _is_backing_off(self, core: ClientCore, cached_call: CachedCall) -> bool:
         """Returns whether a background refresh of this call's result has failed too recently to start another."""
@@ -356,11 +371,9 @@ class _FunctionCache:
 
     def _store_result(self, cached_call: CachedCall, result: Any) -> Flow[Any]:
         """Stores `result` and returns it encoded and decoded again, so that a miss gives the same value as a hit."""
-        data = None
-        if result is not None:
-            data, result = codecs.round_trip(self._policy.codec, result)
-        yield from self._with_fail_open(cached_call.store(data))
-        return result
+        encoded = self._policy.encode(result)
+        yield from self._with_fail_open(cached_call.store(encoded))
+        return encoded.value
 
     def _with_fail_open(self, flow: Flow[T]) -> Flow[T | None]:
         """Runs `flow`. With `fail_open`, a failure of the cluster is only logged, and the result is None."""

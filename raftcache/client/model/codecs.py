@@ -31,6 +31,8 @@ _PURPOSE = b"raftcache pickle\0"
 """A prefix that is signed with each pickle, so that other data signed with the same secret is never accepted as a
 pickle.
 """
+ADVICE = "convert the result, or choose another codec; `codecs.signed_pickle(secret)` takes most objects"
+"""What to do about a result that `cached` cannot store."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +51,6 @@ class Codec:
 
 def round_trip(codec: Codec, value: Any) -> tuple[bytes, Any]:
     """Returns `value` encoded, and decoded again. Raises: `TypeError` with advice if it does not come back equal."""
-    advice = "convert the result, or choose another codec; `codecs.signed_pickle(secret)` takes most objects"
     try:
         data = codec.encode(value)
         decoded = codec.decode(data)
@@ -58,7 +59,7 @@ def round_trip(codec: Codec, value: Any) -> tuple[bytes, Any]:
     except (TypeError, ValueError, OverflowError) as error:
         if codec.trusted:
             raise
-        raise TypeError(f"the codec {codec.name} cannot keep this result ({error}): {advice}") from error
+        raise TypeError(f"the codec {codec.name} cannot keep this result ({error}): {ADVICE}") from error
     return data, decoded
 
 

@@ -136,7 +136,7 @@ def test_nobody_waits_for_ever(client: Client) -> None:
     assert ["own", None] == inner
 
 
-@pytest.mark.parametrize(("function", "error"), [(lambda: 1 / 0, ZeroDivisionError), (lambda: 1j, TypeError)])
+@pytest.mark.parametrize(("function", "error"), [(lambda: 1 / 0, ZeroDivisionError), (Event, TypeError)])
 def test_a_function_that_raises_leaves_nothing(client: Client, function: Any, error: type[Exception]) -> None:
     """After an exception, or a result that the codec refuses, the next caller computes at once."""
     with pytest.raises(error):
@@ -173,7 +173,7 @@ def test_a_background_refresh_stores_no_result_that_would_change(client: Client)
     """The old result stays."""
     call(client, lambda: "old")
     client.touch(RESULT, HOUR / 5)
-    results = [{42: "spam"}]
+    results = [{42: object()}]
     call(client, partial(results.pop, 0), refresh="background")
     assert client._driver.refreshes.drain(TIMEOUT_SECONDS)
     assert ([], "old") == (results, call(client, lambda: "unused"))

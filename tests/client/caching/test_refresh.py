@@ -145,7 +145,7 @@ async def test_a_failed_refresh_keeps_the_old_result(
     """Errors of the function and the codec are logged, and retried after a backoff. A thread survives `SystemExit`."""
     await program.make_stale()
     results = []
-    for compute in (sys.exit if isinstance(program.rc, Client) else lambda: 1 / 0, lambda: 1j, lambda: "new"):
+    for compute in (sys.exit if isinstance(program.rc, Client) else lambda: 1 / 0, object, lambda: "new"):
         program.compute = compute
         for backoff_ns in (0, 10**15):
             monkeypatch.setattr("raftcache.client.caching.decorator.REFRESH_BACKOFF_NS", backoff_ns)
