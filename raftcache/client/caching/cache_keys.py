@@ -7,11 +7,13 @@ calls that differ in such a detail never get each other's result, and invalidati
 Only values whose whole state is known are accepted. Types are compared exactly, because a subclass may have more state than it shows.
 """
 
+import hashlib
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from enum import Enum
+from functools import partial
 from ipaddress import IPv4Address, IPv6Address
 from pathlib import PosixPath, PurePosixPath, PureWindowsPath, WindowsPath
 from string import Formatter
@@ -21,6 +23,7 @@ from uuid import UUID
 from zoneinfo import ZoneInfo
 
 from raftcache.client.caching.module_names import class_name
+from raftcache.client.caching.typed_codec import attribute_state, has_attribute_state
 
 _SCALARS = frozenset(
     {type(None), bool, int, float, complex, str, bytes, Decimal, UUID, date, timedelta, IPv4Address, IPv6Address}
@@ -43,11 +46,12 @@ class CallKey:
     """
 
 
-def canonical_text(value: Any, *, sort_dicts: bool = False) -> str:
+def canonical_text(value: Any, *, sort_dicts: bool = False, models: bool = False) -> str:
     """Converts an argument of a `@cached` function to text for its cache key. The text is the same for this value in
     every process, and different for every other value.
 
-    With `sort_dicts`, dicts that differ only in their order get the same text.
+    With `sort_dicts`, dicts that differ only in their order get the same text. With `models`, pydantic models and
+    dataclasses are accepted too, if all their attributes are.
 
     Raises: `TypeError` if the value, or a part of it, has an unsupported type, whose state the text might not capture.
     """
@@ -55,17 +59,13 @@ def canonical_text(value: Any, *, sort_dicts: bool = False) -> str:
     if kind in _SCALARS:
         return ascii(value)
     if kind in (datetime, time):
-        zone = value.tzinfo
-        if zone is None or type(zone) is timezone or (type(zone) is ZoneInfo and zone.key):
-            return ascii(value)
-        raise TypeError(
-            f"cached cannot make a key of the time zone {zone!r}: convert to UTC or a ZoneInfo, or give `key`"
-        )
+        return _time_text(value)
+    text_of = partial(canonical_text, sort_dicts=sort_dicts, models=models)
     if kind is dict:
-        pairs = [f"{canonical_text(key)}:{canonical_text(item, sort_dicts=sort_dicts)}" for key, item in value.items()]
+        pairs = [f"{text_of(key)}:{text_of(item)}" for key, item in value.items()]
         return f"dict({','.join(sorted(pairs) if sort_dicts else pairs)})"
     if kind in _CONTAINERS:
-        items = [canonical_text(item, sort_dicts=sort_dicts) for item in value]
+        items = [text_of(item) for item in value]
         return f"{kind.__name__}({','.join(items if kind in (list, tuple) else sorted(items))})"
     if issubclass(kind, Enum):
         # Combined flags, and members that `_missing_` makes up, differ only in their value.
@@ -73,13 +73,25 @@ def canonical_text(value: Any, *, sort_dicts: bool = False) -> str:
         content = "" if declared and type(value.value) not in _SCALARS else canonical_text(value.value)
         return f"{class_name(kind)}({value.name!a},{content})"
     if kind.__bases__ == (tuple,) and hasattr(kind, "_fields") and not hasattr(value, "__dict__"):
-        return (
-            f"{class_name(kind)}({canonical_text(kind._fields)},{canonical_text(tuple(value), sort_dicts=sort_dicts)})"
-        )
+        return f"{class_name(kind)}({canonical_text(kind._fields)},{text_of(tuple(value))})"
+    if models and has_attribute_state(kind):
+        # Keys appear in listings and logs, where the fields of an object such as the current user do not belong.
+        return f"{class_name(kind)}({hashlib.sha256(text_of(attribute_state(value)).encode()).hexdigest()[:32]})"
     raise TypeError(
         f"cached cannot make a key or tag of a {kind.__name__}, which may have more state than it shows: "
         "give `key` and name a field, as in key='user:{user.id}', or give a function"
     )
+
+
+def _time_text(value: datetime | time) -> str:
+    """Returns the canonical text of a time. Raises: `TypeError` if its time zone may have more state than it shows."""
+    zone = value.tzinfo
+    if zone is None or type(zone) is timezone or (type(zone) is ZoneInfo and zone.key):
+        return ascii(value)
+    # pydantic, and so FastAPI, parses an offset into a class of its own.
+    if (type(zone).__module__.partition(".")[0], type(zone).__name__) == ("pydantic_core", "TzInfo"):
+        return ascii(value.replace(tzinfo=timezone(value.utcoffset() or timedelta())))
+    raise TypeError(f"cached cannot make a key of the time zone {zone!r}: convert to UTC or a ZoneInfo, or give `key`")
 
 
 def _contains_set(value: Any) -> bool:

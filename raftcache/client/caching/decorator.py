@@ -185,8 +185,8 @@ def _key_maker(
 
     def default_key(bound: inspect.BoundArguments) -> CallKey:
         values = bound.arguments.values()
-        name = f"{identity.name}({','.join([canonical_text(value, sort_dicts=True) for value in values])})"
-        return CallKey(name, identity.variant + canonical_text(tuple(values)))
+        name = f"{identity.name}({','.join([canonical_text(value, sort_dicts=True, models=True) for value in values])})"
+        return CallKey(name, identity.variant + canonical_text(tuple(values), models=True))
 
     return default_key
 

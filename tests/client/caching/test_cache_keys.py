@@ -10,6 +10,7 @@ import sys
 import uuid
 from collections import OrderedDict, defaultdict, namedtuple
 from collections.abc import Callable, Iterator
+from dataclasses import make_dataclass
 from datetime import UTC, date, datetime, timedelta, tzinfo
 from decimal import Decimal
 from enum import Enum, IntFlag
@@ -19,6 +20,7 @@ from typing import Any
 from zoneinfo import ZoneInfo
 
 import pytest
+from pydantic import BaseModel, SecretStr, TypeAdapter
 
 from raftcache import Client, cached
 from raftcache.client.caching.cache_keys import canonical_text
@@ -325,3 +327,28 @@ def test_annotations_are_not_evaluated(client: Client) -> None:
         return 2 * number
 
     assert 4 == double(2)
+
+
+class Query(BaseModel):
+    text: Any = ""
+    _user: str = ""
+
+
+def test_a_model_argument_is_identified_by_all_its_state() -> None:
+    """Private attributes and unset fields count, values stay out of the key, and unknown state is still rejected."""
+    private, holder = Query(), make_dataclass("Holder", ["item"], slots=True)
+    private._user = "ada"
+    values = [Query(), private, Query(text=""), Query(text="hidden"), [Query(text=Query())], holder(1), holder(True)]
+    texts = {canonical_text(value, models=True) for value in values}
+    assert (len(values), False) == (len(texts), "hidden" in "".join(texts))
+    assert canonical_text(Query(text="hidden"), models=True) in texts
+    for value in (Query(text=SecretStr("a")), holder(object())):
+        with pytest.raises(TypeError, match="give `key`"):
+            canonical_text(value, models=True)
+
+
+def test_the_default_key_takes_what_fastapi_has_parsed(client: Client) -> None:
+    """Equal models share a result, and so do equal times with an offset, whoever has parsed them."""
+    run, text = counter(client), "2030-01-01T00:00:00+02:00"
+    parsed, built = Query(text=TypeAdapter(datetime).validate_python(text)), Query(text=datetime.fromisoformat(text))
+    assert [0, 0, 1] == [run(parsed), run(built), run(Query())]
