@@ -1,12 +1,8 @@
 """The FastAPI example and three real nodes export one connected trace for each HTTP request."""
 
-import os
-import socket
-import subprocess
 import urllib.request
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
@@ -14,12 +10,10 @@ from typing import Any
 import grpc
 import pytest
 
+from tests.framework.client.fastapi_app import NEEDS_FASTAPI, application
 from tests.framework.processes.cluster import running, wait_until
 
-ROOT = Path(__file__).parents[2]
-PYTHON = ROOT / ".venv-fastapi/bin/python"
-
-pytestmark = [pytest.mark.long, pytest.mark.skipif(not PYTHON.exists(), reason="`make test-long` installs FastAPI")]
+pytestmark = [pytest.mark.long, NEEDS_FASTAPI]
 
 DIRECT = """\
 POST /visits/{page}, SERVER, visits
@@ -94,20 +88,6 @@ def collector() -> Iterator[OtlpCollector]:
         server.stop(None).wait()
 
 
-@contextmanager
-def application(**environment: str) -> Iterator[str]:
-    """Runs the example with these additional environment variables, and yields its URL."""
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        url = f"http://127.0.0.1:{listener.getsockname()[1]}"
-        command = [PYTHON, "-m", "uvicorn", "--app-dir", "examples/fastapi", f"--fd={listener.fileno()}", "app:app"]
-        process = subprocess.Popen(command, cwd=ROOT, env=os.environ | environment, pass_fds=[listener.fileno()])
-    with process:
-        try:
-            yield url
-        finally:
-            process.kill()
-
-
 @pytest.mark.parametrize("protocol", ["grpc", "http/protobuf"])
 def test_one_trace_leads_from_the_http_request_to_the_commit(
     protocol: str, collector: OtlpCollector, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -121,7 +101,9 @@ def test_one_trace_leads_from_the_http_request_to_the_commit(
         cluster.wait_preferred_leaders()
         entry = cluster.leader_of(1)
         entry_id = cluster.node_id(entry)
-        with application(RAFTCACHE_ENDPOINTS=entry.address, OTEL_EXPORTER_OTLP_ENDPOINT=collector.urls["grpc"]) as url:
+        with application(
+            "app", RAFTCACHE_ENDPOINTS=entry.address, OTEL_EXPORTER_OTLP_ENDPOINT=collector.urls["grpc"]
+        ) as url:
             for page in range(30):
                 with urllib.request.urlopen(f"{url}/visits/{page}", b"", timeout=120) as response:
                     assert b'{"visits":1}' == response.read()

@@ -1,6 +1,7 @@
 """Support for the tests of the Python client.
 
 - `cache_model`: a model of the client cache's protocol, and a search through all its schedules.
+- `fastapi_app`: runs an application of the FastAPI examples under uvicorn.
 - `refresh_main`: a program that forks and exits during background refreshes of `@cached`.
 - `holder_main`: a program whose `@cached` function blocks until the process is killed.
 - `scripted_driver`: runs the client's flows against scripted responses, without a network.
