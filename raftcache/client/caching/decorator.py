@@ -8,6 +8,7 @@ import logging
 import sys
 import warnings
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any, Literal, ParamSpec, Protocol, TypeVar, cast
 
@@ -16,7 +17,7 @@ from raftcache.client.async_driver import AsyncDriver
 from raftcache.client.caching.cache_keys import CallKey, KeyTemplate, canonical_text, custom_key
 from raftcache.client.caching.cached_call import CachedCall, CacheHit, CachePolicy
 from raftcache.client.caching.function_identity import identify
-from raftcache.client.caching.typed_codec import TypedCodec
+from raftcache.client.caching.typed_codec import ANNOTATION_ERRORS, TypedCodec
 from raftcache.client.flows.circuit_breaker import CircuitOpen
 from raftcache.client.flows.retry import ClientCore
 from raftcache.client.flows.steps import Flow
@@ -153,6 +154,9 @@ def cached(
         call, invalidate = cache.for_asyncio(client) if isinstance(client, AsyncClient) else cache.for_threads(client)
         # A real function, so that it works as a method and frameworks see whether to await it.
         wrapper: Any = functools.wraps(function)(call)
+        # Older releases of FastAPI would look up the names in string annotations in this module.
+        with suppress(*ANNOTATION_ERRORS):
+            wrapper.__signature__ = inspect.signature(function, eval_str=True)
         wrapper.invalidate = invalidate
         wrapper.cache_info = cache.info
         return cast(CachedFunction[P, T], wrapper)

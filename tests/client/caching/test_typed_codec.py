@@ -1,5 +1,6 @@
 """`@cached` stores results with their types. Each `CachePolicy` here stands for the same function in another process."""
 
+import inspect
 import math
 import sys
 from collections import defaultdict, namedtuple
@@ -290,6 +291,16 @@ def test_an_annotation_that_cannot_be_stored_warns_at_the_decorator(client: Clie
         decorate(annotation, codec=codecs.JSON)
     for annotation in (None, object, Named, Sequence[T], Order, Event, "Unknown", 5):
         decorate(annotation)
+
+
+def test_the_wrapper_has_evaluated_annotations(client: Client) -> None:
+    """A framework that reads the signature cannot resolve strings in the wrapper's module."""
+
+    @cached(client, ttl=1, key="k")
+    def route(user: "User") -> "list[Point]": ...
+
+    signature = inspect.signature(route)
+    assert (User, list[Point]) == (signature.parameters["user"].annotation, signature.return_annotation)
 
 
 def test_releases_share_a_key_in_a_cluster(client: Client) -> None:
