@@ -201,7 +201,7 @@ other-python: setup ## Run a part of the quick tests on a second supported Pytho
 
 conformance: setup $(NODE_MODULES)/.installed ## Test both gRPC servers with several client libraries.
 	$(BIN)/python -m pytest -q $(PYTEST_ARGS) \
-		$(patsubst %,tests/gateway/grpc/server/test_%.py,conformance servers rfc9113 python_client nodejs_stub)
+		$(patsubst %,tests/gateway/grpc/server/test_%.py,conformance servers rfc9113 python_client nodejs_stub java_stub)
 
 # make redis-suites SUITES="django rails" KILL=1        runs two suites while leaders are killed (tests/redis_suites/README.md)
 redis-suites: NATIVE ?= 1

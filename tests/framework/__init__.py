@@ -21,6 +21,7 @@ Support for the tests of one part:
 - `deploy_tools`: the paths of `deploy/`, and a way to run its linters.
 - `documents`: runs the code blocks of a document.
 - `golang`: builds Go programs against the Go client.
+- `grpc_java`: builds Java programs against a generated stub.
 - `properties`: the alphabet of property tests, and their number of examples.
 - `resources`: small disks, slow disks, memory limits and cold pages for real processes.
 - `settings`: changes settings by their names alone.
