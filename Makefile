@@ -215,7 +215,7 @@ redis-sizes: native-tree .venv-redis/.installed $(patsubst %,tests/redis_suites/
 
 # make redis-failover FAILOVER_ARGS="--fault hang celery"        one library, while each node hangs
 redis-failover: NATIVE ?= 1
-redis-failover: native-tree .venv-redis/.installed tests/redis_suites/programs/bullmq/node_modules/.installed ## Kill each node under eight libraries that use Sentinel.
+redis-failover: native-tree .venv-redis/.installed tests/redis_suites/programs/bullmq/node_modules/.installed ## Kill each node under nine libraries that use Sentinel.
 	$(RUN) -m tests.redis_suites.failover $(FAILOVER_ARGS)
 
 # Those libraries get an environment of their own, because their pytest plugins must not meet our tests. So do the release tools,

@@ -1,4 +1,4 @@
-"""Kills each of three nodes in turn while eight libraries use them through Sentinel, with TLS and passwords.
+"""Kills each of three nodes in turn while nine libraries use them through Sentinel, with TLS and passwords.
 
 It prints each library's longest pause in seconds, and fails if one exceeds ten after a kill or a clean stop. The
 queues on consumer groups must also finish every job that the server has acknowledged.
@@ -22,6 +22,7 @@ from raftcache.server.system.dev_ca import create_authority, issue_node
 from tests.framework.processes.cluster import Cluster, Node, wait_until
 from tests.framework.processes.ports import free_port
 from tests.redis_suites.packages import PYTHON, TOP
+from tests.redis_suites.redigo import build_redigo_program
 
 OUTPUT = TOP / "build" / "redis-failover"
 AUTHORITY = OUTPUT / "certs" / "ca.crt"
@@ -36,6 +37,7 @@ COMMANDS = {
     "celery": (PYTHON, "failover.py", "celery"),
     "sidekiq": ("ruby", "sidekiq/failover.rb"),
     "bullmq": ("node", "bullmq/failover.mjs"),
+    "redigo": (str(OUTPUT / "redigo"),),
     **{name: (PYTHON, f"stream_queues/with_{name}.py") for name in ("taskiq", "faststream", "pydocket")},
 }
 FAULTS = {"kill": Node.kill, "stop": Node.stop, "hang": Node.pause}
@@ -126,6 +128,14 @@ def port_of(node: Node, listener: str) -> int:
     return int(str(node.settings[f"listen.{listener}"]).rpartition(":")[2])
 
 
+def documented_literals(cluster: Cluster) -> dict[str, str]:
+    """Maps the user, password, authority and Sentinel addresses in the documents to those of this cluster."""
+    addresses = {
+        f"{node.name}.example.com:26379": f"localhost:{port_of(node, 'redis_sentinel')}" for node in cluster.nodes
+    }
+    return {"web": USER, "PASSWORD": PASSWORD, "ca.crt": str(AUTHORITY), **addresses}
+
+
 def agreed_master(cluster: Cluster) -> Node:
     """Waits until all nodes name the same master, and returns it."""
     named: set[int] = set()
@@ -190,6 +200,8 @@ def main() -> None:
 
     longest = 0.0
     with serving_sentinel() as cluster, contextlib.ExitStack() as stack:
+        if "redigo" in names:
+            build_redigo_program(OUTPUT / "redigo", documented_literals(cluster))
         agreed_master(cluster)
         programs = [stack.enter_context(running(name, cluster)) for name in names]
         wait_until(lambda: all(each.has_started() for each in programs), f"all programs to start; see {OUTPUT}")
