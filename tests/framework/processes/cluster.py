@@ -68,12 +68,14 @@ class Node:
     """The directory or wheel of another build that the next process runs; None: this tree."""
     module: str = "raftcache.cli"
     """The module that `python -m` runs as the `raftcache` command."""
+    host: str = "127.0.0.1"
+    """The loopback address of the client port. Nodes with different addresses can share a port number."""
     starts: int = 0
     paused: bool = False
 
     @property
     def address(self) -> str:
-        return f"127.0.0.1:{self.client_port}"
+        return f"{self.host}:{self.client_port}"
 
     @property
     def peer_address(self) -> str:
