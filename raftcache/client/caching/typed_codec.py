@@ -290,7 +290,6 @@ class _Annotation:
                 self.is_json = False
             return f"{self._describe(origin)}[{','.join(map(self._describe, arguments))}]"
         if isinstance(hint, str):
-            self.is_json = False
             return hint
         name = class_name(hint) if isinstance(hint, type) else getattr(hint, "__name__", "")
         if hint is Any or hint in self._seen:

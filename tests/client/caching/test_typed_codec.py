@@ -231,7 +231,7 @@ def test_a_result_of_another_version_of_a_class_is_a_miss(declared: bool) -> Non
         (list[User], [{"name": "Ada"}], False),
         (dict[int, str], {"1": "Ada"}, False),
         (Decimal, 1.5, False),
-        ("OnlyForTypeCheckers", {"name": "Ada"}, False),
+        ("OnlyForTypeCheckers", {"name": "Ada"}, True),
     ],
 )
 def test_plain_json_is_used_if_the_function_can_return_it(annotation: Any, value: Any, is_hit: bool) -> None:
