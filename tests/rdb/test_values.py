@@ -157,3 +157,25 @@ def test_items_are_counted_without_decoding(data: bytes, expected: int) -> None:
     """Each encoding of an item is skipped by its exact size."""
     assert parts_in(data)
     assert expected == sum(count_items(RdbReader(data), len(data)))
+
+
+def stream_of_redis_8(rdb_type: int, released: bytes) -> bytes:
+    """Returns a stream with one pending entry and one producer. `released` is the group's list of released ids."""
+    entries = stream([1], length=1, tail=b"")[1:] + bytes([1, 0, 0, 0, 1])
+    consumer = b"\x01\x01c" + bytes(16) + b"\x01" + (1).to_bytes(16)
+    groups = b"\x01\x01g\x00\x00\x01\x01" + (1).to_bytes(16) + bytes(9) + consumer + released
+    return bytes([rdb_type]) + entries + groups + b"\x05\x05\x01\x01p\x01\x01i\x01\x00\x01\x00"
+
+
+@pytest.mark.parametrize(("rdb_type", "released"), [(26, b""), (27, b"\x00")])
+def test_a_stream_of_redis_8_is_read_to_its_end(rdb_type: int, released: bytes) -> None:
+    """The state of idempotent producers is skipped."""
+    reader = RdbReader(stream_of_redis_8(rdb_type, released))
+    (part,) = read_value(reader, reader.byte(), b"k")
+    assert ([b"c"], True) == ([each.consumer for each in part.stream.groups[0].pending], reader.is_at_end())
+
+
+def test_a_stream_with_released_entries_is_rejected() -> None:
+    """Every pending entry has a consumer here."""
+    with pytest.raises(RdbError, match="XNACK"):
+        parts_in(stream_of_redis_8(27, b"\x01" + (1).to_bytes(16)))
