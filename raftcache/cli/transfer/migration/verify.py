@@ -56,8 +56,10 @@ class KeyFingerprint:
     deadline_ms: tuple[int, int] | None = None
     """The earliest and the latest time at which the key may expire, by this machine's clock, or None if it has no TTL."""
     digest: int = 0
-    field_deadlines_ms: dict[int, int] = field(default_factory=dict)
-    """The deadline of each field that has one, by the digest of the field's name."""
+    expiring_fields: dict[int, int] = field(default_factory=dict)
+    """The deadline of each hash field that has one, by the digest of its name and value. `digest` leaves these fields out,
+    because they may expire between the reads of the two sides.
+    """
     groups_digest: int = 0
     pending_digest: int = 0
     error: str = ""
@@ -173,10 +175,10 @@ def _add_parts(fingerprint: KeyFingerprint, parts: Iterable[CollectionPart]) -> 
         for element in part.elements:
             if part.type == "zset":
                 fingerprint.digest += _digest([element[0], float(element[1]) + 0.0])  # The sum turns -0 into 0.
+            elif part.type == "hash" and len(element) == 3:
+                fingerprint.expiring_fields[_digest(element[:2])] = int(element[2])
             elif part.type in ("set", "hash"):
-                fingerprint.digest += _digest(element[:2])
-                if len(element) == 3:
-                    fingerprint.field_deadlines_ms[_digest(element[:1])] = int(element[2])
+                fingerprint.digest += _digest(element)
             else:
                 fingerprint.digest = _digest([fingerprint.digest, element])
         if part.stream is not None:
@@ -208,13 +210,18 @@ class Verification:
         self._admin = admin
         self._target = target
         self._mapping = mapping
+        self._source_lead_ms = 0
+        """How far Redis' clock is ahead of this machine's."""
         self._give_up_ns = math.inf
         self._shown_ns = _clock.monotonic_ns()
 
     def run(self, seconds_max: float = math.inf) -> None:
         """Compares the libraries and the keys, or as many as `seconds_max` allows."""
         self._give_up_ns = _clock.monotonic_ns() + seconds_max * NS_PER_SECOND
-        sizes = self._source.database_sizes(self._source.info())
+        info = self._source.info()
+        if "server_time_usec" in info:
+            self._source_lead_ms = int(info["server_time_usec"]) // 1000 - _clock.wall_ms()
+        sizes = self._source.database_sizes(info)
         if sizes is None and self._mapping.only is None:
             raise CliError("cannot list Redis' databases", hint="allow INFO, or name a database in the URL")
         existing = self._mapping.existing(self._admin)
@@ -310,19 +317,29 @@ class Verification:
             if "none" in (expected.type, found.type):
                 return _MISSING if found.type == "none" else _EXTRA
             return f"is a {expected.type} in Redis, but a {found.type} in raftcache"
+        if not self._have_same_fields(expected.expiring_fields, found.expiring_fields, is_followed):
+            return "has a field with another TTL or value"
         if expected.digest != found.digest:
             return "has another value"
         if not self._is_same_deadline(expected.deadline_ms, found.deadline_ms, is_followed):
             return f"has {_describe_ttl(expected)} in Redis, but {_describe_ttl(found)} in raftcache"
-        theirs, ours = expected.field_deadlines_ms, found.field_deadlines_ms
-        if theirs.keys() != ours.keys() or not all(
-            self._is_same_deadline((at_ms, at_ms), (ours[name], ours[name]), is_followed)
-            for name, at_ms in theirs.items()
-        ):
-            return "has a field with another TTL"
         if expected.groups_digest != found.groups_digest:
             return "has other consumer groups"
         return "has other pending entries" if expected.pending_digest != found.pending_digest else ""
+
+    def _have_same_fields(
+        self, expected: dict[int, int], found: dict[int, int], is_followed: Callable[[], bool]
+    ) -> bool:
+        """Compares two `KeyFingerprint.expiring_fields`. A field that has expired by now may be missing on one side."""
+        expired_ms = _clock.wall_ms() + self._source_lead_ms + TOLERANCE_MS
+        for name in expected.keys() | found.keys():
+            theirs, ours = expected.get(name), found.get(name)
+            if theirs and ours:
+                if not self._is_same_deadline((theirs, theirs), (ours, ours), is_followed):
+                    return False
+            elif (theirs or ours or 0) > expired_ms:
+                return False
+        return True
 
     def _is_same_deadline(
         self, expected: tuple[int, int] | None, found: tuple[int, int] | None, is_followed: Callable[[], bool]

@@ -15,6 +15,7 @@ commands that have changed Redis since. It needs only the cluster's client ports
 - `destination`: checks, empties and swaps the cluster's databases.
 - `batches`: applies commands to one database exactly once.
 - `replication`: receives the snapshot and the stream, and reconnects.
+- `server_time`: estimates the clocks of Redis and of the cluster.
 - `spool`: keeps the stream on disk until it is applied.
 
 Imports point down this list.

@@ -24,7 +24,8 @@ from typing import Any, NamedTuple
 from raftcache.cli.toolkit.exits import CliError
 from raftcache.cli.toolkit.output import printable
 from raftcache.cli.transfer.background import BackgroundCall
-from raftcache.cli.transfer.migration.follow.replication import PLAIN_IMPORT_HINT, ServerTime
+from raftcache.cli.transfer.migration.follow.replication import PLAIN_IMPORT_HINT
+from raftcache.cli.transfer.migration.follow.server_time import ServerTime
 from raftcache.cli.transfer.migration.markers import HELD_DEADLINE_MS, MARKER_PREFIX
 from raftcache.cli.transfer.namespace_commands import Command, RunCommands
 from raftcache.client.sync_client import Client
@@ -113,7 +114,9 @@ class BatchWriter:
                 self._apply(batch[len(batch) // 2 :])
                 return
             if has_previous:
-                raise rejection_error(batch[0].command if batch else swap[0], error.message) from error
+                # The cluster quotes the arguments of a command that it does not know.
+                reason = error.message.partition(", with args")[0]
+                raise rejection_error(batch[0].command if batch else swap[0], reason) from error
         if ttl_ms < 0:
             hint = "nothing else may write to the destination; start again"
             raise CliError("somebody has flushed the destination, or another follower has taken it over", hint=hint)

@@ -6,6 +6,7 @@ another, so their time does not depend on the number of keys.
 
 import secrets
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar
@@ -20,11 +21,13 @@ from raftcache.cli.toolkit.output import note, plural
 from raftcache.cli.transfer.background import BackgroundCall
 from raftcache.cli.transfer.databases import DatabaseMapping
 from raftcache.cli.transfer.migration.follow.batches import BatchWriter, rejection_error
-from raftcache.cli.transfer.migration.follow.replication import OUTAGE_NS_MAX, POLL_SECONDS, ServerTime
+from raftcache.cli.transfer.migration.follow.replication import OUTAGE_NS_MAX, POLL_SECONDS
+from raftcache.cli.transfer.migration.follow.server_time import ServerTime
 from raftcache.cli.transfer.migration.libraries import LIST_LIBRARIES
 from raftcache.cli.transfer.namespace_commands import Command, NamespaceCommands
 from raftcache.clock import SystemClock
-from raftcache.errors import InvalidRequest, NamespaceNotFound, RaftCacheError
+from raftcache.errors import InvalidRequest, NamespaceNotFound, PermissionDenied, RaftCacheError
+from raftcache.formats.feature_level import LARGE_BITMAPS
 from raftcache.model.ids import REPLACED_MARK
 
 Value = TypeVar("Value")
@@ -43,7 +46,7 @@ class Destination:
         self.writers: dict[int, BatchWriter] = {}
         """The writer of each database that has been written so far."""
         self.clock = ServerTime(0, 0, 0)
-        """The cluster's time at the latest commit. It is known after `prepare`."""
+        """The cluster's time, as its commits have told it. It is known after `prepare`."""
         self._admin = admin
         self._target = target
         self._on_commit = on_commit
@@ -56,6 +59,12 @@ class Destination:
         """Checks that the existing namespaces can hold an exact copy, and asks before anything in them is deleted.
         Returns the databases that have keys.
         """
+        with suppress(PermissionDenied):  # The first batch would fail too, with a similar message.
+            if self._admin.cluster().feature_level < LARGE_BITMAPS:
+                hint = "finish it with `raftcache cluster upgrade`"
+                raise CliError(
+                    "cannot follow: the upgrade from 0.5 is not finished", code=ExitCode.PRECONDITION, hint=hint
+                )
         existing = self.mapping.existing(self._admin)
         for namespace in existing.values():
             _check_settings(namespace)
@@ -76,7 +85,14 @@ class Destination:
 
     def count_keys(self) -> dict[int, int]:
         """Returns the number of keys in each database that exists. Raises: `CliError` if one may have lost keys."""
-        existing = self._retry(lambda: self.mapping.existing(self._admin))
+
+        def statistics() -> dict[int, admin_pb2.Namespace]:
+            found = self.mapping.existing(self._admin)
+            if any(each.silent_shards for each in found.values()):
+                raise EndpointsFailed("a shard does not report its number of keys", [])
+            return found
+
+        existing = self._retry(statistics)
         for namespace in existing.values():
             _check_settings(namespace)
             if namespace.evictions and namespace.name in map(self.mapping.namespace, self.writers):
@@ -151,7 +167,7 @@ class Destination:
     # --- Calls --------------------------------------------------------------------------------------------------------
 
     def _note_commit(self, clock: ServerTime) -> None:
-        self.clock = clock
+        self.clock = self.clock.updated(clock)
         self._on_commit()
 
     def _libraries(self) -> int:

@@ -28,11 +28,11 @@ from raftcache.cli.transfer.migration.follow.replayer import Replayer
 from raftcache.cli.transfer.migration.follow.replication import (
     POLL_SECONDS,
     ReplicationLink,
-    ServerTime,
     SourceLost,
     SourcePosition,
     check_source,
 )
+from raftcache.cli.transfer.migration.follow.server_time import ServerTime
 from raftcache.cli.transfer.migration.follow.spool import SPACE_HINT
 from raftcache.cli.transfer.migration.remote import RemoteRedis, open_remote
 from raftcache.cli.transfer.migration.verify import Verification
@@ -47,6 +47,8 @@ QUIET_NS = NS_PER_SECOND
 """How long Redis must have had no writes before its writers count as stopped."""
 STOP_WAIT_NS = 30 * NS_PER_SECOND
 """How long after Ctrl-C the follower waits for the writers to stop, or for Redis to come back."""
+SAME_SIGNAL_NS = NS_PER_SECOND
+"""Signals within this time count as one, because wrappers such as `timeout` deliver a signal twice."""
 SPOT_CHECK_SECONDS = 1.0
 CLOCK_DIFFERENCE_MS_MAX = 1000
 """Deadlines are times of day, so a TTL is wrong by as much as the clocks of Redis and of the cluster differ."""
@@ -112,9 +114,9 @@ class Follower:
                 raise
 
     def _on_signal(self, *_: object) -> None:
-        if self._stop_ns or self.progress.applied is None:
+        self._stop_ns = self._stop_ns or _now_ns()
+        if self.progress.applied is None or _now_ns() - self._stop_ns > SAME_SIGNAL_NS:
             raise KeyboardInterrupt
-        self._stop_ns = _now_ns()
 
     def _on_commit(self) -> None:
         self._deadlines.raise_if_missed()
@@ -195,10 +197,9 @@ class Follower:
         self._destination.delete_markers()
 
     def _check_clocks(self, theirs: ServerTime) -> None:
-        ours = self._destination.clock
-        if (lead_ms := max(theirs.lead_ms(ours), ours.lead_ms(theirs))) > CLOCK_DIFFERENCE_MS_MAX:
+        if (distance_ms := theirs.distance_ms(self._destination.clock)) > CLOCK_DIFFERENCE_MS_MAX:
             raise CliError(
-                f"the clocks of Redis and of the cluster differ by {lead_ms / 1000:.1f} s, and so would all TTLs",
+                f"the clocks of Redis and of the cluster differ by {distance_ms / 1000:.1f} s, and so would all TTLs",
                 hint="synchronize the clocks, for example with NTP, and start again",
             )
 

@@ -20,11 +20,12 @@ from typing import IO
 
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.output import format_bytes, note, printable
+from raftcache.cli.transfer.migration.follow.server_time import ServerTime
 from raftcache.cli.transfer.migration.follow.spool import Spool, append_checked
 from raftcache.cli.transfer.migration.remote import RemoteRedis
 from raftcache.cli.transfer.migration.report import PROGRESS_EVERY_NS
 from raftcache.cli.transfer.namespace_commands import Command
-from raftcache.clock import NS_PER_MS, NS_PER_SECOND, SystemClock
+from raftcache.clock import NS_PER_SECOND, SystemClock
 
 POLL_SECONDS = 0.2
 """The time between two positions, and between two acknowledgements."""
@@ -41,23 +42,6 @@ _now_ns = SystemClock().monotonic_ns
 
 class SourceLost(CliError):
     """Raised if the stream cannot be received any further. What has been applied is a state that Redis once had."""
-
-
-@dataclass(frozen=True, slots=True)
-class ServerTime:
-    """The Unix time that a server has told, between two moments of the local monotonic clock."""
-
-    time_ms: int
-    asked_ns: int
-    answered_ns: int
-
-    def latest_ms(self) -> int:
-        """Returns the latest time that the server's clock may show now."""
-        return self.time_ms + (_now_ns() - self.asked_ns) // NS_PER_MS
-
-    def lead_ms(self, other: "ServerTime") -> int:
-        """Returns by how much this clock is at least ahead of `other`, or a negative number."""
-        return self.time_ms - other.time_ms + (other.asked_ns - self.answered_ns) // NS_PER_MS
 
 
 @dataclass(frozen=True, slots=True)
@@ -251,6 +235,7 @@ class ReplicationLink:
             self._failure = error
         finally:
             self._failure = self._failure or CliError("the replication stream has ended")
+            self._disconnect()
 
     def _receive_until_broken(self) -> str:
         """Returns why a connection has broken, or "" after `close`."""
