@@ -172,7 +172,7 @@ test-native: native-tree $(NODE_MODULES)/.installed ## Run the quick and slow te
 test-interpreted: setup ## Run the slow tests that replace compiled code, at a low priority.
 	nice $(BIN)/python $(PYTEST) -m "slow and interpreted and not long" $(PYTEST_ARGS)
 
-test-long: setup redis $(NODE_MODULES)/.installed .venv-site/.installed .venv-redis/.installed .venv-fastapi/.installed examples/redis/express/node_modules/.installed ## Run the tests that take too long for CI.
+test-long: setup redis-sources $(NODE_MODULES)/.installed .venv-site/.installed .venv-redis/.installed .venv-fastapi/.installed examples/redis/express/node_modules/.installed ## Run the tests that take too long for CI.
 	@for group in server s3 plots; do $(PIP) install --require-hashes -r requirements/$$group.txt; done
 	$(BIN)/python $(PYTEST) -m long --ignore=tests/deploy/test_release.py --ignore=tests/compatibility/test_rolling_upgrade.py $(PYTEST_ARGS)
 

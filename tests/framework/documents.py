@@ -20,6 +20,7 @@ PORTS = 50
 LONG_TIMEOUTS = f"""
 set -eu
 raftcache() {{  # "needs attention" passes by itself
+    [[ $* != import*--follow* ]] || exec raftcache "$@"  # It runs in the background, and must get the signals.
     for _ in $(seq 30); do
         command raftcache "$@" && return || code=$?
         [ $code = {ExitCode.UNHEALTHY:d} ] || return $code

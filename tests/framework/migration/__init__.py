@@ -1,6 +1,7 @@
 """Support for the tests and the benchmark of `raftcache import --follow`.
 
 - `sources`: real Redis and Valkey servers, and a proxy whose connections can be cut.
+- `nodes`: real nodes to copy into.
 - `follower`: the command as a process, and a comparison of two servers that shares no code with it.
 - `random_writes`: random forms of every write command, and threads that send writes.
 """

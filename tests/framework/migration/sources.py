@@ -51,13 +51,13 @@ class Source:
 
 
 @contextmanager
-def running_source(*options: object, name: str = "redis-7", port: int = 0, config: str = "") -> Iterator[Source]:
+def running_source(*options: object, name: str = "redis-7", config: str = "") -> Iterator[Source]:
     """Runs a server with these command-line `options`. It skips the test if the server is not installed."""
     if name == "redis-7":
         require_redis()
     elif not shutil.which(PROGRAMS[name]):
         pytest.skip(f"NOT FOLLOWED: `make redis-sources` installs {name}")
-    port = port or free_port()
+    port = free_port()
     with TemporaryDirectory() as folder:
         Path(folder, "redis.conf").write_text(f"bind 127.0.0.1\nport {port}\n{config or _DEFAULTS}")
         command = [PROGRAMS[name], "redis.conf", *map(str, options)]

@@ -81,3 +81,17 @@ def test_connecting_sends_only_the_login(
         with open_remote(f"redis://{login}127.0.0.1:{listener.getsockname()[1]}", 10.0):
             pass
         assert expected == received.result()
+
+
+@pytest.mark.parametrize(
+    ("url", "message"),
+    [
+        ("redis://host?ssl_ca_certs=ca.crt", "write the URL as"),
+        ("rediss://host?ssl_cert_reqs=none", "write the URL as"),
+        ("rediss://host?ssl_keyfile=/missing", "cannot read the file /missing"),
+    ],
+)
+def test_a_url_may_name_only_the_files_of_tls(url: str, message: str) -> None:
+    """A file without TLS, or an option that is ignored, would give a false sense of security."""
+    with pytest.raises(CliError, match=message), open_remote(url, 1.0):
+        pass

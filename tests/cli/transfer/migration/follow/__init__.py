@@ -1,0 +1,1 @@
+"""Tests of `raftcache.cli.transfer.migration.follow`."""
