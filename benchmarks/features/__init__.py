@@ -10,5 +10,6 @@
 - `hit_ratios`: the hit ratios of the eviction policies.
 - `idempotency_keys`: what an idempotency key adds to a put.
 - `key_memory`: the memory that a key takes, with and without a TTL and an eviction policy.
+- `migration`: how fast a Valkey is copied and followed, and how long the switch takes.
 - `idle_shards`: the cost of many idle shards.
 """

@@ -1,0 +1,187 @@
+"""Measures a move from Valkey: the speed of the initial copy, the write rate that a follower sustains, and the switch.
+
+    python -m benchmarks.features.migration [--old OTHER_CHECKOUT] [--scale 0.1]
+
+Each measurement gets three fresh nodes with default settings. The peer is a Valkey replica that syncs every write. Times
+include the start of the command. `--old` also runs the plain imports with the command line of another checkout.
+"""
+
+import argparse
+import os
+import resource
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from pathlib import Path
+
+from benchmarks.measure.usage import cpu_seconds
+from tests.framework.migration.follower import following, run_all
+from tests.framework.migration.nodes import DestinationCluster, running_destination
+from tests.framework.migration.random_writes import sending
+from tests.framework.migration.sources import Source, running_source
+from tests.framework.processes.cluster import wait_until
+
+VALUE = "v" * 100
+DATA_SETS: dict[str, tuple[int, Callable[[int], tuple[object, ...]]]] = {
+    "strings of 100 bytes with a TTL": (200_000, lambda number: ("SET", number, VALUE, "EX", 86_400)),
+    "hashes of 10 fields": (60_000, lambda number: ("HSET", number, *(f"word:{at}" for at in range(20)))),
+    "sorted sets of 10 members": (
+        60_000,
+        lambda number: ("ZADD", number, *(word for at in range(10) for word in (at * 1.5, f"member:{at}"))),
+    ),
+}
+"""The number of keys of each data set, and the command that writes one of them."""
+BACKLOG_WRITES = 200_000
+STEADY_WRITES_PER_SECOND = 3000
+STEADY_SECONDS = 60
+
+
+def mixed_writes(number: int) -> list[tuple[object, ...]]:
+    """Returns ten writes of a typical service: sessions, counters, a queue, profiles, a ranking and a log."""
+    user = number * 7919 % 50_000
+    return [
+        ("SET", f"session:{user}", f"{VALUE}{number}", "EX", 1800),
+        ("SET", f"page:{number}", VALUE, "EX", 20),
+        ("INCR", f"rate:{user}"),
+        ("EXPIRE", f"rate:{user}", 60),
+        ("LPUSH", "jobs", VALUE),
+        ("RPOP", "jobs"),
+        ("HSET", f"user:{user}", "seen", number, "name", "Ada"),
+        ("ZADD", "ranking", number, user),
+        ("SADD", f"group:{user % 100}", number),
+        ("XADD", "log", "MAXLEN", "~", 10_000, "*", "user", user),
+    ]
+
+
+@contextmanager
+def fresh_cluster() -> Iterator[DestinationCluster]:
+    with tempfile.TemporaryDirectory() as folder, running_destination(Path(folder), nodes=3) as destination:
+        yield destination
+
+
+def valkey_replica(source: Source) -> AbstractContextManager[Source]:
+    options = ("--appendonly", "yes", "--appendfsync", "always", "--replicaof", "127.0.0.1", source.port)
+    return running_source(*options, name="valkey-9")
+
+
+def wait_until_synced(replica: Source) -> None:
+    wait_until(lambda: replica.info("master_link_status") == "up", "the replica to load the snapshot")
+
+
+@contextmanager
+def measuring(label: str, count: int, destination: DestinationCluster, peer_rate: float) -> Iterator[None]:
+    """Prints the rate of the block, and the CPU time of the nodes and of the commands that end in it."""
+
+    def spent() -> tuple[float, float, float]:
+        nodes = sum(cpu_seconds(node.process.pid) for node in destination.cluster.nodes)
+        return time.monotonic(), sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2]), nodes
+
+    before = spent()
+    yield
+    seconds, command, nodes = (new - old for new, old in zip(spent(), before, strict=True))
+    cpu = f"command {1e6 * command / count:.0f} us, nodes {1e6 * nodes / count:.0f} us"
+    print(
+        f"  {label:<26} {count / seconds:8,.0f}/s  {count / seconds / peer_rate:.3f} of Valkey's  ({cpu})", flush=True
+    )
+
+
+def measure_copy(source: Source, keys: int, old: Path | None) -> None:
+    """Copies the `keys` keys of `source` in each way."""
+    began = time.monotonic()
+    with valkey_replica(source) as replica:
+        wait_until_synced(replica)
+        peer_rate = keys / (time.monotonic() - began)
+    print(f"  {'a Valkey replica':<26} {peer_rate:8,.0f}/s")
+    source.call("SAVE")
+    file = os.path.join(source.call("CONFIG", "GET", "dir")[1].decode(), "dump.rdb")
+    with fresh_cluster() as destination:
+        with (
+            measuring("--follow", keys, destination, peer_rate),
+            following(source.url, destination.endpoints) as follower,
+        ):
+            follower.wait_in_sync()
+        with measuring("--verify", keys, destination, peer_rate):
+            run_import(Path.cwd(), destination, source.url, "--verify")
+    for tree in filter(None, (Path.cwd(), old)):
+        for label, origin in (("from a file", file), ("from the server", source.url)):
+            with (
+                fresh_cluster() as destination,
+                measuring(f"{label}{', old' * (tree == old)}", keys, destination, peer_rate),
+            ):
+                run_import(tree, destination, origin)
+
+
+def run_import(tree: Path, destination: DestinationCluster, *words: str) -> None:
+    command = [sys.executable, "-m", "raftcache.cli", "import", *words, "--endpoints", destination.endpoints]
+    subprocess.run(command, cwd=tree, env=os.environ | {"PYTHONPATH": str(tree)}, check=True, capture_output=True)
+
+
+def write_backlog(source: Source, replica: subprocess.Popen[object], writes: int) -> None:
+    """Writes to `source` while its `replica` is paused."""
+    replica.send_signal(signal.SIGSTOP)
+    for start in range(0, writes // 10, 100):
+        run_all(source.client, [each for number in range(start, start + 100) for each in mixed_writes(number)])
+    replica.send_signal(signal.SIGCONT)
+
+
+def measure_limit(source: Source, writes: int) -> None:
+    """Measures how fast a backlog of mixed writes is applied."""
+    with valkey_replica(source) as replica:
+        wait_until_synced(replica)
+        write_backlog(source, replica.process, writes)
+        began = time.monotonic()
+        source.call("WAITAOF", 0, 1, 0)
+        peer_rate = writes / (time.monotonic() - began)
+    print(f"  {'a Valkey replica':<26} {peer_rate:8,.0f}/s")
+    source.call("FLUSHALL")
+    with fresh_cluster() as destination, following(source.url, destination.endpoints) as follower:
+        follower.wait_in_sync()
+        write_backlog(source, follower.process, writes)
+        with measuring("--follow", writes, destination, peer_rate):
+            source.call("WAIT", 1, 0)
+            follower.process.kill()
+            follower.wait()
+
+
+def measure_switch(source: Source, seconds: float) -> None:
+    """Follows a steady load, and measures the time from the end of the writes to exit code 0."""
+
+    def batch(number: int) -> list[tuple[object, ...]]:
+        return [each for at in range(10 * number, 10 * number + 10) for each in mixed_writes(at)]
+
+    with fresh_cluster() as destination, following(source.url, destination.endpoints) as follower:
+        follower.wait_in_sync()
+        with sending(source.port, batch, 100 / STEADY_WRITES_PER_SECOND) as sizes:
+            time.sleep(seconds)
+        lag = max(float(line.split(": ")[1].split()[0]) for line in follower.lines if " behind" in line)
+        began = time.monotonic()
+        follower.finish()
+    print(f"  {sum(sizes) / seconds:,.0f} writes/s, largest lag {lag:.1f} s, switch {time.monotonic() - began:.1f} s")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--old", type=Path, help="another checkout, whose imports are measured too")
+    parser.add_argument("--scale", type=float, default=1.0, help="a factor for all sizes and durations")
+    options = parser.parse_args()
+    for name, (count, write) in DATA_SETS.items():
+        keys = round(count * options.scale)
+        print(f"{keys:,} {name}")
+        with running_source(name="valkey-9") as source:
+            for start in range(0, keys, 1000):
+                run_all(source.client, map(write, range(start, min(keys, start + 1000))))
+            measure_copy(source, keys, options.old and options.old.resolve())
+    print("a backlog of mixed writes")
+    with running_source(name="valkey-9") as source:
+        measure_limit(source, round(BACKLOG_WRITES * options.scale))
+    print("a steady load of mixed writes")
+    with running_source(name="valkey-9") as source:
+        measure_switch(source, STEADY_SECONDS * options.scale)
+
+
+if __name__ == "__main__":
+    main()
