@@ -6,6 +6,7 @@ details.
 - `packages`: fetches and unpacks the pinned source packages that hold those tests.
 - `adapters`: plugins that run inside a suite's own process.
 - `programs`: our own tests of the libraries whose tests cannot be run.
+- `processes`: runs one of those programs, and collects what it reports.
 - `real_sizes`: runs programs at production sizes, and compares each run with one against Valkey.
 - `verdicts`: decides which failures `left_out.toml` excuses.
 - `test_verdicts`: checks that it excuses nothing else.

@@ -6,12 +6,8 @@ queues on consumer groups must also finish every job that the server has acknowl
 
 import argparse
 import contextlib
-import itertools
-import os
 import shutil
 import signal
-import subprocess
-import threading
 import time
 from collections import Counter
 from collections.abc import Iterator
@@ -22,6 +18,7 @@ from raftcache.server.system.dev_ca import create_authority, issue_node
 from tests.framework.processes.cluster import Cluster, Node, wait_until
 from tests.framework.processes.ports import free_port
 from tests.redis_suites.packages import PYTHON, TOP
+from tests.redis_suites.processes import Program, running_program
 from tests.redis_suites.redigo import build_redigo_program
 
 OUTPUT = TOP / "build" / "redis-failover"
@@ -43,67 +40,11 @@ COMMANDS = {
 FAULTS = {"kill": Node.kill, "stop": Node.stop, "hang": Node.pause}
 
 
-class Program:
-    """A running program that prints `ok` after each success. Its output goes to a log, with the time of each line."""
-
-    def __init__(self, name: str, process: subprocess.Popen[str]) -> None:
-        self.name = name
-        self.successes: list[float] = []
-        self.enqueued: list[str] = []
-        """The jobs that it has printed as `enqueued JOB`."""
-        self.finished: list[str] = []
-        self._process = process
-
-    def read_output(self) -> None:
-        assert self._process.stdout is not None
-        with (OUTPUT / f"{self.name}.log").open("w", buffering=1) as log:
-            for line in self._process.stdout:
-                log.write(f"{time.monotonic():.2f} {line}")
-                match line.split():
-                    case ["ok"]:
-                        self.successes.append(time.monotonic())
-                    case ["enqueued", job]:
-                        self.enqueued.append(job)
-                    case ["finished", job]:
-                        self.finished.append(job)
-
-    def has_started(self) -> bool:
-        """Returns whether the program has succeeded once. Raises: `SystemExit` if it has ended."""
-        if self._process.poll() is not None:
-            raise SystemExit(f"{self.name} has ended; see {OUTPUT}. Is all of requirements/debian-redis.txt installed?")
-        return bool(self.successes)
-
-    def has_succeeded_since(self, moment: float) -> bool:
-        return bool(self.successes) and self.successes[-1] > moment
-
-    def longest_pause(self, since: float) -> float:
-        moments = [since, *(each for each in self.successes if each > since), time.monotonic()]
-        return max(later - earlier for earlier, later in itertools.pairwise(moments))
-
-
-@contextlib.contextmanager
-def running(name: str, cluster: Cluster) -> Iterator[Program]:
-    """Runs a library's program, and kills it and its children at the end."""
+def running(name: str, cluster: Cluster) -> contextlib.AbstractContextManager[Program]:
+    """Runs a library's program with the cluster's Sentinel addresses and credentials."""
     ports = " ".join(str(port_of(node, "redis_sentinel")) for node in cluster.nodes)
     variables = {"SENTINEL_PORTS": ports, "REDIS_USER": USER, "REDIS_PASSWORD": PASSWORD, "REDIS_CA": str(AUTHORITY)}
-    with subprocess.Popen(
-        COMMANDS[name],
-        cwd=TOP / "tests" / "redis_suites" / "programs",
-        env=os.environ | variables,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-        start_new_session=True,
-    ) as process:
-        program = Program(name, process)
-        reader = threading.Thread(target=program.read_output)
-        reader.start()
-        try:
-            yield program
-        finally:
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)
-            reader.join()
+    return running_program(COMMANDS[name], variables, OUTPUT / f"{name}.log")
 
 
 @contextlib.contextmanager
