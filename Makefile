@@ -152,7 +152,7 @@ redis-sources: redis ## Install the Redis 8 and the Valkey 9 that the long tests
 # make check-long CHECKS="zoo sim"    runs only these
 # make check-long MINUTES=60          gives sim, jepsen and fuzz an hour each; the default is 20 minutes
 # The benchmarks, soak and mutants are left out, because a person must judge their results.
-CHECKS := test-long test-upgrade oldest newest test-release wheels redis-suites redis-sizes redis-failover zoo sim fuzz jepsen languages flips power-cuts test-deploy
+CHECKS := test-long test-upgrade oldest newest test-release wheels redis-suites redis-sizes redis-failover redis-switch zoo sim fuzz jepsen languages flips power-cuts test-deploy
 OPTIONS_fuzz = MINUTES=$(or $(MINUTES),20)
 OPTIONS_sim = NATIVE=1 $(OPTIONS_fuzz)
 OPTIONS_languages = NATIVE=1
@@ -217,6 +217,11 @@ redis-sizes: native-tree .venv-redis/.installed $(patsubst %,tests/redis_suites/
 redis-failover: NATIVE ?= 1
 redis-failover: native-tree .venv-redis/.installed tests/redis_suites/programs/bullmq/node_modules/.installed ## Kill each node under nine libraries that use Sentinel.
 	$(RUN) -m tests.redis_suites.failover $(FAILOVER_ARGS)
+
+# make redis-switch SWITCH_ARGS="--stay celery"         one library, which restarts on Valkey for comparison
+redis-switch: NATIVE ?= 1
+redis-switch: native-tree redis-sources .venv-redis/.installed tests/redis_suites/programs/bullmq/node_modules/.installed ## Switch Sidekiq, Celery and BullMQ from Valkey to three nodes in mid-run.
+	$(RUN) -m tests.redis_suites.switch $(SWITCH_ARGS)
 
 # Those libraries get an environment of their own, because their pytest plugins must not meet our tests. So do the release tools,
 # and the FastAPI example, whose instrumentation pins another release of OpenTelemetry.

@@ -20,7 +20,7 @@ jobs:
       matrix:
         checks:
           - test-long redis-suites redis-failover
-          - redis-sizes test-upgrade
+          - redis-sizes redis-switch test-upgrade
           - oldest newest test-release wheels
           - zoo sim fuzz
           - jepsen languages flips power-cuts
@@ -68,5 +68,6 @@ jobs:
             build/check-long
             build/redis-suites/*.tsv
             build/redis-sizes
+            build/redis-switch/*/*.log
             build/screenshots
             jepsen-style/runs

@@ -8,6 +8,7 @@ details.
 - `programs`: our own tests of the libraries whose tests cannot be run.
 - `processes`: runs one of those programs, and collects what it reports.
 - `real_sizes`: runs programs at production sizes, and compares each run with one against Valkey.
+- `switch`: moves running job queues from Valkey to a cluster with `raftcache import --follow`.
 - `verdicts`: decides which failures `left_out.toml` excuses.
 - `test_verdicts`: checks that it excuses nothing else.
 - `test_examples`: runs the sites in examples/redis while leaders are killed.

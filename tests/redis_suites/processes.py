@@ -41,7 +41,9 @@ class Program:
     def has_started(self) -> bool:
         """Returns whether the program has succeeded once. Raises: `SystemExit` if it has ended."""
         if self.process.poll() is not None:
-            raise SystemExit(f"{self.name} has ended; see {self.log}. Is all of requirements/debian-redis.txt installed?")
+            raise SystemExit(
+                f"{self.name} has ended; see {self.log}. Is all of requirements/debian-redis.txt installed?"
+            )
         return bool(self.successes)
 
     def has_succeeded_since(self, moment: float) -> bool:

@@ -1,0 +1,283 @@
+"""Switches Sidekiq, Celery and BullMQ from Valkey to three nodes in mid-run, with `raftcache import --follow`.
+
+A producer and a worker run on Valkey with a backlog of over 10,000 jobs while the follower copies it. Then they are stopped
+gracefully, the follower gets Ctrl-C, and they start again with the cluster's address. A library passes if every
+acknowledged job runs exactly once, and its programs are stopped for less than ten seconds.
+"""
+
+import argparse
+import contextlib
+import itertools
+import shutil
+import signal
+import threading
+import time
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+from redis import Redis
+
+from tests.framework.migration.follower import following
+from tests.framework.migration.sources import PROGRAMS, running_source
+from tests.framework.processes.cluster import wait_until
+from tests.framework.processes.redis_ports import port_of, serving_redis
+from tests.redis_suites.packages import PYTHON, TOP
+from tests.redis_suites.processes import Program, running_program
+
+OUTPUT = TOP / "build" / "redis-switch"
+SOURCE = "valkey-9"
+STOPPED_SECONDS_MAX = 10
+WAITING_JOBS_MIN = 10_000
+BACKLOG_JOBS = 12_000
+"""The jobs that are enqueued first. The margin covers a producer that is slower than the worker."""
+JOBS_PER_SECOND = 100
+JOB_SECONDS = 0.05
+"""How long a job takes before the switch, so that the worker's four slots cannot outrun the producer. After the switch
+a job returns immediately, which shortens the run.
+"""
+STEP_JOBS = 1200
+"""How many jobs run between "in sync" and the switch, and again before the producer ends. Before the switch that takes at
+least 15 s, by when Sidekiq has begun to poll for scheduled jobs.
+"""
+DELAYED_EVERY, DELAY_SECONDS_MAX = 10, 30
+"""Every tenth job is delayed by 1 to 30 s, so that some become due before, during and after the switch."""
+GIVE_UP_SECONDS = 90
+"""How long a program may make no progress. It exceeds the longest delay, and BullMQ's 60 s for finding a stalled job."""
+DRAIN_SECONDS_MAX = 1200
+"""How long the worker may take for the backlog, which is enough at 12 jobs per second."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Library:
+    """A job queue's two programs, and the keys in which it keeps unfinished jobs.
+
+    The producer reads lines `JOB DELAY_SECONDS` until its input ends, and the worker runs until SIGTERM. They print
+    `enqueued JOB` or `finished JOB` and then `ok`, so the record of the jobs does not depend on either server.
+    """
+
+    producer: tuple[str | Path, ...]
+    worker: tuple[str | Path, ...]
+    keys: tuple[str, ...]
+
+
+LIBRARIES = {
+    "sidekiq": Library(
+        producer=("ruby", "sidekiq/switch.rb"),
+        worker=("sidekiq", "--require", "./sidekiq/switch.rb", "--concurrency", "4"),
+        keys=("queue:default", "schedule", "retry", "dead"),
+    ),
+    "celery": Library(
+        producer=(PYTHON, "switch.py"),
+        worker=(PYTHON, "-m", "celery", "--app", "switch", "worker", "--concurrency", "4"),
+        keys=("celery", "unacked"),
+    ),
+    "bullmq": Library(
+        producer=("node", "bullmq/switch.mjs", "producer"),
+        worker=("node", "bullmq/switch.mjs", "worker"),
+        keys=tuple(f"bull:switch:{state}" for state in ("wait", "active", "delayed", "failed")),
+    ),
+}
+
+
+class Application:
+    """A library's producer and worker on one server."""
+
+    def __init__(self, *, producer: Program, worker: Program, first_job: int) -> None:
+        self.producer, self.worker = producer, worker
+        self.due: dict[str, float] = {}
+        """When each delayed job may run at the earliest, on the monotonic clock."""
+        self._numbers = itertools.count(first_job)
+        self._is_stopping = threading.Event()
+        self._load = threading.Thread(target=self._produce, daemon=True)
+
+    def start_load(self, backlog_jobs: int) -> None:
+        """Enqueues a backlog at full speed, and then `JOBS_PER_SECOND` in the background."""
+        for _ in range(backlog_jobs):
+            self._submit()
+        wait_until(lambda: len(self.producer.enqueued) >= backlog_jobs, f"the backlog; see {self.producer.log}")
+        self._load.start()
+
+    def _produce(self) -> None:
+        # Submitting only after an acknowledgement keeps the producer's input empty, so that it can stop immediately.
+        acknowledged = -1
+        while not self._is_stopping.wait(1 / JOBS_PER_SECOND):
+            if len(self.producer.enqueued) > acknowledged:
+                acknowledged = len(self.producer.enqueued)
+                self._submit()
+
+    def _submit(self) -> None:
+        number = next(self._numbers)
+        delay_seconds = 0 if number % DELAYED_EVERY else 1 + number // DELAYED_EVERY % DELAY_SECONDS_MAX
+        if delay_seconds:
+            self.due[str(number)] = time.monotonic() + delay_seconds
+        print(number, delay_seconds, file=self.producer.process.stdin, flush=True)
+
+    def wait_for_more_jobs(self, count: int) -> None:
+        """Waits until the worker has finished `count` more jobs. Raises: `SystemExit` if a program has ended."""
+        total = len(self.worker.finished) + count
+
+        def is_reached() -> bool:
+            return self.producer.has_started() and self.worker.has_started() and len(self.worker.finished) >= total
+
+        wait_until(is_reached, f"{count} jobs to finish; see {self.worker.log}")
+
+    def wait_for_jobs(self, jobs: set[str]) -> None:
+        """Waits until the worker has finished these jobs, or has been idle for `GIVE_UP_SECONDS`."""
+
+        def is_over() -> bool:
+            is_idle = not self.worker.has_succeeded_since(time.monotonic() - GIVE_UP_SECONDS)
+            return is_idle or jobs.issubset(self.worker.finished)
+
+        wait_until(is_over, f"all jobs to finish; see {self.worker.log}", DRAIN_SECONDS_MAX, poll_seconds=0.5)
+
+    def stop_load(self) -> None:
+        """Ends the producer's input, after which it exits."""
+        self._is_stopping.set()
+        if self._load.is_alive():
+            self._load.join()
+        assert self.producer.process.stdin is not None
+        self.producer.process.stdin.close()
+
+    def stop(self) -> None:
+        """Stops both programs gracefully. Raises: `SystemExit` unless they exit with 0."""
+        self.worker.process.terminate()
+        self.stop_load()
+        for program in (self.producer, self.worker):
+            if code := program.process.wait(GIVE_UP_SECONDS):
+                raise SystemExit(f"{program.name} has exited with {code}; see {program.log}")
+
+
+@contextlib.contextmanager
+def running_application(name: str, port: int, *, is_restart: bool) -> Iterator[Application]:
+    """Starts a library's programs on the server at `port`. Their output is complete after the block."""
+    library, phase = LIBRARIES[name], "after" if is_restart else "before"
+    variables = {"REDIS_URL": f"redis://127.0.0.1:{port}/0", "JOB_SECONDS": str(0 if is_restart else JOB_SECONDS)}
+    with (
+        running_program(library.producer, variables, OUTPUT / name / f"producer-{phase}.log") as producer,
+        running_program(library.worker, variables, OUTPUT / name / f"worker-{phase}.log") as worker,
+    ):
+        application = Application(producer=producer, worker=worker, first_job=1_000_001 if is_restart else 1)
+        try:
+            yield application
+        finally:
+            application.stop_load()
+
+
+def count_stored_jobs(name: str, port: int) -> int:
+    """Returns the number of unfinished jobs that the server at `port` has."""
+    with Redis("127.0.0.1", port) as client:
+        sizes = {b"list": client.llen, b"zset": client.zcard, b"hash": client.hlen, b"none": lambda _: 0}
+        return sum(sizes[client.type(key)](key) for key in LIBRARIES[name].keys)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Outcome:
+    """What became of one library's jobs, and how long its switch took."""
+
+    acknowledged: int
+    waiting: int
+    """The jobs in Valkey at the switch."""
+    delayed: int
+    """The waiting jobs that were not yet due."""
+    never_ran: list[str]
+    ran_twice: list[str]
+    left_over: int
+    """The jobs that are still stored in the end. They could run again later, as Celery's do after an hour."""
+    shutdown_seconds: float
+    follower_seconds: float
+    """From Ctrl-C to the follower's exit."""
+    first_enqueue_seconds: float
+    """From the stop signal to the first success of the restarted producer. The next field is that of the worker."""
+    first_job_seconds: float
+
+    def __str__(self) -> str:
+        return (
+            f"{self.acknowledged:,} jobs acknowledged, {len(self.never_ran)} never ran, {len(self.ran_twice)} ran twice\n"
+            f"    {self.waiting:,} were waiting at the switch, of which {self.delayed} were not yet due\n"
+            f"    first enqueue {self.first_enqueue_seconds:.1f} s and first job {self.first_job_seconds:.1f} s after the "
+            f"stop signal; the shutdown took {self.shutdown_seconds:.1f} s and the follower {self.follower_seconds:.1f} s"
+        )
+
+    def problems(self) -> Iterator[str]:
+        if self.waiting < WAITING_JOBS_MIN or not self.delayed:
+            yield f"the switch proves nothing without {WAITING_JOBS_MIN:,} waiting jobs, some of them delayed"
+        if self.never_ran:
+            yield f"jobs never ran, such as {' '.join(self.never_ran[:10])}"
+        if self.ran_twice:
+            yield f"jobs ran twice, such as {' '.join(self.ran_twice[:10])}"
+        if self.left_over:
+            yield f"{self.left_over} jobs are still stored"
+        if max(self.first_enqueue_seconds, self.first_job_seconds) >= STOPPED_SECONDS_MAX:
+            yield f"the writers were stopped for {STOPPED_SECONDS_MAX} s or more"
+
+
+def switch(name: str, *, stays_on_valkey: bool) -> Outcome:
+    """Takes one library from a fresh Valkey to a fresh cluster, and lets it finish all jobs there."""
+    with serving_redis(OUTPUT / name) as cluster, running_source(name=SOURCE) as valkey:
+        port = valkey.port if stays_on_valkey else port_of(cluster)
+        with running_application(name, valkey.port, is_restart=False) as before:
+            before.start_load(BACKLOG_JOBS)
+            with following(valkey.url, cluster.endpoints) as follower:
+                follower.wait_in_sync()
+                before.wait_for_more_jobs(STEP_JOBS)
+                follower.wait_in_sync()
+                signalled = time.monotonic()
+                before.stop()
+                stopped = time.monotonic()
+                follower.finish()
+                copied = time.monotonic()
+                (OUTPUT / name / "follower.log").write_text(follower.output)
+        waiting = count_stored_jobs(name, valkey.port)
+        with running_application(name, port, is_restart=True) as after:
+            after.start_load(0)
+            after.wait_for_more_jobs(STEP_JOBS)
+            after.stop_load()
+            after.producer.process.wait(GIVE_UP_SECONDS)
+            after.wait_for_jobs({*before.producer.enqueued, *after.producer.enqueued} - {*before.worker.finished})
+            after.stop()
+        left_over = count_stored_jobs(name, port)
+    jobs = before.producer.enqueued + after.producer.enqueued
+    runs = Counter(before.worker.finished + after.worker.finished)
+    return Outcome(
+        acknowledged=len(jobs),
+        waiting=waiting,
+        delayed=sum(due > copied for due in before.due.values()),
+        never_ran=[job for job in jobs if not runs[job]],
+        ran_twice=[job for job in jobs if runs[job] > 1],
+        left_over=left_over,
+        shutdown_seconds=stopped - signalled,
+        follower_seconds=copied - stopped,
+        first_enqueue_seconds=after.producer.successes[0] - signalled,
+        first_job_seconds=after.worker.successes[0] - signalled,
+    )
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m tests.redis_suites.switch", description=__doc__)
+    parser.add_argument("libraries", nargs="*", help=f"default: {' '.join(LIBRARIES)}")
+    parser.add_argument(
+        "--stay", action="store_true", help="restart on Valkey, to see whether a failure occurs there too"
+    )
+    options = parser.parse_args()
+    if unknown := set(options.libraries) - set(LIBRARIES):
+        parser.error(f"no library {', '.join(unknown)}; there are {', '.join(LIBRARIES)}")
+    if not shutil.which(PROGRAMS[SOURCE]):
+        raise SystemExit("Valkey is missing; `make redis-sources` installs it")
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # leave no server behind
+
+    failed = []
+    for name in options.libraries or LIBRARIES:
+        shutil.rmtree(OUTPUT / name, ignore_errors=True)
+        (OUTPUT / name).mkdir(parents=True)
+        outcome = switch(name, stays_on_valkey=options.stay)
+        problems = [f"    FAILED: {problem}" for problem in outcome.problems()]
+        print(f"{name}: {outcome}", *problems, sep="\n", flush=True)
+        failed += [name] if problems else []
+    if failed:
+        raise SystemExit(f"FAILED: {' '.join(failed)}. The logs of the programs and nodes are in {OUTPUT}")
+
+
+if __name__ == "__main__":
+    main()
