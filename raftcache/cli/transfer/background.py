@@ -1,4 +1,4 @@
-"""Sends a batch in a thread while the caller prepares the next one. Each takes about as long as the other."""
+"""Sends a batch in a thread while the caller prepares the next one. Preparing and sending take about equally long."""
 
 import threading
 from collections.abc import Callable
@@ -7,7 +7,7 @@ from raftcache.cli.signals import TIMEOUT_SECONDS_MAX
 
 
 class BackgroundCall:
-    """Runs one call at a time in a thread, so calls keep their order. The error of a call is raised by the next method."""
+    """Runs one call at a time in a thread, so calls keep their order. The next `start` or `wait` raises a call's error."""
 
     def __init__(self) -> None:
         self._thread: threading.Thread | None = None

@@ -169,7 +169,9 @@ def _typed_codec(function: Callable[..., Any]) -> TypedCodec:
     codec = TypedCodec(function, _signature_of(function).return_annotation)
     if problems := codec.problems():
         name = getattr(function, "__qualname__", function)
-        message = f"cached cannot store what {name} is declared to return ({'; '.join(problems)}): {codecs.ADVICE}"
+        message = (
+            f"cached cannot store what {name} is declared to return ({'; '.join(problems)}): {codecs.UNSTORABLE_ADVICE}"
+        )
         warnings.warn(message, RuntimeWarning, stacklevel=3)
     return codec
 

@@ -37,7 +37,7 @@ from weakref import WeakKeyDictionary, WeakValueDictionary
 from zoneinfo import ZoneInfo
 
 from raftcache.client.caching.module_names import class_name
-from raftcache.client.model.codecs import ADVICE
+from raftcache.client.model.codecs import UNSTORABLE_ADVICE
 
 if sys.version_info >= (3, 14):
     from annotationlib import Format, get_annotations
@@ -83,7 +83,7 @@ class TypedCodec:
             data = text.encode(errors="surrogatepass")
             return data, self.decode(data)
         except (TypeError, ValueError, ArithmeticError, RecursionError) as error:
-            raise TypeError(f"cached cannot store this result ({error}): {ADVICE}") from error
+            raise TypeError(f"cached cannot store this result ({error}): {UNSTORABLE_ADVICE}") from error
 
     def decode(self, data: bytes) -> Any:
         """Returns the stored result. Raises: `ValueError` if it is malformed, or has a class that is unknown here."""
@@ -302,11 +302,11 @@ class _Annotation:
     def _classify(self, kind: type) -> None:
         """Adds `kind` to `classes` or `problems`, unless it says too little about the class of the result."""
         if getattr(kind, "_is_protocol", False) or issubclass(kind, _JSON_TYPES):
-            is_abstract = not issubclass(kind, Enum)
+            says_too_little = not issubclass(kind, Enum)
         else:
-            is_abstract = any(issubclass(each, kind) for each in _JSON_TYPES)
-            self.is_json &= is_abstract
-        if is_abstract:
+            says_too_little = any(issubclass(each, kind) for each in _JSON_TYPES)
+            self.is_json &= says_too_little
+        if says_too_little:
             return
         try:
             self.classes.append(_converter(kind).kind)

@@ -31,7 +31,7 @@ _PURPOSE = b"raftcache pickle\0"
 """A prefix that is signed with each pickle, so that other data signed with the same secret is never accepted as a
 pickle.
 """
-ADVICE = "convert the result, or choose another codec; `codecs.signed_pickle(secret)` takes most objects"
+UNSTORABLE_ADVICE = "convert the result, or choose another codec; `codecs.signed_pickle(secret)` takes most objects"
 """What to do about a result that `cached` cannot store."""
 
 
@@ -59,7 +59,7 @@ def round_trip(codec: Codec, value: Any) -> tuple[bytes, Any]:
     except (TypeError, ValueError, OverflowError) as error:
         if codec.trusted:
             raise
-        raise TypeError(f"the codec {codec.name} cannot keep this result ({error}): {ADVICE}") from error
+        raise TypeError(f"the codec {codec.name} cannot keep this result ({error}): {UNSTORABLE_ADVICE}") from error
     return data, decoded
 
 

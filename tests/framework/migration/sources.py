@@ -44,6 +44,10 @@ class Source:
     def call(self, *words: object) -> object:
         return self.client.execute_command(*words)
 
+    def calls_of(self, command: str) -> int:
+        """Returns how often the server has run `command`, which it must have run before."""
+        return int(self.info(f"cmdstat_{command}").partition(",")[0].removeprefix("calls="))
+
     def info(self, name: str) -> str:
         """Returns one field of INFO, or "" if there is none."""
         lines = self.client.execute_command("INFO", "everything").decode().splitlines()

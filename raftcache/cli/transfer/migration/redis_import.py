@@ -83,6 +83,7 @@ def _copy_databases(source: RemoteRedis, run: DatabaseImport, sizes: dict[int, i
                     run.report.maybe_show_progress()
                     reached, keys = source.call(b"SCAN", b"%d" % cursor, b"COUNT", b"%d" % PAGE_KEYS)
                     _copy_page(source, keys, loader, run.report)
+                    # This page may still be on its way, so a run that resumes repeats it.
                     token = f"{prefix}-{database}-{cursor}-{run.report.losses}"
                     if not (cursor := int(reached)):
                         break

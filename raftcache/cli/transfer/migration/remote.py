@@ -13,7 +13,7 @@ import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from socket import socket
-from typing import Any
+from typing import Any, NamedTuple
 from urllib.parse import SplitResult, parse_qsl, unquote_to_bytes, urlsplit
 
 import click
@@ -33,6 +33,30 @@ _URL_FORM = "write the URL as redis[s]://[USER@]HOST[:PORT][/DATABASE]"
 _TLS_PARAMETERS = ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile")
 """The query parameters of a URL, named as in redis-py and Celery. By default Redis requires a client certificate."""
 _PASSWORD_HINT = "put Redis' password into REDISCLI_AUTH, or write redis://default@HOST to be asked for it"
+
+
+class KeyCounts(NamedTuple):
+    """The keys of one database. Redis also counts those that have expired but are not deleted yet."""
+
+    total: int
+    expiring: int
+    """At least the number of keys that have a TTL, or a field with one."""
+
+
+def key_counts(info: dict[str, str]) -> dict[int, KeyCounts]:
+    """Returns the counts of each database that has keys, given the fields of INFO."""
+    found = {}
+    for name, line in info.items():
+        counts = {each: int(count) for each, count in re.findall(r"(\w+)=(\d+)", line)}
+        if re.fullmatch(r"db\d+", name) and counts.get("keys"):
+            expiring = sum(counts.get(each, 0) for each in ("expires", "subexpiry", "keys_with_volatile_items"))
+            found[int(name[2:])] = KeyCounts(counts["keys"], expiring)
+    return found
+
+
+def without_arguments(reply: str) -> str:
+    """Returns an error reply without the arguments that it quotes for an unknown command, which may be secret."""
+    return reply.partition(", with args")[0]
 
 
 class RemoteRedis:
@@ -93,8 +117,7 @@ class RemoteRedis:
         """
         if not info:
             return self._probe_databases()
-        found = [(re.fullmatch(r"db(\d+)", name), re.match(r"keys=([1-9]\d*)", value)) for name, value in info.items()]
-        return {int(name[1]): int(keys[1]) for name, keys in found if name and keys}
+        return {number: counts.total for number, counts in key_counts(info).items()}
 
     def select(self, database: int) -> None:
         """Makes the following commands use `database`."""
@@ -263,8 +286,7 @@ def _to_cli_error(error: RedisError) -> CliError:
         return CliError("the source does not speak Redis' protocol")
     if not isinstance(error, ResponseError | AuthenticationError):
         return CliError(f"Redis cannot be reached: {error}", code=ExitCode.UNAVAILABLE)
-    # Redis quotes the arguments of a command that it does not know, and those of AUTH are the password.
-    text = str(error).partition(", with args")[0]
+    text = without_arguments(str(error))
     if error.status_code and not text.startswith(error.status_code):
         text = f"{error.status_code} {text}"
     denied = isinstance(error, AuthenticationError | NoPermissionError)

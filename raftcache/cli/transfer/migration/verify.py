@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
+from itertools import islice
 from typing import Any
 
 from raftcache.cli import signals
@@ -36,9 +37,10 @@ from raftcache.statemachine.model.ttl import TTL_MS_MAX
 
 PAGE_KEYS = 160
 """How many keys are read together. Each takes three of the 512 commands that a call to the cluster may have."""
-STRING_BYTES_MAX = 64 << 10
+SHORT_STRING_BYTES_MAX = 64 << 10
 """A longer string is read in ranges, so that a page needs little memory."""
 TOLERANCE_MS = 1000
+"""By how much two deadlines may differ. A plain import copies TTLs as durations, which start a little later."""
 RECHECK_PAUSES_SECONDS = (0.2, 0.5, 1.0, 2.0)
 DIFFERENCES_MAX = 1000
 """The comparison ends after about this many keys that differ."""
@@ -149,7 +151,7 @@ class _DatabaseReader:
             found[key] = KeyFingerprint(
                 kind.decode(), (asked_ms + ttl_ms, answered_ms + ttl_ms) if ttl_ms >= 0 else None
             )
-            if kind == b"string" and isinstance(length, int) and length <= STRING_BYTES_MAX:
+            if kind == b"string" and isinstance(length, int) and length <= SHORT_STRING_BYTES_MAX:
                 short_strings.append(key)
         values = dict(zip(short_strings, self.read([[b"GET", key] for key in short_strings]), strict=True))
         small = read_small(self, {key: each.type for key, each in found.items() if each.type in COLLECTION_TYPES})
@@ -203,7 +205,7 @@ class Verification:
         """The number of Redis' keys that have been compared."""
         self.differing: list[Difference] = []
         self.changing: list[Difference] = []
-        """The keys that were never equal, but changed whenever they were read again."""
+        """The keys that were never equal, but changed at least once between two reads."""
         self.held_deadlines = 0
         """How often a deadline was accepted because a running follower holds it."""
         self._source = source
@@ -216,8 +218,7 @@ class Verification:
         self._shown_ns = _clock.monotonic_ns()
 
     def run(self, seconds_max: float = math.inf) -> None:
-        """Compares the libraries and the keys, or as many as `seconds_max` allows."""
-        self._give_up_ns = _clock.monotonic_ns() + seconds_max * NS_PER_SECOND
+        """Compares the libraries and the keys, or as many as `seconds_max` allows, which the databases share evenly."""
         info = self._source.info()
         if "server_time_usec" in info:
             self._source_lead_ms = int(info["server_time_usec"]) // 1000 - _clock.wall_ms()
@@ -227,7 +228,9 @@ class Verification:
         existing = self._mapping.existing(self._admin)
         if self._mapping.only is None:
             self._compare_libraries()
-        for database in sorted(filter(self._mapping.includes, {*existing, *(sizes or [self._mapping.only or 0])})):
+        databases = sorted(filter(self._mapping.includes, {*existing, *(sizes or [self._mapping.only or 0])}))
+        for database in databases:
+            self._give_up_ns = _clock.monotonic_ns() + seconds_max / len(databases) * NS_PER_SECOND
             name = self._mapping.namespace(database)
             with ExitStack() as stack:
                 is_there = database in existing
@@ -254,7 +257,7 @@ class Verification:
         commands = NamespaceCommands(self._admin, self._mapping.namespace(database))
         theirs = _DatabaseReader(self._source.read, self._before_read)
         ours = _DatabaseReader(commands.read if client else _read_empty_database, self._before_read)
-        is_followed = cache(partial(is_follower_running, client)) if client else bool
+        is_followed = cache(partial(is_follower_running, client)) if client else _never_followed
         suspects: list[bytes] = []
         with suppress(_TimeIsUp):
             for keys in self._pages(theirs, client):
@@ -266,9 +269,8 @@ class Verification:
                 if len(self.differing) >= DIFFERENCES_MAX:
                     break
         if suspects:
-            give_up_ns, self._give_up_ns = self._give_up_ns, math.inf
+            self._give_up_ns = math.inf
             self._recheck(database, suspects, (theirs, ours), is_followed)
-            self._give_up_ns = give_up_ns
 
     def _pages(self, theirs: _DatabaseReader, client: Client | None) -> Iterator[list[bytes]]:
         """Yields Redis' keys, and then those that only the cluster has."""
@@ -278,7 +280,7 @@ class Verification:
             yield keys
             self.keys += len(keys)
         own_keys = (entry.key for entry in client.scan(keys_only=True)) if client else iter(())
-        while keys := [key for _, key in zip(range(PAGE_KEYS), own_keys, strict=False)]:
+        while keys := list(islice(own_keys, PAGE_KEYS)):
             exists = theirs.read([[b"EXISTS", key] for key in keys])
             absent = [key for key, count in zip(keys, exists, strict=True) if count != 1]
             yield [key for key in absent if not key.startswith(MARKER_PREFIX)]
@@ -301,7 +303,7 @@ class Verification:
                     del history[key]
         for key, (*earlier, last) in history.items():
             if any(
-                not old.error and self._difference(old, new, bool)
+                not old.error and self._difference(old, new, _never_followed)
                 for pair in earlier
                 for old, new in zip(pair, last, strict=True)
             ):
@@ -363,6 +365,10 @@ class Verification:
 
 
 _MISSING, _EXTRA = "is missing in raftcache", "exists only in raftcache"
+
+
+def _never_followed() -> bool:
+    return False
 
 
 def _read_empty_database(commands: list[Command]) -> list[Any]:

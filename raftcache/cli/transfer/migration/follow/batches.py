@@ -27,6 +27,7 @@ from raftcache.cli.transfer.background import BackgroundCall
 from raftcache.cli.transfer.migration.follow.replication import PLAIN_IMPORT_HINT
 from raftcache.cli.transfer.migration.follow.server_time import ServerTime
 from raftcache.cli.transfer.migration.markers import HELD_DEADLINE_MS, MARKER_PREFIX
+from raftcache.cli.transfer.migration.remote import without_arguments
 from raftcache.cli.transfer.namespace_commands import Command, RunCommands
 from raftcache.client.sync_client import Client
 from raftcache.clock import SystemClock
@@ -63,7 +64,7 @@ class BatchWriter:
         self._marker = self._prefix
         self._queue: list[_QueuedCommand] = []
         self._weight = 0
-        self._whole = 0
+        self._complete_commands = 0
         """How many of the queued commands belong to transactions that have ended."""
 
     def create_marker(self, client: Client) -> None:
@@ -79,13 +80,13 @@ class BatchWriter:
         """Queues `command`, after sending earlier ones if the batch is full. Unless it `may_fail`, an error is fatal."""
         weight = 1 + len(command) // 24 + sum(map(len, command)) // 2048
         while self._queue and self._weight + weight > BATCH_WEIGHT_MAX:
-            self._send_first(self._whole or len(self._queue))
+            self._send_first(self._complete_commands or len(self._queue))
         self._queue.append(_QueuedCommand(command, weight, may_fail))
         self._weight += weight
 
     def end_transaction(self) -> None:
         """Notes that a batch may end here. It ends elsewhere only if one transaction does not fit."""
-        self._whole = len(self._queue)
+        self._complete_commands = len(self._queue)
 
     def flush(self, *, even_if_empty: bool = False) -> None:
         """Applies all queued commands. An empty batch only renames the marker."""
@@ -95,7 +96,7 @@ class BatchWriter:
 
     def _send_first(self, count: int) -> None:
         batch, self._queue = self._queue[:count], self._queue[count:]
-        self._weight, self._whole = sum(each.weight for each in self._queue), 0
+        self._weight, self._complete_commands = sum(each.weight for each in self._queue), 0
         self._background.start(partial(self._apply, batch))
 
     def _apply(self, batch: list[_QueuedCommand]) -> None:
@@ -114,8 +115,7 @@ class BatchWriter:
                 self._apply(batch[len(batch) // 2 :])
                 return
             if has_previous:
-                # The cluster quotes the arguments of a command that it does not know.
-                reason = error.message.partition(", with args")[0]
+                reason = without_arguments(error.message)
                 raise rejection_error(batch[0].command if batch else swap[0], reason) from error
         if ttl_ms < 0:
             hint = "nothing else may write to the destination; start again"

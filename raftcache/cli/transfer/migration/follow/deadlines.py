@@ -29,12 +29,13 @@ from raftcache.cli.transfer.migration.follow.destination import Destination
 from raftcache.cli.transfer.migration.markers import HELD_DEADLINE_MS
 
 HOLD_MS = 30_000
-"""How long before a deadline it is held. That outlasts a failover or a restart of the cluster. A longer time would
-lengthen the switch, which must release the held deadlines.
+"""A deadline is held this long before it is due, which outlasts a failover or a restart of the cluster. A longer time
+would lengthen the switch, which must release the held deadlines.
 """
 HOLDS_PER_MS = 4
 """A cautious estimate of the speed at which deadlines are held. If many keys expire together, holding starts earlier."""
 HORIZON_EVERY_MS = 10_000
+"""How often the horizon is computed, which counts all rows. It is a third of `HOLD_MS`."""
 SAFETY_MS = 1000
 """A deadline that is not held this long before its time counts as missed, because clocks are read inexactly."""
 KEY_GRACE_MS, FIELD_GRACE_MS = 10_000, 600_000
@@ -42,6 +43,7 @@ KEY_GRACE_MS, FIELD_GRACE_MS = 10_000, 600_000
 its hash alive in Redis until then, so removing it earlier could make a difference.
 """
 ROWS_AT_ONCE = 2000
+"""How many rows are read at a time. They fill four batches, so that sending overlaps with preparing."""
 
 _WHOLE_KEY = 0
 """The `field` of the deadline of a key. Unlike NULL it is equal to itself, and it differs from every string."""
@@ -56,7 +58,7 @@ class DeadlineIndex:
         """Deadlines within this time from now are held."""
         self._horizon_due_ms = 0
         self._earliest_ms = math.inf
-        """No deadline in the cluster, or on its way there, is earlier than this."""
+        """A lower bound on all deadlines that are not held, in the cluster or in queued commands."""
         self._table = sqlite3.connect("")  # A temporary file without a name.
         self._table.executescript("""
             PRAGMA journal_mode = OFF;
@@ -149,7 +151,7 @@ class DeadlineIndex:
         return self._destination.clock.latest_ms()
 
     def _needed_horizon_ms(self) -> int:
-        """Returns a horizon that leaves time to hold all deadlines within it, and `HOLD_MS` more."""
+        """Returns the horizon: `HOLD_MS`, plus the time that it takes to hold every deadline within the horizon."""
         query, horizon_ms = "SELECT count(*) FROM deadlines WHERE held = 0 AND at_ms < ?", 1 << 62
         while True:
             (count,) = self._table.execute(query, (self._now_ms() + horizon_ms,)).fetchone()

@@ -70,7 +70,7 @@ class Destination:
             _check_settings(namespace)
         filled = [number for number, each in existing.items() if losses.may_hold_keys(each)]
         warnings = [losses.of_emptying(existing[number]) for number in filled]
-        if self.mapping.only is None and (libraries := self._libraries()):
+        if self.mapping.only is None and (libraries := self._count_libraries()):
             warnings.append(f"this deletes the function libraries of the cluster ({libraries:,})")
         confirm("\n".join(warnings), yes=yes)
         return filled
@@ -78,8 +78,8 @@ class Destination:
     def prepare(self, filled: list[int]) -> None:
         """Deletes what `confirm_emptying` has asked about, and commits an empty batch, which tells the cluster's time."""
         for database in filled:
-            self.flush_database(database)
-        if self.mapping.only is None and self._libraries():
+            self.empty_database(database)
+        if self.mapping.only is None and self._count_libraries():
             self.change_libraries([b"FUNCTION", b"FLUSH"])
         self.writer(self.mapping.only or 0)
 
@@ -144,7 +144,7 @@ class Destination:
         if isinstance(reply, Exception) and command[1].upper() != b"DELETE":
             raise rejection_error(command, reply)
 
-    def flush_database(self, database: int) -> None:
+    def empty_database(self, database: int) -> None:
         """Does what FLUSHDB does. The queued commands of `database` are dropped."""
         self.writers.pop(database, None)
         if old := self._find(self.mapping.namespace(database)):
@@ -170,7 +170,7 @@ class Destination:
         self.clock = self.clock.updated(clock)
         self._on_commit()
 
-    def _libraries(self) -> int:
+    def _count_libraries(self) -> int:
         (listed,) = NamespaceCommands(self._admin, "").read([LIST_LIBRARIES])
         return len(listed) if isinstance(listed, list) else 0
 

@@ -6,7 +6,6 @@ stopped meanwhile, which is why it does not compare all.
 """
 
 import os
-import re
 import signal
 import sqlite3
 import tempfile
@@ -28,13 +27,12 @@ from raftcache.cli.transfer.migration.follow.replayer import Replayer
 from raftcache.cli.transfer.migration.follow.replication import (
     POLL_SECONDS,
     ReplicationLink,
-    SourceLost,
     SourcePosition,
     check_source,
 )
 from raftcache.cli.transfer.migration.follow.server_time import ServerTime
-from raftcache.cli.transfer.migration.follow.spool import SPACE_HINT
-from raftcache.cli.transfer.migration.remote import RemoteRedis, open_remote
+from raftcache.cli.transfer.migration.follow.spool import SPACE_HINT, DiskFull
+from raftcache.cli.transfer.migration.remote import KeyCounts, RemoteRedis, open_remote
 from raftcache.cli.transfer.migration.verify import Verification
 from raftcache.cli.transfer.namespace_commands import Command
 from raftcache.clock import NS_PER_SECOND, SystemClock
@@ -89,7 +87,7 @@ class Follower:
         self._stop_ns = 0
         """When the user pressed Ctrl-C, or 0."""
         self._last_write: tuple[int, Command] = 0, []
-        """By when Redis had run the latest write of a client, on the local monotonic clock, and how that begins."""
+        """The local monotonic time by which Redis had run the latest write of a client, and that command's first words."""
 
     def close(self) -> None:
         self._link.close()
@@ -126,7 +124,9 @@ class Follower:
         """Lets a batch end here, and does the periodic work if it is due."""
         self._destination.end_transaction()
         if _now_ns() - self._maintained_ns >= MAINTAIN_EVERY_NS:
-            self._link.raise_if_failed()
+            # After another failure it is worth applying what has arrived, because Redis may be gone for good.
+            if (failure := self._link.failure) and (isinstance(failure, DiskFull) or self.progress.applied is None):
+                raise failure
             self._destination.flush(even_if_empty=True)
             if self.progress.applied is not None:
                 self._deadlines.release_expired(self.progress.applied.clock.time_ms)
@@ -148,20 +148,20 @@ class Follower:
         note(f"copied the snapshot, with {plural(self.progress.keys, 'key')}; following Redis' writes until Ctrl-C")
 
     def _follow(self) -> SourcePosition:
-        """Replays the stream until the user stops the follower, and gives all keys their real TTLs. Returns the position
-        that the copy has.
+        """Replays the stream until the user stops the follower or the stream ends, and gives all keys their real TTLs.
+        Returns the position that the copy has. Raises: `CliError` if Redis may have later writes.
         """
-        try:
-            while not self._stop_ns:
-                self._advance()
+        while not self._stop_ns and not self._stream_error():
+            self._advance()
+        if self._stop_ns:
             note("finishing as soon as Redis' writers have stopped and all is applied; another Ctrl-C aborts")
-            while not self._is_finished():
-                self._advance()
-        except SourceLost:
-            # If Redis is gone for good, the copy may be the best that the user has.
-            self._end_copy()
-            raise
-        self._end_copy()
+        while not (error := self._stream_error() or self._stop_error()) and not self._is_finished():
+            self._advance()
+        self._link.close()
+        self._deadlines.release_all()
+        self._destination.delete_markers()
+        if error:
+            raise error
         assert self.progress.applied is not None, "Ctrl-C aborts the run until a position is applied"
         return self.progress.applied
 
@@ -179,22 +179,25 @@ class Follower:
         self.progress.applied, self._link.committed_offset = position, position.offset
 
     def _is_finished(self) -> bool:
-        """Returns whether Redis' writers have stopped, and all is applied. Raises: `SourceLost` if that takes too long."""
+        """Returns whether Redis' writers have stopped, and all is applied."""
         assert self.progress.applied is not None
-        applied_ns, (write_ns, command) = self.progress.applied.clock.asked_ns, self._last_write
-        if applied_ns >= max(self._stop_ns, write_ns + QUIET_NS) and not self._link.has_next_position():
-            return True
+        quiet_ns = max(self._stop_ns, self._last_write[0] + QUIET_NS)
+        return self.progress.applied.clock.asked_ns >= quiet_ns and not self._link.has_next_position()
+
+    def _stream_error(self) -> CliError | None:
+        """Returns why the stream has ended, once all of it is applied."""
+        failure = self._link.failure
+        return None if self._link.has_next_position() else failure
+
+    def _stop_error(self) -> CliError | None:
+        """Returns an error if the follower has waited too long after Ctrl-C."""
+        write_ns, command = self._last_write
         if write_ns > self._stop_ns + STOP_WAIT_NS:
             hint = "stop all programs that write to Redis, including workers and schedulers, before you press Ctrl-C"
-            raise SourceLost(f"Redis is still receiving writes, such as `{describe(command)}`", hint=hint)
-        if not self._link.is_connected and _now_ns() > self._stop_ns + STOP_WAIT_NS:
-            raise SourceLost("Redis cannot be reached, so its latest writes are unknown", code=ExitCode.UNAVAILABLE)
-        return False
-
-    def _end_copy(self) -> None:
-        self._link.close()
-        self._deadlines.release_all()
-        self._destination.delete_markers()
+            return CliError(f"Redis is still receiving writes, such as `{describe(command)}`", hint=hint)
+        if _now_ns() > self._stop_ns + STOP_WAIT_NS and not (self._link.is_connected or self._link.has_next_position()):
+            return CliError("Redis cannot be reached, so its latest writes are unknown", code=ExitCode.UNAVAILABLE)
+        return None
 
     def _check_clocks(self, theirs: ServerTime) -> None:
         if (distance_ms := theirs.distance_ms(self._destination.clock)) > CLOCK_DIFFERENCE_MS_MAX:
@@ -209,7 +212,7 @@ class Follower:
         hint = "nothing else may write to the destination; `raftcache import URL --verify` names all differences"
         for attempts_left in reversed(range(10)):  # The statistics may miss the last writes for a moment.
             counts = self._destination.count_keys()
-            wrong = [each for each, count in counts.items() if count not in _key_range(position.keyspace.get(each, ""))]
+            wrong = [each for each, count in counts.items() if not _is_plausible(count, position.key_counts.get(each))]
             if not wrong:
                 break
             if not attempts_left:
@@ -221,10 +224,7 @@ class Follower:
         return sum(counts.values())
 
 
-def _key_range(keyspace: str) -> range:
-    """Returns the numbers of keys that a copy may have, given the line of INFO that describes its database. Redis also
-    counts keys that have expired.
-    """
-    counts = {name: int(count) for name, count in re.findall(r"(\w+)=(\d+)", keyspace)}
-    may_expire = sum(counts.get(name, 0) for name in ("expires", "subexpiry", "keys_with_volatile_items"))
-    return range(counts.get("keys", 0) - may_expire, counts.get("keys", 0) + 1)
+def _is_plausible(count: int, in_redis: KeyCounts | None) -> bool:
+    """Returns whether an exact copy may have `count` keys. It lacks those that have expired but are still in Redis."""
+    total, expiring = in_redis or (0, 0)
+    return total - expiring <= count <= total

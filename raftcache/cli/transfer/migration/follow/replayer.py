@@ -33,7 +33,7 @@ class Replayer:
         """The database of the current key or command."""
         self._is_in_multi = False
         self._transaction_length = 0
-        self._across_databases: dict[bytes, Callable[[Command], None]] = {
+        self._across_databases: dict[bytes, Callable[[Command], bool]] = {
             b"FLUSHDB": lambda _: self._flush([self._database]),
             b"FLUSHALL": lambda _: self._flush(list(destination.writers)),
             b"SWAPDB": self._swap,
@@ -41,7 +41,7 @@ class Replayer:
             b"MOVE": self._copy,
             b"COPY": self._copy,
         }
-        """The handlers of the commands that are more than a write to the current database."""
+        """The handlers of the commands that are more than a write to the current database. Each returns what `replay` does."""
 
     def load(self, saved: FileKey) -> bool:
         """Queues a key of the snapshot. Returns whether its database is followed."""
@@ -63,8 +63,8 @@ class Replayer:
             self._database = int(command[1])
         elif name in (b"MULTI", b"EXEC"):
             self._is_in_multi = name == b"MULTI"
-        elif is_write := name in self._across_databases:
-            self._across_databases[name](command)
+        elif name in self._across_databases:
+            is_write = self._across_databases[name](command)
         elif is_write := name not in _SKIPPED and self._includes(self._database):
             self._write(normalize(command))
         if not self._is_in_multi:
@@ -79,36 +79,38 @@ class Replayer:
         """Queues normalized commands in the current database."""
         writer = self._destination.writer(self._database)
         for command in commands:
-            if self._track_deadlines(command):
-                writer.write(command)
+            if tracked := self._track_deadlines(command):
+                writer.write(tracked)
             self._transaction_length += 1
             if self._transaction_length == BATCH_WEIGHT_MAX:
                 self._end_transaction()
 
-    def _track_deadlines(self, command: Command) -> bool:
-        """Tells the index what `command` does to deadlines, and changes it to hold a near one. Returns False if the
-        command has no effect.
+    def _track_deadlines(self, command: Command) -> Command | None:
+        """Tells the index what `command` does to deadlines. Returns the command that the cluster is to get, in which a near
+        deadline is held, or None if it has no effect.
         """
         deadlines, database, name, key = self._deadlines, self._database, command[0], command[1]
         if name == b"PEXPIREAT" or (name == b"SET" and len(command) == 5):
-            command[-1] = deadlines.record(database, key, int(command[-1]))
-        elif name == b"DEL":
+            return [*command[:-1], deadlines.record(database, key, int(command[-1]))]
+        if name == b"HSETEX" and command[2] == b"PXAT":
+            return [*command[:3], deadlines.record(database, key, int(command[3]), command[6::2]), *command[4:]]
+        if name == b"HPEXPIREAT":
+            at_ms = int(command[2])
+            fields = (
+                command[5:] if command[3] == b"FIELDS" else self._fields_meeting(command[3], key, command[6:], at_ms)
+            )
+            deadline = deadlines.record(database, key, at_ms, fields)
+            return [name, key, deadline, b"FIELDS", b"%d" % len(fields), *fields] if fields else None
+        if name == b"DEL":
             deadlines.forget(database, key)
         elif name == b"HDEL":
             deadlines.forget(database, key, command[2:])
         elif name == b"RENAME" and key != command[2]:
             deadlines.copy((database, key), (database, command[2]))
             deadlines.forget(database, key)
-        elif name == b"HSETEX" and command[2] == b"PXAT":
-            command[3] = deadlines.record(database, key, int(command[3]), command[6::2])
-        elif name == b"HPEXPIREAT":
-            at_ms = int(command[2])
-            fields = command[5:] if command[3] == b"FIELDS" else self._meeting(command[3], key, command[6:], at_ms)
-            command[2:] = [deadlines.record(database, key, at_ms, fields), b"FIELDS", b"%d" % len(fields), *fields]
-            return bool(fields)
-        return True
+        return command
 
-    def _meeting(self, condition: bytes, key: bytes, fields: list[bytes], at_ms: int) -> list[bytes]:
+    def _fields_meeting(self, condition: bytes, key: bytes, fields: list[bytes], at_ms: int) -> list[bytes]:
         """Returns the `fields` that meet the `condition` of an HPEXPIREAT. The cluster cannot decide that, because it does
         not know the real deadline of a field that is held.
         """
@@ -122,7 +124,7 @@ class Replayer:
 
         return [field for field, ttl_ms in zip(fields, ttls, strict=True) if meets(field, ttl_ms)]
 
-    def _copy(self, command: Command) -> None:
+    def _copy(self, command: Command) -> bool:
         """Handles COPY and MOVE. No commit spans two databases, so the key is read from one and written to the other."""
         is_move, key = command[0] == b"MOVE", command[1]
         new_key, numbers = (key, command[2:3]) if is_move else (command[2], list(filter(bytes.isdigit, command[3:])))
@@ -136,29 +138,33 @@ class Replayer:
                 copy = [b"RESTORE", new_key, b"%d" % max(0, at_ms), payload or b"", b"REPLACE", b"ABSTTL"]
             self._deadlines.copy((self._database, key), (database, new_key))
             self._destination.writer(database).write(copy)
-        if is_move and self._includes(self._database):
+        if deletes := is_move and self._includes(self._database):
             self._write([[b"DEL", key]])
+        return deletes or self._includes(database)
 
-    def _flush(self, databases: list[int]) -> None:
-        for database in databases:
-            if database in self._destination.writers:
-                self._deadlines.forget_database(database)
-                self._destination.flush_database(database)
+    def _flush(self, databases: list[int]) -> bool:
+        written = [database for database in databases if database in self._destination.writers]
+        for database in written:
+            self._deadlines.forget_database(database)
+            self._destination.empty_database(database)
+        return bool(written)
 
-    def _swap(self, command: Command) -> None:
+    def _swap(self, command: Command) -> bool:
         first, second = map(int, command[1:])
         if self._includes(first) != self._includes(second):
             raise rejection_error(command, f"only one of the databases {first} and {second} is followed")
         if self._includes(first) and first != second:
             self._destination.swap_databases(first, second)
             self._deadlines.swap_databases(first, second)
+        return self._includes(first)
 
-    def _change_libraries(self, command: Command) -> None:
+    def _change_libraries(self, command: Command) -> bool:
         """Makes LOAD and RESTORE safe to repeat. They have succeeded in Redis, so REPLACE changes nothing else."""
         action = command[1].upper()
         if action == b"LOAD":
             command = [b"FUNCTION", b"LOAD", b"REPLACE", command[-1]]
         elif action == b"RESTORE" and command[-1].upper() != b"FLUSH":
             command = [*command[:3], b"REPLACE"]
-        if self._destination.mapping.only is None:
+        if is_followed := self._destination.mapping.only is None:
             self._destination.change_libraries(command)
+        return is_followed

@@ -22,7 +22,7 @@ from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.output import format_bytes, note, printable
 from raftcache.cli.transfer.migration.follow.server_time import ServerTime
 from raftcache.cli.transfer.migration.follow.spool import Spool, append_checked
-from raftcache.cli.transfer.migration.remote import RemoteRedis
+from raftcache.cli.transfer.migration.remote import KeyCounts, RemoteRedis, key_counts
 from raftcache.cli.transfer.migration.report import PROGRESS_EVERY_NS
 from raftcache.cli.transfer.namespace_commands import Command
 from raftcache.clock import NS_PER_SECOND, SystemClock
@@ -40,10 +40,6 @@ _END_MARK_BYTES = 40
 _now_ns = SystemClock().monotonic_ns
 
 
-class SourceLost(CliError):
-    """Raised if the stream cannot be received any further. What has been applied is a state that Redis once had."""
-
-
 @dataclass(frozen=True, slots=True)
 class SourcePosition:
     """The state of Redis at one moment, which is never inside a command or a transaction."""
@@ -51,8 +47,8 @@ class SourcePosition:
     offset: int
     """The length of the replication stream, in bytes."""
     clock: ServerTime
-    keyspace: dict[int, str]
-    """The line of INFO for each database that has keys, such as `keys=5,expires=2,avg_ttl=0`."""
+    key_counts: dict[int, KeyCounts]
+    """The counts of each database that has keys."""
 
 
 def check_source(source: RemoteRedis) -> ServerTime:
@@ -89,6 +85,8 @@ class ReplicationLink:
         self.committed_offset = 0
         """The offset up to which the cluster has committed the stream. The caller sets it, and Redis' WAIT counts on it."""
         self.is_connected = True
+        self.failure: CliError | None = None
+        """Why the thread has ended, once it has. The positions that it has received can still be read."""
         self._source = source
         self._socket: socket | None = None
         self._replication_id = b"?"
@@ -97,7 +95,6 @@ class ReplicationLink:
         self._stream = BufferedReader(self._spool, 1 << 16)
         self._positions = SimpleQueue[SourcePosition]()
         """The positions whose commands are all in the spool."""
-        self._failure: CliError | None = None
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._receive, name="replication", daemon=True)
 
@@ -129,11 +126,6 @@ class ReplicationLink:
             self._thread.join()
         self._disconnect()
         self._stream.close()
-
-    def raise_if_failed(self) -> None:
-        """Raises `SourceLost` if the thread has given up."""
-        if self._failure is not None:
-            raise SourceLost(self._failure.message, code=self._failure.code, hint=self._failure.hint)
 
     def next_position(self) -> SourcePosition | None:
         """Returns the oldest position that has not been returned yet, or None if there is none after a short wait."""
@@ -226,15 +218,15 @@ class ReplicationLink:
     def _receive(self) -> None:
         """Receives the stream, and reconnects whenever a connection breaks."""
         try:
-            while reason := self._receive_until_broken():
+            while not self._stopped.is_set() and (reason := self._receive_until_broken()):
                 self.is_connected = False
                 note(f"lost the connection to Redis, and trying to continue: {reason}")
                 self._reconnect()
-                self.is_connected = True
         except CliError as error:
-            self._failure = error
+            self.failure = error
         finally:
-            self._failure = self._failure or CliError("the replication stream has ended")
+            self.failure = self.failure or CliError("the replication stream has ended")
+            self.is_connected = False
             self._disconnect()
 
     def _receive_until_broken(self) -> str:
@@ -248,7 +240,8 @@ class ReplicationLink:
                 if _now_ns() - polled_ns >= POLL_SECONDS * NS_PER_SECOND:
                     polled_ns = _now_ns()
                     self._send(b"REPLCONF", b"ACK", b"%d" % self.committed_offset)
-                    awaited += self._ask_position()
+                    if position := self._ask_position():
+                        awaited.append(position)
                 while awaited and awaited[0].offset <= self._received_offset:
                     self._positions.put(awaited.popleft())
                 with suppress(TimeoutError):
@@ -264,23 +257,22 @@ class ReplicationLink:
             return str(error)
         return ""
 
-    def _ask_position(self) -> list[SourcePosition]:
-        """Returns Redis' position, or nothing while a script keeps it busy. Raises: `ConnectionError`, `CliError`."""
+    def _ask_position(self) -> SourcePosition | None:
+        """Returns Redis' position, or None while a script keeps it busy. Raises: `ConnectionError`, `CliError`."""
         asked_ns = _now_ns()
         try:
             info = self._source.info(b"server", b"replication", b"keyspace")
         except CliError as error:
             raise ConnectionError(error.message) from error
         if not info:
-            return []
+            return None
         if info["role"] != "master":
             hint = f"start again with the address of the new primary, {_primary_of(info)}"
             raise CliError("Redis has failed over, and this server is now a replica", hint=hint)
         if info["master_replid"].encode() != self._replication_id:
             raise ConnectionError("another primary responds at this address")
         self.source_offset = int(info["master_repl_offset"])
-        keyspace = {int(name[2:]): line for name, line in info.items() if re.fullmatch(r"db\d+", name)}
-        return [SourcePosition(self.source_offset, _clock_of(info, asked_ns), keyspace)]
+        return SourcePosition(self.source_offset, _clock_of(info, asked_ns), key_counts(info))
 
     def _reconnect(self) -> None:
         """Continues the stream on a new connection. Raises: `CliError` if Redis stays away or cannot continue it."""
@@ -293,6 +285,7 @@ class ReplicationLink:
                 reply = str(error).encode()
             if continued := re.fullmatch(rb"\+CONTINUE ?(\w*)", reply):
                 self._replication_id = continued[1] or self._replication_id
+                self.is_connected = True
                 note("the connection to Redis is back, and no write was missed")
                 return
             if reply.startswith(b"+FULLRESYNC"):

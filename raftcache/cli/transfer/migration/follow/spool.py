@@ -20,17 +20,21 @@ SPACE_HINT = (
 )
 
 
+class DiskFull(CliError):
+    """Raised if a temporary file has no more room."""
+
+
 def append_checked(file: IO[bytes], data: bytes) -> None:
-    """Appends `data` to a temporary file. Raises: `CliError` if its disk is nearly full, or the write fails."""
+    """Appends `data` to a temporary file. Raises: `DiskFull` if its disk is nearly full, or the write fails."""
     directory = tempfile.gettempdir()
     try:
         total, _, free = shutil.disk_usage(directory)
         if free - len(data) < min(RESERVE_BYTES_MAX, total // 10):
-            raise CliError(f"the disk of {directory} has only {format_bytes(free)} left", hint=SPACE_HINT)
+            raise DiskFull(f"the disk of {directory} has only {format_bytes(free)} left", hint=SPACE_HINT)
         file.write(data)
         file.flush()
     except OSError as error:
-        raise CliError(f"cannot write to a temporary file in {directory}: {error}", hint=SPACE_HINT) from error
+        raise DiskFull(f"cannot write to a temporary file in {directory}: {error}", hint=SPACE_HINT) from error
 
 
 class Spool(RawIOBase):
@@ -45,7 +49,7 @@ class Spool(RawIOBase):
         """Protects `_writing`."""
 
     def append(self, data: bytes) -> None:
-        """Raises: `CliError` if the disk is nearly full."""
+        """Raises: `DiskFull` if the disk is nearly full."""
         with self._lock:
             append_checked(self._writing, data)
 

@@ -112,6 +112,15 @@ def test_one_database_goes_to_another_namespace(node: DestinationCluster, source
     assert [b"untouched"] == node.call("KEYS", "*")
 
 
+def test_writers_of_other_databases_may_keep_running(node: DestinationCluster, source: Source) -> None:
+    """Messages do not delay the end either, because Sentinel sends them all the time."""
+    others = [("SELECT", 1), ("INCR", "a"), ("COPY", "a", "b"), ("MOVE", "b", 2), ("SWAPDB", 1, 2), ("FLUSHDB",)]
+    others += [("FUNCTION", "FLUSH"), ("SELECT", 0), ("PUBLISH", "hello", 1)]
+    with following(f"{source.url}/0", node.endpoints) as follower, sending(source.port, lambda _: others, 0.05):
+        follower.wait_in_sync()
+        follower.finish()
+
+
 def test_tls_and_passwords_work_on_both_sides(tmp_path: Path) -> None:
     """Redis demands a client certificate, and the user has only the rights that the documentation names."""
     create_authority(tmp_path)
@@ -165,6 +174,23 @@ def test_a_stream_that_cannot_continue_ends_the_run(node: DestinationCluster, so
         assert ExitCode.FAILURE == follower.wait()
     assert "cannot continue the replication stream" in follower.output
     assert 1 == assert_same_data(source.port, node.port)
+
+
+def test_ctrl_c_while_redis_is_away_ends_the_run(node: DestinationCluster, source: Source) -> None:
+    """All that has arrived is applied first, although the cluster hung when Redis died."""
+    with following(source.url, node.endpoints, patches=["follower.STOP_WAIT_NS = 0"]) as follower:
+        follower.wait_in_sync()
+        node.cluster.nodes[0].pause()
+        for _ in range(3):
+            source.call("INCR", "n")
+            goal = source.calls_of("replconf") + 3
+            wait_until(lambda goal=goal: source.calls_of("replconf") >= goal, "the follower to receive the write")
+        source.process.kill()
+        follower.wait_for("lost the connection")
+        follower.process.send_signal(signal.SIGINT)
+        node.cluster.nodes[0].resume()
+        assert ExitCode.UNAVAILABLE == follower.wait()
+    assert (b"3", [b"n"]) == (node.call("GET", "n"), node.call("KEYS", "*"))
 
 
 def test_a_new_primary_at_the_same_address_is_followed(node: DestinationCluster, source: Source) -> None:
