@@ -190,9 +190,14 @@ def _key_maker(
     identity = identify(function, (frozenset(options.endpoints), options.namespace, options.cache_prefix))
 
     def default_key(bound: inspect.BoundArguments) -> CallKey:
-        values = bound.arguments.values()
-        name = f"{identity.name}({','.join([canonical_text(value, sort_dicts=True, models=True) for value in values])})"
-        return CallKey(name, identity.variant + canonical_text(tuple(values), models=True))
+        texts = []
+        for parameter, value in bound.arguments.items():
+            try:
+                texts.append(canonical_text(value, sort_dicts=True, models=True))
+            except TypeError as error:
+                raise TypeError(f"in the argument `{parameter}` of {identity.name}: {error}") from None
+        variant = identity.variant + canonical_text(tuple(bound.arguments.values()), models=True)
+        return CallKey(f"{identity.name}({','.join(texts)})", variant)
 
     return default_key
 
