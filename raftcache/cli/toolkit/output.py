@@ -14,6 +14,7 @@ import base64
 import json
 import sys
 from collections.abc import Callable, Mapping, MutableSequence
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
@@ -102,6 +103,12 @@ def _json_value(field: Any, value: Any) -> object:
 def note(text: str) -> None:
     """Prints a line for the user to standard error. Raises: `OSError` if that is closed, which ends most commands."""
     click.echo(text, err=True)
+
+
+def note_if_possible(text: str) -> None:
+    """Prints a `note`, unless standard error is closed. Ctrl-C also ends a `tee`, and the command may have to finish."""
+    with suppress(OSError):
+        note(text)
 
 
 def join_names(names: list[str], shown_max: int = 5) -> str:

@@ -32,7 +32,9 @@ NO_TTL = -1
 _URL_FORM = "write the URL as redis[s]://[USER@]HOST[:PORT][/DATABASE]"
 _TLS_PARAMETERS = ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile")
 """The query parameters of a URL, named as in redis-py and Celery. By default Redis requires a client certificate."""
-_PASSWORD_HINT = "put Redis' password into REDISCLI_AUTH, or write redis://default@HOST to be asked for it"
+_PASSWORD_HINT = (
+    "put Redis' password into REDISCLI_AUTH, or write redis://default@HOST to be asked for it on a terminal"
+)
 
 
 class KeyCounts(NamedTuple):
@@ -52,6 +54,13 @@ def key_counts(info: dict[str, str]) -> dict[int, KeyCounts]:
             expiring = sum(counts.get(each, 0) for each in ("expires", "subexpiry", "keys_with_volatile_items"))
             found[int(name[2:])] = KeyCounts(counts["keys"], expiring)
     return found
+
+
+def reject_raftcache(info: dict[str, str]) -> None:
+    """Raises `CliError` if `info` is the INFO of raftcache, which would be compared with itself."""
+    if "raftcache_version" in info:
+        hint = "the URL names your Redis, and --endpoints names raftcache"
+        raise CliError("this is the Redis port of raftcache", code=ExitCode.USAGE, hint=hint)
 
 
 def without_arguments(reply: str) -> str:
@@ -118,6 +127,14 @@ class RemoteRedis:
         if not info:
             return self._probe_databases()
         return {number: counts.total for number, counts in key_counts(info).items()}
+
+    def other_clients(self) -> list[str]:
+        """Returns the addresses of all other clients except replicas and sentinels, or [] if Redis does not tell."""
+        own, listed = self.try_call(b"CLIENT", b"ID"), self.try_call(b"CLIENT", b"LIST")
+        lines = listed.decode(errors="replace").splitlines() if isinstance(listed, bytes) else []
+        clients = [dict(re.findall(r"([\w-]+)=(\S*)", line)) for line in lines]
+        others = [each for each in clients if each["id"] != str(own) and "S" not in each["flags"]]
+        return [each["addr"] for each in others if not each["name"].startswith("sentinel-")]
 
     def select(self, database: int) -> None:
         """Makes the following commands use `database`."""
@@ -240,7 +257,10 @@ def open_remote(url: str, timeout: float) -> Iterator[RemoteRedis]:
         try:
             connection.connect()  # type: ignore[no-untyped-call] # redis-py leaves it untyped
         except RedisError as error:
-            raise _to_cli_error(error) from None
+            failure = _to_cli_error(error)
+            if failure.code is ExitCode.UNAVAILABLE:
+                failure.hint = "check the host and the port; a port with TLS needs rediss://, and any other redis://"
+            raise failure from None
         return connection
 
     with closing(RemoteRedis(connect, int(parts.path[1:]) if parts.path[1:] else None)) as remote:

@@ -25,9 +25,9 @@ from raftcache.cli.transfer.collection_reader import UnreadableKey, by_name, is_
 from raftcache.cli.transfer.databases import DatabaseMapping
 from raftcache.cli.transfer.migration.libraries import LIST_LIBRARIES
 from raftcache.cli.transfer.migration.markers import HELD_DEADLINE_MS, MARKER_PREFIX, is_follower_running
-from raftcache.cli.transfer.migration.remote import RemoteRedis, open_remote
+from raftcache.cli.transfer.migration.remote import RemoteRedis, open_remote, reject_raftcache
 from raftcache.cli.transfer.migration.report import PROGRESS_EVERY_NS
-from raftcache.cli.transfer.namespace_commands import Command, ErrorReply, NamespaceCommands
+from raftcache.cli.transfer.namespace_commands import Command, ErrorReply, NamespaceCommands, RunCommands
 from raftcache.client.sync_client import Client
 from raftcache.clock import NS_PER_SECOND, SystemClock
 from raftcache.errors import InvalidRequest
@@ -84,7 +84,8 @@ class Difference:
 def verify_redis(url: str, target: Target, output: str) -> None:
     """Compares the Redis at `url` with the cluster `target`, and prints the result. Raises: `CliError` unless they are equal."""
     with translate_errors(writes=False), open_remote(url, target.timeout) as source, AdminClient(target) as admin:
-        if source.is_cluster_node(source.info()):
+        reject_raftcache(info := source.info())
+        if source.is_cluster_node(info):
             raise CliError(
                 "this is a node of a Redis Cluster, which --verify cannot compare", code=ExitCode.PRECONDITION
             )
@@ -118,7 +119,7 @@ class _TimeIsUp(Exception):
 class _DatabaseReader:
     """Reads the keys of one database on one side. It is a `CollectionSource`."""
 
-    def __init__(self, run: Callable[[list[Command]], list[Any]], before_read: Callable[[], None]) -> None:
+    def __init__(self, run: RunCommands, before_read: Callable[[], None]) -> None:
         self._run = run
         self._before_read = before_read
 
@@ -235,7 +236,7 @@ class Verification:
             with ExitStack() as stack:
                 is_there = database in existing
                 client = stack.enter_context(open_client(replace(self._target, namespace=name))) if is_there else None
-                self._compare_database(database, client)
+                self._compare_database(database, client, is_empty=sizes is not None and database not in sizes)
 
     def _compare_libraries(self) -> None:
         def code_by_name(listed: Any) -> dict[bytes, bytes]:
@@ -251,11 +252,19 @@ class Verification:
                 reason = _MISSING if name not in ours else _EXTRA if name not in theirs else "has other code"
                 self.differing.append(Difference(None, name, reason))
 
-    def _compare_database(self, database: int, client: Client | None) -> None:
-        """Compares one database. `client` belongs to its namespace, and is None if that does not exist."""
-        self._source.select(database)
+    def _compare_database(self, database: int, client: Client | None, *, is_empty: bool) -> None:
+        """Compares one database. `client` belongs to its namespace, and is None if that does not exist. `is_empty` says that
+        Redis has listed no keys in it, perhaps because it has fewer databases.
+        """
+        try:
+            self._source.select(database)
+            read_redis: RunCommands = self._source.read
+        except CliError as error:
+            if not is_empty or error.code is ExitCode.UNAVAILABLE:
+                raise
+            read_redis = _read_empty_database
         commands = NamespaceCommands(self._admin, self._mapping.namespace(database))
-        theirs = _DatabaseReader(self._source.read, self._before_read)
+        theirs = _DatabaseReader(read_redis, self._before_read)
         ours = _DatabaseReader(commands.read if client else _read_empty_database, self._before_read)
         is_followed = cache(partial(is_follower_running, client)) if client else _never_followed
         suspects: list[bytes] = []
@@ -276,7 +285,10 @@ class Verification:
         """Yields Redis' keys, and then those that only the cluster has."""
         cursor = None
         while cursor != b"0":
-            cursor, keys = self._source.call(b"SCAN", cursor or b"0", b"COUNT", b"%d" % (PAGE_KEYS - 10))
+            (reply,) = theirs.read([[b"SCAN", cursor or b"0", b"COUNT", b"%d" % (PAGE_KEYS - 10)]])
+            if isinstance(reply, Exception):
+                raise CliError(f"cannot list Redis' keys: {reply}")
+            cursor, keys = reply
             yield keys
             self.keys += len(keys)
         own_keys = (entry.key for entry in client.scan(keys_only=True)) if client else iter(())
@@ -372,8 +384,9 @@ def _never_followed() -> bool:
 
 
 def _read_empty_database(commands: list[Command]) -> list[Any]:
-    """Returns the replies of a database without keys to TYPE, PTTL and STRLEN."""
-    return [b"none" if name == b"TYPE" else -2 for name, _ in commands]
+    """Returns the replies of a database without keys to the commands that a comparison sends it."""
+    replies = {b"SCAN": [b"0", []], b"TYPE": b"none", b"PTTL": -2, b"STRLEN": 0, b"EXISTS": 0}
+    return [replies[command[0]] for command in commands]
 
 
 def _describe_ttl(fingerprint: KeyFingerprint) -> str:

@@ -44,7 +44,7 @@ _LONG_STRING_BITS = b"%d" % (1 << 31)
 class _QueuedCommand(NamedTuple):
     command: Command
     weight: int
-    may_fail: bool
+    on_reply: Callable[[Any], None] | None
 
 
 class BatchWriter:
@@ -68,20 +68,27 @@ class BatchWriter:
         """How many of the queued commands belong to transactions that have ended."""
 
     def create_marker(self, client: Client) -> None:
-        """Writes the first marker. `client` belongs to the database, and never applies a retry twice."""
+        """Writes the first marker into an empty database. `client` belongs to it, and never applies a retry twice."""
         # The marker's TTL tells the cluster's time, for which there is no other call.
         client.put(self._marker, _MARKER_VALUE, ttl=datetime.fromtimestamp(HELD_DEADLINE_MS / 1000, UTC))
+        # Of two followers that start together, at least one sees the other's marker.
+        if other := [entry.key for entry in client.scan(limit=2, keys_only=True) if entry.key != self._marker]:
+            client.delete(self._marker)
+            hint = "another follower or a program is writing to it; stop that, and start again"
+            raise CliError(f"the destination is no longer empty: it has the key {printable(other[0][:80])}", hint=hint)
 
     def delete_marker(self) -> None:
         """Ends the writing. A batch that some node still holds can no longer take effect."""
         self.run([[b"DEL", self._marker]])
 
-    def write(self, command: Command, *, may_fail: bool = False) -> None:
-        """Queues `command`, after sending earlier ones if the batch is full. Unless it `may_fail`, an error is fatal."""
+    def write(self, command: Command, on_reply: Callable[[Any], None] | None = None) -> None:
+        """Queues `command`, after sending earlier ones if the batch is full. `on_reply` is called in the background with its
+        reply, unless that is lost. Without `on_reply`, an error reply is fatal.
+        """
         weight = 1 + len(command) // 24 + sum(map(len, command)) // 2048
         while self._queue and self._weight + weight > BATCH_WEIGHT_MAX:
             self._send_first(self._complete_commands or len(self._queue))
-        self._queue.append(_QueuedCommand(command, weight, may_fail))
+        self._queue.append(_QueuedCommand(command, weight, on_reply))
         self._weight += weight
 
     def end_transaction(self) -> None:
@@ -122,7 +129,9 @@ class BatchWriter:
             raise CliError("somebody has flushed the destination, or another follower has taken it over", hint=hint)
         self._marker = marker
         for queued, reply in zip(batch, replies, strict=False):
-            if isinstance(reply, Exception) and not queued.may_fail:
+            if queued.on_reply is not None:
+                queued.on_reply(reply)
+            elif isinstance(reply, Exception):
                 raise rejection_error(queued.command, reply)
         self._on_commit(ServerTime(HELD_DEADLINE_MS - ttl_ms, asked_ns, now_ns()))
 

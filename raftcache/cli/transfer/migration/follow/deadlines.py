@@ -86,6 +86,12 @@ class DeadlineIndex:
         query = "SELECT at_ms FROM deadlines WHERE db = ? AND key = ? AND field = ?"
         return int(self._table.execute(query, (database, key, field)).fetchone()[0])
 
+    def has_expired(self, database: int, key: bytes, field: bytes | None = None) -> bool:
+        """Returns whether the real deadline of a key or a field has passed, or nearly so."""
+        query = "SELECT 1 FROM deadlines WHERE db = ? AND key = ? AND field = ? AND at_ms < ?"
+        values = database, key, _WHOLE_KEY if field is None else field, self._now_ms() + SAFETY_MS
+        return self._table.execute(query, values).fetchone() is not None
+
     def forget(self, database: int, key: bytes, fields: list[bytes] | None = None) -> None:
         """Notes that a key, or some of its fields, are deleted."""
         delete = "DELETE FROM deadlines WHERE db = ? AND key = ?"
@@ -172,7 +178,7 @@ class DeadlineIndex:
 
     def _write(self, database: int, key: bytes, field: bytes | int, at_ms: int) -> None:
         writer, deadline = self._destination.writer(database), b"%d" % at_ms
-        if isinstance(field, bytes):  # The key may no longer be a hash.
-            writer.write([b"HPEXPIREAT", key, deadline, b"XX", b"FIELDS", b"1", field], may_fail=True)
+        if isinstance(field, bytes):  # An error is ignored, because the key may no longer be a hash.
+            writer.write([b"HPEXPIREAT", key, deadline, b"XX", b"FIELDS", b"1", field], lambda _: None)
         else:
             writer.write([b"PEXPIREAT", key, deadline, b"XX"])

@@ -17,14 +17,14 @@ from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.connect import open_client
 from raftcache.cli.toolkit.exits import CliError, EndpointsFailed, ExitCode
 from raftcache.cli.toolkit.options import Target, confirm
-from raftcache.cli.toolkit.output import note, plural
+from raftcache.cli.toolkit.output import note_if_possible, plural
 from raftcache.cli.transfer.background import BackgroundCall
 from raftcache.cli.transfer.databases import DatabaseMapping
 from raftcache.cli.transfer.migration.follow.batches import BatchWriter, rejection_error
 from raftcache.cli.transfer.migration.follow.replication import OUTAGE_NS_MAX, POLL_SECONDS
 from raftcache.cli.transfer.migration.follow.server_time import ServerTime
 from raftcache.cli.transfer.migration.libraries import LIST_LIBRARIES
-from raftcache.cli.transfer.namespace_commands import Command, NamespaceCommands
+from raftcache.cli.transfer.namespace_commands import Command, NamespaceCommands, RunCommands
 from raftcache.clock import SystemClock
 from raftcache.errors import InvalidRequest, NamespaceNotFound, PermissionDenied, RaftCacheError
 from raftcache.formats.feature_level import LARGE_BITMAPS
@@ -57,7 +57,7 @@ class Destination:
 
     def confirm_emptying(self, *, yes: bool) -> list[int]:
         """Checks that the existing namespaces can hold an exact copy, and asks before anything in them is deleted.
-        Returns the databases that have keys.
+        Returns the databases that must be replaced by new ones, which also resets their counts of evictions.
         """
         with suppress(PermissionDenied):  # The first batch would fail too, with a similar message.
             if self._admin.cluster().feature_level < LARGE_BITMAPS:
@@ -73,7 +73,7 @@ class Destination:
         if self.mapping.only is None and (libraries := self._count_libraries()):
             warnings.append(f"this deletes the function libraries of the cluster ({libraries:,})")
         confirm("\n".join(warnings), yes=yes)
-        return filled
+        return [number for number, each in existing.items() if number in filled or each.evictions]
 
     def prepare(self, filled: list[int]) -> None:
         """Deletes what `confirm_emptying` has asked about, and commits an empty batch, which tells the cluster's time."""
@@ -174,7 +174,7 @@ class Destination:
         (listed,) = NamespaceCommands(self._admin, "").read([LIST_LIBRARIES])
         return len(listed) if isinstance(listed, list) else 0
 
-    def _runner(self, name: str) -> Callable[[list[Command]], list[Any]]:
+    def _runner(self, name: str) -> RunCommands:
         run = NamespaceCommands(self._admin, name).run_with_retries
         return lambda commands: self._retry(partial(run, commands))
 
@@ -221,7 +221,7 @@ class Destination:
             except (EndpointsFailed, RaftCacheError) as error:
                 if (isinstance(error, RaftCacheError) and error.definite) or now_ns() > give_up_ns:
                     raise
-                note(f"waiting for the cluster: {error.message}")
+                note_if_possible(f"waiting for the cluster: {error.message}")
             signals.sleep(POLL_SECONDS)
 
 

@@ -3,6 +3,9 @@
 Exit code 0 means that the copy is equal to Redis. So after Ctrl-C the follower goes on until Redis' writers have stopped
 and everything is applied. Then it compares the numbers of keys, and as many keys as it can within a second. The writers are
 stopped meanwhile, which is why it does not compare all.
+
+Caveat: the follower knows that it has applied every write of Redis, but not that nobody else has written to the cluster. In a
+large database the last checks can miss such a write, and only `--verify` finds it.
 """
 
 import os
@@ -17,7 +20,7 @@ from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target
-from raftcache.cli.toolkit.output import note, plural, show
+from raftcache.cli.toolkit.output import join_names, note_if_possible, plural, show
 from raftcache.cli.transfer.databases import DatabaseMapping
 from raftcache.cli.transfer.migration.follow.batches import describe
 from raftcache.cli.transfer.migration.follow.deadlines import DeadlineIndex
@@ -50,8 +53,6 @@ SAME_SIGNAL_NS = NS_PER_SECOND
 SPOT_CHECK_SECONDS = 1.0
 CLOCK_DIFFERENCE_MS_MAX = 1000
 """Deadlines are times of day, so a TTL is wrong by as much as the clocks of Redis and of the cluster differ."""
-_EXPIRY_COMMANDS = (b"DEL", b"UNLINK", b"HDEL")
-"""Redis sends these by itself for expired keys and fields, so they do not show that a writer is running."""
 
 _now_ns = SystemClock().monotonic_ns
 
@@ -69,6 +70,10 @@ def follow_redis(url: str, target: Target, output: str, *, yes: bool) -> None:
         mapping = DatabaseMapping.of(target, source.database)
         follower = stack.enter_context(closing(Follower(source, admin, target, mapping)))
         keys = follower.run(source_clock, yes=yes)
+        if clients := source.other_clients():
+            note_if_possible(
+                f"warning: these clients are still connected to Redis, and must not write again: {join_names(clients)}"
+            )
     text = f"raftcache has the same data as Redis: {plural(keys, 'key')}; you can start the writers with its address"
     show(output, "import-follow", {"keys": str(keys), "writes": str(follower.progress.writes)}, text)
 
@@ -96,7 +101,7 @@ class Follower:
     def run(self, source_clock: ServerTime, *, yes: bool) -> int:
         """Copies and follows Redis, and returns the number of keys in the end. Raises: `CliError`, `RaftCacheError`."""
         filled = self._destination.confirm_emptying(yes=yes)
-        note("waiting for Redis' snapshot")
+        note_if_possible("waiting for Redis' snapshot; the destination stays as it is until that has arrived")
         stop_signals = signals.signal_handlers((signal.SIGINT, signal.SIGTERM, signal.SIGHUP), self._on_signal)
         with tempfile.TemporaryFile() as snapshot, stop_signals:
             self._link.start(snapshot)
@@ -106,7 +111,7 @@ class Follower:
                 self._load(snapshot)
                 return self._check_copy(self._follow())
             except (CliError, RaftCacheError, sqlite3.Error, KeyboardInterrupt) as error:
-                note("raftcache does not have an exact copy of Redis, so do not switch to it")
+                note_if_possible("raftcache does not have an exact copy of Redis, so do not switch to it")
                 if isinstance(error, sqlite3.Error):
                     raise CliError(f"cannot write to a temporary file: {error}", hint=SPACE_HINT) from error
                 raise
@@ -145,7 +150,9 @@ class Follower:
             hint = "this Redis has data or a format that raftcache does not know; without --follow the import skips such keys"
             raise CliError(f"Redis' snapshot cannot be read: {error}", hint=hint) from error
         snapshot.truncate(0)
-        note(f"copied the snapshot, with {plural(self.progress.keys, 'key')}; following Redis' writes until Ctrl-C")
+        note_if_possible(
+            f"copied the snapshot, with {plural(self.progress.keys, 'key')}; following Redis' writes until Ctrl-C"
+        )
 
     def _follow(self) -> SourcePosition:
         """Replays the stream until the user stops the follower or the stream ends, and gives all keys their real TTLs.
@@ -154,10 +161,12 @@ class Follower:
         while not self._stop_ns and not self._stream_error():
             self._advance()
         if self._stop_ns:
-            note("finishing as soon as Redis' writers have stopped and all is applied; another Ctrl-C aborts")
+            note_if_possible(
+                "finishing as soon as Redis' writers have stopped and all is applied; another Ctrl-C aborts"
+            )
         while not (error := self._stream_error() or self._stop_error()) and not self._is_finished():
             self._advance()
-        self._link.close()
+        self._link.stop()
         self._deadlines.release_all()
         self._destination.delete_markers()
         if error:
@@ -171,11 +180,14 @@ class Follower:
         if (position := self._link.next_position()) is None:
             return
         for command in self._link.commands(position):
-            if self._replayer.replay(command):
-                self.progress.writes += 1
-                if command[0] not in _EXPIRY_COMMANDS:
-                    self._last_write = position.clock.answered_ns, command[:3]
+            self.progress.writes += self._replayer.replay(command)
         self._destination.flush()
+        if write := self._replayer.client_write:
+            if self._stop_ns and self._last_write[0] <= self._stop_ns + QUIET_NS < position.clock.answered_ns:
+                note_if_possible(
+                    f"Redis is still receiving writes, such as `{describe(write)}`; stop the program that sends them"
+                )
+            self._last_write, self._replayer.client_write = (position.clock.answered_ns, write), None
         self.progress.applied, self._link.committed_offset = position, position.offset
 
     def _is_finished(self) -> bool:
@@ -195,8 +207,10 @@ class Follower:
         if write_ns > self._stop_ns + STOP_WAIT_NS:
             hint = "stop all programs that write to Redis, including workers and schedulers, before you press Ctrl-C"
             return CliError(f"Redis is still receiving writes, such as `{describe(command)}`", hint=hint)
-        if _now_ns() > self._stop_ns + STOP_WAIT_NS and not (self._link.is_connected or self._link.has_next_position()):
-            return CliError("Redis cannot be reached, so its latest writes are unknown", code=ExitCode.UNAVAILABLE)
+        assert self.progress.applied is not None
+        heard_ns = max(self._stop_ns, self.progress.applied.clock.answered_ns)
+        if _now_ns() > heard_ns + STOP_WAIT_NS and not self._link.has_next_position():
+            return CliError("Redis does not respond, so its latest writes are unknown", code=ExitCode.UNAVAILABLE)
         return None
 
     def _check_clocks(self, theirs: ServerTime) -> None:

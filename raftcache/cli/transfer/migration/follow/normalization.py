@@ -15,7 +15,7 @@ HPEXPIREAT of several fields, whose condition may have held for only some of the
 """
 
 from collections.abc import Callable, Iterable, Iterator
-from itertools import chain
+from itertools import chain, pairwise
 
 from raftcache.cli.transfer.collection_commands import creation_commands
 from raftcache.cli.transfer.migration.follow.batches import rejection_error
@@ -127,6 +127,14 @@ def _trimming(command: Command) -> Iterator[Command]:
     yield head + command[at:]
 
 
+def _sort(command: Command) -> Iterator[Command]:
+    """Rejects the one form of SORT that is not deterministic."""
+    options = [word.upper() for word in command[2:]]
+    if b"ALPHA" in options and any(name == b"BY" and b"*" in pattern for name, pattern in pairwise(options)):
+        raise rejection_error(command, "with BY and ALPHA, Redis stores elements of equal weight in an arbitrary order")
+    yield command
+
+
 _REWRITES: dict[bytes, Callable[[Command], Iterable[Command]]] = {
     b"SET": lambda command: _sets(command, 1, 3),
     **dict.fromkeys([b"MSET", b"MSETNX"], lambda command: _sets(command, 1, len(command))),
@@ -134,6 +142,7 @@ _REWRITES: dict[bytes, Callable[[Command], Iterable[Command]]] = {
     **dict.fromkeys([b"DEL", b"UNLINK"], lambda command: ([b"DEL", key] for key in command[1:])),
     **dict.fromkeys([b"DELEX", b"DELIFEQ"], lambda command: [[b"DEL", command[1]]]),
     b"PEXPIREAT": lambda command: [command[:3]],
+    b"SORT": _sort,
     b"RENAMENX": lambda command: [[b"RENAME", *command[1:]]],
     **dict.fromkeys([b"RESTORE", b"RESTORE-ASKING"], _restore),
     **dict.fromkeys([b"HPEXPIREAT", b"HPERSIST", b"HSETEX"], _on_fields),

@@ -4,7 +4,7 @@ import threading
 from collections import deque
 from dataclasses import dataclass
 
-from raftcache.cli.toolkit.output import format_bytes, note, plural
+from raftcache.cli.toolkit.output import format_bytes, note_if_possible, plural
 from raftcache.cli.transfer.migration.follow.replication import ReplicationLink, SourcePosition
 from raftcache.cli.transfer.migration.report import PROGRESS_EVERY_NS
 from raftcache.clock import NS_PER_SECOND, SystemClock
@@ -53,7 +53,7 @@ class FollowProgress:
             return
         self._shown_ns = now_ns
         if applied is None:
-            note(f"copied {plural(self.keys, 'key')}, {self.loaded_share:.0%} of the snapshot")
+            note_if_possible(f"copied {plural(self.keys, 'key')}, {self.loaded_share:.0%} of the snapshot")
             return
         sample, lag_ns = (
             _Sample(now_ns, link.source_offset, applied.offset, self.writes),
@@ -62,7 +62,7 @@ class FollowProgress:
         is_in_sync = link.is_connected and lag_ns < IN_SYNC_NS
         state = "in sync" if is_in_sync else "catching up" if link.is_connected else "waiting for Redis"
         lag = f"{lag_ns / NS_PER_SECOND:.1f} s and {format_bytes(max(0, sample.source_offset - applied.offset))}"
-        note(f"{state}: {lag} behind" + (f"; {_rates(self._samples[-1], sample)}" if self._samples else ""))
+        note_if_possible(f"{state}: {lag} behind" + (f"; {_rates(self._samples[-1], sample)}" if self._samples else ""))
         if is_in_sync or not link.is_connected:
             self._samples.clear()
         elif self._samples and now_ns - self._samples[0].time_ns >= TOO_SLOW_NS:
@@ -71,8 +71,10 @@ class FollowProgress:
 
     def _warn_if_too_slow(self, old: _Sample, new: _Sample) -> None:
         if new.source_offset - new.applied_offset > old.source_offset - old.applied_offset:
-            note(f"raftcache is too slow for this load, because the lag has grown for a minute: {_rates(old, new)}")
-            note("the follower goes on while its disk has room, and catches up if the load drops")
+            note_if_possible(
+                f"raftcache is too slow for this load, because the lag has grown for a minute: {_rates(old, new)}"
+            )
+            note_if_possible("the follower goes on while its disk has room, and catches up if the load drops")
             self._samples.clear()
 
 

@@ -1,6 +1,7 @@
 """Queues the keys of Redis' snapshot and the commands of its stream for the cluster, and keeps the `DeadlineIndex` in step."""
 
 from collections.abc import Callable, Iterable
+from functools import partial
 
 from raftcache.cli.toolkit.exits import CliError
 from raftcache.cli.toolkit.output import printable
@@ -13,6 +14,8 @@ from raftcache.rdb.files import FileKey
 
 _SKIPPED = frozenset({b"PING", b"REPLCONF", b"PUBLISH", b"SPUBLISH", b"PFCOUNT"})
 """Commands that change no data. PFCOUNT only caches its result."""
+_DELETIONS = frozenset({b"DEL", b"UNLINK", b"HDEL"})
+"""Redis also sends these by itself, for keys and fields that have expired."""
 
 
 class Replayer:
@@ -25,6 +28,10 @@ class Replayer:
     def __init__(
         self, destination: Destination, deadlines: DeadlineIndex, between_transactions: Callable[[], None]
     ) -> None:
+        self.client_write: Command | None = None
+        """The first words of the latest command that shows a running writer, unlike the deletion of an expired key. The
+        caller resets it. It is complete after a flush of `destination`.
+        """
         self._destination = destination
         self._includes = destination.mapping.includes
         self._deadlines = deadlines
@@ -67,6 +74,8 @@ class Replayer:
             is_write = self._across_databases[name](command)
         elif is_write := name not in _SKIPPED and self._includes(self._database):
             self._write(normalize(command))
+        if is_write and name not in _DELETIONS:
+            self.client_write = command[:3]
         if not self._is_in_multi:
             self._end_transaction()
         return is_write
@@ -79,11 +88,20 @@ class Replayer:
         """Queues normalized commands in the current database."""
         writer = self._destination.writer(self._database)
         for command in commands:
+            on_reply = None
+            if command[0] in _DELETIONS and not self._deadlines.has_expired(self._database, *command[1:3]):
+                on_reply = partial(self._on_deletion, command[:2])
             if tracked := self._track_deadlines(command):
-                writer.write(tracked)
+                writer.write(tracked, on_reply)
             self._transaction_length += 1
             if self._transaction_length == BATCH_WEIGHT_MAX:
                 self._end_transaction()
+
+    def _on_deletion(self, command: Command, reply: object) -> None:
+        if isinstance(reply, Exception):
+            raise rejection_error(command, reply)
+        if reply:  # Otherwise the key has expired long ago, and its deadline was released.
+            self.client_write = command
 
     def _track_deadlines(self, command: Command) -> Command | None:
         """Tells the index what `command` does to deadlines. Returns the command that the cluster is to get, in which a near

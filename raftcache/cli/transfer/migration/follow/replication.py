@@ -15,14 +15,14 @@ from contextlib import suppress
 from dataclasses import dataclass
 from io import BufferedReader
 from queue import Empty, SimpleQueue
-from socket import socket
+from socket import SHUT_RDWR, socket
 from typing import IO
 
 from raftcache.cli.toolkit.exits import CliError, ExitCode
-from raftcache.cli.toolkit.output import format_bytes, note, printable
+from raftcache.cli.toolkit.output import format_bytes, note_if_possible, printable
 from raftcache.cli.transfer.migration.follow.server_time import ServerTime
 from raftcache.cli.transfer.migration.follow.spool import Spool, append_checked
-from raftcache.cli.transfer.migration.remote import KeyCounts, RemoteRedis, key_counts
+from raftcache.cli.transfer.migration.remote import KeyCounts, RemoteRedis, key_counts, reject_raftcache
 from raftcache.cli.transfer.migration.report import PROGRESS_EVERY_NS
 from raftcache.cli.transfer.namespace_commands import Command
 from raftcache.clock import NS_PER_SECOND, SystemClock
@@ -54,6 +54,7 @@ class SourcePosition:
 def check_source(source: RemoteRedis) -> ServerTime:
     """Returns the time of `source`. Raises: `CliError` unless it is a single primary whose stream the follower understands."""
     asked_ns, info = _now_ns(), source.info()
+    reject_raftcache(info)
     if source.is_cluster_node(info):
         problem, hint = "this is a node of a Redis Cluster", "stop the writers, and import each master without --follow"
     elif "master_repl_offset" not in info:
@@ -77,7 +78,7 @@ def _primary_of(info: dict[str, str]) -> str:
 
 
 class ReplicationLink:
-    """Receives the snapshot of `source`, and then its stream in a thread. Nobody else may use `source` until `close`."""
+    """Receives the snapshot of `source`, and then its stream in a thread. Nobody else may use `source` until `stop`."""
 
     def __init__(self, source: RemoteRedis) -> None:
         self.source_offset = 0
@@ -120,12 +121,21 @@ class ReplicationLink:
             raise CliError(f"the snapshot did not arrive: {error}", code=ExitCode.UNAVAILABLE, hint=hint) from error
         self._thread.start()
 
-    def close(self) -> None:
+    def stop(self, seconds_max: float | None = None) -> None:
+        """Ends the thread, and waits for it. That takes until a timeout if Redis hangs."""
         self._stopped.set()
         if self._thread.is_alive():
-            self._thread.join()
-        self._disconnect()
-        self._stream.close()
+            with suppress(OSError):
+                assert self._socket is not None
+                self._socket.shutdown(SHUT_RDWR)
+            self._thread.join(seconds_max)
+
+    def close(self) -> None:
+        """Frees the connection and the spool, but does not wait for a Redis that hangs."""
+        self.stop(5 * POLL_SECONDS)
+        if not self._thread.is_alive():
+            self._disconnect()
+            self._stream.close()
 
     def next_position(self) -> SourcePosition | None:
         """Returns the oldest position that has not been returned yet, or None if there is none after a short wait."""
@@ -188,7 +198,7 @@ class ReplicationLink:
             tail = (tail + data[-_END_MARK_BYTES:])[-_END_MARK_BYTES:]
             if _now_ns() - shown_ns >= PROGRESS_EVERY_NS:
                 shown_ns = _now_ns()
-                note(f"received {format_bytes(file.tell())} of Redis' snapshot")
+                note_if_possible(f"received {format_bytes(file.tell())} of Redis' snapshot")
         file.seek(0)
 
     def _send(self, *words: bytes) -> None:
@@ -218,9 +228,9 @@ class ReplicationLink:
     def _receive(self) -> None:
         """Receives the stream, and reconnects whenever a connection breaks."""
         try:
-            while not self._stopped.is_set() and (reason := self._receive_until_broken()):
+            while (reason := self._receive_until_broken()) and not self._stopped.is_set():
                 self.is_connected = False
-                note(f"lost the connection to Redis, and trying to continue: {reason}")
+                note_if_possible(f"lost the connection to Redis, and trying to continue: {reason}")
                 self._reconnect()
         except CliError as error:
             self.failure = error
@@ -230,7 +240,7 @@ class ReplicationLink:
             self._disconnect()
 
     def _receive_until_broken(self) -> str:
-        """Returns why a connection has broken, or "" after `close`."""
+        """Returns why a connection has broken, or "" after `stop`."""
         assert self._socket is not None
         awaited = deque[SourcePosition]()
         polled_ns, heard_ns = 0, _now_ns()
@@ -286,7 +296,7 @@ class ReplicationLink:
             if continued := re.fullmatch(rb"\+CONTINUE ?(\w*)", reply):
                 self._replication_id = continued[1] or self._replication_id
                 self.is_connected = True
-                note("the connection to Redis is back, and no write was missed")
+                note_if_possible("the connection to Redis is back, and no write was missed")
                 return
             if reply.startswith(b"+FULLRESYNC"):
                 raise CliError(

@@ -38,13 +38,14 @@ class Calls:
 
 @pytest.fixture
 def writer(node: DestinationCluster) -> Iterator[BatchWriter]:
-    node.call("SET", "n", 0)
+    node.run("namespace", "create", "redis-0")
     target = Target((node.endpoints,), "the test", 120.0)
     with AdminClient(target) as admin, Client(node.endpoints, namespace="redis-0") as client:
         made = BatchWriter(
             Calls(NamespaceCommands(admin, "redis-0").run_with_retries), BackgroundCall(), lambda _: None
         )
         made.create_marker(client)
+        node.call("SET", "n", 0)
         yield made
 
 
@@ -53,6 +54,7 @@ def test_a_repeated_or_delayed_call_has_no_effect(node: DestinationCluster, writ
     writer.run.repeats = True
     for _ in range(3):
         writer.write(INCR)
+        writer.write(INCR)
         writer.flush()
     batches = [each for each in writer.run.sent if INCR in each]
     for end in (lambda: None, writer.delete_marker):
@@ -60,7 +62,7 @@ def test_a_repeated_or_delayed_call_has_no_effect(node: DestinationCluster, writ
         for batch in batches:
             with pytest.raises(InvalidRequest):
                 writer.run.run(batch)
-    assert (b"3", [b"n"]) == (node.call("GET", "n"), node.call("KEYS", "*"))
+    assert (b"6", [b"n"]) == (node.call("GET", "n"), node.call("KEYS", "*"))
 
 
 def test_a_batch_ends_between_transactions_if_it_can(node: DestinationCluster, writer: BatchWriter) -> None:

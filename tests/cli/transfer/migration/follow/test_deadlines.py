@@ -33,7 +33,7 @@ class FakeDestination:
         self._committed: list[str] = []
 
     def writer(self, database: int) -> Any:
-        def write(command: list[bytes], may_fail: bool = False) -> None:
+        def write(command: list[bytes], on_reply: object = None) -> None:
             self._queued.append(f"{database} {b' '.join(command).replace(HELD, b'held').decode()}")
 
         return SimpleNamespace(write=write)

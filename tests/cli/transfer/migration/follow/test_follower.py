@@ -211,17 +211,87 @@ def test_a_new_primary_at_the_same_address_is_followed(node: DestinationCluster,
     assert f"new primary, 127.0.0.1:{source.port}" in follower.output
 
 
-def test_running_writers_prevent_exit_code_0(node: DestinationCluster, source: Source) -> None:
-    """Their next write would be lost."""
+@pytest.mark.parametrize("write", ["SET %d v", "UNLINK key:%d", "HDEL hash %d"])
+def test_running_writers_prevent_exit_code_0(node: DestinationCluster, source: Source, write: str) -> None:
+    """Their next write would be lost. That includes a writer that only deletes, as expiry does."""
+    source.call("DEBUG", "POPULATE", 3000)
+    source.call("HSET", "hash", *(word for number in range(3000) for word in (number, 1)))
     with (
         following(
             source.url, node.endpoints, patches=["follower.STOP_WAIT_NS = 10**9", "follower.QUIET_NS = 10**11"]
         ) as follower,
-        sending(source.port, lambda _: [("INCR", "heartbeat")], 0.05),
+        sending(source.port, lambda number: [(write % number).split()], 0.05),
     ):
         follower.wait_in_sync()
         assert ExitCode.FAILURE == follower.interrupt()
-    assert "still receiving writes, such as `INCR heartbeat`" in follower.output
+    assert "raftcache: Redis is still receiving writes, such as `" in follower.output
+
+
+def test_expiry_does_not_count_as_a_writer(node: DestinationCluster, source: Source) -> None:
+    """Keys and fields keep expiring after Ctrl-C. A client that stays connected is named, because it may write again."""
+    ttls_ms = range(10, 30_000, 50)
+    with following(source.url, node.endpoints, patches=["follower.STOP_WAIT_NS = 10**10"]) as follower:
+        follower.wait_in_sync()
+        writes = [
+            (("SET", ms, 1, "PX", ms), ("HSET", "h", ms, 1), ("HPEXPIRE", "h", ms, "FIELDS", 1, ms)) for ms in ttls_ms
+        ]
+        run_all(source.client, [each for three in writes for each in three])
+        follower.finish()
+    assert "these clients are still connected to Redis" in follower.output
+
+
+def test_the_end_needs_no_terminal(node: DestinationCluster, source: Source) -> None:
+    """Ctrl-C also ends the `tee` in `--follow 2>&1 | tee log`."""
+    source.call("SET", "session", 1, "EX", 3600)
+    broken_pipe = "(pipe := os.pipe(), os.close(pipe[0]), os.dup2(pipe[1], 2))"
+    patches = ["deadlines.HOLD_MS = 10**7", f"import os; signal.signal(signal.SIGUSR1, lambda *_: {broken_pipe})"]
+    with following(source.url, node.endpoints, patches=patches) as follower:
+        follower.wait_in_sync()
+        follower.process.send_signal(signal.SIGUSR1)
+        follower.interrupt()
+    assert 1 == assert_same_data(source.port, node.port)
+
+
+def test_a_second_follower_that_finds_the_first_one_ends(node: DestinationCluster, source: Source) -> None:
+    """Both have seen an empty destination, and together they would apply every write twice."""
+    source.call("RPUSH", "jobs", 1)
+    patches = ["follower.Destination.confirm_emptying = lambda *_, **__: []"]
+    with following(source.url, node.endpoints) as first:
+        first.wait_in_sync()
+        with following(source.url, node.endpoints, patches=patches) as second:
+            assert ExitCode.FAILURE == second.wait()
+        first.finish()
+    assert ("no longer empty" in second.output, 1) == (True, assert_same_data(source.port, node.port))
+
+
+def test_the_past_of_an_empty_destination_does_not_matter(node: DestinationCluster) -> None:
+    """It has evicted keys, and has a database that Redis lacks."""
+    node.run("namespace", "create", "redis-9")
+    node.call("SET", "first", 1)
+    node.run("namespace", "set", "redis-0", "--max-keys", 1, "--evict", "lru", "--yes")
+    node.call("SET", "second", 1)
+    wait_until(lambda: node.call("DBSIZE") == 1, "an eviction")
+    node.run("namespace", "set", "redis-0", "--max-keys", "none", "--evict", "none", "--yes")
+    node.call("DEL", "first", "second")
+    with running_source("--databases", 2) as source, following(source.url, node.endpoints) as follower:
+        follower.wait_in_sync()
+        follower.finish()
+
+
+def test_a_hung_redis_does_not_keep_the_follower_from_ending(node: DestinationCluster, source: Source) -> None:
+    """Its connections stay open."""
+    with following(source.url, node.endpoints, "--timeout", "2s", patches=["follower.STOP_WAIT_NS = 0"]) as follower:
+        follower.wait_in_sync()
+        source.process.send_signal(signal.SIGSTOP)
+        assert ExitCode.UNAVAILABLE == follower.interrupt()
+
+
+@pytest.mark.parametrize("option", ["--follow", "--verify"])
+def test_raftcache_is_not_compared_with_itself(node: DestinationCluster, option: str) -> None:
+    """The two ports are easily mixed up, and the result would be "equal"."""
+    assert "Redis port of raftcache" in node.run(
+        "import", f"redis://127.0.0.1:{node.port}", option, code=ExitCode.USAGE
+    )
 
 
 @pytest.mark.parametrize(

@@ -28,6 +28,7 @@ def rewritten(command: str, *last: bytes) -> str:
         ("HSETEX k FNX FIELDS 1 a FIELDS PXAT 5", "HSETEX k PXAT 5 FIELDS 1 a FIELDS"),
         ("XADD k NOMKSTREAM MAXLEN = 5 LIMIT 9 KEEPREF 1-1 LIMIT 9", "XADD k NOMKSTREAM MAXLEN = 5 1-1 LIMIT 9"),
         ("XTRIM k minid 5-0 limit 9", "XTRIM k minid 5-0"),
+        ("SORT k BY nosort ALPHA GET a* STORE d", "SORT k BY nosort ALPHA GET a* STORE d"),
         ("INCRBY k 5", "INCRBY k 5"),
     ],
 )
@@ -62,9 +63,9 @@ def test_a_payload_becomes_commands_that_show_its_deadlines() -> None:
     assert "DEL k; SET k v" == rewritten("RESTORE k 0", dump_string(b"v"))
 
 
-@pytest.mark.parametrize("command", ["SET k secret PX 5", "RESTORE k 0 secret"])
+@pytest.mark.parametrize("command", ["SET k secret PX 5", "RESTORE k 0 secret", "SORT k by secret* alpha STORE d"])
 def test_what_cannot_be_rewritten_is_named(command: str) -> None:
-    """A duration would start late. The message has the key, but not the value."""
+    """A duration would start late, and ties would be sorted differently. The message has the key, but not the value."""
     with pytest.raises(CliError, match=r"cannot apply `\w+ k`") as raised:
         rewritten(command)
     assert "secret" not in raised.value.message

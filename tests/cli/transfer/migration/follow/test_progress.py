@@ -21,7 +21,7 @@ def lines(monkeypatch: pytest.MonkeyPatch) -> Lines:
 
     def play(applied_second: Callable[[int], float], *, is_connected: bool = True) -> list[str]:
         printed, now = list[str](), [0]
-        monkeypatch.setattr(progress, "note", printed.append)
+        monkeypatch.setattr(progress, "note_if_possible", printed.append)
         monkeypatch.setattr(progress, "_now_ns", lambda: now[0] * NS_PER_SECOND)
         link = SimpleNamespace(source_offset=0, is_connected=is_connected)
         shown = progress.FollowProgress(link)
