@@ -144,7 +144,5 @@ def describe(command: Command) -> str:
 
 def rejection_error(command: Command, reason: object) -> CliError:
     """Returns the error that ends the run because `command` cannot be applied."""
-    hint = (
-        f"change the program that sends this command, or leave out its database, and start again\n{PLAIN_IMPORT_HINT}"
-    )
+    hint = f"remove that key or avoid that command, or leave out its database, and start again\n{PLAIN_IMPORT_HINT}"
     return CliError(f"cannot apply `{describe(command)}`: {reason}", hint=hint)

@@ -136,8 +136,9 @@ class DeadlineIndex:
         if self._now_ms() + SAFETY_MS >= self._earliest_ms:
             raise CliError(
                 "keys may have expired in raftcache although Redis has renewed them",
-                hint=f"the cluster or this command has stalled for about {HOLD_MS // 1000} s or more, and could not "
-                "keep those keys alive; start again",
+                hint=f"the follower could not keep them alive, because it made no progress for about {HOLD_MS // 1000} s or more\n"
+                "the cause is an outage of the cluster, a pause of this program, or one very large command such as ZUNIONSTORE; "
+                "start again",
             )
 
     def release_expired(self, source_time_ms: int) -> None:

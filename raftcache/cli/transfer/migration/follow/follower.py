@@ -82,6 +82,7 @@ class Follower:
     """One run of `raftcache import --follow`."""
 
     def __init__(self, source: RemoteRedis, admin: AdminClient, target: Target, mapping: DatabaseMapping) -> None:
+        self._source = source
         self._link = ReplicationLink(source)
         self.progress = FollowProgress(self._link)
         self._verification = Verification(source, admin, target, mapping)
@@ -142,10 +143,10 @@ class Follower:
     def _load(self, snapshot: IO[bytes]) -> None:
         """Queues the keys and libraries of the snapshot, and frees its space."""
         size, replayer = os.fstat(snapshot.fileno()).st_size, self._replayer
+        self.progress.loaded_share = lambda: snapshot.tell() / size
         try:
             for saved in read_file(b"", snapshot, lambda code: replayer.replay([b"FUNCTION", b"LOAD", code])):
                 self.progress.keys += replayer.load(saved)
-                self.progress.loaded_share = snapshot.tell() / size
         except RdbError as error:
             hint = "this Redis has data or a format that raftcache does not know; without --follow the import skips such keys"
             raise CliError(f"Redis' snapshot cannot be read: {error}", hint=hint) from error
@@ -222,7 +223,7 @@ class Follower:
 
     def _check_copy(self, position: SourcePosition) -> int:
         """Returns the number of keys in the cluster. Raises: `CliError` if it is not an exact copy of Redis."""
-        self._check_clocks(position.clock)
+        self._check_clocks(check_source(self._source))
         hint = "nothing else may write to the destination; `raftcache import URL --verify` names all differences"
         for attempts_left in reversed(range(10)):  # The statistics may miss the last writes for a moment.
             counts = self._destination.count_keys()

@@ -2,6 +2,7 @@
 
 import threading
 from collections import deque
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from raftcache.cli.toolkit.output import format_bytes, note_if_possible, plural
@@ -33,7 +34,8 @@ class FollowProgress:
     def __init__(self, link: ReplicationLink) -> None:
         self.keys = self.writes = 0
         """The number of keys in the snapshot and of commands in the stream that have been handled."""
-        self.loaded_share = 0.0
+        self.loaded_share: Callable[[], float] = float
+        """Returns the share of the snapshot that has been read."""
         self.applied: SourcePosition | None = None
         """The latest position that the cluster has committed, or None while the snapshot is loaded."""
         self._link = link
@@ -53,7 +55,7 @@ class FollowProgress:
             return
         self._shown_ns = now_ns
         if applied is None:
-            note_if_possible(f"copied {plural(self.keys, 'key')}, {self.loaded_share:.0%} of the snapshot")
+            note_if_possible(f"copied {plural(self.keys, 'key')}, {self.loaded_share():.0%} of the snapshot")
             return
         sample, lag_ns = (
             _Sample(now_ns, link.source_offset, applied.offset, self.writes),

@@ -13,6 +13,7 @@ from collections import deque
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from io import BufferedReader
 from queue import Empty, SimpleQueue
 from socket import SHUT_RDWR, socket
@@ -53,7 +54,7 @@ class SourcePosition:
 
 def check_source(source: RemoteRedis) -> ServerTime:
     """Returns the time of `source`. Raises: `CliError` unless it is a single primary whose stream the follower understands."""
-    asked_ns, info = _now_ns(), source.info()
+    asked_ns, info = _now_ns(), source.info(b"default", b"commandstats") or source.info()
     reject_raftcache(info)
     if source.is_cluster_node(info):
         problem, hint = "this is a node of a Redis Cluster", "stop the writers, and import each master without --follow"
@@ -64,9 +65,23 @@ def check_source(source: RemoteRedis) -> ServerTime:
     elif int(info["redis_version"].partition(".")[0]) < 7:
         problem = f"Redis {info['redis_version']} replicates TTLs as durations, which cannot be replayed exactly"
         hint = f"upgrade it to 7.0 or later\n{PLAIN_IMPORT_HINT}"
+    elif _loses_field_ttls(info):
+        problem = f"Redis {info['redis_version']} drops the TTL of a hash field when it replicates HINCRBYFLOAT"
+        hint = f"upgrade it to 7.4.7 or 8.2\n{PLAIN_IMPORT_HINT}"
     else:
         return _clock_of(info, asked_ns)
     raise CliError(f"cannot follow: {problem}", code=ExitCode.PRECONDITION, hint=hint)
+
+
+def _loses_field_ttls(info: dict[str, str]) -> bool:
+    """Returns whether the server may have the bug redis/redis#14218, and uses the features that it affects."""
+    version = tuple(map(int, re.findall(r"\d+", info["redis_version"])))
+    is_affected = (7, 4) <= version < (7, 4, 7) or (8,) <= version < (8, 2)
+    return (
+        is_affected
+        and "cmdstat_hincrbyfloat" in info
+        and any(re.search("subexpiry=[1-9]", each) for each in info.values())
+    )
 
 
 def _clock_of(info: dict[str, str], asked_ns: int) -> ServerTime:
@@ -270,8 +285,13 @@ class ReplicationLink:
     def _ask_position(self) -> SourcePosition | None:
         """Returns Redis' position, or None while a script keeps it busy. Raises: `ConnectionError`, `CliError`."""
         asked_ns = _now_ns()
+        ask = partial(self._source.info, b"server", b"replication", b"keyspace")
         try:
-            info = self._source.info(b"server", b"replication", b"keyspace")
+            try:
+                info = ask()
+            except CliError:  # Redis may have closed only this connection, which is idle during the snapshot.
+                self._source.reconnect()
+                info = ask()
         except CliError as error:
             raise ConnectionError(error.message) from error
         if not info:
