@@ -15,7 +15,7 @@ from click.testing import CliRunner
 from redis import Redis, ResponseError
 
 from raftcache.cli import main
-from raftcache.cli.toolkit.exits import ExitCode
+from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.transfer.collection_writer import CollectionWriter
 from raftcache.cli.transfer.migration import redis_import, report
 from tests.framework.processes.cluster import running, wait_until
@@ -81,6 +81,21 @@ def test_strings_arrive_with_their_ttls_and_the_rest_is_named(both: Both) -> Non
     assert (b"kept", 4) == (both.new.get("list"), both.new.dbsize())
     assert [b"\0\r\n", b""] == both.new.mget(b"\xff\r\n", "mortal")
     assert (-1, 9000) == (both.new.ttl(b"\xff\r\n"), round(both.new.ttl("mortal"), -3))
+
+
+def test_a_resumed_import_repeats_the_batch_that_was_on_its_way(both: Both, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its failure shows only while the next page is copied."""
+
+    def fail(*_: object) -> None:
+        raise CliError("the cluster is down")
+
+    both.old.mset(dict.fromkeys(range(900), 1))
+    both.old.eval("for i = 1, 100 do redis.call('sadd', 'set:' .. i, 1) end", 0)
+    with monkeypatch.context() as patch:
+        patch.setattr(CollectionWriter, "_write_batch", fail)
+        said = both.run("import", both.url, code=ExitCode.FAILURE)
+    both.run("import", both.url, "--resume", said.rpartition("--resume ")[2].split()[0])
+    assert 1000 == both.new.dbsize()
 
 
 def fill(redis: Redis, size: int) -> None:

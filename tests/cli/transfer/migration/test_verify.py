@@ -8,6 +8,7 @@ import pytest
 
 from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.cli.transfer.migration import verify
+from raftcache.cli.transfer.migration.markers import HELD_DEADLINE_MS
 from tests.framework.gateway.redis_data import FAR_MS, connect, fill
 from tests.framework.migration.follower import run_all
 from tests.framework.migration.nodes import DestinationCluster, running_destination
@@ -134,6 +135,28 @@ def test_fields_that_expire_between_the_reads_are_no_difference(node: Destinatio
         for each in (source.client, client):
             run_all(each, writes)
     node.run("import", source.url, "--verify")
+
+
+def test_a_running_follower_excuses_only_held_deadlines(
+    node: DestinationCluster, source: Source, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Any other TTL must be right already."""
+    monkeypatch.setattr(verify, "is_follower_running", lambda _: True)
+    for key, at_ms in (("held", HELD_DEADLINE_MS), ("wrong", FAR_MS)):
+        source.call("SET", key, 1, "EX", 9000)
+        node.call("SET", key, 1, "PXAT", at_ms)
+    said = node.run("import", source.url, "--verify", code=ExitCode.FAILURE)
+    assert ("the key wrong has a TTL" in said, "the key held" in said) == (True, False)
+
+
+def test_keys_that_cannot_be_read_are_not_called_equal(node: DestinationCluster, source: Source) -> None:
+    """The other keys are compared, on all pages of the scan."""
+    source.call("DEBUG", "POPULATE", 500)
+    source.call("SET", "secret", 1)
+    node.run("import", source.url)
+    source.call("ACL", "SETUSER", "default", "resetkeys", "~key:*")
+    said = node.run("import", source.url, "--verify", code=ExitCode.FAILURE)
+    assert ("the key secret cannot be read" in said, "compared 501 keys\n" in said) == (True, True)
 
 
 def test_the_comparison_ends_after_many_differences(

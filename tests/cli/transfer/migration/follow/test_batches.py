@@ -75,6 +75,15 @@ def test_a_batch_ends_between_transactions_if_it_can(node: DestinationCluster, w
     assert ([300, 300, 500, 1], b"1101") == ([each.count(INCR) for each in writer.run.sent], node.call("GET", "n"))
 
 
+def test_large_values_get_calls_of_their_own_and_an_error_may_be_expected(writer: BatchWriter) -> None:
+    """A call has a limit on its size too."""
+    replies: list[object] = []
+    for _ in range(2):
+        writer.write([b"LPUSH", b"n", bytes(600_000)], replies.append)
+    writer.flush()
+    assert (2, 2) == (len(writer.run.sent), sum("WRONGTYPE" in str(each) for each in replies))
+
+
 @pytest.mark.parametrize(
     ("command", "reason"),
     [

@@ -2,8 +2,6 @@
 
 from collections.abc import Iterator
 from contextlib import closing
-from types import SimpleNamespace
-from typing import Any
 
 import pytest
 
@@ -14,44 +12,11 @@ from raftcache.cli.transfer.migration.follow.deadlines import (
     HOLDS_PER_MS,
     KEY_GRACE_MS,
     ROWS_AT_ONCE,
-    DeadlineIndex,
+    SAFETY_MS,
 )
-from raftcache.cli.transfer.migration.markers import HELD_DEADLINE_MS
+from tests.framework.migration.fake_destination import HELD, FakeDestination
 
-HELD = b"%d" % HELD_DEADLINE_MS
 FAR_MS = 1_000_000
-
-
-class FakeDestination:
-    """Records the commands that it gets, as text."""
-
-    def __init__(self) -> None:
-        self.now_ms = 0
-        self.clock = SimpleNamespace(latest_ms=lambda: self.now_ms)
-        self.index = DeadlineIndex(self)
-        self._queued: list[str] = []
-        self._committed: list[str] = []
-
-    def writer(self, database: int) -> Any:
-        def write(command: list[bytes], on_reply: object = None) -> None:
-            self._queued.append(f"{database} {b' '.join(command).replace(HELD, b'held').decode()}")
-
-        return SimpleNamespace(write=write)
-
-    def flush(self) -> None:
-        self._committed += self._queued
-        self._queued.clear()
-        self.index.raise_if_missed()
-
-    def take(self) -> list[str]:
-        """Returns the commands that were committed since the last call."""
-        taken, self._committed = self._committed, []
-        return taken
-
-    def hold_at(self, now_ms: int) -> list[str]:
-        self.now_ms = now_ms
-        self.index.hold_near()
-        return self.take()
 
 
 @pytest.fixture
@@ -113,11 +78,11 @@ def test_what_redis_does_not_delete_is_released_after_a_grace(fake: FakeDestinat
 def test_a_missed_deadline_ends_the_run(fake: FakeDestination, is_renewed: bool) -> None:
     """A renewal that was queued during the stall does not help, because it finds no key."""
     fake.index.record(0, b"k", FAR_MS)
-    fake.hold_at(0)
     if is_renewed:
+        fake.hold_at(0)
         fake.index.record(0, b"k", 9 * FAR_MS)
     with pytest.raises(CliError, match="keys may have expired"):
-        fake.hold_at(FAR_MS)
+        fake.hold_at(FAR_MS - SAFETY_MS)
 
 
 def test_a_stall_is_harmless_if_no_deadline_falls_into_it(fake: FakeDestination) -> None:
@@ -136,3 +101,5 @@ def test_many_keys_with_one_deadline_are_held_earlier(fake: FakeDestination) -> 
     start_ms = FAR_MS - HOLD_MS - count // HOLDS_PER_MS
     assert [] == fake.hold_at(start_ms - 20_000)
     assert count == len(fake.hold_at(start_ms + 1))
+    fake.index.release_all()
+    assert count == len(fake.take())

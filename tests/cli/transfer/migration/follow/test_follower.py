@@ -9,6 +9,7 @@ import pytest
 
 from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.cli.transfer.migration.follow import destination
+from raftcache.cli.transfer.migration.follow.deadlines import HOLD_MS
 from raftcache.cli.transfer.migration.markers import HELD_DEADLINE_MS
 from raftcache.formats.feature_level import NEWEST
 from raftcache.server.system.dev_ca import create_authority, issue_node
@@ -38,7 +39,8 @@ def test_the_snapshot_and_the_stream_arrive(node: DestinationCluster, source: So
     source.call("FUNCTION", "LOAD", LIBRARY % ("old", "old"))
     with connect(source.port, 15) as last:
         fill(last, "snapshot:", 6)
-    with following(source.url, node.endpoints, "-o", "json") as follower:
+    small_reads = ["replication.RECEIVE_BYTES = 23"]  # They divide the end mark and the commands.
+    with following(source.url, node.endpoints, "-o", "json", patches=small_reads) as follower:
         follower.wait_in_sync()
         fill(source.client, "stream:", 6)
         source.call("FUNCTION", "LOAD", LIBRARY % ("new", "new"))
@@ -95,6 +97,37 @@ def test_a_key_that_redis_renews_outlives_any_lag(node: DestinationCluster, sour
         follower.process.send_signal(signal.SIGCONT)
         follower.finish()
     assert (2, b"2") == (assert_same_data(source.port, node.port), node.call("GET", "session"))
+
+
+def test_a_deadline_is_held_when_it_comes_near(node: DestinationCluster, source: Source) -> None:
+    """The key is written with its real TTL. Later it is released by Redis' time, although Redis never deletes it."""
+    source.call("DEBUG", "SET-ACTIVE-EXPIRE", 0)
+    with following(source.url, node.endpoints, patches=["deadlines.KEY_GRACE_MS = 0"]) as follower:
+        follower.wait_in_sync()
+        run_all(source.client, [("SET", "later", 1, "PX", HOLD_MS + 2000), ("SET", "soon", 1, "PX", 100)])
+        wait_until(lambda: node.call("PTTL", "later") > 10 * HOLD_MS, "the deadline to be held")
+        wait_until(lambda: node.call("EXISTS", "soon") == 0, "the expired key to be released")
+
+
+def test_an_idle_timeout_of_redis_does_not_break_the_stream(node: DestinationCluster, source: Source) -> None:
+    """Redis closes the second connection during a long snapshot. A new stream might not find its place in the backlog."""
+    with following(source.url, node.endpoints) as follower:
+        follower.wait_in_sync()
+        source.call("CLIENT", "KILL", "TYPE", "normal")
+        follower.finish()
+    assert "0" == source.info("sync_partial_ok")
+
+
+def test_an_eviction_in_the_destination_is_noticed(node: DestinationCluster, source: Source) -> None:
+    """The policy is gone again by the end, and the count of keys with a TTL would not show the loss."""
+    run_all(source.client, [("SET", key, 1, "EX", 9000) for key in ("a", "b")])
+    with following(source.url, node.endpoints) as follower:
+        follower.wait_in_sync()
+        node.run("namespace", "set", "redis-0", "--max-keys", 2, "--evict", "ttl", "--yes")
+        wait_until(lambda: node.call("DBSIZE") == 2, "an eviction")
+        node.run("namespace", "set", "redis-0", "--max-keys", "none", "--evict", "none", "--yes")
+        assert ExitCode.FAILURE == follower.interrupt()
+    assert "redis-0 has evicted 1 key" in follower.output
 
 
 def test_one_database_goes_to_another_namespace(node: DestinationCluster, source: Source) -> None:
