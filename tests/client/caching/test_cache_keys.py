@@ -352,3 +352,13 @@ def test_the_default_key_takes_what_fastapi_has_parsed(client: Client) -> None:
     run, text = counter(client), "2030-01-01T00:00:00+02:00"
     parsed, built = Query(text=TypeAdapter(datetime).validate_python(text)), Query(text=datetime.fromisoformat(text))
     assert [0, 0, 1] == [run(parsed), run(built), run(Query())]
+
+
+def test_the_error_names_the_argument_that_cannot_be_part_of_the_key(client: Client) -> None:
+    """A route has many arguments, and the type at fault may be nested in one of them."""
+
+    @cached(client, ttl=60)
+    def route(page: int, query: Query) -> None: ...
+
+    with pytest.raises(TypeError, match=r"in the argument `query` of .*route.*SecretStr"):
+        route(1, Query(text=SecretStr("a")))

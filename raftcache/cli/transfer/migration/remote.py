@@ -37,7 +37,7 @@ _PASSWORD_HINT = (
 )
 
 
-class KeyCounts(NamedTuple):
+class KeyspaceCounts(NamedTuple):
     """The keys of one database. Redis also counts those that have expired but are not deleted yet."""
 
     total: int
@@ -45,14 +45,14 @@ class KeyCounts(NamedTuple):
     """At least the number of keys that have a TTL, or a field with one."""
 
 
-def key_counts(info: dict[str, str]) -> dict[int, KeyCounts]:
+def key_counts(info: dict[str, str]) -> dict[int, KeyspaceCounts]:
     """Returns the counts of each database that has keys, given the fields of INFO."""
     found = {}
     for name, line in info.items():
         counts = {each: int(count) for each, count in re.findall(r"(\w+)=(\d+)", line)}
         if re.fullmatch(r"db\d+", name) and counts.get("keys"):
             expiring = sum(counts.get(each, 0) for each in ("expires", "subexpiry", "keys_with_volatile_items"))
-            found[int(name[2:])] = KeyCounts(counts["keys"], expiring)
+            found[int(name[2:])] = KeyspaceCounts(counts["keys"], expiring)
     return found
 
 

@@ -2,7 +2,6 @@
 
 import json
 import time
-from collections.abc import Iterator
 
 import pytest
 
@@ -11,8 +10,8 @@ from raftcache.cli.transfer.migration import verify
 from raftcache.cli.transfer.migration.markers import HELD_DEADLINE_MS
 from tests.framework.gateway.redis_data import FAR_MS, connect, fill
 from tests.framework.migration.follower import run_all
-from tests.framework.migration.nodes import DestinationCluster, running_destination
-from tests.framework.migration.sources import Source, running_source
+from tests.framework.migration.nodes import DestinationCluster
+from tests.framework.migration.sources import Source
 
 pytestmark = pytest.mark.slow
 LIBRARY = "#!lua name=%s\nredis.register_function('%s', function() return %d end)"
@@ -48,23 +47,9 @@ PLANTED = [
 """What Redis holds, the command that changes the copy, and how the difference is described."""
 
 
-@pytest.fixture(scope="module")
-def shared_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DestinationCluster]:
-    with running_destination(tmp_path_factory.mktemp("verify")) as destination:
-        yield destination
-
-
-@pytest.fixture
-def node(shared_node: DestinationCluster, monkeypatch: pytest.MonkeyPatch) -> DestinationCluster:
+@pytest.fixture(autouse=True)
+def _no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(verify, "RECHECK_PAUSES_SECONDS", (0, 0))
-    shared_node.reset()
-    return shared_node
-
-
-@pytest.fixture
-def source() -> Iterator[Source]:
-    with running_source() as running:
-        yield running
 
 
 def commands(text: str, number: int) -> list[list[str]]:

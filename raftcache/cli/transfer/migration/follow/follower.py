@@ -35,7 +35,7 @@ from raftcache.cli.transfer.migration.follow.replication import (
 )
 from raftcache.cli.transfer.migration.follow.server_time import ServerTime
 from raftcache.cli.transfer.migration.follow.spool import SPACE_HINT, DiskFull
-from raftcache.cli.transfer.migration.remote import KeyCounts, RemoteRedis, open_remote
+from raftcache.cli.transfer.migration.remote import KeyspaceCounts, RemoteRedis, open_remote
 from raftcache.cli.transfer.migration.verify import Verification
 from raftcache.cli.transfer.namespace_commands import Command
 from raftcache.clock import NS_PER_SECOND, SystemClock
@@ -239,7 +239,7 @@ class Follower:
         return sum(counts.values())
 
 
-def _is_plausible(count: int, in_redis: KeyCounts | None) -> bool:
+def _is_plausible(count: int, in_redis: KeyspaceCounts | None) -> bool:
     """Returns whether an exact copy may have `count` keys. It lacks those that have expired but are still in Redis."""
     total, expiring = in_redis or (0, 0)
     return total - expiring <= count <= total

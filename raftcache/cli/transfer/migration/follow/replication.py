@@ -23,7 +23,7 @@ from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.output import format_bytes, note_if_possible, printable
 from raftcache.cli.transfer.migration.follow.server_time import ServerTime
 from raftcache.cli.transfer.migration.follow.spool import Spool, append_checked
-from raftcache.cli.transfer.migration.remote import KeyCounts, RemoteRedis, key_counts, reject_raftcache
+from raftcache.cli.transfer.migration.remote import KeyspaceCounts, RemoteRedis, key_counts, reject_raftcache
 from raftcache.cli.transfer.migration.report import PROGRESS_EVERY_NS
 from raftcache.cli.transfer.namespace_commands import Command
 from raftcache.clock import NS_PER_SECOND, SystemClock
@@ -48,7 +48,7 @@ class SourcePosition:
     offset: int
     """The length of the replication stream, in bytes."""
     clock: ServerTime
-    key_counts: dict[int, KeyCounts]
+    key_counts: dict[int, KeyspaceCounts]
     """The counts of each database that has keys."""
 
 
