@@ -61,7 +61,8 @@ def test_each_planted_difference_is_named(node: DestinationCluster, source: Sour
     fill(source.client, "", 600)
     run_all(source.client, [each for at, (create, _, _) in enumerate(PLANTED) for each in commands(create, at)])
     run_all(source.client, [("PFADD", "hll", 1), ("ZADD", "zero", "-0", "a"), ("SET", "capped", 1, "EX", 10**11)])
-    node.run("import", source.url)
+    source.call("SAVE")  # A file has exact deadlines, however slow the import is.
+    node.run("import", source.call("CONFIG", "GET", "dir")[1].decode() + "/dump.rdb")
     for call in (source.call, node.call):
         call("PFADD", "hll", 2)
     assert "raftcache has the same data as Redis" in node.run("import", source.url, "--verify")

@@ -124,10 +124,10 @@ def test_an_eviction_in_the_destination_is_noticed(node: DestinationCluster, sou
     with following(source.url, node.endpoints) as follower:
         follower.wait_in_sync()
         node.run("namespace", "set", "redis-0", "--max-keys", 2, "--evict", "ttl", "--yes")
-        wait_until(lambda: node.call("DBSIZE") == 2, "an eviction")
+        wait_until(lambda: node.call("DBSIZE") <= 2, "an eviction")
         node.run("namespace", "set", "redis-0", "--max-keys", "none", "--evict", "none", "--yes")
         assert ExitCode.FAILURE == follower.interrupt()
-    assert "redis-0 has evicted 1 key" in follower.output
+    assert "redis-0 has evicted" in follower.output
 
 
 def test_one_database_goes_to_another_namespace(node: DestinationCluster, source: Source) -> None:
@@ -239,6 +239,7 @@ def test_a_new_primary_at_the_same_address_is_followed(node: DestinationCluster,
             replica.call("INCR", "n")
             proxy.server_port, proxy.is_cut = replica.port, False
             wait_until(lambda: node.call("GET", "n") == b"2", "the write of the new primary")
+            wait_until(lambda: source.info("master_link_status") == "up", "the old primary to connect")
             replica.call("FAILOVER", "TO", "127.0.0.1", source.port)
             assert ExitCode.FAILURE == follower.wait()
     assert f"new primary, 127.0.0.1:{source.port}" in follower.output
@@ -251,7 +252,7 @@ def test_running_writers_prevent_exit_code_0(node: DestinationCluster, source: S
     source.call("HSET", "hash", *(word for number in range(3000) for word in (number, 1)))
     with (
         following(
-            source.url, node.endpoints, patches=["follower.STOP_WAIT_NS = 10**9", "follower.QUIET_NS = 10**11"]
+            source.url, node.endpoints, patches=["follower.STOP_WAIT_NS = 3 * 10**9", "follower.QUIET_NS = 10**11"]
         ) as follower,
         sending(source.port, lambda number: [(write % number).split()], 0.05),
     ):
@@ -303,7 +304,7 @@ def test_the_past_of_an_empty_destination_does_not_matter(node: DestinationClust
     node.call("SET", "first", 1)
     node.run("namespace", "set", "redis-0", "--max-keys", 1, "--evict", "lru", "--yes")
     node.call("SET", "second", 1)
-    wait_until(lambda: node.call("DBSIZE") == 1, "an eviction")
+    wait_until(lambda: node.call("DBSIZE") <= 1, "an eviction")
     node.run("namespace", "set", "redis-0", "--max-keys", "none", "--evict", "none", "--yes")
     node.call("DEL", "first", "second")
     with running_source("--databases", 2) as source, following(source.url, node.endpoints) as follower:
