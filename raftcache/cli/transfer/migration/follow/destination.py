@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli import losses, signals
+from raftcache.cli.backup.temporary_namespace import create_temporary_namespace
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.connect import open_client
 from raftcache.cli.toolkit.exits import CliError, EndpointsFailed, ExitCode
@@ -75,9 +76,9 @@ class Destination:
         confirm("\n".join(warnings), yes=yes)
         return [number for number, each in existing.items() if number in filled or each.evictions]
 
-    def prepare(self, filled: list[int]) -> None:
+    def prepare(self, to_replace: list[int]) -> None:
         """Deletes what `confirm_emptying` has asked about, and commits an empty batch, which tells the cluster's time."""
-        for database in filled:
+        for database in to_replace:
             self.empty_database(database)
         if self.mapping.only is None and self._count_libraries():
             self.change_libraries([b"FUNCTION", b"FLUSH"])
@@ -185,10 +186,7 @@ class Destination:
             return None
 
     def _create(self, name: str, slot: int | None = None) -> admin_pb2.Namespace:
-        request = admin_pb2.CreateNamespaceRequest(name=name, pinned_slot=slot)
-        request.settings.kind = admin_pb2.NAMESPACE_KIND_PINNED
-        self._retry(partial(self._admin.call_with_retries, request))
-        return self._require(name)
+        return self._retry(partial(create_temporary_namespace, self._admin, name, pinned=True, slot=slot))
 
     def _replace(self, name: str, replacement: admin_pb2.Namespace) -> admin_pb2.Namespace:
         """Gives `replacement` the name `name`. Returns the namespace that had this name, under a temporary one."""
@@ -200,15 +198,12 @@ class Destination:
             ignore_retries=True,
         )
         self._retry(partial(self._admin.call_with_retries, request))
-        return self._require(request.old_name)
+        if (replaced := self._find(request.old_name)) is None:
+            raise CliError(f"somebody has dropped the namespace {request.old_name}", hint="start again")
+        return replaced
 
     def _drop(self, namespace: admin_pb2.Namespace) -> None:
         self._retry(partial(self._admin.call_with_retries, admin_pb2.DropNamespaceRequest(name=namespace.name)))
-
-    def _require(self, name: str) -> admin_pb2.Namespace:
-        if (found := self._find(name)) is None:
-            raise CliError(f"somebody has dropped the namespace {name}", hint="start again")
-        return found
 
     def _retry(self, call: Callable[[], Value]) -> Value:
         """Returns the result of `call`, which must be safe to repeat. It waits for a cluster that is unavailable."""

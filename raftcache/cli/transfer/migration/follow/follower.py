@@ -101,13 +101,13 @@ class Follower:
 
     def run(self, source_clock: ServerTime, *, yes: bool) -> int:
         """Copies and follows Redis, and returns the number of keys in the end. Raises: `CliError`, `RaftCacheError`."""
-        filled = self._destination.confirm_emptying(yes=yes)
+        to_replace = self._destination.confirm_emptying(yes=yes)
         note_if_possible("waiting for Redis' snapshot; the destination stays as it is until that has arrived")
         stop_signals = signals.signal_handlers((signal.SIGINT, signal.SIGTERM, signal.SIGHUP), self._on_signal)
         with tempfile.TemporaryFile() as snapshot, stop_signals:
             self._link.start(snapshot)
             try:
-                self._destination.prepare(filled)
+                self._destination.prepare(to_replace)
                 self._check_clocks(source_clock)
                 self._load(snapshot)
                 return self._check_copy(self._follow())
