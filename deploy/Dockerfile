@@ -1,4 +1,4 @@
-# A raftcache node (docs/operating/docker.md). Build from the top of the repository:
+# A raftcache node (docs/how-to/operations/docker.md). Build from the top of the repository:
 #
 #   docker build -f deploy/Dockerfile -t raftcache .                                  compiles raftcache
 #   docker build -f deploy/Dockerfile -t raftcache --build-arg WHEEL_FROM=dist .      takes a ready wheel from dist/
@@ -58,10 +58,10 @@ ENV PATH=/opt/raftcache/bin:$PATH \
 USER 10001:10001
 VOLUME /var/lib/raftcache
 # The client, peer and admin ports. By default they listen on loopback: set RAFTCACHE_LISTEN__*, and either certificates
-# (RAFTCACHE_TLS__*) and RAFTCACHE_AUTH__REQUIRED=true (docs/operating/ports.md) or, in a network of your own,
+# (RAFTCACHE_TLS__*) and RAFTCACHE_AUTH__REQUIRED=true (docs/how-to/operations/tls.md) or, in a network of your own,
 # RAFTCACHE_TLS__INSECURE=true (compose.yaml).
 # Mount the directory of the certificates, not single files: a file that is replaced on the host stays old in a container.
-# With `serve --processes auto` each node has further ports (docs/operating/cores.md).
+# With `serve --processes auto` each node has further ports (docs/how-to/operations/install.md).
 EXPOSE 7400 7401 7402
 STOPSIGNAL SIGTERM
 # Liveness only: a restart does not help a node without quorum. The check tries HTTPS first, because a port

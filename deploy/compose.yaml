@@ -1,11 +1,11 @@
 ---
-# Three nodes on one machine, with a daily backup (docs/operating/docker.md). In this folder:
+# Three nodes on one machine, with a daily backup (docs/how-to/operations/docker.md). In this folder:
 #
 #   docker compose up --wait                           gRPC on port 7400, Redis on 6379, the console on 7402
 #   docker compose --profile monitoring up --wait      also Grafana on port 3000, and Prometheus on 9090
 #
 # There is no TLS and no access control here. The ports are published on loopback only, and the network belongs to these
-# containers; do not run it like this anywhere else (docs/operating/ports.md).
+# containers; do not run it like this anywhere else (docs/how-to/operations/tls.md).
 
 name: raftcache
 

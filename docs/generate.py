@@ -39,8 +39,8 @@ from raftcache.telemetry.names import EVENTS, METRICS  # noqa: E402
 def pages() -> dict[Path, str]:
     """What each generated file should contain."""
     return {
-        TOP / "docs/using/python-reference.md": python_reference(),
-        TOP / "docs/using/grpc-reference.md": proto_reference(
+        TOP / "docs/reference/python-reference.md": python_reference(),
+        TOP / "docs/reference/grpc-reference.md": proto_reference(
             "gRPC reference",
             {
                 "raftcache/v1/kv.proto": "Calls",
@@ -51,14 +51,14 @@ def pages() -> dict[Path, str]:
                 "raftcache/v1/shard_map.proto": "Shard map",
             },
         ),
-        TOP / "docs/operating/admin-reference.md": proto_reference(
+        TOP / "docs/reference/admin-reference.md": proto_reference(
             "Admin API reference",
             {"raftcache/admin/v1/admin.proto": "Calls", "raftcache/admin/v1/auth.proto": "Access control"},
         ),
-        TOP / "docs/operating/metrics-and-events.md": metrics_and_events(),
-        TOP / "docs/operating/settings-reference.md": settings_reference(),
+        TOP / "docs/reference/metrics-and-events.md": metrics_and_events(),
+        TOP / "docs/reference/settings-reference.md": settings_reference(),
         TOP / "deploy/raftcache.toml": sample(),
-        TOP / "docs/operating/alerts.md": alerts(),
+        TOP / "docs/reference/alerts.md": alerts(),
         TOP / "deploy/monitoring/alerts.yaml": rules(),
         TOP / "deploy/helm/raftcache/files/alerts.yaml": rules(),
         TOP / "deploy/monitoring/dashboard.json": dashboard(),
@@ -85,7 +85,7 @@ def python_reference() -> str:
     alike = (raftcache.AsyncClient, raftcache.Pipeline, raftcache.AsyncPipeline, raftcache.AsyncWatch)
     modules = {"ops": raftcache.ops, "when": raftcache.when}
     parts = [
-        "# Python reference\n\nEverything that `import raftcache` offers. How to use it: [Python](python.md).\n",
+        "# Python reference\n\nEverything that `import raftcache` offers. How to use it: [Python](../tutorials/python.md).\n",
         f"## Clients\n\n{_text(raftcache.Client)}\n",
         *(_function("Client", each) for each in _methods(raftcache.Client)),
         *(f"### {each.__name__}\n\n{_text(each)}\n" for each in alike),
@@ -227,14 +227,18 @@ def settings_reference() -> str:
     """Returns the page of all public settings, those of a node and those of the cluster."""
     head = ("setting", "default", "meaning")
     parts = [
-        "# Settings reference\n\nWhere settings come from, and which ones matter: [Settings](settings.md).\n",
+        "# Settings reference\n\nWhere settings come from, and which ones matter: [Settings](../how-to/operations/settings.md).\n",
         "## Each node\n\nA node reads these at its start.\n",
     ]
     for section, items in public_fields().items():
         rows = []
         for key, item in items.items():
             setting = setting_of(item)
-            per_port = " It may [differ by port](ports.md#different-settings-for-one-port)." if setting.ports else ""
+            per_port = (
+                " It may [differ by port](../how-to/operations/tls.md#different-settings-for-one-port)."
+                if setting.ports
+                else ""
+            )
             meaning = setting.description + allowed_values(setting) + per_port
             rows.append((f"`{section}.{key}`", f"`{toml_value(setting, item.default)}`", meaning))
         parts += [f"### {section}\n", table(head, rows)]
@@ -260,7 +264,7 @@ def metrics_and_events() -> str:
     events = [(f"`{name}`", level.name.lower(), text) for name, (level, text) in EVENTS.items()]
     return "\n".join(
         (
-            "# Metrics and events\n\nWhich of them to watch: [Monitoring](monitoring.md).\n",
+            "# Metrics and events\n\nWhich of them to watch: [Monitoring](../how-to/operations/monitoring.md).\n",
             "## Metrics\n\nServed at `/metrics` of the admin port. Times are in seconds, sizes in bytes.\n",
             table(("metric", "labels", "meaning"), metrics),
             "## Events\n\nThe `event` of a log line; `raftcache_events_total` counts them.\n",
@@ -272,9 +276,10 @@ def metrics_and_events() -> str:
 def alerts() -> str:
     """The table of alerts, each with a link to its page."""
     rows = [
-        (f"[Raftcache{each.name}]({each.page})", each.severity, f"{each.minutes} min", each.summary) for each in ALERTS
+        (f"[Raftcache{each.name}](../how-to/{each.page})", each.severity, f"{each.minutes} min", each.summary)
+        for each in ALERTS
     ]
-    head = "# Alerts\n\nEach links to the page that says what to do. How to load them: [Monitoring](monitoring.md).\n\n"
+    head = "# Alerts\n\nEach links to the page that says what to do. How to load them: [Monitoring](../how-to/operations/monitoring.md).\n\n"
     return head + table(("alert", "severity", "after", "meaning"), rows)
 
 

@@ -8,7 +8,7 @@ Rules of this file:
 - code tells errors apart by their class, and never by their text or metadata. Where a reason is too coarse, a subclass
   names a `case` of it.
 
-A test checks the table in `docs/using/errors.md` against these classes.
+A test checks the table in `docs/reference/errors.md` against these classes.
 """
 
 from typing import ClassVar, Final, Self

@@ -66,7 +66,7 @@ REFERENCE = TOP / "benchmarks/results/reference.json"
 """The committed result file, from which the documents follow."""
 COLD = TOP / "benchmarks/results/cold.json"
 """The committed result file of `make bench-cold`."""
-PAGES = (TOP / "README.md", TOP / "docs/proof/performance.md", TOP / "benchmarks/TARGETS.md")
+PAGES = (TOP / "README.md", TOP / "docs/reference/performance.md", TOP / "benchmarks/TARGETS.md")
 CHART = TOP / "docs/images/cost-by-size.svg"
 BLOCK = re.compile(r"(<!-- figures: (\w+) -->\n).*?(<!-- figures: end -->)", re.DOTALL)
 """A generated part of a page: the opening marker with the name of one of `BLOCKS`, the content, and the closing marker."""

@@ -1,5 +1,5 @@
 // Package raftcache is the Go client of raftcache. It fails over between nodes, and applies each write at most once,
-// however often it has to send it. The page docs/using/go.md introduces it.
+// however often it has to send it. The page docs/how-to/applications/nodejs-and-go.md introduces it.
 package raftcache
 
 import (

@@ -11,7 +11,7 @@ import (
 	pb "raftcache/v1"
 )
 
-// Reason is the stable name of an error, and a target for errors.Is. The page docs/using/errors.md lists the server's
+// Reason is the stable name of an error, and a target for errors.Is. The page docs/reference/errors.md lists the server's
 // reasons. Write one that has no constant as Reason("CROSS_SLOT").
 type Reason string
 

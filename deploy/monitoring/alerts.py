@@ -16,7 +16,7 @@ from raftcache.telemetry.names import Metric
 @dataclass(frozen=True, slots=True)
 class Alert:
     """A Prometheus alert that fires when the PromQL `condition` has held for `minutes`. `page` names the runbook in
-    docs/operating.
+    docs/how-to.
     """
 
     name: str
@@ -51,7 +51,7 @@ ALERTS = (
     Alert(
         "NoLeader",
         "Shards have no leader and serve no requests.",
-        "quorum-lost.md",
+        "troubleshooting/quorum-lost.md",
         f"{names.NODE_LEADERLESS.name} > {names.NODE_STOPPED.name} or sum without (kind) ({names.SHARDS_WITHOUT_QUORUM.name}) > 0",
         minutes=1,
         severity="critical",
@@ -59,7 +59,7 @@ ALERTS = (
     Alert(
         "RequestsFail",
         "More than 5 % of the calls fail.",
-        "troubleshooting.md",
+        "troubleshooting/troubleshooting.md",
         f"{_calls('UNAVAILABLE|UNKNOWN|INTERNAL|DATA_LOSS')} > 0.05 * {_calls('.+')}",
         minutes=6,
         severity="critical",
@@ -67,7 +67,7 @@ ALERTS = (
     Alert(
         "DiskFull",
         "The disk is full, and the node refuses writes.",
-        "disk-full.md",
+        "troubleshooting/disk-full.md",
         f"{names.NODE_DISK_FULL.name} > 0",
         minutes=1,
         severity="critical",
@@ -75,7 +75,7 @@ ALERTS = (
     Alert(
         "MemoryFull",
         "The memory is full, and the node refuses writes.",
-        "troubleshooting.md#memory-is-full",
+        "troubleshooting/troubleshooting.md#memory-is-full",
         f"{names.NODE_MEMORY_FULL.name} > 0",
         minutes=1,
         severity="critical",
@@ -83,7 +83,7 @@ ALERTS = (
     Alert(
         "ShardFull",
         "A shard is full and refuses writes.",
-        "troubleshooting.md#a-shard-is-full",
+        "troubleshooting/troubleshooting.md#a-shard-is-full",
         f"{names.NODE_FULL.name} > 0",
         minutes=1,
         severity="critical",
@@ -91,7 +91,7 @@ ALERTS = (
     Alert(
         "ReplicaBroken",
         "A replica has stopped, or still lacks log entries that damage destroyed.",
-        "corruption.md",
+        "troubleshooting/corruption.md",
         f"{names.NODE_STOPPED.name} + {names.NODE_LOG_INCOMPLETE.name} > 0",
         minutes=5,
         severity="critical",
@@ -99,28 +99,28 @@ ALERTS = (
     Alert(
         "ReplicaWithoutState",
         "A replica is still verifying its state, or still waits for a snapshot.",
-        "corruption.md#a-replica-has-no-state",
+        "troubleshooting/corruption.md#a-replica-has-no-state",
         f"{names.NODE_VERIFYING.name} + {names.NODE_STATE_LOST.name} > 0",
         minutes=30,
     ),
     Alert(
         "NodeDown",
         "Prometheus cannot reach the node.",
-        "membership.md#a-node-is-lost",
+        "operations/membership.md#a-node-is-lost",
         'up{job=~".*raftcache.*"} == 0',
         minutes=3,
     ),
     Alert(
         "PeerUnreachable",
         "The node cannot deliver its messages to another node.",
-        "membership.md#a-node-is-lost",
+        "operations/membership.md#a-node-is-lost",
         f"count without (peer) ({names.PEER_CONNECTED.name} == 0 and rate({names.PEER_SEND_FAILURES.name}[5m]) > 0)",
         minutes=6,
     ),
     Alert(
         "UnderReplicated",
         "Shards have fewer reachable, caught-up replicas than the cluster's replica count.",
-        "membership.md#shards-have-too-few-replicas",
+        "operations/membership.md#shards-have-too-few-replicas",
         f"max by (job) ({names.SHARDS_UNDER_REPLICATED.name}) > 0",
         # Healing begins after ten minutes by default.
         minutes=15,
@@ -128,7 +128,7 @@ ALERTS = (
     Alert(
         "DiskShort",
         "The disk is running out of room to split or compact a shard.",
-        "disk-full.md#before-it-is-full",
+        "troubleshooting/disk-full.md#before-it-is-full",
         f"{names.NODE_DISK_LACKING.name} > 0",
         # A split or a snapshot takes that room for a while.
         minutes=30,
@@ -136,35 +136,35 @@ ALERTS = (
     Alert(
         "DiskFillsUp",
         "At the pace of the last hour, the disk is full within four hours.",
-        "disk-full.md",
+        "troubleshooting/disk-full.md",
         f"predict_linear({names.NODE_DISK_FREE.name}[1h], 4 * 3600) < 0",
         minutes=30,
     ),
     Alert(
         "DiskSlow",
         "The p99 of fsync is above 100 ms.",
-        "slow-disk.md",
+        "troubleshooting/slow-requests.md",
         f"{_p99(names.WAL_FSYNC_SECONDS)} > 0.1",
         minutes=10,
     ),
     Alert(
         "LoopLags",
         "The node lacks CPU time: the p99 of its event loop's lag is above 50 ms.",
-        "hot-shard.md",
+        "troubleshooting/slow-requests.md#a-shard-is-hot",
         f"{_p99(names.LOOP_LAG)} > 0.05",
         minutes=10,
     ),
     Alert(
         "Overloaded",
         "The node refuses requests because too many are in flight.",
-        "troubleshooting.md#too-much-load",
+        "troubleshooting/troubleshooting.md#too-much-load",
         f"rate({names.RPC_REFUSED.name}[5m]) > 0",
         minutes=10,
     ),
     Alert(
         "LeadersFlap",
         "The average shard keeps changing its leader.",
-        "slow-disk.md",
+        "troubleshooting/slow-requests.md",
         # The 1 stands for the catalog.
         f"sum without (event) (increase({_events('leader_changed')}[10m])) > 6 * (1 + sum without (role) ({names.NODE_REPLICAS.name}))",
         minutes=20,
@@ -172,42 +172,42 @@ ALERTS = (
     Alert(
         "DamageFound",
         "The node has found damaged or differing data in the last hour.",
-        "corruption.md",
+        "troubleshooting/corruption.md",
         _in_the_last_hour("damage_found", "log_damaged", "replicas_differ"),
         minutes=0,
     ),
     Alert(
         "CertificateExpires",
         "A certificate expires within 14 days.",
-        "certificates.md",
+        "operations/tls.md#renew-certificates",
         f"min without (port) ({names.CERTIFICATE_EXPIRY.name}) - time() < 14 * 86400",
         minutes=5,
     ),
     Alert(
         "BackupOverdue",
         "The last good backup is too old for its schedule.",
-        "backup.md#when-a-backup-is-overdue",
+        "operations/backup.md#when-a-backup-is-overdue",
         f"(max by (job) ({names.BACKUP_DEADLINE.name}) > 0) < time()",
         minutes=5,
     ),
     Alert(
         "BackupUnconfigured",
         "No backup scheduler has ever signed in. If you want none, run: raftcache backup expect never",
-        "backup.md#when-a-backup-is-overdue",
+        "operations/backup.md#when-a-backup-is-overdue",
         f"min by (job) ({names.BACKUP_UNCONFIGURED.name}) > 0",
         minutes=45,
     ),
     Alert(
         "BackupsUndeleted",
         "Old backups cannot be deleted, so their store will fill up.",
-        "backup.md#which-backups-are-kept",
+        "operations/backup.md#which-backups-are-kept",
         f"max by (job) ({names.BACKUPS_UNDELETED.name}) > 0",
         minutes=5,
     ),
     Alert(
         "ChangeStuck",
         "A change of the cluster makes no progress.",
-        "membership.md#a-change-is-stuck",
+        "operations/membership.md#a-change-is-stuck",
         f"max by (job) ({names.JOBS_STALLED.name}) > 0",
         minutes=5,
     ),
@@ -216,13 +216,13 @@ ALERTS = (
 
 def rules() -> str:
     """Returns the text of Prometheus' rule file with all alerts."""
-    head = "---\n# Made by `make docs` from alerts.py. How to use it: docs/operating/monitoring.md.\n"
+    head = "---\n# Made by `make docs` from alerts.py. How to use it: docs/how-to/operations/monitoring.md.\n"
     return head + "groups:\n  - name: raftcache\n    rules:\n" + "".join(map(_rule, ALERTS))
 
 
 def _rule(alert: Alert) -> str:
     condition = "\n          ".join(textwrap.wrap(alert.condition, 110))
-    topic = alert.page.partition(".md")[0]
+    topic = alert.page.partition(".md")[0].rpartition("/")[2]
     return f"""\
       - alert: Raftcache{alert.name}
         expr: >-
@@ -233,5 +233,5 @@ def _rule(alert: Alert) -> str:
         annotations:
           summary: "{alert.summary}"
           description: "`raftcache help {topic}` says what to do."
-          runbook_path: docs/operating/{alert.page.replace(".md", ".html")}
+          runbook_path: docs/how-to/{alert.page.replace(".md", ".html")}
 """

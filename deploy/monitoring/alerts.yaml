@@ -1,5 +1,5 @@
 ---
-# Made by `make docs` from alerts.py. How to use it: docs/operating/monitoring.md.
+# Made by `make docs` from alerts.py. How to use it: docs/how-to/operations/monitoring.md.
 groups:
   - name: raftcache
     rules:
@@ -13,7 +13,7 @@ groups:
         annotations:
           summary: "Shards have no leader and serve no requests."
           description: "`raftcache help quorum-lost` says what to do."
-          runbook_path: docs/operating/quorum-lost.html
+          runbook_path: docs/how-to/troubleshooting/quorum-lost.html
       - alert: RaftcacheRequestsFail
         expr: >-
           sum without (method, code)
@@ -25,7 +25,7 @@ groups:
         annotations:
           summary: "More than 5 % of the calls fail."
           description: "`raftcache help troubleshooting` says what to do."
-          runbook_path: docs/operating/troubleshooting.html
+          runbook_path: docs/how-to/troubleshooting/troubleshooting.html
       - alert: RaftcacheDiskFull
         expr: >-
           raftcache_node_disk_full > 0
@@ -35,7 +35,7 @@ groups:
         annotations:
           summary: "The disk is full, and the node refuses writes."
           description: "`raftcache help disk-full` says what to do."
-          runbook_path: docs/operating/disk-full.html
+          runbook_path: docs/how-to/troubleshooting/disk-full.html
       - alert: RaftcacheMemoryFull
         expr: >-
           raftcache_node_memory_full > 0
@@ -45,7 +45,7 @@ groups:
         annotations:
           summary: "The memory is full, and the node refuses writes."
           description: "`raftcache help troubleshooting` says what to do."
-          runbook_path: docs/operating/troubleshooting.html#memory-is-full
+          runbook_path: docs/how-to/troubleshooting/troubleshooting.html#memory-is-full
       - alert: RaftcacheShardFull
         expr: >-
           raftcache_node_replicas_full > 0
@@ -55,7 +55,7 @@ groups:
         annotations:
           summary: "A shard is full and refuses writes."
           description: "`raftcache help troubleshooting` says what to do."
-          runbook_path: docs/operating/troubleshooting.html#a-shard-is-full
+          runbook_path: docs/how-to/troubleshooting/troubleshooting.html#a-shard-is-full
       - alert: RaftcacheReplicaBroken
         expr: >-
           raftcache_node_replicas_stopped + raftcache_node_replicas_log_incomplete > 0
@@ -65,7 +65,7 @@ groups:
         annotations:
           summary: "A replica has stopped, or still lacks log entries that damage destroyed."
           description: "`raftcache help corruption` says what to do."
-          runbook_path: docs/operating/corruption.html
+          runbook_path: docs/how-to/troubleshooting/corruption.html
       - alert: RaftcacheReplicaWithoutState
         expr: >-
           raftcache_node_replicas_verifying + raftcache_node_replicas_state_lost > 0
@@ -75,7 +75,7 @@ groups:
         annotations:
           summary: "A replica is still verifying its state, or still waits for a snapshot."
           description: "`raftcache help corruption` says what to do."
-          runbook_path: docs/operating/corruption.html#a-replica-has-no-state
+          runbook_path: docs/how-to/troubleshooting/corruption.html#a-replica-has-no-state
       - alert: RaftcacheNodeDown
         expr: >-
           up{job=~".*raftcache.*"} == 0
@@ -85,7 +85,7 @@ groups:
         annotations:
           summary: "Prometheus cannot reach the node."
           description: "`raftcache help membership` says what to do."
-          runbook_path: docs/operating/membership.html#a-node-is-lost
+          runbook_path: docs/how-to/operations/membership.html#a-node-is-lost
       - alert: RaftcachePeerUnreachable
         expr: >-
           count without (peer) (raftcache_peer_connected == 0 and rate(raftcache_peer_send_failures_total[5m]) > 0)
@@ -95,7 +95,7 @@ groups:
         annotations:
           summary: "The node cannot deliver its messages to another node."
           description: "`raftcache help membership` says what to do."
-          runbook_path: docs/operating/membership.html#a-node-is-lost
+          runbook_path: docs/how-to/operations/membership.html#a-node-is-lost
       - alert: RaftcacheUnderReplicated
         expr: >-
           max by (job) (raftcache_cluster_shards_under_replicated) > 0
@@ -105,7 +105,7 @@ groups:
         annotations:
           summary: "Shards have fewer reachable, caught-up replicas than the cluster's replica count."
           description: "`raftcache help membership` says what to do."
-          runbook_path: docs/operating/membership.html#shards-have-too-few-replicas
+          runbook_path: docs/how-to/operations/membership.html#shards-have-too-few-replicas
       - alert: RaftcacheDiskShort
         expr: >-
           raftcache_node_disk_lacking_bytes > 0
@@ -115,7 +115,7 @@ groups:
         annotations:
           summary: "The disk is running out of room to split or compact a shard."
           description: "`raftcache help disk-full` says what to do."
-          runbook_path: docs/operating/disk-full.html#before-it-is-full
+          runbook_path: docs/how-to/troubleshooting/disk-full.html#before-it-is-full
       - alert: RaftcacheDiskFillsUp
         expr: >-
           predict_linear(raftcache_node_disk_free_bytes[1h], 4 * 3600) < 0
@@ -125,7 +125,7 @@ groups:
         annotations:
           summary: "At the pace of the last hour, the disk is full within four hours."
           description: "`raftcache help disk-full` says what to do."
-          runbook_path: docs/operating/disk-full.html
+          runbook_path: docs/how-to/troubleshooting/disk-full.html
       - alert: RaftcacheDiskSlow
         expr: >-
           histogram_quantile(0.99, rate(raftcache_wal_fsync_duration_seconds_bucket[5m])) > 0.1
@@ -134,8 +134,8 @@ groups:
           severity: warning
         annotations:
           summary: "The p99 of fsync is above 100 ms."
-          description: "`raftcache help slow-disk` says what to do."
-          runbook_path: docs/operating/slow-disk.html
+          description: "`raftcache help slow-requests` says what to do."
+          runbook_path: docs/how-to/troubleshooting/slow-requests.html
       - alert: RaftcacheLoopLags
         expr: >-
           histogram_quantile(0.99, rate(raftcache_eventloop_lag_seconds_bucket[5m])) > 0.05
@@ -144,8 +144,8 @@ groups:
           severity: warning
         annotations:
           summary: "The node lacks CPU time: the p99 of its event loop's lag is above 50 ms."
-          description: "`raftcache help hot-shard` says what to do."
-          runbook_path: docs/operating/hot-shard.html
+          description: "`raftcache help slow-requests` says what to do."
+          runbook_path: docs/how-to/troubleshooting/slow-requests.html#a-shard-is-hot
       - alert: RaftcacheOverloaded
         expr: >-
           rate(raftcache_rpc_overloaded_total[5m]) > 0
@@ -155,7 +155,7 @@ groups:
         annotations:
           summary: "The node refuses requests because too many are in flight."
           description: "`raftcache help troubleshooting` says what to do."
-          runbook_path: docs/operating/troubleshooting.html#too-much-load
+          runbook_path: docs/how-to/troubleshooting/troubleshooting.html#too-much-load
       - alert: RaftcacheLeadersFlap
         expr: >-
           sum without (event) (increase(raftcache_events_total{event=~"leader_changed"}[10m])) > 6 * (1 + sum without
@@ -165,8 +165,8 @@ groups:
           severity: warning
         annotations:
           summary: "The average shard keeps changing its leader."
-          description: "`raftcache help slow-disk` says what to do."
-          runbook_path: docs/operating/slow-disk.html
+          description: "`raftcache help slow-requests` says what to do."
+          runbook_path: docs/how-to/troubleshooting/slow-requests.html
       - alert: RaftcacheDamageFound
         expr: >-
           sum without (event) (increase(raftcache_events_total{event=~"damage_found|log_damaged|replicas_differ"}[1h]) >
@@ -178,7 +178,7 @@ groups:
         annotations:
           summary: "The node has found damaged or differing data in the last hour."
           description: "`raftcache help corruption` says what to do."
-          runbook_path: docs/operating/corruption.html
+          runbook_path: docs/how-to/troubleshooting/corruption.html
       - alert: RaftcacheCertificateExpires
         expr: >-
           min without (port) (raftcache_certificate_expiry_timestamp_seconds) - time() < 14 * 86400
@@ -187,8 +187,8 @@ groups:
           severity: warning
         annotations:
           summary: "A certificate expires within 14 days."
-          description: "`raftcache help certificates` says what to do."
-          runbook_path: docs/operating/certificates.html
+          description: "`raftcache help tls` says what to do."
+          runbook_path: docs/how-to/operations/tls.html#renew-certificates
       - alert: RaftcacheBackupOverdue
         expr: >-
           (max by (job) (raftcache_backup_deadline_timestamp_seconds) > 0) < time()
@@ -198,7 +198,7 @@ groups:
         annotations:
           summary: "The last good backup is too old for its schedule."
           description: "`raftcache help backup` says what to do."
-          runbook_path: docs/operating/backup.html#when-a-backup-is-overdue
+          runbook_path: docs/how-to/operations/backup.html#when-a-backup-is-overdue
       - alert: RaftcacheBackupUnconfigured
         expr: >-
           min by (job) (raftcache_backup_unconfigured) > 0
@@ -208,7 +208,7 @@ groups:
         annotations:
           summary: "No backup scheduler has ever signed in. If you want none, run: raftcache backup expect never"
           description: "`raftcache help backup` says what to do."
-          runbook_path: docs/operating/backup.html#when-a-backup-is-overdue
+          runbook_path: docs/how-to/operations/backup.html#when-a-backup-is-overdue
       - alert: RaftcacheBackupsUndeleted
         expr: >-
           max by (job) (raftcache_backups_undeleted) > 0
@@ -218,7 +218,7 @@ groups:
         annotations:
           summary: "Old backups cannot be deleted, so their store will fill up."
           description: "`raftcache help backup` says what to do."
-          runbook_path: docs/operating/backup.html#which-backups-are-kept
+          runbook_path: docs/how-to/operations/backup.html#which-backups-are-kept
       - alert: RaftcacheChangeStuck
         expr: >-
           max by (job) (raftcache_jobs_stalled) > 0
@@ -228,4 +228,4 @@ groups:
         annotations:
           summary: "A change of the cluster makes no progress."
           description: "`raftcache help membership` says what to do."
-          runbook_path: docs/operating/membership.html#a-change-is-stuck
+          runbook_path: docs/how-to/operations/membership.html#a-change-is-stuck

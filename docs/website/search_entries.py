@@ -10,7 +10,7 @@ from sphinx.application import Sphinx
 
 from docs.website.sources import INDEX
 
-REFERENCES = ("docs/operating/settings-reference", "docs/operating/metrics-and-events")
+REFERENCES = ("docs/reference/settings-reference", "docs/reference/metrics-and-events")
 """The pages whose tables define a name in each row."""
 
 

@@ -14,7 +14,6 @@ const SYNONYMS = [
   [/\bflush(db)?\b/, "flushall"],
   [/\b(revert|recover|accidental\w*)\b/, "undo"],
   [/\b(downgrade|roll ?back)\b/, "release go back"],
-  [/\bmigrat\w+/, "coming"],
   [/\bssl\b/, "tls"],
   [/\bupgrade policy\b/, "compatibility releases"],
   [/\bnetwork policy\b/, "limit who can connect"],
@@ -70,7 +69,8 @@ function* byWords(query) {
 // Guides come before references and internals.
 function score([path, , , , points]) {
   if (path.endsWith("-reference")) return points;
-  return points + (path.startsWith("docs/operating/") ? SCORES.operating : /^docs\/(using\/|[a-z-]+$)/.test(path) ? SCORES.using : 0);
+  if (/^docs\/how-to\/(operations|troubleshooting)\//.test(path)) return points + SCORES.operating;
+  return points + (/^docs\/(tutorials|how-to|reference)\//.test(path) ? SCORES.using : 0);
 }
 
 // Sphinx expects the best result last.

@@ -1,4 +1,4 @@
-"""The driver of a plain grpcio stub, set up as in docs/using/other-languages.md. `faults.languages.drivers` has the protocol."""
+"""The driver of a plain grpcio stub, set up as in docs/how-to/applications/other-languages.md. `faults.languages.drivers` has the protocol."""
 
 import json
 import os

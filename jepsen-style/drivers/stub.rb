@@ -1,4 +1,4 @@
-# The driver of a plain Ruby stub, set up as in docs/using/other-languages.md. faults/languages/drivers.py has the protocol.
+# The driver of a plain Ruby stub, set up as in docs/how-to/applications/other-languages.md. faults/languages/drivers.py has the protocol.
 require "json"
 require "securerandom"
 require "raftcache/v1/kv_services_pb"

@@ -4,7 +4,7 @@ Rules of this file:
 - Nothing retries, neither this code nor gRPC: each attempt is an operation. A workload may send another attempt, with
   the same session stamp if it must not count twice.
 - A client connects before it sends. An attempt at an unreachable node is not an operation, and is not recorded.
-- The status follows docs/using/errors.md: a definite error is `fail`, and any other error is `info`.
+- The status follows docs/reference/errors.md: a definite error is `fail`, and any other error is `info`.
 - After an `info`, a client takes a new number, because its last operation may still take effect.
 """
 

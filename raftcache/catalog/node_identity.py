@@ -53,5 +53,5 @@ class NodeIdentity:
         if self.auth_required and not (metadata.auth.enabled or metadata.restoring):
             raise PreconditionFailed(
                 f"the node at {self.address} has the setting auth.required, and the cluster's access control is off: "
-                f"{advice}, or change that node's settings (see `raftcache help ports`)"
+                f"{advice}, or change that node's settings (see `raftcache help tls`)"
             )

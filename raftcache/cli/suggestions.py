@@ -72,7 +72,7 @@ SYNONYMS: dict[str, tuple[str, ...]] = {
     "shell": ("cli", "repl", "console", "interactive"),
     "help": ("man", "doc", "docs"),
     "help membership": ("grow-and-shrink", "replica-count", "node-lost", "stuck-change"),
-    "help ports": ("tls", "ssl"),
+    "help tls": ("tls", "ssl", "ports"),
     "--version": ("version",),
     "--completion SHELL": ("completion",),
 }

@@ -44,12 +44,12 @@ Value = str | int | float | bool
 
 _SEE_CHANGES = "(`raftcache help changelog` lists the settings that were renamed or removed)"
 _WHAT_TO_USE = {
-    r"tls\.(client|peer|admin)_(cert|key)|tls\.peer_ca": "use tls.cert, tls.key and tls.ca (see `raftcache help ports`)",
-    r"tls\.client_ca": 'use tls.ca, with tls.client_auth = "required" (see `raftcache help ports`)',
+    r"tls\.(client|peer|admin)_(cert|key)|tls\.peer_ca": "use tls.cert, tls.key and tls.ca (see `raftcache help tls`)",
+    r"tls\.client_ca": 'use tls.ca, with tls.client_auth = "required" (see `raftcache help tls`)',
     r"tls\.\w+_client_auth": 'use tls.client_auth, as in "required, admin=off"',
     r"listen\.advertise_\w+": 'use listen.advertise, as in "n1.example.com" or "peer=n1.example.com:7401"',
     r"redis\.keyspace_events": "`CONFIG SET notify-keyspace-events` switches them on",
-    r"telemetry\..*": "OpenTelemetry's environment variables configure traces (see `raftcache help tracing`)",
+    r"telemetry\..*": "OpenTelemetry's environment variables configure traces (see `raftcache help monitoring`)",
     r"auth\.enabled?|\w+\.(password|requirepass|users?)": (
         "the commands `raftcache auth user add` and `raftcache auth enable` switch access control on, and auth.required keeps "
         "it on (see `raftcache help access-control`)"

@@ -318,7 +318,7 @@ def _check_exposure(config: Config) -> Iterator[ConfigViolation]:
                 path,
                 f"{exposed}, and anybody on the network could use the port; set auth.required = true for users and "
                 "passwords, or tls.client_auth = required, or tls.insecure = true "
-                "(see `raftcache help ports`)",
+                "(see `raftcache help tls`)",
             )
         elif auth.bootstrap_token_file and port == "client":
             yield ConfigViolation(

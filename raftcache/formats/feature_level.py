@@ -6,7 +6,7 @@ or to another node) until the cluster has the level that allows it:
 
     if engine.feature_level >= MY_FEATURE: ...
 
-`docs/operating/compatibility.md` has the policy, and `tests/compatibility` checks it.
+`docs/how-to/operations/upgrade.md` has the policy, and `tests/compatibility` checks it.
 
 Rules:
 - The level is stored in the cluster metadata. A new cluster begins with the level that all of its first nodes know. An

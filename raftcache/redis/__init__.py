@@ -2,7 +2,7 @@
 
 A command on keys is a function that reads and changes a `SlotView`, an overlay on the replica's state machine. The
 executor runs a write at the leader of its slot, and proposes only its effect, so the Raft log never holds a Redis command
-or a script. A read may run at any replica. Nothing in this package imports the gateway. `docs/how-it-works/redis.md`
+or a script. A read may run at any replica. Nothing in this package imports the gateway. `docs/explanation/redis-protocol.md`
 follows a command, a transaction and a script through both packages.
 
 Imports point down this list:

@@ -2,7 +2,7 @@
 
 The write-ahead log and the checkpoints are the source of truth. A replica's *live state* is the LMDB database that it
 serves from. Its checkpoint is one synced commit of that database, to which it returns after a crash.
-`docs/how-it-works/storage.md` gives
+`docs/explanation/storage.md` gives
 the overview.
 
 - `data_directory`: locks the node's data directory, and holds its identity and address book.

@@ -100,7 +100,7 @@ class BootHistory:
         if saved.realm not in ("", realm):
             raise IdentityMismatch(
                 f"{directory} has run in the realm {saved.realm!r}, and cannot start outside it: set "
-                "node.realm to that name, or start a new member on an empty directory (see `raftcache help data-directories`)",
+                "node.realm to that name, or start a new member on an empty directory (see `raftcache help corruption`)",
                 metadata={"directory": directory},
             )
         self._ended = {boot_id: (log, votes) for boot_id, log, votes in saved.ended}

@@ -258,7 +258,7 @@ def stale_copy_message(node: NodeId, by: NodeId) -> str:
         "its later votes and writes are missing here. It must not run under that node id. Start it again: it "
         "quarantines its data and becomes a new node (see `raftcache help membership`). "
         f"If it is node {by} that was started on a copy, or if more than one "
-        "node ends like this: delete nothing, stop that copy, and read `raftcache help data-directories`"
+        "node ends like this: delete nothing, stop that copy, and read `raftcache help corruption`"
     )
 
 

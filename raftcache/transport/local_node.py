@@ -432,7 +432,7 @@ class LocalNode:
         # The handler let this node live, because it works with a majority. So the peer is the copy.
         why = (
             f"node {by} has seen a copy of node {self.identity.node}, so it is a copy itself that ran elsewhere: stop it, and start a "
-            "new member on an empty directory in its place (see `raftcache help data-directories`)"
+            "new member on an empty directory in its place (see `raftcache help corruption`)"
         )
         self.record_refusal(by, why)
         return IdentityMismatch(why)

@@ -286,7 +286,7 @@ class CacheRefusal(_message.Message):
     """The key, in `refused`."""
     reason: _builtins.str
     """One of `written`, `uncacheable`, `expired`, `limit`, `slow`, `lapsed`, `denied`, `disabled` and `unavailable`
-    (docs/using/client-cache.md).
+    (docs/how-to/applications/client-cache.md).
     """
     retry_ms: _builtins.int
     """Do not ask again for so many milliseconds."""

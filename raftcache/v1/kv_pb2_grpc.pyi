@@ -5,7 +5,7 @@ The key-value service. Any node accepts any call. If another node leads the key'
 that leader. The node forwards a write there, and serves a read from its own replica if it can.
 
 Errors: a failed call carries google.rpc.Status in the trailer `grpc-status-details-bin`, with an ErrorInfo of domain
-"raftcache". docs/using/errors.md lists the reasons, and for each whether the request certainly had no effect.
+"raftcache". docs/reference/errors.md lists the reasons, and for each whether the request certainly had no effect.
 
 Shards are split while they serve. A call that names no shard and has no `SessionStamp` follows a split by itself, and so do
 the tokens of Scan and DeleteRange. A call that names a shard, by its id or by a session, may get WRONG_SHARD.
@@ -16,12 +16,12 @@ Authentication: if the cluster's access control is on, every call needs a client
 metadata `authorization` with `Bearer TOKEN` or with `Basic` and `user:password` in base64. There is no call to sign in.
 Without valid credentials a call fails with UNAUTHENTICATED, and without the right with PERMISSION_DENIED. The right to
 write a key does not include reading it, and a write whose result or condition shows what the key holds needs both.
-docs/using/errors.md lists the rights that each call needs.
+docs/reference/errors.md lists the rights that each call needs.
 
 Optional metadata:
 
 - `idempotency-key`: a new random text, such as a UUID. A unary write with it is applied once, however often and to whichever
-  node it is sent within two minutes. Never retry a write without it or a `SessionStamp`. See docs/using/idempotency-keys.md.
+  node it is sent within two minutes. Never retry a write without it or a `SessionStamp`. See docs/how-to/applications/other-languages.md.
 - `raftcache-cluster`: the id of the intended cluster, as `ShardMapResponse.cluster` in decimal. Another cluster refuses the
   call with IDENTITY_MISMATCH, so your writes never reach a cluster that has taken over an address.
 - `raftcache-reply-bytes-max`: the largest response that your client accepts, in bytes. By default, responses to scans,

@@ -387,7 +387,7 @@ class ErrorDetail(_message.Message):
     code: _builtins.int
     """The gRPC status code of a single call with this error."""
     reason: _builtins.str
-    """The stable name of the error (docs/using/errors.md). Decide by this, never by the message."""
+    """The stable name of the error (docs/reference/errors.md). Decide by this, never by the message."""
     message: _builtins.str
     """A description of the error for people. It may change between releases."""
     definite: _builtins.bool

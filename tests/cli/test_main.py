@@ -196,15 +196,15 @@ def test_a_command_for_keys_or_status_imports_what_it_needs() -> None:
 
 
 def test_the_documented_exit_codes_are_those_there_are() -> None:
-    """The exit codes in docs/using/command-line.md are exactly those of the code."""
-    text = (TOP / "docs" / "using" / "command-line.md").read_text()
+    """The exit codes in docs/reference/command-line.md are exactly those of the code."""
+    text = (TOP / "docs" / "reference" / "command-line.md").read_text()
     rows = re.findall(r"^\| (\d+) \|", text.partition("## Exit codes")[2].partition("\n## ")[0], re.MULTILINE)
     assert [str(int(code)) for code in ExitCode] == rows
 
 
 def test_every_command_is_documented() -> None:
     """The documentation mentions every command as it is typed."""
-    text = (TOP / "docs" / "using" / "command-line.md").read_text()
+    text = (TOP / "docs" / "reference" / "command-line.md").read_text()
     assert [] == [" ".join(path) for path in ALL if f"raftcache {' '.join(path)}" not in text]
 
 

@@ -27,7 +27,7 @@ from tests.framework.cli.shell import Run
         ("log dump data", "debug log"),
         ("help login", "auth login"),
         ("help node-lost", "help membership"),
-        ("help tls", "help ports"),
+        ("help ssl", "help tls"),
         ("gte k", "get"),
         ("mset a b", "put"),
         ("cluster meet a 7401", "node join"),

@@ -16,7 +16,7 @@ from tests.framework.processes.cluster import Cluster
 from tests.framework.processes.programs import ruby_grpc_plugin
 from tests.framework.sources import TOP
 
-PAGE = TOP / "docs" / "using" / "other-languages.md"
+PAGE = TOP / "docs/how-to/applications/other-languages.md"
 
 
 @pytest.fixture

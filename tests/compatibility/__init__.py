@@ -1,4 +1,4 @@
-"""Checks the working tree against earlier releases, by the policy in docs/operating/compatibility.md.
+"""Checks the working tree against earlier releases, by the policy in docs/how-to/operations/upgrade.md.
 
 `releases/VERSION/` holds what `make baselines` has recorded of a release. A *baseline* describes an interface or the formats.
 A *fixture* is data that the release has written.

@@ -99,7 +99,9 @@ def test_the_chart_and_its_guide_have_the_version_of_the_release() -> None:
     """That version is the default tag of the image."""
     chart = yaml.safe_load((CHART / "Chart.yaml").read_text())
     assert (VERSION, VERSION.replace(".dev", "-dev")) == (chart["appVersion"], chart["version"])
-    assert {VERSION} == set(re.findall(r"\.com/raftcache:(\S+)", (TOP / "docs/operating/kubernetes.md").read_text()))
+    assert {VERSION} == set(
+        re.findall(r"\.com/raftcache:(\S+)", (TOP / "docs/how-to/operations/kubernetes.md").read_text())
+    )
 
 
 @pytest.mark.deploy
@@ -345,7 +347,7 @@ def test_alerts_link_to_the_documentation_site() -> None:
     """The site has each page at its path in the repository, as HTML."""
     (rules,) = of_kind(render(EVERYTHING), "PrometheusRule")
     links = [rule["annotations"]["runbook_url"] for rule in rules["spec"]["groups"][0]["rules"]]
-    assert "https://example.com/docs/operating/troubleshooting.html#memory-is-full" in links
+    assert "https://example.com/docs/how-to/troubleshooting/troubleshooting.html#memory-is-full" in links
 
 
 def test_a_waiting_step_logs_its_reason_only_when_it_changes(

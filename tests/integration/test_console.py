@@ -159,7 +159,7 @@ def test_the_console_follows_a_cluster_from_health_to_its_end(browser: Browser, 
     busy = ClusterInfo(1, 1, snapshots=[SnapshotProgress(1, 1, 0, 1, None)], restores=[RestoreProgress("a", 0, None)])
     documents.append(cluster_document(busy))
     documented = re.findall(
-        r"\w+", " ".join(re.findall(r"\*\*(.+?)\*\*", (TOP / "docs/operating/console.md").read_text()))
+        r"\w+", " ".join(re.findall(r"\*\*(.+?)\*\*", (TOP / "docs/how-to/operations/monitoring.md").read_text()))
     )
     assert set(documented) == field_names(documents)
 

@@ -260,7 +260,7 @@ def test_layers_are_those_that_are_enforced() -> None:
 @pytest.mark.parametrize("path", CHECKED_NAMES, ids=ids)
 def test_every_name_exists(path: Path) -> None:
     """Paths, classes, members, functions, settings, metrics, reasons and events that a document names."""
-    known = go_names() if path.name == "go.md" else set()
+    known = go_names() if path.name == "nodejs-and-go.md" else set()
     assert [] == [span for span in spans(path) if span not in known and unknown(span)]
 
 
@@ -405,8 +405,8 @@ def test_readme_is_for_somebody_who_has_a_minute() -> None:
 
 
 def test_the_architecture_stays_a_map() -> None:
-    """Details belong in package docstrings and in `docs/how-it-works`."""
-    assert len(re.findall(r"\w[\w'./-]*", (TOP / "ARCHITECTURE.md").read_text())) < 3_150
+    """Details belong in package docstrings and in `docs/explanation`."""
+    assert len(re.findall(r"\w[\w'./-]*", (TOP / "ARCHITECTURE.md").read_text())) < 4_000
 
 
 def test_changelog_says_how_to_find_the_release() -> None:

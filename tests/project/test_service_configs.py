@@ -40,7 +40,11 @@ def test_a_call_that_a_stopping_node_cancels_is_retried(file: str) -> None:
 
 def test_the_page_shows_the_channel_options_that_are_tested() -> None:
     """Both stubs of `make languages` have them."""
-    paths = ("docs/using/other-languages.md", "jepsen-style/drivers/stub.rb", "jepsen-style/drivers/stub.py")
+    paths = (
+        "docs/how-to/applications/other-languages.md",
+        "jepsen-style/drivers/stub.rb",
+        "jepsen-style/drivers/stub.py",
+    )
     page, *drivers = [re.findall(r'"(grpc\.\S+)"(?: =>|:) (\d+)', (TOP / path).read_text()) for path in paths]
     assert page
     assert [page, page] == drivers

@@ -20,7 +20,7 @@ INTERNAL = re.compile(rf"\b(?:{'|'.join(re.escape(name) for name in ALL if name 
 
 def test_the_reference_lists_at_most_65_settings() -> None:
     """The settings of a node and those of the cluster count together."""
-    page = (TOP / "docs/operating/settings-reference.md").read_text()
+    page = (TOP / "docs/reference/settings-reference.md").read_text()
     assert PUBLIC == re.findall(r"^\| `(.+?)`", page, re.MULTILINE), "run `make docs`"
     assert len(PUBLIC) <= 65
 
@@ -72,7 +72,7 @@ def test_the_help_of_cluster_set_has_the_public_settings_and_their_defaults() ->
         ("tls.redis_cluster_client_auth", "use tls.client_auth"),
         ("listen.advertise_peer", "use listen.advertise"),
         ("redis.keyspace_events", "CONFIG SET"),
-        ("telemetry.traced_requests_per_second_max", "help tracing"),
+        ("telemetry.traced_requests_per_second_max", "help monitoring"),
         ("raft.heartbeat_tick", "the valid names are tick_ms "),
     ],
 )

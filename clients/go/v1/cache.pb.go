@@ -564,7 +564,7 @@ type CacheRefusal struct {
 	// The key, in `refused`.
 	Key []byte `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	// One of `written`, `uncacheable`, `expired`, `limit`, `slow`, `lapsed`, `denied`, `disabled` and `unavailable`
-	// (docs/using/client-cache.md).
+	// (docs/how-to/applications/client-cache.md).
 	Reason string `protobuf:"bytes,2,opt,name=reason,proto3" json:"reason,omitempty"`
 	// Do not ask again for so many milliseconds.
 	RetryMs uint32 `protobuf:"varint,3,opt,name=retry_ms,json=retryMs,proto3" json:"retry_ms,omitempty"`

@@ -738,7 +738,7 @@ type ErrorDetail struct {
 
 	// The gRPC status code of a single call with this error.
 	Code uint32 `protobuf:"varint,1,opt,name=code,proto3" json:"code,omitempty"`
-	// The stable name of the error (docs/using/errors.md). Decide by this, never by the message.
+	// The stable name of the error (docs/reference/errors.md). Decide by this, never by the message.
 	Reason string `protobuf:"bytes,2,opt,name=reason,proto3" json:"reason,omitempty"`
 	// A description of the error for people. It may change between releases.
 	Message string `protobuf:"bytes,3,opt,name=message,proto3" json:"message,omitempty"`

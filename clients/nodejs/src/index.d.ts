@@ -35,7 +35,7 @@ export class Client implements AsyncDisposable {
 
 export class RaftCacheError extends Error {
   constructor(reason: string, message: string, options?: { definite?: boolean; retryable?: boolean; cause?: unknown });
-  /** A reason from docs/using/errors.md, or `CANCELLED` after an abort, or `CLIENT_CLOSED`. */
+  /** A reason from docs/reference/errors.md, or `CANCELLED` after an abort, or `CLIENT_CLOSED`. */
   readonly reason: string;
   /** Whether the call certainly had no effect. If not, the write may be applied once, now or later. */
   readonly definite: boolean;

@@ -1,5 +1,5 @@
 ---
-# The values of the raftcache chart, with their defaults. The guide is docs/operating/kubernetes.md.
+# The values of the raftcache chart, with their defaults. The guide is docs/how-to/operations/kubernetes.md.
 
 image:
   # Required: where you have pushed the image of deploy/Dockerfile.
@@ -71,7 +71,7 @@ clusterSettings: {}
 # Whether an upgrade may evict stored keys or lower the failure tolerance. Otherwise it fails, and the log of its Job
 # says how much would be lost. Keeping fewer backups needs it too, to take effect. Give it for one upgrade, with --set.
 confirmLoss: false
-# Settings of each node, by section (docs/operating/settings.md). A change restarts the pods one at a time.
+# Settings of each node, by section (docs/how-to/operations/settings.md). A change restarts the pods one at a time.
 #   limits: {connections_max: 20000}
 settings: {}
 

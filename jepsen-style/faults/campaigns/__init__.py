@@ -4,5 +4,5 @@ power-cuts`.
 - `runner`: starts the cluster and its load, and runs one round after another.
 - `rounds`: the kinds of round, and how many of each a campaign has.
 - `ledger`: the writers, which check every response against what they wrote.
-- `results`: the results file, and the tables in `docs/operating/faults.md`.
+- `results`: the results file, and the tables in `docs/explanation/fault-tolerance.md`.
 """

@@ -9,7 +9,7 @@ from pathlib import Path
 
 TOP = Path(__file__).resolve().parents[3]
 PUBLISHED = TOP / "jepsen-style/results"
-PAGE = TOP / "docs/operating/faults.md"
+PAGE = TOP / "docs/explanation/fault-tolerance.md"
 BEGIN, END = "<!-- figures: begin -->\n", "<!-- figures: end -->"
 
 READS, WRITES, FAILED = "reads", "writes", "failed requests"
@@ -124,7 +124,7 @@ def _cells(trials: list[Trial], rounds: list[Round]) -> list[str]:
 
 
 def pages() -> dict[Path, str]:
-    """Returns the path and text of `docs/operating/faults.md`, with its figures regenerated from the published
+    """Returns the path and text of `docs/explanation/fault-tolerance.md`, with its figures regenerated from the published
     results.
     """
     before, _, rest = PAGE.read_text().partition(BEGIN)

@@ -151,7 +151,7 @@ def _check_disk(facts: NodeFacts) -> Iterator[CheckResult]:
         hangs = facts.sync_ms > facts.settings["raft.tick_ms"] * facts.settings["raft.election_timeout_ticks"]
         text = f"a durable write takes {facts.sync_ms:.0f} ms"
         yield CheckResult(
-            "disk", FAILURE if hangs else WARNING, text, "use a dedicated SSD; see `raftcache help slow-disk`"
+            "disk", FAILURE if hangs else WARNING, text, "use a dedicated SSD; see `raftcache help slow-requests`"
         )
 
 
@@ -170,7 +170,7 @@ def _check_page_cache(facts: NodeFacts) -> Iterator[CheckResult]:
     else:
         cause = f"its {data:,} MiB of data would fit into memory, but are not cached"
         advice = "if it lasts, look for other programs that take the page cache"
-    yield CheckResult("disk", WARNING, f"{symptom}: {cause}", f"{advice}; see `raftcache help slow-disk`")
+    yield CheckResult("disk", WARNING, f"{symptom}: {cause}", f"{advice}; see `raftcache help slow-requests`")
 
 
 def _check_limits(facts: NodeFacts) -> Iterator[CheckResult]:
@@ -193,10 +193,10 @@ def _check_software(facts: NodeFacts) -> Iterator[CheckResult]:
     settings = facts.settings
     for notice in facts.certificate_notices:
         verdict = FAILURE if facts.certificates_end_ms <= facts.wall_ms else WARNING
-        yield CheckResult("certificates", verdict, notice, "renew it; see `raftcache help certificates`")
+        yield CheckResult("certificates", verdict, notice, "renew it; see `raftcache help tls`")
     if settings["tls.insecure"]:
         text = "tls.insecure is on: the ports may be open to anybody, and data and passwords may be sent in the clear"
-        yield CheckResult("config", WARNING, text, "secure the ports, and turn it off; see `raftcache help ports`")
+        yield CheckResult("config", WARNING, text, "secure the ports, and turn it off; see `raftcache help tls`")
     if not settings["storage.scrub_bytes_per_second"]:
         yield CheckResult(
             "config", WARNING, "the scrub is off: damage is found late", "set storage.scrub_bytes_per_second"

@@ -171,7 +171,7 @@ def check_machine(path: Path | None, assignments: tuple[str, ...]) -> list[Check
     try:
         facts = FactsCollector(config, clock, memory, CertificateReloader(config.tls, clock)).collect_before_start()
     except ConfigError as error:
-        return [CheckResult("certificates", FAILURE, error.message, "see `raftcache help certificates`"), *found]
+        return [CheckResult("certificates", FAILURE, error.message, "see `raftcache help tls`"), *found]
     except OSError as error:
         text = f"{config.node.data_dir} cannot be written: {error.strerror}"
         return [CheckResult("disk", FAILURE, text, "create node.data_dir, and give it to the node's user"), *found]

@@ -1,7 +1,7 @@
 """Finds the pages of the documentation by their topic, and formats them for a terminal.
 
-A topic is the name under which `raftcache help` shows a page, such as `disk-full` or `redis/queues`. Messages name
-topics instead of files, because a host that runs raftcache has no copy of the repository.
+A topic is the name under which `raftcache help` shows a page, which is its file name, such as `disk-full`. Messages
+name topics instead of files, because a host that runs raftcache has no copy of the repository.
 """
 
 import re
@@ -13,6 +13,17 @@ from rich.table import Table
 from rich.theme import Theme
 
 PACKAGE = Path(__file__).resolve().parents[2]
+FORMER_TOPICS = {
+    "certificates": "tls",
+    "cores": "install",
+    "data-directories": "corruption",
+    "hot-shard": "slow-requests",
+    "ports": "tls",
+    "slow-disk": "slow-requests",
+    "splitting": "membership",
+    "tracing": "monitoring",
+}
+"""The topics that the nodes and alerts of release 0.5.0 name, each with the page that covers it now."""
 _CODE_BLOCK = re.compile(r"^```\w*\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 _IMAGE_OR_COMMENT = re.compile(r"!\[[^]]*]\([^)]*\)|<!--.*?-->", re.DOTALL)
 _RELATIVE_LINK = re.compile(r"(?<!\w)\[([^]]*)]\((?!https?:)([^)#\s]*)[^)\s]*\)")
@@ -22,11 +33,7 @@ def find_topics() -> dict[str, Path]:
     """Returns the Markdown file of each topic."""
     # A wheel has the pages inside the package, and a clone has them beside it.
     root = PACKAGE if (PACKAGE / "docs").is_dir() else PACKAGE.parent
-    topics = {"changelog": root / "CHANGELOG.md"}
-    for page in (root / "docs").rglob("*.md"):
-        parts = page.relative_to(root / "docs").with_suffix("").parts
-        if name := "/".join(part for part in parts if part not in ("using", "operating", "README")):
-            topics[name] = page
+    topics = {page.stem: page for page in (root / "docs").glob("*/**/*.md")} | {"changelog": root / "CHANGELOG.md"}
     return dict(sorted(topics.items()))
 
 

@@ -1,7 +1,7 @@
 """The exit codes of commands, and the error that carries one.
 
 Rules of this file:
-- An exit code says what a script can do next, not which part of the program failed. `docs/using/command-line.md` has
+- An exit code says what a script can do next, not which part of the program failed. `docs/reference/command-line.md` has
   the same table, and a test keeps the two equal.
 - A `CliError` has two parts: what happened, and what to do now. Both go to standard error, whatever `-o` says.
 """

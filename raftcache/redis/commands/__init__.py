@@ -2,7 +2,7 @@
 
 Such a command is a function of a `SlotView` and of its parsed arguments. The commands that need the client's
 connection, or work on whole databases, are in `raftcache.gateway.redis.commands`. To add a command, follow "Adding a
-command" in `docs/how-it-works/redis.md`.
+command" in `docs/explanation/redis-protocol.md`.
 
 - `strings`: GET, SET, INCR and the other commands on values.
 - `lcs`: LCS, which compares two values.

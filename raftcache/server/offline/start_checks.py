@@ -32,7 +32,7 @@ def check_auth_settings(config: Config) -> None:
         raise ConfigError(
             "auth.required: it is set, but access control was off in this node's cluster when the node last ran. Start the "
             "node with its earlier settings, run `raftcache auth enable` unless that was done meanwhile, and then change "
-            "the settings (see `raftcache help ports`)",
+            "the settings (see `raftcache help tls`)",
             metadata={"path": "auth.required"},
         )
 

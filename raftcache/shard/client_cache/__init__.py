@@ -2,7 +2,7 @@
 
 The terms are those of NFSv4 (RFC 8881 §10.2). A copy may also record a key's absence. The leader *revokes* a delegation
 that has run out. It knows the copies only in memory. The log records just the *cached slots*, and a new leader delays
-writes to those for a *grace period* of one delegation. `docs/how-it-works/client-cache.md` has the invariants.
+writes to those for a *grace period* of one delegation. `docs/explanation/cache-internals.md` has the invariants.
 
 - `hub`: the caching clients of this node, and the entry point for the engine and the gateway.
 - `leader`: grants the delegations and the copies of one shard, during one term.

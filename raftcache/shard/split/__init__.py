@@ -11,5 +11,5 @@ Modules:
 - `split_copy`: steps 2 to 4, within one term of the parent's leader.
 - `split_point`: finds the slot at which a shard's records, bytes or requests divide most evenly.
 
-`statemachine/operations/internal/split.py` has the commands, and `docs/how-it-works/splits.md` explains the design.
+`statemachine/operations/internal/split.py` has the commands, and `docs/explanation/cluster-changes.md` explains the design.
 """

@@ -1,7 +1,7 @@
 """Finds the disk space for a snapshot that a leader offers, if need be by discarding the state that it will replace.
 
 A replica is *outdated* if its group has committed an entry without it. A majority then has all that its state holds.
-docs/how-it-works/storage.md explains why these rules keep every guarantee:
+docs/explanation/storage.md explains why these rules keep every guarantee:
 
 - a state is discarded only if the snapshot fits in its place, and not beside it. The vote and the log's end stay;
 - an outdated replica discards its state, unless a voter that has lost its own could continue it with its log. It then

@@ -2,7 +2,7 @@
 
 Only a shard's leader changes them. It decodes the pages that a command needs, changes them in memory, and proposes the
 changed bytes as a `PutCollection`. Replicas store those bytes without understanding them, so the rules by which trees
-split and merge are no part of the log's format. `docs/how-it-works/collections.md` explains the design.
+split and merge are no part of the log's format. `docs/explanation/storage.md` explains the design.
 
 - `validation`: checks the roots and pages of a backup.
 - `elements`: reads the elements of a collection of any type.

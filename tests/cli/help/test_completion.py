@@ -9,7 +9,7 @@ import pytest
 
 from tests.framework.cli.terminal import on_terminal, read_screen
 
-PAGE = Path(__file__).parents[3] / "docs/using/command-line.md"
+PAGE = Path(__file__).parents[3] / "docs/reference/command-line.md"
 SHELLS = {
     "bash": ("--norc", "true"),
     "zsh": ("--no-rcs", "autoload -U compinit && compinit -u"),
@@ -34,7 +34,7 @@ def test_tab_completes_commands_options_and_topics(name: str, tmp_path: Path) ->
         for typed, expected in (
             (f"{preamble}; {line}", ""),
             ("raftcache deb\tvers\t--out\tj\t", "raftcache.version/v1"),
-            ("raftcache help diagn\t", "Find out what is wrong"),
+            ("raftcache help troubl\t", "Troubleshooting"),
             ("raftcache help shard loc\t", "The key need not exist"),
         ):
             os.write(terminal, f"{typed}; printf 'all %s' done\n".encode())

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from raftcache.cli.help.topics import find_topics
+from raftcache.cli.help.topics import FORMER_TOPICS, find_topics, page_title
 from raftcache.cli.toolkit.exits import ExitCode
 from tests.framework.cli.command_tree import ALL
 from tests.framework.cli.shell import Run
@@ -61,7 +61,7 @@ def test_help_for_a_command_is_its_own_help(words: tuple[str, ...], run: Run) ->
 
 def test_a_page_has_commands_for_links_and_whole_code_blocks(run: Run) -> None:
     """A pipe gets plain text, whose commands can be copied."""
-    text = run("help", "diagnose").stdout
+    text = run("help", "troubleshooting").stdout
     assert "\nraftcache dev --detach --shards 3\nraftcache dev kill n3\n" in text
     assert "(raftcache help metrics-and-events)" in " ".join(text.split())
     assert not re.search(r"\.md|\x1b|…", text)
@@ -71,6 +71,12 @@ def test_a_command_does_not_hide_the_page_of_its_name(run: Run) -> None:
     """Advice that names the topic `backup` must lead to the page."""
     text = run("help", "backup").stdout
     assert ("Commands:" in text, "Scheduled backups" in text) == (True, True)
+
+
+@pytest.mark.parametrize("former", FORMER_TOPICS)
+def test_a_topic_that_an_older_node_names_leads_to_its_successor(former: str, run: Run) -> None:
+    """During an upgrade, the new command shows the advice of old nodes."""
+    assert page_title(find_topics()[FORMER_TOPICS[former]]) in run("help", former).stdout
 
 
 def test_an_unknown_topic_is_named_with_the_near_one(run: Run) -> None:

@@ -1,4 +1,4 @@
-"""`deploy/compose.yaml` runs in a real Docker, with the commands of `docs/operating/docker.md`."""
+"""`deploy/compose.yaml` runs in a real Docker, with the commands of `docs/how-to/operations/docker.md`."""
 
 import json
 import shutil
@@ -16,7 +16,7 @@ from tests.framework.deployments.scenario import documented, fill_in, run_scenar
 
 pytestmark = pytest.mark.deploy
 
-blocks = partial(documented, "operating/docker.md")
+blocks = partial(documented, "how-to/operations/docker.md")
 
 
 class ComposeDeployment:

@@ -1,4 +1,4 @@
-"""The Helm chart on a real Kubernetes, driven by the commands and values of `docs/operating/kubernetes.md`."""
+"""The Helm chart on a real Kubernetes, driven by the commands and values of `docs/how-to/operations/kubernetes.md`."""
 
 import base64
 import json
@@ -39,7 +39,7 @@ APPLICATION_PYTHON = f"DJANGO_SETTINGS_MODULE=settings {TOP}/.venv-redis/bin/pyt
 
 def guide(heading: str) -> list[str]:
     """Returns the code blocks of a section of the guide."""
-    return documented("operating/kubernetes.md", heading)
+    return documented("how-to/operations/kubernetes.md", heading)
 
 
 class HelmRelease:

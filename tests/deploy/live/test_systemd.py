@@ -1,4 +1,4 @@
-"""The units in `deploy/` run under a real systemd, with the commands of `docs/operating/systemd.md`."""
+"""The units in `deploy/` run under a real systemd, with the commands of `docs/how-to/operations/install.md`."""
 
 import re
 from functools import partial
@@ -13,7 +13,7 @@ from tests.framework.deployments.scenario import documented, fill_in, run_scenar
 
 pytestmark = pytest.mark.deploy
 
-blocks = partial(documented, "operating/systemd.md")
+blocks = partial(documented, "how-to/operations/install.md")
 FIRST_HOSTS = ("h1", "h2", "h3")
 
 
@@ -65,7 +65,9 @@ class SystemdDeployment:
         self._hosts.boot(host)
         self._hosts.copy(host, self._artifacts.wheel, self._artifacts.packages, TOP / "requirements" / "server.txt")
         self._hosts.run(host, "sha256sum *.whl server.txt > SHA256SUMS")
-        (install,) = [each for each in documented("operating/install.md", "Install the package") if "/opt/" in each]
+        (install,) = [
+            each for each in documented("how-to/operations/install.md", "Install the package") if "/opt/" in each
+        ]
         self._hosts.run(host, f"export PIP_NO_INDEX=1 PIP_FIND_LINKS={self._artifacts.packages.name}\n{install}")
         self._hosts.copy(host, f"certs/node-{host}.*", "certs/ca.crt", DEPLOY / "raftcache.service")
         self._hosts.run(host, *blocks("Start a node"))

@@ -115,7 +115,7 @@ def test_restarted_leader_takes_the_time_from_who_stayed(nodes: InProcessCluster
 def test_outage_of_all_counts_by_the_median_wall_clock(
     nodes: InProcessCluster, end, set_ms: tuple[int, ...], late: int
 ) -> None:  # type: ignore[no-untyped-def]
-    """An outage of all nodes counts against TTLs by the median wall clock, as the table in docs/using/expiry.md
+    """An outage of all nodes counts against TTLs by the median wall clock, as the table in docs/how-to/applications/eviction.md
     says.
     """
     ends_ms = put(nodes, WEEK_MS) + WEEK_MS

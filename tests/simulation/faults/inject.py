@@ -166,7 +166,7 @@ def _clone(node: SimulatedNode, fault: Fault) -> None:
     """
     world = node.world
     if node.copy is None or not all_know_better(node.copy, node):
-        return  # A peer that has seen no later state may accept the copy: docs/operating/data-directories.md.
+        return  # A peer that has seen no later state may accept the copy: docs/how-to/troubleshooting/corruption.md.
     world.checker.count("copies started")
     impostor = SimulatedNode(world, node.node)
     impostor.impostor, impostor.disk = True, node.copy.survivor()

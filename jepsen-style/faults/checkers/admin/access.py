@@ -7,7 +7,7 @@ from faults.checkers.verdict import Verdict, ok, violation
 from faults.history import Op
 
 REVOCATION_NS = 2_000_000_000
-"""How long a revocation may take to hold (docs/guarantees.md)."""
+"""How long a revocation may take to hold (docs/reference/guarantees.md)."""
 DENIALS = ("PERMISSION_DENIED", "UNAUTHENTICATED", "NoPermissionError", "AuthenticationError")
 """The reasons with which gRPC and redis-py report that access was refused."""
 

@@ -8,7 +8,7 @@ Rules of this file:
 - Messages and metadata are truncated, because HTTP/2 peers may refuse more than 8 KiB of trailers.
 
 The details are a google.rpc.Status in the trailer `grpc-status-details-bin`. It is built here, because grpcio-status
-would save only three lines. `docs/using/errors.md` shows the table, and a test keeps the two equal.
+would save only three lines. `docs/reference/errors.md` shows the table, and a test keeps the two equal.
 """
 
 from google.protobuf import any_pb2, duration_pb2

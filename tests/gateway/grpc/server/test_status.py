@@ -21,7 +21,7 @@ from raftcache.gateway.grpc.server.status import CODES, RETRY_DELAY_MS, error_st
 from raftcache.v1 import types_pb2
 from tests.framework.network.grpc_errors import details_of
 
-DOCUMENT = Path(__file__).parents[4] / "docs" / "using" / "errors.md"
+DOCUMENT = Path(__file__).parents[4] / "docs" / "reference" / "errors.md"
 TRAILERS_BYTES_MAX = 8 << 10
 """What HTTP/2 peers accept as metadata by default."""
 
@@ -29,7 +29,7 @@ ERRORS = sorted(error_classes().items())
 
 
 def test_the_documented_table_is_that_of_the_code() -> None:
-    """docs/using/errors.md has one row for each error: reason, gRPC code, definite, retryable and retry delay."""
+    """docs/reference/errors.md has one row for each error: reason, gRPC code, definite, retryable and retry delay."""
     documented = {}
     for line in DOCUMENT.read_text().splitlines():
         cells = [cell.strip() for cell in line.strip("|").split("|")]
