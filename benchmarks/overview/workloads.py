@@ -75,7 +75,7 @@ def _read(name: str, title: str, operation: str, clients: int, **others: int) ->
 
 
 def _get_beside_writes(name: str, title: str, clients: int) -> Workload:
-    title = f"GET, {title}, 10 % writes"
+    title = f"GET, {title}, 10% writes"
     return Workload(name, "redis-get", title, "get", (RAFTCACHE, VALKEY), clients, write_share=0.1)
 
 
@@ -125,7 +125,7 @@ ROUND_TRIPS = (
     _round_trips("set", "SET among 16 clients", "SET s{key} {value}", clients=16, seconds=2),
     _round_trips("get", "GET among 16 clients", "GET s{key}", clients=16, seconds=2),
     _round_trips("hset", "HSET among 16 clients", "HSET h{key} field {value}", clients=16, seconds=2),
-    _round_trips("hget", "a lone HGET", "HGET h{key} field"),
+    _round_trips("hget", "HGET from a single client", "HGET h{key} field"),
     _round_trips("pipeline", "1,000 pipelined SETs", "SET s{key} {value}", pipeline=1_000),
     _round_trips("multi", "40 pipelined MULTIs", "MULTI; INCR counter; EXEC", pipeline=40),
 )

@@ -8,14 +8,15 @@ from benchmarks.report.tables import markdown_table
 
 RESULTS = Path(__file__).resolve().parents[1] / "results/many-keys.json"
 RESTARTS = ("a clean restart", "kill -9")
-MEMORY_FIGURES = (
-    "evictions, from the loading on",
-    "peak memory of a node during the loading, without the page cache, MiB",
-    "nodes killed by a full SCAN",
-    "keys that the SCAN has not returned",
-    "peak memory of a node during the SCAN, without the page cache, MiB",
-    "keys a second of the SCAN",
-)
+MEMORY_FIGURES = {
+    "evictions, from the loading on": "Keys evicted during or after loading",
+    "peak memory of a node during the loading, without the page cache, MiB": "Peak memory per node while loading (MiB)",
+    "nodes killed by a full SCAN": "Nodes that died during a full SCAN",
+    "keys that the SCAN has not returned": "Keys missed by the SCAN",
+    "peak memory of a node during the SCAN, without the page cache, MiB": "Peak memory per node during the SCAN (MiB)",
+    "keys a second of the SCAN": "Keys scanned per second",
+}
+"""The title of each row, by the name of its figure in the result file."""
 
 
 def _load() -> tuple[dict[str, Any], list[dict[str, Any]]]:
@@ -29,14 +30,14 @@ def restart_table() -> str:
     figures, sizes = _load()[0], ("100,000 keys", "10,000,000 keys")
     rows = [
         (
-            f"first read after {how}",
+            f"First read after {how}",
             *(figures[f"seconds to the first read after {how}, {size}"] for size in sizes),
             f"**{figures[f'time to the first read after {how}, over that with {sizes[0]}']}**",
         )
         for how in RESTARTS
     ]
     replays = [figures[f"seconds of log replay, {size}"] for size in sizes]
-    return markdown_table(("seconds", *sizes, "ratio"), [*rows, ("replaying the log", *replays, "")])
+    return markdown_table(("Time in seconds", *sizes, "Ratio"), [*rows, ("Log replay", *replays, "")])
 
 
 def peers_table() -> str:
@@ -52,14 +53,15 @@ def peers_table() -> str:
         )
         for name in ("raftcache", "Kvrocks", "Valkey", "etcd")
     ]
-    head = ("one server", *(f"first read after {how}" for how in RESTARTS), "background work", "memory", "disk")
+    head = ("System", *(f"First read after {how}" for how in RESTARTS), "Background work", "Memory", "Disk space")
     return markdown_table(head, rows)
 
 
 def memory_table() -> str:
     """Returns the table of what loading and scanning all keys does to three nodes."""
     figures = _load()[0]
-    return markdown_table(("figure", "measured"), [(name, f"{figures[name]:,}") for name in MEMORY_FIGURES])
+    rows = [(title, f"{figures[name]:,}") for name, title in MEMORY_FIGURES.items()]
+    return markdown_table(("Measurement", "Result"), rows)
 
 
 def speed_table() -> str:
@@ -68,7 +70,7 @@ def speed_table() -> str:
     rows = []
     for old, new in zip(workloads[::2], workloads[1::2], strict=True):
         load = new["load"]
-        cells = [f"{each['keys/s']:,} ({each['CPU us/key']} us)" for each in (old, new)]
+        cells = [f"{each['keys/s']:,} ({each['CPU us/key']} µs)" for each in (old, new)]
         cpu = figures.get(f"CPU time of a {load}, over the old release's", "")
         rows.append((load, *cells, cpu, figures.get(f"{load}s a second, over the old release's", "")))
-    return markdown_table(("keys per second", "0.5.0", "now", "ratio of CPU times", "ratio of rates"), rows)
+    return markdown_table(("Keys per second", "0.5.0", "0.6.0", "CPU time ratio", "Throughput ratio"), rows)

@@ -44,13 +44,11 @@ from benchmarks.overview.workloads import (
     ON_ONE_ELEMENT,
     ON_VALKEY,
     OVERVIEW,
-    PINNED,
     RAFTCACHE,
     READS,
     REDIS_PY,
     REPLICATED,
     ROUND_TRIPS,
-    SHARDED,
     VALKEY,
     WITH_LEASES,
     WORKLOADS,
@@ -66,7 +64,12 @@ REFERENCE = TOP / "benchmarks/results/reference.json"
 """The committed result file, from which the documents follow."""
 COLD = TOP / "benchmarks/results/cold.json"
 """The committed result file of `make bench-cold`."""
-PAGES = (TOP / "README.md", TOP / "docs/reference/performance.md", TOP / "benchmarks/TARGETS.md")
+PAGES = (
+    TOP / "README.md",
+    TOP / "docs/reference/performance.md",
+    TOP / "docs/reference/benchmark-conditions.md",
+    TOP / "benchmarks/TARGETS.md",
+)
 CHART = TOP / "docs/images/cost-by-size.svg"
 BLOCK = re.compile(r"(<!-- figures: (\w+) -->\n).*?(<!-- figures: end -->)", re.DOTALL)
 """A generated part of a page: the opening marker with the name of one of `BLOCKS`, the content, and the closing marker."""
@@ -107,7 +110,7 @@ def _median(result: WorkloadResult, system: str, figure: Figure) -> str:
 
 
 def _rate_and_cpu(result: WorkloadResult, system: str) -> str:
-    return f"{_median(result, system, rate)} ({_median(result, system, cpu_us)} us)" if result.of(system) else ""
+    return f"{_median(result, system, rate)} ({_median(result, system, cpu_us)} µs)" if result.of(system) else ""
 
 
 def _ratio(result: WorkloadResult, ours: str, theirs: str, figure: Figure = rate) -> str:
@@ -133,13 +136,13 @@ def collection_targets_table(found: Results) -> str:
 
 def recovery_table(found: Results) -> str:
     """Returns the table of how long a failover takes."""
+    statistics: dict[str, Callable[[Iterable[float]], float]] = {"Median": median_of, "Maximum": max}
     rows = [
-        (target.what, number(target.of(result)))
-        for name, result in _valid(found, "kill-leader")
-        for target in TARGETS
-        if target.workload == name
+        (title, f"{number(statistic(each.seconds for each in result.measurements))} s")
+        for _, result in _valid(found, "kill-leader")
+        for title, statistic in statistics.items()
     ]
-    return _table(("figure", "measured"), rows)
+    return _table(("Time from `kill -9` of the leader to the next write", "Result"), rows)
 
 
 def _judged(target: Target, found: Results) -> tuple[str, str, str]:
@@ -161,12 +164,12 @@ def redis_table(found: Results) -> str:
         for at, system in enumerate((RAFTCACHE, VALKEY)):
             if BY_NAME[name].write_share:
                 share = median_of(each.details["write_share"] for each in result.of(system))
-                cells[at] += f", {100 * share:.0f} % writes"
+                cells[at] += f", {100 * share:.0f}% writes"
         ratios_shown = [_ratio(result, RAFTCACHE, each) for each in (VALKEY, REPLICATED)]
         rows.append((BY_NAME[name].title, _database_kind(result), *cells, *ratios_shown))
-    return _table(
-        ("commands per second", "database", RAFTCACHE, VALKEY, REPLICATED, "over one", "over replicated"), rows
-    )
+    systems = (RAFTCACHE, "One Valkey", "Replicated Valkey")
+    head = ("Commands per second", "Database", *systems, "Ratio to one Valkey", "Ratio to replicated Valkey")
+    return _table(head, rows)
 
 
 def reads_table(found: Results) -> str:
@@ -179,7 +182,7 @@ def reads_table(found: Results) -> str:
         )
         for name, result in _valid(found, *(each.name for each in READS))
     ]
-    head = ("commands per second", "by default", "with leases", VALKEY, "default over Valkey", "leases over Valkey")
+    head = ("Commands per second", "Default", "With leases", "One Valkey", "Default / Valkey", "With leases / Valkey")
     return _table(head, rows)
 
 
@@ -194,9 +197,7 @@ def hot_key_table(found: Results) -> str:
         for _, result in _valid(found, "hot-writes")
         for each in ("SET", *HOT_COMMANDS)
     ]
-    return _table(
-        ("50 clients, pinned database", "commands per second", "rate over SET's", "CPU time over SET's"), rows
-    )
+    return _table(("Command", "Commands per second", "Throughput relative to SET", "CPU time relative to SET"), rows)
 
 
 def elements_table(found: Results) -> str:
@@ -204,12 +205,12 @@ def elements_table(found: Results) -> str:
     rows = [
         (
             BY_NAME[name].title,
-            *(f"{_median(result, each, cpu_us)} us" for each in (FEW, MANY)),
+            *(f"{_median(result, each, cpu_us)} µs" for each in (FEW, MANY)),
             _ratio(result, MANY, FEW, cpu_us),
         )
         for name, result in _valid(found, *(each.name for each in ON_ONE_ELEMENT))
     ]
-    return _table(("CPU time, pinned database", FEW, MANY, "ratio"), rows)
+    return _table(("CPU time per command", FEW, MANY, "Ratio"), rows)
 
 
 def groups_table(found: Results) -> str:
@@ -220,7 +221,7 @@ def groups_table(found: Results) -> str:
         for queue in BY_NAME[name].systems
         if not queue.endswith(ON_VALKEY)
     ]
-    return _table(("jobs per second, 50 workers", RAFTCACHE, REPLICATED), rows)
+    return _table(("Jobs per second, 50 workers", RAFTCACHE, "Replicated Valkey"), rows)
 
 
 def whole_collections_table(found: Results) -> str:
@@ -235,11 +236,11 @@ def whole_collections_table(found: Results) -> str:
         for _, result in _valid(found, "hgetall")
     ]
     rows += [
-        (f"DEL of a {each.system}", f"{number(1000 * each.seconds)} ms", "", "")
+        (f"DEL of a {each.system.replace('map', 'geospatial index')}", f"{number(1000 * each.seconds)} ms", "", "")
         for _, result in _valid(found, "delete")
         for each in result.measurements
     ]
-    return _table((f"{MANY}, pinned database", "latency", "elections", "longest event loop lag"), rows)
+    return _table((f"Command on {MANY}", "Latency", "Elections", "Longest event loop lag"), rows)
 
 
 def _comparison_table(found: Results, part: str, head: Sequence[str]) -> str:
@@ -257,12 +258,12 @@ def _comparison_table(found: Results, part: str, head: Sequence[str]) -> str:
 
 def pinning_table(found: Results) -> str:
     """Returns the table of GET and SET in a pinned database, and in a sharded one with one shard."""
-    return _comparison_table(found, "pinning", ("commands per second", PINNED, f"{SHARDED}, one shard", "ratio"))
+    return _comparison_table(found, "pinning", ("Commands per second", "Pinned", "Sharded, one shard", "Ratio"))
 
 
 def jobs_table(found: Results) -> str:
     """Returns the table of the jobs per second of Celery and RQ."""
-    return _comparison_table(found, "jobs", ("jobs per second", f"{RAFTCACHE}, pinned database", REPLICATED, "ratio"))
+    return _comparison_table(found, "jobs", ("Jobs per second", RAFTCACHE, "Replicated Valkey", "Ratio"))
 
 
 def kills_table(found: Results) -> str:
@@ -273,7 +274,7 @@ def kills_table(found: Results) -> str:
         for name, result in _valid(found, "celery-kills", "rq-kills")
         for each in result.measurements
     ]
-    return _table(("library", "system (raftcache's database is pinned)", *counts), rows)
+    return _table(("Library", "System", *map(str.capitalize, counts)), rows)
 
 
 def grpc_table(found: Results) -> str:
@@ -289,7 +290,8 @@ def grpc_table(found: Results) -> str:
         )
         for name, result in valid
     ]
-    return _table(("calls per second", RAFTCACHE, *variants, ETCD, "over etcd", "p99", "etcd's p99"), rows)
+    head = ("Calls per second", RAFTCACHE, *variants, ETCD, "Ratio to etcd", "p99 of raftcache", "p99 of etcd")
+    return _table(head, rows)
 
 
 def delayed_table(found: Results) -> str:
@@ -300,12 +302,13 @@ def delayed_table(found: Results) -> str:
             system,
             _median(result, system, rate),
             *(f"{_median(result, system, figure)} ms" for figure in (p50_ms, p99_ms)),
-            *(f"{_median(result, system, figure)} us" for figure in (cpu_us, busiest_cpu_us)),
+            *(f"{_median(result, system, figure)} µs" for figure in (cpu_us, busiest_cpu_us)),
         )
         for name, result in _valid(found, *(each.name for each in DELAYED))
         for system in BY_NAME[name].systems
     ]
-    return _table(("workload", "system", "per second", "p50", "p99", "CPU time of all", "of the busiest"), rows)
+    head = ("Workload", "System", "Requests per second", "p50", "p99", "CPU time, all servers", "CPU time, busiest")
+    return _table(head, rows)
 
 
 def round_trips_table(found: Results) -> str:
@@ -314,7 +317,7 @@ def round_trips_table(found: Results) -> str:
         (BY_NAME[name].title, *(number(median_detail("round_trips", each)(result)) for each in (AT_LEADER, RAFTCACHE)))
         for name, result in _valid(found, *(each.name for each in ROUND_TRIPS))
     ]
-    return _table(("round trips", "at the leader", "at a follower"), rows)
+    return _table(("Round trips between nodes", "Client at the leader", "Client at a follower"), rows)
 
 
 def python_table(found: Results) -> str:
@@ -323,7 +326,7 @@ def python_table(found: Results) -> str:
         (BY_NAME[name].title, _rate_and_cpu(result, RAFTCACHE), _rate_and_cpu(result, REDIS_PY))
         for name, result in _valid(found, "python-get")
     ]
-    return _table(("calls per second", "`Client` and raftcache", "redis-py and one Valkey"), rows)
+    return _table(("Calls per second", "`Client` with raftcache", "redis-py with one Valkey"), rows)
 
 
 def _sizes(found: Results) -> list[Measurement]:
@@ -336,14 +339,15 @@ def size_table(found: Results) -> str:
         (
             f"{each.details['megabytes']:,.0f} MB",
             number(rate(each)),
-            f"{number(each.cpu_us)} us",
+            f"{number(each.cpu_us)} µs",
             number(written_per_byte(each)),
             f"{number(each.details['disk_bytes'] / 1e6)} MB",
             f"{number(each.details['anonymous_bytes'] / 1e6)} MB",
         )
         for each in _sizes(found)
     ]
-    return _table(("values", "puts per second", "CPU time of a put", "written per byte", "disk", "memory"), rows)
+    head = ("Size of all values", "Puts per second", "CPU time per put", "Write amplification", "Disk space", "Memory")
+    return _table(head, rows)
 
 
 def headline_table(found: Results) -> str:
@@ -373,19 +377,19 @@ def cold_table(_: Results) -> str:
     rows = [
         (
             load,
-            *(f"{number(each['keys/s'])} ({number(each['CPU us/key'])} us)" for each in both),
+            *(f"{number(each['keys/s'])} ({number(each['CPU us/key'])} µs)" for each in both),
             f"**{number(both[0]['keys/s'] / both[1]['keys/s'])}**",
             *(f"{number(each['hot key, ms'])} ms" for each in both),
         )
         for load, both in _cold_loads("GET", "SET", "pipelined SET", "HGET", "HSET").items()
     ]
     head = (
-        "keys per second",
+        "Keys per second",
         RAFTCACHE,
         "Kvrocks",
-        "ratio",
-        "median latency of a hot key meanwhile",
-        "the same in Kvrocks",
+        "Ratio",
+        "Hot key latency, raftcache",
+        "Hot key latency, Kvrocks",
     )
     return _table(head, rows)
 
@@ -397,14 +401,21 @@ def _cold_loads(*loads: str) -> dict[str, tuple[dict[str, float], dict[str, floa
 
 
 def origin(found: Results) -> str:
-    """Returns a sentence for each day, machine and commit on which results were measured."""
-    sentences = {
-        f"Measured on {str(each['date'])[:10]} at commit `{each['commit']}`: {each['processors']} cores ({each['model']}), "
-        f"{each['file_system']}, Python {each['python']}, etcd {version_in(str(each['etcd'])) or 'absent'}, "
-        f"Valkey {version_in(str(each['valkey'])) or 'absent'}.\n"
-        for each in (result.machine for result in found.values())
-    }
-    return "".join(sorted(sentences)) or NOTHING
+    """Returns a table with a row for each day, machine and commit, which lists the parts that were measured there."""
+    parts: dict[tuple[str, ...], set[str]] = {}
+    for name, result in found.items():
+        machine = result.machine
+        run = (
+            str(machine["date"])[:10],
+            f"`{machine['commit']}`",
+            f"{machine['processors']} cores, {machine['model']}",
+            str(machine["file_system"]),
+            str(machine["python"]),
+            *(version_in(str(machine[program])) or "not used" for program in ("etcd", "valkey")),
+        )
+        parts.setdefault(run, set()).add(f"`{BY_NAME[name].part}`")
+    rows = [(*run, ", ".join(sorted(parts[run]))) for run in sorted(parts)]
+    return _table(("Date", "Commit", "CPU", "File system", "Python", "etcd", "Valkey", "Parts"), rows)
 
 
 def charts(found: Results) -> list[Chart]:

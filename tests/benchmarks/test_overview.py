@@ -99,7 +99,7 @@ def test_the_table_with_delays_has_both_latencies_and_the_busiest_server() -> No
     result = whole_run()["delayed-grpc-put-1"]
     result.measurements[0] = replace(result.measurements[0], p50_us=500, cpu_seconds={"n1": 0.1, "n2": 0.3})
     row = published.delayed_table({"delayed-grpc-put-1": result}).splitlines()[2]
-    assert ["1,000", "0.5 ms", "1 ms", "400 us", "300 us"] == [cell.strip() for cell in row.split("|")[3:-1]]
+    assert ["1,000", "0.5 ms", "1 ms", "400 µs", "300 µs"] == [cell.strip() for cell in row.split("|")[3:-1]]
 
 
 def test_a_ratio_is_the_median_of_the_ratios_within_each_run() -> None:
@@ -191,19 +191,18 @@ def test_a_cycle_ends_only_with_a_new_checkpoint_of_the_data_shard(tmp_path: Pat
 
 def test_every_block_of_the_pages_is_written_from_the_results() -> None:
     """With a whole run, the pages show every workload's figures and the chart, and nothing is left as not measured."""
-    readme, performance, targets = (published.filled(page, whole_run()) for page in published.PAGES)
-    text = readme + performance + targets
+    readme, performance, conditions, targets = (published.filled(page, whole_run()) for page in published.PAGES)
+    text = readme + performance + conditions + targets
     assert {*published.BLOCKS, "chart"} == {each[1] for each in published.BLOCK.findall(text)}
     assert published.NOTHING not in text
     assert NOT_MEASURED not in text
     assert "target" not in performance
     cells = [[cell.strip() for cell in line.split("|")[1:-1]] for line in text.splitlines()]
     assert ["Redis SET, 50 clients, sharded", "1,000", "replicated Valkey: 2,000", "0.5"] in cells
-    assert ["GET, 1 client", "sharded", "1,000 (1,000 us)", "2,000 (500 us)", "", "**0.5** (0.5 to 0.5)", ""] in cells
+    assert ["GET, 1 client", "sharded", "1,000 (1,000 µs)", "2,000 (500 µs)", "", "**0.5** (0.5 to 0.5)", ""] in cells
     assert ["SET, 50 clients, over replicated Valkey", "0.66", "0.5", "at least 1", "withdrawn"] in cells
-    assert "(docs/images/cost-by-size.svg)" in readme
     assert "(../images/cost-by-size.svg)" in performance
-    assert "commit `abc1234`" in performance
+    assert "`abc1234`" in conditions
 
 
 def test_the_published_chart_shows_the_published_run() -> None:

@@ -14,14 +14,37 @@ BEGIN, END = "<!-- figures: begin -->\n", "<!-- figures: end -->"
 
 READS, WRITES, FAILED = "reads", "writes", "failed requests"
 EVENTS = {
-    "checkpoint_taken": "checkpoints",
-    "state_verified": "starts of a replica that a child process verified",
-    "snapshot_installed": "installed snapshots",
-    "failpoint": "checkpoints held while the power was cut",
+    "checkpoint_taken": "checkpoints taken",
+    "state_verified": "replica starts verified by a child process",
+    "snapshot_installed": "snapshots installed",
+    "failpoint": "checkpoints in progress during a power cut",
 }
 """The events that a campaign counts to show what its nodes went through, each with its name in the summary."""
 WRONG_VALUE, WRONG_ABSENCE, LOST = "wrong values", "wrong absences", "lost writes"
-COLUMNS = ("tried", "detected", "repaired", "harmless", "left", "wrong reads", "lost writes", "seconds")
+COLUMNS = ("Injected", "Detected", "Repaired", "Harmless", "Remaining", "Wrong reads", "Lost writes", "Recovery (s)")
+ROW_TITLES = {
+    "both copies of the hard state": "both copies of the hard state lost",
+    "old copy": "page or file reverted to older content",
+    "whole directory: empty": "data directory emptied",
+    "whole directory: old copy": "data directory replaced by an old copy",
+    "state: branch pages": "database: branch pages",
+    "state: free list": "database: free list",
+    "state: meta pages": "database: meta pages",
+    "state: records": "database: records",
+    "both copies of a manifest": "both copies of a manifest damaged",
+    "one segment of the leader; no request may fail": "one log segment of the leader damaged; no request may fail",
+    "only node with a dead leader's last writes": "leader killed, and the only other node with its last writes damaged",
+    "records of all replicas, running": "records damaged on all replicas, nodes running",
+    "records of all replicas, stopped or killed": "records damaged on all replicas, nodes stopped or killed",
+    "running follower": "running follower damaged",
+    "running leader": "running leader damaged",
+    "running node, then a leader is killed": "running node damaged, then a leader killed",
+    "states of that node, while the leader stays dead": (
+        "leader stays down, and the databases of the only other node with its last writes damaged"
+    ),
+    "stopped or killed node": "stopped or killed node damaged",
+}
+"""The titles of table rows whose names in the results file are too terse for readers."""
 
 
 @dataclass(slots=True)
@@ -81,16 +104,16 @@ class Results:
         """Returns a summary and Markdown tables of the trials by fault, by file and by situation."""
         counts = _sum(self.rounds)
         summary = (
-            f"{self.origin}: {len(self.rounds)} rounds, of which {sum(bool(each.problems) for each in self.rounds)} failed. "
-            f"{counts[WRITES]:,} acknowledged writes, {counts[READS]:,} checked reads; "
-            f"{counts[FAILED]:,} requests failed in spite of the client's retries."
-            + "".join(f" {name.capitalize()}: {counts[event]:,}." for event, name in EVENTS.items() if counts[event])
-            + "\n"
+            f"Results of {self.origin}:\n\n"
+            f"- {len(self.rounds)} rounds, of which {sum(bool(each.problems) for each in self.rounds)} failed\n"
+            f"- {counts[WRITES]:,} writes acknowledged and {counts[READS]:,} reads checked\n"
+            f"- {counts[FAILED]:,} requests failed despite the client's retries\n"
+            + "".join(f"- {counts[event]:,} {name}\n" for event, name in EVENTS.items() if counts[event])
         )
         tables = (
-            self._by("fault", lambda _, trial: trial.fault),
-            self._by("file", lambda _, trial: trial.part),
-            self._by("situation", lambda round_, _: round_.situation),
+            self._by("Fault", lambda _, trial: trial.fault),
+            self._by("Damaged file", lambda _, trial: trial.part),
+            self._by("Situation", lambda round_, _: round_.situation),
         )
         return "\n".join([summary, *filter(None, tables)])
 
@@ -99,7 +122,7 @@ class Results:
         for name in sorted({name_of(each, trial) for each in self.rounds for trial in each.trials} - {""}):
             rounds = [each for each in self.rounds if any(name_of(each, trial) == name for trial in each.trials)]
             trials = [trial for each in rounds for trial in each.trials if name_of(each, trial) == name]
-            rows.append([name, *_cells(trials, rounds)])
+            rows.append([ROW_TITLES.get(name, name), *_cells(trials, rounds)])
         head = [[title, *COLUMNS], ["---", *["--:"] * len(COLUMNS)]]
         return "".join(f"| {' | '.join(row)} |\n" for row in head + rows) if rows else ""
 
