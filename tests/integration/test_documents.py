@@ -19,6 +19,7 @@ PAGES = (
     "README.md",
     pytest.param("docs/tutorials/quick-start.md", marks=pytest.mark.slow),
     pytest.param("docs/tutorials/python.md", marks=pytest.mark.slow),
+    pytest.param("docs/tutorials/redis.md", marks=pytest.mark.long),
     pytest.param("docs/how-to/applications/nodejs-and-go.md", marks=pytest.mark.slow),
     pytest.param("docs/how-to/applications/client-cache.md", marks=pytest.mark.long),
     pytest.param("docs/how-to/applications/caching.md", marks=pytest.mark.long),
@@ -45,6 +46,7 @@ PAGES = (
     pytest.param("docs/how-to/operations/backup.md", marks=pytest.mark.long),
 )
 PROGRAMS = {
+    "docs/tutorials/redis.md": ["redis-cli"],
     "docs/how-to/applications/migrate-from-etcd.md": ["jq"],
     "docs/how-to/applications/migrate-from-redis.md": ["redis-server", "redis-cli"],
 }
