@@ -75,9 +75,9 @@ def test_the_page_has_the_channel_options_that_are_tested_under_faults(driver: s
 
 @pytest.mark.long
 @pytest.mark.skipif(not shutil.which("grpcurl"), reason="grpcurl is not installed; conda-forge has it")
-def test_the_grpcurl_line_of_the_readme_counts_once(reader: Reader) -> None:
+def test_the_grpcurl_line_of_the_page_counts_once(reader: Reader) -> None:
     """Its second run gets the result of the first."""
-    [line] = re.findall(r"^grpcurl .*", (TOP / "README.md").read_text(), re.MULTILINE)
+    [line] = re.findall(r"^grpcurl .*", PAGE.read_text(), re.MULTILINE)
     reader.type("sh", "raftcache dev --detach")
     assert ["1", "1"] == [json.loads(reader.type("sh", line))["value"] for _ in range(2)]
     assert "1" == reader.type("sh", "raftcache get visits").strip()
