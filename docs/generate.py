@@ -235,7 +235,7 @@ def settings_reference() -> str:
         for key, item in items.items():
             setting = setting_of(item)
             per_port = (
-                " It may [differ by port](../how-to/operations/tls.md#different-settings-for-one-port)."
+                " It may [differ by port](../how-to/operations/tls.md#configure-ports-individually)."
                 if setting.ports
                 else ""
             )

@@ -143,7 +143,7 @@ ALERTS = (
     Alert(
         "DiskSlow",
         "The p99 of fsync is above 100 ms.",
-        "troubleshooting/slow-requests.md",
+        "troubleshooting/slow-requests.md#a-disk-is-slow",
         f"{_p99(names.WAL_FSYNC_SECONDS)} > 0.1",
         minutes=10,
     ),
@@ -164,7 +164,7 @@ ALERTS = (
     Alert(
         "LeadersFlap",
         "The average shard keeps changing its leader.",
-        "troubleshooting/slow-requests.md",
+        "troubleshooting/slow-requests.md#a-disk-is-slow",
         # The 1 stands for the catalog.
         f"sum without (event) (increase({_events('leader_changed')}[10m])) > 6 * (1 + sum without (role) ({names.NODE_REPLICAS.name}))",
         minutes=20,

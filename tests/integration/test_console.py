@@ -158,9 +158,9 @@ def test_the_console_follows_a_cluster_from_health_to_its_end(browser: Browser, 
         browser.wait_for("#summary.stale", "Quorum lost")
     busy = ClusterInfo(1, 1, snapshots=[SnapshotProgress(1, 1, 0, 1, None)], restores=[RestoreProgress("a", 0, None)])
     documents.append(cluster_document(busy))
-    documented = re.findall(
-        r"\w+", " ".join(re.findall(r"\*\*(.+?)\*\*", (TOP / "docs/how-to/operations/monitoring.md").read_text()))
-    )
+    page = (TOP / "docs/how-to/operations/monitoring.md").read_text()
+    (section,) = [each for each in page.split("\n## ") if each.startswith("The console's JSON API\n")]
+    documented = re.findall(r"\w+", " ".join(re.findall(r"\*\*(.+?)\*\*", section)))
     assert set(documented) == field_names(documents)
 
 

@@ -26,10 +26,10 @@ class SystemdDeployment:
         self._artifacts = artifacts
 
     def install(self) -> None:
-        self._sandbox.run(*blocks("Create certificates"))
+        self._sandbox.run(*blocks("Issue the certificates"))
         for host in FIRST_HOSTS:
             self._start_node(host)
-        (create,) = blocks("Create the cluster")
+        (create,) = blocks("Initialize the cluster")
         self._sandbox.run(create)
         password = self._sandbox.run("cat ada.password").strip()
         urls = [f"rediss://ada:{password}@{host}?ssl_ca_certs=certs/ca.crt" for host in FIRST_HOSTS]
@@ -37,7 +37,7 @@ class SystemdDeployment:
 
     def restart(self) -> None:
         before = self._values_of("InvocationID")
-        self._sandbox.run(*blocks("Restart"))
+        self._sandbox.run(*blocks("Restart the hosts"))
         assert before.isdisjoint(self._values_of("InvocationID"))
 
     def lose_volume(self) -> None:
@@ -52,25 +52,23 @@ class SystemdDeployment:
     def back_up(self) -> None:
         store = start_s3(self._sandbox, "bucket")
         self._sandbox.environment |= store
-        create_token, start_service = blocks("Back up")
+        create_token, start_service = blocks("Schedule backups")
         self._sandbox.run(create_token)
         self._hosts.copy("h1", "backup.key", "nightly.token", DEPLOY / "raftcache-backup.service")
         self._hosts.run("h1", fill_in(start_service, store))
         self._sandbox.wait_for("raftcache backup verify s3://bucket/cache --key-file backup.key")
 
     def restore(self) -> None:
-        self._sandbox.run(*blocks("Restore"))
+        self._sandbox.run(*blocks("Restore a backup"))
 
     def _start_node(self, host: str) -> None:
         self._hosts.boot(host)
         self._hosts.copy(host, self._artifacts.wheel, self._artifacts.packages, TOP / "requirements" / "server.txt")
         self._hosts.run(host, "sha256sum *.whl server.txt > SHA256SUMS")
-        (install,) = [
-            each for each in documented("how-to/operations/install.md", "Install the package") if "/opt/" in each
-        ]
+        (install,) = blocks("Install the package")
         self._hosts.run(host, f"export PIP_NO_INDEX=1 PIP_FIND_LINKS={self._artifacts.packages.name}\n{install}")
         self._hosts.copy(host, f"certs/node-{host}.*", "certs/ca.crt", DEPLOY / "raftcache.service")
-        self._hosts.run(host, *blocks("Start a node"))
+        self._hosts.run(host, *blocks("Start the service"))
 
     def _values_of(self, name: str) -> set[str]:
         """Returns the values that a property of the node's unit has on the first three hosts."""

@@ -135,7 +135,7 @@ groups:
         annotations:
           summary: "The p99 of fsync is above 100 ms."
           description: "`raftcache help slow-requests` says what to do."
-          runbook_path: docs/how-to/troubleshooting/slow-requests.html
+          runbook_path: docs/how-to/troubleshooting/slow-requests.html#a-disk-is-slow
       - alert: RaftcacheLoopLags
         expr: >-
           histogram_quantile(0.99, rate(raftcache_eventloop_lag_seconds_bucket[5m])) > 0.05
@@ -166,7 +166,7 @@ groups:
         annotations:
           summary: "The average shard keeps changing its leader."
           description: "`raftcache help slow-requests` says what to do."
-          runbook_path: docs/how-to/troubleshooting/slow-requests.html
+          runbook_path: docs/how-to/troubleshooting/slow-requests.html#a-disk-is-slow
       - alert: RaftcacheDamageFound
         expr: >-
           sum without (event) (increase(raftcache_events_total{event=~"damage_found|log_damaged|replicas_differ"}[1h]) >
