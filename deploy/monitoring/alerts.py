@@ -99,7 +99,7 @@ ALERTS = (
     Alert(
         "ReplicaWithoutState",
         "A replica is still verifying its state, or still waits for a snapshot.",
-        "troubleshooting/corruption.md#a-replica-has-no-state",
+        "troubleshooting/corruption.md#a-replica-has-no-usable-database",
         f"{names.NODE_VERIFYING.name} + {names.NODE_STATE_LOST.name} > 0",
         minutes=30,
     ),
@@ -128,7 +128,7 @@ ALERTS = (
     Alert(
         "DiskShort",
         "The disk is running out of room to split or compact a shard.",
-        "troubleshooting/disk-full.md#before-it-is-full",
+        "troubleshooting/disk-full.md#disk-space-is-running-low",
         f"{names.NODE_DISK_LACKING.name} > 0",
         # A split or a snapshot takes that room for a while.
         minutes=30,
@@ -157,7 +157,7 @@ ALERTS = (
     Alert(
         "Overloaded",
         "The node refuses requests because too many are in flight.",
-        "troubleshooting/troubleshooting.md#too-much-load",
+        "troubleshooting/troubleshooting.md#a-node-is-overloaded",
         f"rate({names.RPC_REFUSED.name}[5m]) > 0",
         minutes=10,
     ),

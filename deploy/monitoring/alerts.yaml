@@ -75,7 +75,7 @@ groups:
         annotations:
           summary: "A replica is still verifying its state, or still waits for a snapshot."
           description: "`raftcache help corruption` says what to do."
-          runbook_path: docs/how-to/troubleshooting/corruption.html#a-replica-has-no-state
+          runbook_path: docs/how-to/troubleshooting/corruption.html#a-replica-has-no-usable-database
       - alert: RaftcacheNodeDown
         expr: >-
           up{job=~".*raftcache.*"} == 0
@@ -115,7 +115,7 @@ groups:
         annotations:
           summary: "The disk is running out of room to split or compact a shard."
           description: "`raftcache help disk-full` says what to do."
-          runbook_path: docs/how-to/troubleshooting/disk-full.html#before-it-is-full
+          runbook_path: docs/how-to/troubleshooting/disk-full.html#disk-space-is-running-low
       - alert: RaftcacheDiskFillsUp
         expr: >-
           predict_linear(raftcache_node_disk_free_bytes[1h], 4 * 3600) < 0
@@ -155,7 +155,7 @@ groups:
         annotations:
           summary: "The node refuses requests because too many are in flight."
           description: "`raftcache help troubleshooting` says what to do."
-          runbook_path: docs/how-to/troubleshooting/troubleshooting.html#too-much-load
+          runbook_path: docs/how-to/troubleshooting/troubleshooting.html#a-node-is-overloaded
       - alert: RaftcacheLeadersFlap
         expr: >-
           sum without (event) (increase(raftcache_events_total{event=~"leader_changed"}[10m])) > 6 * (1 + sum without
