@@ -30,7 +30,7 @@ if _version_not_supported:
 
 
 class KvServiceStub(object):
-    """Reads and writes of keys.
+    """The service that applications use to work with keys, leases, locks and watches.
     """
 
     def __init__(self, channel):
@@ -167,186 +167,193 @@ class KvServiceStub(object):
 
 
 class KvServiceServicer(object):
-    """Reads and writes of keys.
+    """The service that applications use to work with keys, leases, locks and watches.
     """
 
     def Get(self, request, context):
-        """Reads one key.
+        """Returns the value and metadata of a key.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Put(self, request, context):
-        """Writes one key.
+        """Sets the value of a key, and creates the key if it does not exist.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Delete(self, request, context):
-        """Removes one key.
+        """Deletes a key.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CompareAndSwap(self, request, context):
-        """Writes one key if its value is the expected one.
+        """Sets the value of a key only if its current value equals an expected value.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Increment(self, request, context):
-        """Adds to the number that is stored at a key.
+        """Atomically adds an amount to the integer that is stored in a key.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Append(self, request, context):
-        """Adds bytes to the end of a value.
+        """Appends bytes to the value of a key.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Touch(self, request, context):
-        """Changes or removes a key's TTL.
+        """Changes or removes the time to live (TTL) of a key.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def TimeToLive(self, request, context):
-        """Returns a key's remaining TTL.
+        """Returns how much time remains until a key expires.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Scan(self, request, context):
-        """Reads one page of a range of keys, in key order. It leaves out the keys that the user may not read.
-        Keys that agree in their first 448 bytes come in no useful order among themselves.
+        """Returns one page of the keys in a range, sorted by key. Keys that the user may not read are omitted. Long keys that
+        share their first 448 bytes are not sorted among themselves.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DeleteRange(self, request, context):
-        """Deletes the next part of a range of keys. Repeat it until the range is done. The user must have the rights to read
-        and to write the whole range.
+        """Deletes the keys in a range, a few at a time. Call it repeatedly until the response has no `next_token`. It
+        requires read and write permission on the whole range.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RandomKey(self, request, context):
-        """Returns a random key that the user may read.
+        """Returns a random key from among those that the user may read.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Transaction(self, request, context):
-        """Compares, then runs one of two lists of operations, atomically. All keys must share a slot.
+        """Atomically evaluates a list of conditions and then runs one of two lists of operations, depending on the result.
+        All keys must be in the same hash slot.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GrantLease(self, request, context):
-        """Grants a lease. Keys that are put with it are deleted when it ends.
+        """Creates a lease, which expires unless you keep renewing it. When the lease expires or is revoked, all keys attached
+        to it are deleted.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def KeepAlive(self, request, context):
-        """Renews a lease: its TTL starts again.
+        """Renews a lease by restarting its TTL.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RevokeLease(self, request, context):
-        """Ends a lease, deletes its keys and releases its lock.
+        """Revokes a lease and deletes all keys attached to it. If the lease holds a lock, the lock is released.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetLease(self, request, context):
-        """Returns a lease's remaining TTL and its keys.
+        """Returns the remaining TTL of a lease and the keys attached to it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Lock(self, request, context):
-        """Acquires a lock, or joins its queue. It is also used to campaign in an election.
+        """Acquires a lock if it is free, and otherwise adds the caller to the queue of waiting clients. Candidates in an
+        election use this call to campaign.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ObserveLock(self, request, context):
-        """Returns the holder of a lock, or waits for the holder to change.
+        """Returns the current holder of a lock, optionally after waiting for the holder to change.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def OpenSession(self, request, context):
-        """Opens a session in one shard: writes under it are applied once, however often they are sent.
+        """Opens a session with one shard. Writes in a session are numbered, so the shard can recognize retries and apply each
+        write only once.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CloseSession(self, request, context):
-        """Closes a session.
+        """Closes a session that is no longer needed.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Batch(self, request, context):
-        """Runs many operations, in any shards, and returns one result for each. Not atomic: each succeeds or fails alone.
-        Operations on one slot take effect in the order given.
+        """Runs multiple operations, which may be in different shards, and returns a result for each. A batch is not atomic,
+        so some operations may fail while others succeed. Operations on the same hash slot take effect in the order in
+        which they are listed.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Pipeline(self, request_iterator, context):
-        """Runs a stream of batches. Operations on one slot take effect in the order in which they were sent, but responses may
-        arrive in another order. The server stops reading while too many batches are in flight. Each operation is
-        authorized on its own, and the stream ends if its credentials are revoked or expire.
+        """Runs a stream of batches, so you can send a batch without waiting for the previous response. Operations on the same
+        hash slot take effect in the order in which you sent them, although responses may arrive out of order. While too
+        many batches are in flight, the server stops reading from the stream. Permissions are checked for each operation,
+        and the stream is closed if its credentials expire or are revoked.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Watch(self, request_iterator, context):
-        """Streams the changes of keys, for any number of watchers on one stream. A watcher leaves out the keys that the
-        user may not read, and ends with PERMISSION_DENIED when the user loses the right to read any of the others.
+        """Streams changes to keys as they happen. One stream can carry multiple watchers. A watcher reports only keys that
+        the user may read, and ends with `PERMISSION_DENIED` if the user loses read permission on any of those keys.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Cache(self, request_iterator, context):
-        """Lets a client keep copies of keys, and read them linearizably from its own memory. It serves only the shards that this
-        node leads.
+        """Lets a client cache keys in its own memory while keeping its reads linearizable. A stream covers only the shards
+        that the connected node leads.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ShardMap(self, request, context):
-        """Returns the routing table, for clients that send each request to the leader of its shard.
+        """Returns the cluster's routing table, which a client can use to send each request directly to the leader of the
+        right shard.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -489,7 +496,7 @@ def add_KvServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class KvService(object):
-    """Reads and writes of keys.
+    """The service that applications use to work with keys, leases, locks and watches.
     """
 
     @staticmethod

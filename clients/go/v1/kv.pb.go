@@ -1,28 +1,40 @@
-// The key-value service. Any node accepts any call. If another node leads the key's shard, the response's header names
-// that leader. The node forwards a write there, and serves a read from its own replica if it can.
+// The key-value service reads, writes and watches keys, and provides leases and locks.
 //
-// Errors: a failed call carries google.rpc.Status in the trailer `grpc-status-details-bin`, with an ErrorInfo of domain
-// "raftcache". docs/reference/errors.md lists the reasons, and for each whether the request certainly had no effect.
+// You can send any call to any node. If the node is not the leader of the key's shard, it forwards writes to the
+// leader, and serves reads from its own replica when possible. The response header then contains the leader's address,
+// so that you can send later calls there directly.
 //
-// Shards are split while they serve. A call that names no shard and has no `SessionStamp` follows a split by itself, and so do
-// the tokens of Scan and DeleteRange. A call that names a shard, by its id or by a session, may get WRONG_SHARD.
+// When a call fails, the trailer `grpc-status-details-bin` contains a `google.rpc.Status` with an `ErrorInfo` in the
+// domain `raftcache`. The error's reason tells you what went wrong and whether the request may still have taken effect.
+// For the list of reasons, see docs/reference/errors.md.
 //
-// A condition that does not hold is not an error: the response says `succeeded: false` and shows what is stored.
+// A conditional write does not return an error if its condition is false. Instead, the response has `succeeded` set to
+// false and contains the key's current entry.
 //
-// Authentication: if the cluster's access control is on, every call needs a client certificate that names a user, or the
-// metadata `authorization` with `Bearer TOKEN` or with `Basic` and `user:password` in base64. There is no call to sign in.
-// Without valid credentials a call fails with UNAUTHENTICATED, and without the right with PERMISSION_DENIED. The right to
-// write a key does not include reading it, and a write whose result or condition shows what the key holds needs both.
-// docs/reference/errors.md lists the rights that each call needs.
+// The cluster can split a shard in two while the shard is in use. Most calls are redirected to the new shards
+// automatically, and the continuation tokens of `Scan` and `DeleteRange` remain valid. Only a call that refers to a
+// particular shard, either by its id or through a session, can fail with `WRONG_SHARD`.
 //
-// Optional metadata:
+// If access control is enabled, every call must carry credentials, because there is no separate login call. Either
+// connect with a client certificate that identifies a user, or send the metadata `authorization`. Its value is
+// `Bearer TOKEN` or `Basic TEXT`, where TEXT is `user:password` encoded in base64. A call without valid credentials
+// fails with `UNAUTHENTICATED`.
 //
-// - `idempotency-key`: a new random text, such as a UUID. A unary write with it is applied once, however often and to whichever
-//   node it is sent within two minutes. Never retry a write without it or a `SessionStamp`. See docs/how-to/applications/other-languages.md.
-// - `raftcache-cluster`: the id of the intended cluster, as `ShardMapResponse.cluster` in decimal. Another cluster refuses the
-//   call with IDENTITY_MISMATCH, so your writes never reach a cluster that has taken over an address.
-// - `raftcache-reply-bytes-max`: the largest response that your client accepts, in bytes. By default, responses to scans,
-//   batches and transactions fit into 4 MiB, gRPC's limit. A result that does not fit becomes an error, and is never truncated.
+// A call fails with `PERMISSION_DENIED` if the user does not have the required permissions. Permission to write a key
+// does not include permission to read it, so you need both for a write that reveals the key's contents through its
+// result or its conditions. For the permissions that each call requires, see docs/reference/errors.md.
+//
+// You can add the following optional metadata to a call:
+//
+// - `idempotency-key` makes a unary write safe to retry. Generate a new random string, such as a UUID, for each write.
+//   For two minutes, you can then resend the write to any node, and it is applied only once. Never retry a write that
+//   has neither an idempotency key nor a `SessionStamp`. For details, see docs/how-to/applications/other-languages.md.
+// - `raftcache-cluster` protects you from writing to the wrong cluster after an address has been reassigned. Set it to
+//   the cluster id from `ShardMapResponse.cluster`, as a decimal number. Any other cluster then rejects the call with
+//   `IDENTITY_MISMATCH`.
+// - `raftcache-reply-bytes-max` is the size in bytes of the largest response that your client accepts. Without it, the
+//   responses to scans, batches and transactions are kept within gRPC's default limit of 4 MiB. A result that does not
+//   fit is replaced by an error and is never truncated.
 
 // Code generated by protoc-gen-go. DO NOT EDIT.
 // versions:
@@ -46,20 +58,22 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// Reads one key.
+// A request to read one key.
 type GetRequest struct {
 	state         protoimpl.MessageState
 	sizeCache     protoimpl.SizeCache
 	unknownFields protoimpl.UnknownFields
 
-	// The key.
+	// The key to read.
 	Key []byte `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	// If not 0, the nearest replica serves the read if it is at most this many milliseconds behind, and otherwise the leader
-	// does. Leave `consistency` unset.
+	// If nonzero, allows a stale read of data that is at most this many milliseconds old. The nearest replica serves the
+	// read if its data is recent enough, and otherwise the leader serves it. Leave `consistency` unset when you use this
+	// field.
 	MaxAgeMs uint32 `protobuf:"varint,2,opt,name=max_age_ms,json=maxAgeMs,proto3" json:"max_age_ms,omitempty"`
-	// Whether the read is linearizable (the default) or may be stale.
+	// Whether the read must be linearizable, which is the default, or may return stale data.
 	Consistency Consistency `protobuf:"varint,14,opt,name=consistency,proto3,enum=raftcache.v1.Consistency" json:"consistency,omitempty"`
-	// The name of the namespace. If empty, that of the enclosing batch or transaction applies, or else the default one.
+	// The name of the namespace. If empty, the operation uses the namespace of the batch or transaction that contains it,
+	// or otherwise the namespace `default`.
 	Namespace string `protobuf:"bytes,35,opt,name=namespace,proto3" json:"namespace,omitempty"`
 }
 
@@ -123,15 +137,15 @@ func (x *GetRequest) GetNamespace() string {
 	return ""
 }
 
-// The response to Get.
+// The response to `Get`.
 type GetResponse struct {
 	state         protoimpl.MessageState
 	sizeCache     protoimpl.SizeCache
 	unknownFields protoimpl.UnknownFields
 
-	// The shard and revision that the response comes from.
+	// Identifies the shard that served the request, and its revision at that time.
 	Header *ResponseHeader `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
-	// The stored entry; unset if the key is absent.
+	// The key's value and metadata. Unset if the key does not exist.
 	Entry *KeyEntry `protobuf:"bytes,2,opt,name=entry,proto3" json:"entry,omitempty"`
 }
 
@@ -181,21 +195,25 @@ func (x *GetResponse) GetEntry() *KeyEntry {
 	return nil
 }
 
-// Writes one key if all conditions hold.
+// A request to write one key, optionally only if certain conditions are true.
+//
+// To control when the key expires, set at most one of `ttl_ms`, `sliding_ttl_ms`, `expire_at_ms`, `keep_ttl` and
+// `no_ttl`. If you set none of them, the key loses its previous TTL. It then gets the namespace's default TTL, if there
+// is one and the key is not attached to a lease.
 type PutRequest struct {
 	state         protoimpl.MessageState
 	sizeCache     protoimpl.SizeCache
 	unknownFields protoimpl.UnknownFields
 
-	// The key.
+	// The key to write.
 	Key []byte `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	// The new value.
+	// The value to store.
 	Value []byte `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
-	// Conditions on this key. Nothing is written unless all of them hold.
+	// Conditions on the key's current state. The key is written only if all of them are true.
 	Conditions []*Condition `protobuf:"bytes,3,rep,name=conditions,proto3" json:"conditions,omitempty"`
-	// Whether to return the previous entry.
+	// If true, the response includes the entry that the key had before this write.
 	ReturnPrevious bool `protobuf:"varint,4,opt,name=return_previous,json=returnPrevious,proto3" json:"return_previous,omitempty"`
-	// The key's TTL. If unset, the key loses any TTL that it had.
+	// When the key expires. If none of these fields is set, the key loses its previous TTL.
 	//
 	// Types that are assignable to Expiry:
 	//
@@ -205,13 +223,16 @@ type PutRequest struct {
 	//	*PutRequest_KeepTtl
 	//	*PutRequest_NoTtl
 	Expiry isPutRequest_Expiry `protobuf_oneof:"expiry"`
-	// A lease of the key's slot; the key is deleted when it ends. 0 detaches the key from its lease, unless `keep_ttl` is set.
+	// The id of a lease to attach the key to, so that the key is deleted when the lease ends. The lease must be in the
+	// same hash slot as the key. If 0, the key is detached from its current lease, unless `keep_ttl` is set.
 	Lease uint64 `protobuf:"varint,11,opt,name=lease,proto3" json:"lease,omitempty"`
-	// A session stamp, which makes retries of this write safe: it is applied at most once.
+	// The session id and sequence number of this write. If you retry with the same stamp, the write is applied only once.
 	Stamp *SessionStamp `protobuf:"bytes,13,opt,name=stamp,proto3" json:"stamp,omitempty"`
-	// A fencing token. The call fails with FENCED if the slot has seen a later token of the same lock.
+	// The fencing token of a lock that you hold. The call fails with `FENCED` if the key's slot has already seen a higher
+	// token for that lock.
 	Guard *Guard `protobuf:"bytes,25,opt,name=guard,proto3" json:"guard,omitempty"`
-	// The name of the namespace. If empty, that of the enclosing batch or transaction applies, or else the default one.
+	// The name of the namespace. If empty, the operation uses the namespace of the batch or transaction that contains it,
+	// or otherwise the namespace `default`.
 	Namespace string `protobuf:"bytes,35,opt,name=namespace,proto3" json:"namespace,omitempty"`
 }
 
@@ -350,27 +371,28 @@ type isPutRequest_Expiry interface {
 }
 
 type PutRequest_TtlMs struct {
-	// The key expires after this many milliseconds (from 1 ms to 100 years).
+	// Makes the key expire after this many milliseconds. The TTL must be between 1 ms and 100 years.
 	TtlMs uint64 `protobuf:"varint,10,opt,name=ttl_ms,json=ttlMs,proto3,oneof"`
 }
 
 type PutRequest_SlidingTtlMs struct {
-	// A TTL in milliseconds that reads renew. After each read, the key lives for at least 90 % of it.
+	// Sets a sliding TTL in milliseconds, which restarts when the key is read. After each read, the key is kept for at
+	// least 90% of this time.
 	SlidingTtlMs uint64 `protobuf:"varint,16,opt,name=sliding_ttl_ms,json=slidingTtlMs,proto3,oneof"`
 }
 
 type PutRequest_ExpireAtMs struct {
-	// The key expires at this time, in milliseconds since 1970.
+	// Makes the key expire at this time, in milliseconds since the Unix epoch.
 	ExpireAtMs uint64 `protobuf:"varint,17,opt,name=expire_at_ms,json=expireAtMs,proto3,oneof"`
 }
 
 type PutRequest_KeepTtl struct {
-	// The key keeps the TTL that it has.
+	// If true, the key keeps its current TTL.
 	KeepTtl bool `protobuf:"varint,18,opt,name=keep_ttl,json=keepTtl,proto3,oneof"`
 }
 
 type PutRequest_NoTtl struct {
-	// The key does not expire.
+	// If true, the key never expires, even if the namespace has a default TTL.
 	NoTtl bool `protobuf:"varint,19,opt,name=no_ttl,json=noTtl,proto3,oneof"`
 }
 
@@ -384,19 +406,19 @@ func (*PutRequest_KeepTtl) isPutRequest_Expiry() {}
 
 func (*PutRequest_NoTtl) isPutRequest_Expiry() {}
 
-// The response to Put.
+// The response to `Put`.
 type PutResponse struct {
 	state         protoimpl.MessageState
 	sizeCache     protoimpl.SizeCache
 	unknownFields protoimpl.UnknownFields
 
-	// The shard and revision that the response comes from.
+	// Identifies the shard that served the request, and its revision at that time.
 	Header *ResponseHeader `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
-	// False if a condition did not hold; nothing was written then.
+	// True if the key was written, and false if a condition prevented the write.
 	Succeeded bool `protobuf:"varint,2,opt,name=succeeded,proto3" json:"succeeded,omitempty"`
-	// The previous entry, if `return_previous` was set and the key existed.
+	// The key's entry before this write. Set only if the request had `return_previous` and the key existed.
 	Previous *KeyEntry `protobuf:"bytes,3,opt,name=previous,proto3" json:"previous,omitempty"`
-	// The current entry, if a condition did not hold; unset if the key is absent.
+	// The key's current entry, which is returned only if a condition was false. Unset if the key does not exist.
 	Current *KeyEntry `protobuf:"bytes,4,opt,name=current,proto3" json:"current,omitempty"`
 }
 
@@ -460,23 +482,25 @@ func (x *PutResponse) GetCurrent() *KeyEntry {
 	return nil
 }
 
-// Removes one key if all conditions hold.
+// A request to delete one key, optionally only if certain conditions are true.
 type DeleteRequest struct {
 	state         protoimpl.MessageState
 	sizeCache     protoimpl.SizeCache
 	unknownFields protoimpl.UnknownFields
 
-	// The key.
+	// The key to delete.
 	Key []byte `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	// Conditions on this key. Nothing is removed unless all of them hold.
+	// Conditions on the key's current state. The key is deleted only if all of them are true.
 	Conditions []*Condition `protobuf:"bytes,2,rep,name=conditions,proto3" json:"conditions,omitempty"`
-	// Whether to return the previous entry.
+	// If true, the response includes the entry that was deleted.
 	ReturnPrevious bool `protobuf:"varint,3,opt,name=return_previous,json=returnPrevious,proto3" json:"return_previous,omitempty"`
-	// A session stamp, which makes retries of this write safe: it is applied at most once.
+	// The session id and sequence number of this write. If you retry with the same stamp, the write is applied only once.
 	Stamp *SessionStamp `protobuf:"bytes,13,opt,name=stamp,proto3" json:"stamp,omitempty"`
-	// A fencing token. The call fails with FENCED if the slot has seen a later token of the same lock.
+	// The fencing token of a lock that you hold. The call fails with `FENCED` if the key's slot has already seen a higher
+	// token for that lock.
 	Guard *Guard `protobuf:"bytes,25,opt,name=guard,proto3" json:"guard,omitempty"`
-	// The name of the namespace. If empty, that of the enclosing batch or transaction applies, or else the default one.
+	// The name of the namespace. If empty, the operation uses the namespace of the batch or transaction that contains it,
+	// or otherwise the namespace `default`.
 	Namespace string `protobuf:"bytes,35,opt,name=namespace,proto3" json:"namespace,omitempty"`
 }
 
@@ -554,21 +578,21 @@ func (x *DeleteRequest) GetNamespace() string {
 	return ""
 }
 
-// The response to Delete.
+// The response to `Delete`.
 type DeleteResponse struct {
 	state         protoimpl.MessageState
 	sizeCache     protoimpl.SizeCache
 	unknownFields protoimpl.UnknownFields
 
-	// The shard and revision that the response comes from.
+	// Identifies the shard that served the request, and its revision at that time.
 	Header *ResponseHeader `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
-	// False if a condition did not hold. Deleting an absent key without conditions succeeds.
+	// False if a condition prevented the delete. A delete without conditions succeeds even if the key does not exist.
 	Succeeded bool `protobuf:"varint,2,opt,name=succeeded,proto3" json:"succeeded,omitempty"`
-	// Whether there was a key to remove.
+	// True if the key existed and was deleted.
 	Deleted bool `protobuf:"varint,3,opt,name=deleted,proto3" json:"deleted,omitempty"`
-	// The previous entry, if `return_previous` was set and the key existed.
+	// The entry that was deleted. Set only if the request had `return_previous` and the key existed.
 	Previous *KeyEntry `protobuf:"bytes,4,opt,name=previous,proto3" json:"previous,omitempty"`
-	// The current entry, if a condition did not hold; unset if the key is absent.
+	// The key's current entry, which is returned only if a condition was false. Unset if the key does not exist.
 	Current *KeyEntry `protobuf:"bytes,5,opt,name=current,proto3" json:"current,omitempty"`
 }
 
@@ -639,19 +663,24 @@ func (x *DeleteResponse) GetCurrent() *KeyEntry {
 	return nil
 }
 
-// Writes one key if its value is the expected one.
+// A request to write a key only if its current value equals an expected value.
+//
+// To control when the key expires, set at most one of `ttl_ms`, `sliding_ttl_ms`, `expire_at_ms`, `keep_ttl` and
+// `no_ttl`. If you set none of them, the key loses its previous TTL. It then gets the namespace's default TTL, if there
+// is one and the key is not attached to a lease.
 type CompareAndSwapRequest struct {
 	state         protoimpl.MessageState
 	sizeCache     protoimpl.SizeCache
 	unknownFields protoimpl.UnknownFields
 
-	// The key.
+	// The key to write.
 	Key []byte `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	// The expected value. If unset, the key must be absent. If empty, the value must be empty.
+	// The value that the key must currently have. Leave this field unset to require that the key does not exist. An empty
+	// value is different from an unset field, and matches only an existing key whose value is empty.
 	Expected []byte `protobuf:"bytes,2,opt,name=expected,proto3,oneof" json:"expected,omitempty"`
-	// The new value.
+	// The value to store if the comparison succeeds.
 	Value []byte `protobuf:"bytes,3,opt,name=value,proto3" json:"value,omitempty"`
-	// The key's TTL. If unset, the key loses any TTL that it had.
+	// When the key expires. If none of these fields is set, the key loses its previous TTL.
 	//
 	// Types that are assignable to Expiry:
 	//
@@ -661,11 +690,13 @@ type CompareAndSwapRequest struct {
 	//	*CompareAndSwapRequest_KeepTtl
 	//	*CompareAndSwapRequest_NoTtl
 	Expiry isCompareAndSwapRequest_Expiry `protobuf_oneof:"expiry"`
-	// A lease of the key's slot; the key is deleted when it ends. 0 detaches the key from its lease, unless `keep_ttl` is set.
+	// The id of a lease to attach the key to, so that the key is deleted when the lease ends. The lease must be in the
+	// same hash slot as the key. If 0, the key is detached from its current lease, unless `keep_ttl` is set.
 	Lease uint64 `protobuf:"varint,11,opt,name=lease,proto3" json:"lease,omitempty"`
-	// A session stamp, which makes retries of this write safe: it is applied at most once.
+	// The session id and sequence number of this write. If you retry with the same stamp, the write is applied only once.
 	Stamp *SessionStamp `protobuf:"bytes,13,opt,name=stamp,proto3" json:"stamp,omitempty"`
-	// The name of the namespace. If empty, that of the enclosing batch or transaction applies, or else the default one.
+	// The name of the namespace. If empty, the operation uses the namespace of the batch or transaction that contains it,
+	// or otherwise the namespace `default`.
 	Namespace string `protobuf:"bytes,35,opt,name=namespace,proto3" json:"namespace,omitempty"`
 }
 
@@ -790,27 +821,28 @@ type isCompareAndSwapRequest_Expiry interface {
 }
 
 type CompareAndSwapRequest_TtlMs struct {
-	// The key expires after this many milliseconds (from 1 ms to 100 years).
+	// Makes the key expire after this many milliseconds. The TTL must be between 1 ms and 100 years.
 	TtlMs uint64 `protobuf:"varint,10,opt,name=ttl_ms,json=ttlMs,proto3,oneof"`
 }
 
 type CompareAndSwapRequest_SlidingTtlMs struct {
-	// A TTL in milliseconds that reads renew. After each read, the key lives for at least 90 % of it.
+	// Sets a sliding TTL in milliseconds, which restarts when the key is read. After each read, the key is kept for at
+	// least 90% of this time.
 	SlidingTtlMs uint64 `protobuf:"varint,16,opt,name=sliding_ttl_ms,json=slidingTtlMs,proto3,oneof"`
 }
 
 type CompareAndSwapRequest_ExpireAtMs struct {
-	// The key expires at this time, in milliseconds since 1970.
+	// Makes the key expire at this time, in milliseconds since the Unix epoch.
 	ExpireAtMs uint64 `protobuf:"varint,17,opt,name=expire_at_ms,json=expireAtMs,proto3,oneof"`
 }
 
 type CompareAndSwapRequest_KeepTtl struct {
-	// The key keeps the TTL that it has.
+	// If true, the key keeps its current TTL.
 	KeepTtl bool `protobuf:"varint,18,opt,name=keep_ttl,json=keepTtl,proto3,oneof"`
 }
 
 type CompareAndSwapRequest_NoTtl struct {
-	// The key does not expire.
+	// If true, the key never expires, even if the namespace has a default TTL.
 	NoTtl bool `protobuf:"varint,19,opt,name=no_ttl,json=noTtl,proto3,oneof"`
 }
 
@@ -824,17 +856,17 @@ func (*CompareAndSwapRequest_KeepTtl) isCompareAndSwapRequest_Expiry() {}
 
 func (*CompareAndSwapRequest_NoTtl) isCompareAndSwapRequest_Expiry() {}
 
-// The response to CompareAndSwap.
+// The response to `CompareAndSwap`.
 type CompareAndSwapResponse struct {
 	state         protoimpl.MessageState
 	sizeCache     protoimpl.SizeCache
 	unknownFields protoimpl.UnknownFields
 
-	// The shard and revision that the response comes from.
+	// Identifies the shard that served the request, and its revision at that time.
 	Header *ResponseHeader `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
-	// Whether the value was the expected one and was replaced.
+	// True if the key had the expected value and the new value was written.
 	Succeeded bool `protobuf:"varint,2,opt,name=succeeded,proto3" json:"succeeded,omitempty"`
-	// The current entry, if the value was not the expected one; unset if the key is absent.
+	// The key's current entry, which is returned only if the comparison failed. Unset if the key does not exist.
 	Current *KeyEntry `protobuf:"bytes,3,opt,name=current,proto3" json:"current,omitempty"`
 }
 
@@ -891,23 +923,26 @@ func (x *CompareAndSwapResponse) GetCurrent() *KeyEntry {
 	return nil
 }
 
-// Adds to the signed 64-bit number that is stored at the key as decimal ASCII digits. Overflow is refused.
+// A request to add an amount to the integer that is stored in a key. The key's value must be a signed 64-bit integer in
+// decimal ASCII digits, such as `42`. If the result would overflow, the request is rejected.
 type IncrementRequest struct {
 	state         protoimpl.MessageState
 	sizeCache     protoimpl.SizeCache
 	unknownFields protoimpl.UnknownFields
 
-	// The key.
+	// The key that holds the integer.
 	Key []byte `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	// The amount to add; 1 if unset.
+	// The amount to add, which may be negative. Defaults to 1.
 	Delta *int64 `protobuf:"varint,2,opt,name=delta,proto3,oneof" json:"delta,omitempty"`
-	// The number that an absent key counts as.
+	// The starting value to which `delta` is added if the key does not exist.
 	Initial int64 `protobuf:"varint,3,opt,name=initial,proto3" json:"initial,omitempty"`
-	// A lower bound: nothing is subtracted if the result would be below it.
+	// The lower bound for a decrement. If `delta` is negative and the result would be below this bound, the key is left
+	// unchanged and the response has `out_of_bounds` set.
 	Minimum *int64 `protobuf:"varint,4,opt,name=minimum,proto3,oneof" json:"minimum,omitempty"`
-	// An upper bound: nothing is added if the result would be above it.
+	// The upper bound for an increment. If `delta` is positive and the result would be above this bound, the key is left
+	// unchanged and the response has `out_of_bounds` set.
 	Maximum *int64 `protobuf:"varint,5,opt,name=maximum,proto3,oneof" json:"maximum,omitempty"`
-	// The TTL of a key that this call creates. An existing key keeps its own.
+	// When the key expires, if this call creates it. An existing key keeps its current TTL.
 	//
 	// Types that are assignable to Expiry:
 	//
@@ -917,9 +952,10 @@ type IncrementRequest struct {
 	//	*IncrementRequest_KeepTtl
 	//	*IncrementRequest_NoTtl
 	Expiry isIncrementRequest_Expiry `protobuf_oneof:"expiry"`
-	// A session stamp, which makes retries of this write safe: it is applied at most once.
+	// The session id and sequence number of this write. If you retry with the same stamp, the write is applied only once.
 	Stamp *SessionStamp `protobuf:"bytes,13,opt,name=stamp,proto3" json:"stamp,omitempty"`
-	// The name of the namespace. If empty, that of the enclosing batch or transaction applies, or else the default one.
+	// The name of the namespace. If empty, the operation uses the namespace of the batch or transaction that contains it,
+	// or otherwise the namespace `default`.
 	Namespace string `protobuf:"bytes,35,opt,name=namespace,proto3" json:"namespace,omitempty"`
 }
 
@@ -1051,27 +1087,29 @@ type isIncrementRequest_Expiry interface {
 }
 
 type IncrementRequest_TtlMs struct {
-	// The key expires after this many milliseconds (from 1 ms to 100 years).
+	// If this call creates the key, the key expires after this many milliseconds. The TTL must be between 1 ms and 100
+	// years. An existing key keeps its current TTL.
 	TtlMs uint64 `protobuf:"varint,10,opt,name=ttl_ms,json=ttlMs,proto3,oneof"`
 }
 
 type IncrementRequest_SlidingTtlMs struct {
-	// A TTL in milliseconds that reads renew. After each read, the key lives for at least 90 % of it.
+	// If this call creates the key, the key gets a sliding TTL of this many milliseconds, which restarts when the key
+	// is read. After each read, the key is kept for at least 90% of this time.
 	SlidingTtlMs uint64 `protobuf:"varint,16,opt,name=sliding_ttl_ms,json=slidingTtlMs,proto3,oneof"`
 }
 
 type IncrementRequest_ExpireAtMs struct {
-	// The key expires at this time, in milliseconds since 1970.
+	// If this call creates the key, the key expires at this time, in milliseconds since the Unix epoch.
 	ExpireAtMs uint64 `protobuf:"varint,17,opt,name=expire_at_ms,json=expireAtMs,proto3,oneof"`
 }
 
 type IncrementRequest_KeepTtl struct {
-	// The key keeps the TTL that it has.
+	// Has no effect in this call, because an existing key always keeps its current TTL.
 	KeepTtl bool `protobuf:"varint,18,opt,name=keep_ttl,json=keepTtl,proto3,oneof"`
 }
 
 type IncrementRequest_NoTtl struct {
-	// The key does not expire.
+	// If true and this call creates the key, the key never expires, even if the namespace has a default TTL.
 	NoTtl bool `protobuf:"varint,19,opt,name=no_ttl,json=noTtl,proto3,oneof"`
 }
 
@@ -1085,19 +1123,21 @@ func (*IncrementRequest_KeepTtl) isIncrementRequest_Expiry() {}
 
 func (*IncrementRequest_NoTtl) isIncrementRequest_Expiry() {}
 
-// The response to Increment.
+// The response to `Increment`.
 type IncrementResponse struct {
 	state         protoimpl.MessageState
 	sizeCache     protoimpl.SizeCache
 	unknownFields protoimpl.UnknownFields
 
-	// The shard and revision that the response comes from.
+	// Identifies the shard that served the request, and its revision at that time.
 	Header *ResponseHeader `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
-	// The number after the addition.
+	// The key's new value.
 	Value int64 `protobuf:"varint,2,opt,name=value,proto3" json:"value,omitempty"`
-	// Whether the result would have passed `minimum` or `maximum`. If so, nothing was written, and `value` is 0.
+	// True if the result would have been below `minimum` or above `maximum`. In that case the key is unchanged and
+	// `value` is 0.
 	OutOfBounds bool `protobuf:"varint,3,opt,name=out_of_bounds,json=outOfBounds,proto3" json:"out_of_bounds,omitempty"`
-	// The current entry with its remaining TTL, if `out_of_bounds` is set; unset if the key is absent.
+	// The key's current entry, including its remaining TTL, which is returned only if `out_of_bounds` is true. Unset if
+	// the key does not exist.
 	Current *KeyEntry `protobuf:"bytes,4,opt,name=current,proto3" json:"current,omitempty"`
 }
 
@@ -1161,17 +1201,17 @@ func (x *IncrementResponse) GetCurrent() *KeyEntry {
 	return nil
 }
 
-// Adds bytes to the end of a value. An absent key counts as empty.
+// A request to append bytes to the value of a key. If the key does not exist, it is created.
 type AppendRequest struct {
 	state         protoimpl.MessageState
 	sizeCache     protoimpl.SizeCache
 	unknownFields protoimpl.UnknownFields
 
-	// The key.
+	// The key to append to.
 	Key []byte `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	// The bytes to append. The whole value must stay within `limits.value_bytes_max`.
+	// The bytes to append. The resulting value must not be larger than the setting `limits.value_bytes_max` allows.
 	Value []byte `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
-	// The TTL of a key that this call creates. An existing key keeps its own.
+	// When the key expires, if this call creates it. An existing key keeps its current TTL.
 	//
 	// Types that are assignable to Expiry:
 	//
@@ -1181,9 +1221,10 @@ type AppendRequest struct {
 	//	*AppendRequest_KeepTtl
 	//	*AppendRequest_NoTtl
 	Expiry isAppendRequest_Expiry `protobuf_oneof:"expiry"`
-	// A session stamp, which makes retries of this write safe: it is applied at most once.
+	// The session id and sequence number of this write. If you retry with the same stamp, the write is applied only once.
 	Stamp *SessionStamp `protobuf:"bytes,13,opt,name=stamp,proto3" json:"stamp,omitempty"`
-	// The name of the namespace. If empty, that of the enclosing batch or transaction applies, or else the default one.
+	// The name of the namespace. If empty, the operation uses the namespace of the batch or transaction that contains it,
+	// or otherwise the namespace `default`.
 	Namespace string `protobuf:"bytes,35,opt,name=namespace,proto3" json:"namespace,omitempty"`
 }
 
@@ -1294,27 +1335,29 @@ type isAppendRequest_Expiry interface {
 }
 
 type AppendRequest_TtlMs struct {
-	// The key expires after this many milliseconds (from 1 ms to 100 years).
+	// If this call creates the key, the key expires after this many milliseconds. The TTL must be between 1 ms and 100
+	// years. An existing key keeps its current TTL.
 	TtlMs uint64 `protobuf:"varint,10,opt,name=ttl_ms,json=ttlMs,proto3,oneof"`
 }
 
 type AppendRequest_SlidingTtlMs struct {
-	// A TTL in milliseconds that reads renew. After each read, the key lives for at least 90 % of it.
+	// If this call creates the key, the key gets a sliding TTL of this many milliseconds, which restarts when the key
+	// is read. After each read, the key is kept for at least 90% of this time.
 	SlidingTtlMs uint64 `protobuf:"varint,16,opt,name=sliding_ttl_ms,json=slidingTtlMs,proto3,oneof"`
 }
 
 type AppendRequest_ExpireAtMs struct {
-	// The key expires at this time, in milliseconds since 1970.
+	// If this call creates the key, the key expires at this time, in milliseconds since the Unix epoch.
 	ExpireAtMs uint64 `protobuf:"varint,17,opt,name=expire_at_ms,json=expireAtMs,proto3,oneof"`
 }
 
 type AppendRequest_KeepTtl struct {
-	// The key keeps the TTL that it has.
+	// Has no effect in this call, because an existing key always keeps its current TTL.
 	KeepTtl bool `protobuf:"varint,18,opt,name=keep_ttl,json=keepTtl,proto3,oneof"`
 }
 
 type AppendRequest_NoTtl struct {
-	// The key does not expire.
+	// If true and this call creates the key, the key never expires, even if the namespace has a default TTL.
 	NoTtl bool `protobuf:"varint,19,opt,name=no_ttl,json=noTtl,proto3,oneof"`
 }
 
@@ -1328,15 +1371,15 @@ func (*AppendRequest_KeepTtl) isAppendRequest_Expiry() {}
 
 func (*AppendRequest_NoTtl) isAppendRequest_Expiry() {}
 
-// The response to Append.
+// The response to `Append`.
 type AppendResponse struct {
 	state         protoimpl.MessageState
 	sizeCache     protoimpl.SizeCache
 	unknownFields protoimpl.UnknownFields
 
-	// The shard and revision that the response comes from.
+	// Identifies the shard that served the request, and its revision at that time.
 	Header *ResponseHeader `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
-	// The length of the value after the append, in bytes.
+	// The new length of the value, in bytes.
 	Length uint64 `protobuf:"varint,2,opt,name=length,proto3" json:"length,omitempty"`
 }
 
@@ -1386,17 +1429,18 @@ func (x *AppendResponse) GetLength() uint64 {
 	return 0
 }
 
-// Changes or removes a key's TTL. Its value, version and revisions stay.
+// A request to change or remove the TTL of a key, without changing its value, version or revisions. You must set one of
+// the fields `ttl_ms`, `sliding_ttl_ms`, `expire_at_ms`, `keep_ttl` and `no_ttl`.
 type TouchRequest struct {
 	state         protoimpl.MessageState
 	sizeCache     protoimpl.SizeCache
 	unknownFields protoimpl.UnknownFields
 
-	// The key.
+	// The key whose TTL you want to change.
 	Key []byte `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	// Whether to return the key's entry, with its value and previous TTL.
+	// If true, the response includes the key's value and the TTL that it had before this call.
 	ReturnPrevious bool `protobuf:"varint,2,opt,name=return_previous,json=returnPrevious,proto3" json:"return_previous,omitempty"`
-	// The new TTL; required.
+	// When the key expires. One of these fields is required.
 	//
 	// Types that are assignable to Expiry:
 	//
@@ -1406,9 +1450,10 @@ type TouchRequest struct {
 	//	*TouchRequest_KeepTtl
 	//	*TouchRequest_NoTtl
 	Expiry isTouchRequest_Expiry `protobuf_oneof:"expiry"`
-	// A session stamp, which makes retries of this write safe: it is applied at most once.
+	// The session id and sequence number of this write. If you retry with the same stamp, the write is applied only once.
 	Stamp *SessionStamp `protobuf:"bytes,13,opt,name=stamp,proto3" json:"stamp,omitempty"`
-	// The name of the namespace. If empty, that of the enclosing batch or transaction applies, or else the default one.
+	// The name of the namespace. If empty, the operation uses the namespace of the batch or transaction that contains it,
+	// or otherwise the namespace `default`.
 	Namespace string `protobuf:"bytes,35,opt,name=namespace,proto3" json:"namespace,omitempty"`
 }
 
@@ -1519,27 +1564,28 @@ type isTouchRequest_Expiry interface {
 }
 
 type TouchRequest_TtlMs struct {
-	// The key expires after this many milliseconds (from 1 ms to 100 years).
+	// Makes the key expire after this many milliseconds. The TTL must be between 1 ms and 100 years.
 	TtlMs uint64 `protobuf:"varint,10,opt,name=ttl_ms,json=ttlMs,proto3,oneof"`
 }
 
 type TouchRequest_SlidingTtlMs struct {
-	// A TTL in milliseconds that reads renew. After each read, the key lives for at least 90 % of it.
+	// Sets a sliding TTL in milliseconds, which restarts when the key is read. After each read, the key is kept for at
+	// least 90% of this time.
 	SlidingTtlMs uint64 `protobuf:"varint,16,opt,name=sliding_ttl_ms,json=slidingTtlMs,proto3,oneof"`
 }
 
 type TouchRequest_ExpireAtMs struct {
-	// The key expires at this time, in milliseconds since 1970.
+	// Makes the key expire at this time, in milliseconds since the Unix epoch.
 	ExpireAtMs uint64 `protobuf:"varint,17,opt,name=expire_at_ms,json=expireAtMs,proto3,oneof"`
 }
 
 type TouchRequest_KeepTtl struct {
-	// The key keeps the TTL that it has.
+	// If true, the key keeps its current TTL.
 	KeepTtl bool `protobuf:"varint,18,opt,name=keep_ttl,json=keepTtl,proto3,oneof"`
 }
 
 type TouchRequest_NoTtl struct {
-	// The key does not expire.
+	// If true, the key never expires, even if the namespace has a default TTL.
 	NoTtl bool `protobuf:"varint,19,opt,name=no_ttl,json=noTtl,proto3,oneof"`
 }
 
@@ -1553,17 +1599,17 @@ func (*TouchRequest_KeepTtl) isTouchRequest_Expiry() {}
 
 func (*TouchRequest_NoTtl) isTouchRequest_Expiry() {}
 
-// The response to Touch.
+// The response to `Touch`.
 type TouchResponse struct {
 	state         protoimpl.MessageState
 	sizeCache     protoimpl.SizeCache
 	unknownFields protoimpl.UnknownFields
 
-	// The shard and revision that the response comes from.
+	// Identifies the shard that served the request, and its revision at that time.
 	Header *ResponseHeader `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
-	// Whether the key exists.
+	// True if the key exists.
 	Found bool `protobuf:"varint,2,opt,name=found,proto3" json:"found,omitempty"`
-	// The entry with its previous TTL, if `return_previous` was set.
+	// The key's entry, with the TTL that it had before this call. Set only if the request had `return_previous`.
 	Previous *KeyEntry `protobuf:"bytes,3,opt,name=previous,proto3" json:"previous,omitempty"`
 }
 
@@ -1620,17 +1666,19 @@ func (x *TouchResponse) GetPrevious() *KeyEntry {
 	return nil
 }
 
-// Reads one key's entry without its value. It does not renew a sliding TTL.
+// A request to read the TTL and other metadata of a key, without its value. Unlike `Get`, this call does not restart a
+// sliding TTL.
 type TimeToLiveRequest struct {
 	state         protoimpl.MessageState
 	sizeCache     protoimpl.SizeCache
 	unknownFields protoimpl.UnknownFields
 
-	// The key.
+	// The key to look up.
 	Key []byte `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	// Whether the read is linearizable (the default) or may be stale.
+	// Whether the read must be linearizable, which is the default, or may return stale data.
 	Consistency Consistency `protobuf:"varint,14,opt,name=consistency,proto3,enum=raftcache.v1.Consistency" json:"consistency,omitempty"`
-	// The name of the namespace. If empty, that of the enclosing batch or transaction applies, or else the default one.
+	// The name of the namespace. If empty, the operation uses the namespace of the batch or transaction that contains it,
+	// or otherwise the namespace `default`.
 	Namespace string `protobuf:"bytes,35,opt,name=namespace,proto3" json:"namespace,omitempty"`
 }
 
@@ -1687,15 +1735,15 @@ func (x *TimeToLiveRequest) GetNamespace() string {
 	return ""
 }
 
-// The response to TimeToLive.
+// The response to `TimeToLive`.
 type TimeToLiveResponse struct {
 	state         protoimpl.MessageState
 	sizeCache     protoimpl.SizeCache
 	unknownFields protoimpl.UnknownFields
 
-	// The shard and revision that the response comes from.
+	// Identifies the shard that served the request, and its revision at that time.
 	Header *ResponseHeader `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
-	// The entry with its `ttl_ms`; unset if the key is absent.
+	// The key's metadata, in which `ttl_ms` is the remaining TTL. Unset if the key does not exist.
 	Entry *KeyEntry `protobuf:"bytes,2,opt,name=entry,proto3" json:"entry,omitempty"`
 }
 
@@ -1745,36 +1793,40 @@ func (x *TimeToLiveResponse) GetEntry() *KeyEntry {
 	return nil
 }
 
-// Reads one page of the keys in `[lo, hi)`, in ascending order.
+// A request for one page of the keys in the range `[lo, hi)`, in ascending order.
 //
-// Without `shard` the page is merged from all shards, and there is *no common snapshot*: each shard's part is consistent in
-// itself, but a concurrent write may appear in one and not in another. Each page is a read of its own.
+// A scan does not read from a single snapshot. Each page is a separate read, and unless you set `shard`, it combines
+// results from all shards. The results from one shard are consistent with each other, but a page may include a
+// concurrent write to one shard and miss a concurrent write to another.
 type ScanRequest struct {
 	state         protoimpl.MessageState
 	sizeCache     protoimpl.SizeCache
 	unknownFields protoimpl.UnknownFields
 
-	// The first key; empty: from the start.
+	// The start of the range, inclusive. If empty, the scan starts at the first key.
 	Lo []byte `protobuf:"bytes,1,opt,name=lo,proto3" json:"lo,omitempty"`
-	// The first key that is not included; empty: to the end.
+	// The end of the range, exclusive. If empty, the scan continues to the last key.
 	Hi []byte `protobuf:"bytes,2,opt,name=hi,proto3" json:"hi,omitempty"`
-	// Maximum entries of the page; 0: the server's default. A page may have fewer, or none, without being the last: only
-	// `ScanResponse.next_page_token` tells.
+	// The maximum number of entries in the page, or 0 for the server's default. A page may contain fewer entries or even
+	// none although more keys follow, so continue until `next_page_token` is empty.
 	Limit uint32 `protobuf:"varint,3,opt,name=limit,proto3" json:"limit,omitempty"`
-	// Approximate maximum bytes of the page; 0: the server's default, or `raftcache-reply-bytes-max`.
+	// The approximate maximum size of the page, in bytes. If 0, the server uses its default, or the metadata
+	// `raftcache-reply-bytes-max` if you sent it.
 	BytesMax uint64 `protobuf:"varint,4,opt,name=bytes_max,json=bytesMax,proto3" json:"bytes_max,omitempty"`
-	// Whether to leave the values out.
+	// If true, the entries are returned without their values.
 	KeysOnly bool `protobuf:"varint,5,opt,name=keys_only,json=keysOnly,proto3" json:"keys_only,omitempty"`
-	// Return only the number of keys. `limit` is then the maximum number to count on one page.
+	// If true, only the number of keys is returned. `limit` then specifies the maximum number of keys to count per page.
 	CountOnly bool `protobuf:"varint,6,opt,name=count_only,json=countOnly,proto3" json:"count_only,omitempty"`
-	// If set, only the slots of this shard are scanned. If it has been split, its children are read. Once it has been removed
-	// (after ten minutes), a first page gets WRONG_SHARD, and a page token still works.
+	// Restricts the scan to the keys of this shard. If the shard has been split, the scan reads the shards that replaced
+	// it. The old shard is removed ten minutes after the split. From then on, a new scan fails with `WRONG_SHARD`, but a
+	// scan in progress can continue with its page token.
 	Shard *uint32 `protobuf:"varint,7,opt,name=shard,proto3,oneof" json:"shard,omitempty"`
-	// The `next_page_token` of the page before, with all other fields as they were; empty for the first page.
+	// The `next_page_token` from the previous response, or empty for the first page. All other fields must be the same as
+	// in the previous request.
 	PageToken []byte `protobuf:"bytes,8,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
-	// Whether the read is linearizable (the default) or may be stale.
+	// Whether the read must be linearizable, which is the default, or may return stale data.
 	Consistency Consistency `protobuf:"varint,14,opt,name=consistency,proto3,enum=raftcache.v1.Consistency" json:"consistency,omitempty"`
-	// The name of the namespace. If empty, that of the enclosing batch or transaction applies, or else the default one.
+	// The name of the namespace. If empty, the namespace `default` is used.
 	Namespace string `protobuf:"bytes,35,opt,name=namespace,proto3" json:"namespace,omitempty"`
 }
 
@@ -1880,7 +1932,7 @@ func (x *ScanRequest) GetNamespace() string {
 	return ""
 }
 
-// One page of a scan.
+// One page of the results of a scan.
 type ScanResponse struct {
 	state         protoimpl.MessageState
 	sizeCache     protoimpl.SizeCache
@@ -1888,12 +1940,12 @@ type ScanResponse struct {
 
 	// One header for each shard that was read.
 	Headers []*ResponseHeader `protobuf:"bytes,1,rep,name=headers,proto3" json:"headers,omitempty"`
-	// The entries, in key order; empty with `count_only`.
+	// The entries of this page, sorted by key. Empty if the request had `count_only`.
 	Entries []*KeyEntry `protobuf:"bytes,2,rep,name=entries,proto3" json:"entries,omitempty"`
-	// The number of keys on the page, or counted.
+	// The number of keys in this page. With `count_only`, this is the number of keys that were counted for this page.
 	Count uint64 `protobuf:"varint,3,opt,name=count,proto3" json:"count,omitempty"`
-	// The token for the next page; empty on the last one. It is opaque, and valid only if the other request fields stay the same.
-	// It stays valid when shards are split.
+	// An opaque token to send as `page_token` in the next request, or empty if this is the last page. The token remains
+	// valid across shard splits, as long as you do not change the other fields of the request.
 	NextPageToken []byte `protobuf:"bytes,4,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
 }
 
@@ -1957,24 +2009,29 @@ func (x *ScanResponse) GetNextPageToken() []byte {
 	return nil
 }
 
-// One step in deleting the keys in `[lo, hi)`. Call it until `next_token` is empty.
+// A request for one step of deleting the keys in the range `[lo, hi)`. A range delete is not atomic. Repeat the call
+// with the token from each response until `next_token` is empty.
 //
-// The first call deletes nothing, and only records the current revisions. All keys that exist then are deleted, and keys that
-// are created later stay. So a step may be repeated after any error, at any node. The range delete as a whole is not atomic.
+// The first step deletes nothing and only records the current revision of each shard. The later steps delete all keys
+// that existed at that point, and keep any keys that were created afterwards. It is therefore safe to retry a step
+// after any error, on any node.
 type DeleteRangeRequest struct {
 	state         protoimpl.MessageState
 	sizeCache     protoimpl.SizeCache
 	unknownFields protoimpl.UnknownFields
 
-	// The first key; empty: from the start. A range without any bound is refused: for every key, send one zero byte.
+	// The start of the range, inclusive. If empty, the range starts at the first key. A request in which both `lo` and
+	// `hi` are empty is rejected, so to delete all keys, set `lo` to a single zero byte.
 	Lo []byte `protobuf:"bytes,1,opt,name=lo,proto3" json:"lo,omitempty"`
-	// The first key that is not included; empty: to the end.
+	// The end of the range, exclusive. If empty, the range continues to the last key.
 	Hi []byte `protobuf:"bytes,2,opt,name=hi,proto3" json:"hi,omitempty"`
-	// The maximum number of keys that this step deletes. It is 256 if this is 0 or larger than that.
+	// The maximum number of keys to delete in this step. The default and the upper limit are both 256, and a larger value
+	// is treated as 256.
 	Limit uint32 `protobuf:"varint,3,opt,name=limit,proto3" json:"limit,omitempty"`
-	// The `next_token` of the step before, with the same range; empty for the first.
+	// The `next_token` from the previous response, or empty for the first step. The range must be the same as in the
+	// previous request.
 	Token []byte `protobuf:"bytes,4,opt,name=token,proto3" json:"token,omitempty"`
-	// The name of the namespace; empty for the default one.
+	// The name of the namespace. If empty, the namespace `default` is used.
 	Namespace string `protobuf:"bytes,35,opt,name=namespace,proto3" json:"namespace,omitempty"`
 }
 
@@ -2045,17 +2102,18 @@ func (x *DeleteRangeRequest) GetNamespace() string {
 	return ""
 }
 
-// The response to DeleteRange.
+// The response to `DeleteRange`.
 type DeleteRangeResponse struct {
 	state         protoimpl.MessageState
 	sizeCache     protoimpl.SizeCache
 	unknownFields protoimpl.UnknownFields
 
-	// The number of keys that this step deleted.
+	// The number of keys that were deleted in this step.
 	Deleted uint64 `protobuf:"varint,1,opt,name=deleted,proto3" json:"deleted,omitempty"`
-	// The token for the next step; empty after the last one. It is opaque, does not expire, and stays valid when shards are split.
+	// An opaque token to send as `token` in the next request, or empty if the range delete is complete. The token does
+	// not expire and remains valid across shard splits.
 	NextToken []byte `protobuf:"bytes,2,opt,name=next_token,json=nextToken,proto3" json:"next_token,omitempty"`
-	// The number of shards that are not done yet. It rises if one of them is split.
+	// The number of shards that remain to be processed. This number can increase if one of those shards is split.
 	ShardsLeft uint32 `protobuf:"varint,3,opt,name=shards_left,json=shardsLeft,proto3" json:"shards_left,omitempty"`
 }
 
@@ -2112,14 +2170,14 @@ func (x *DeleteRangeResponse) GetShardsLeft() uint32 {
 	return 0
 }
 
-// Chooses one of all keys, each about equally likely. If the user may read only some prefixes, it chooses one of those
-// first.
+// A request for a random key. All keys in the namespace are about equally likely to be chosen. If the user may read
+// only certain key prefixes, the server first chooses one of those prefixes and then a key with that prefix.
 type RandomKeyRequest struct {
 	state         protoimpl.MessageState
 	sizeCache     protoimpl.SizeCache
 	unknownFields protoimpl.UnknownFields
 
-	// The name of the namespace; empty for the default one.
+	// The name of the namespace. If empty, the namespace `default` is used.
 	Namespace string `protobuf:"bytes,35,opt,name=namespace,proto3" json:"namespace,omitempty"`
 }
 
@@ -2162,13 +2220,13 @@ func (x *RandomKeyRequest) GetNamespace() string {
 	return ""
 }
 
-// The response to RandomKey.
+// The response to `RandomKey`.
 type RandomKeyResponse struct {
 	state         protoimpl.MessageState
 	sizeCache     protoimpl.SizeCache
 	unknownFields protoimpl.UnknownFields
 
-	// The chosen key; empty if the namespace has none.
+	// The key that was chosen, or empty if the namespace contains no keys.
 	Key []byte `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 }
 
@@ -2211,25 +2269,31 @@ func (x *RandomKeyResponse) GetKey() []byte {
 	return nil
 }
 
-// Runs `then` if all conditions hold, else `otherwise`, atomically and at one revision. All keys must share a slot: give them
-// a common part in braces, as in `{user7}.name` and `{user7}.mail`. In a pinned namespace they always do.
+// A request to run a transaction. If all conditions are true, the operations in `then` run. If any condition is false,
+// the operations in `otherwise` run. The transaction is atomic, and all of its writes get the same revision.
+//
+// All keys must be in the same hash slot. To ensure this, give them a common hash tag in braces, as in `{user7}.name`
+// and `{user7}.mail`. Hash tags are not needed in a pinned namespace, which keeps all of its keys in one slot.
 type TransactionRequest struct {
 	state         protoimpl.MessageState
 	sizeCache     protoimpl.SizeCache
 	unknownFields protoimpl.UnknownFields
 
-	// The conditions that must all hold for `then` to run. Without conditions, `then` runs.
+	// The conditions that determine which list of operations runs. If there are no conditions, `then` runs.
 	Conditions []*Condition `protobuf:"bytes,1,rep,name=conditions,proto3" json:"conditions,omitempty"`
-	// The operations to run if all conditions hold. They must have no conditions, stamps or consistency of their own, and
-	// must not be transactions.
+	// The operations to run if all conditions are true. These operations cannot have their own conditions, session stamp
+	// or consistency level, and transactions cannot be nested.
 	Then []*Operation `protobuf:"bytes,2,rep,name=then,proto3" json:"then,omitempty"`
-	// The operations to run if a condition does not hold, with the same restrictions as `then`.
+	// The operations to run if any condition is false. The same restrictions apply as for `then`.
 	Otherwise []*Operation `protobuf:"bytes,3,rep,name=otherwise,proto3" json:"otherwise,omitempty"`
-	// A session stamp, which makes retries of this transaction safe: it is applied at most once.
+	// The session id and sequence number of this transaction. If you retry with the same stamp, the transaction is
+	// applied only once.
 	Stamp *SessionStamp `protobuf:"bytes,13,opt,name=stamp,proto3" json:"stamp,omitempty"`
-	// A fencing token. The call fails with FENCED if the slot has seen a later token of the same lock.
+	// The fencing token of a lock that you hold. The call fails with `FENCED` if the transaction's slot has already seen
+	// a higher token for that lock.
 	Guard *Guard `protobuf:"bytes,25,opt,name=guard,proto3" json:"guard,omitempty"`
-	// The name of the namespace. If empty, that of the enclosing batch or transaction applies, or else the default one.
+	// The name of the namespace. If empty, the transaction uses the namespace of the batch that contains it, or otherwise
+	// the namespace `default`.
 	Namespace string `protobuf:"bytes,35,opt,name=namespace,proto3" json:"namespace,omitempty"`
 }
 
@@ -2307,18 +2371,18 @@ func (x *TransactionRequest) GetNamespace() string {
 	return ""
 }
 
-// The response to Transaction.
+// The response to `Transaction`.
 type TransactionResponse struct {
 	state         protoimpl.MessageState
 	sizeCache     protoimpl.SizeCache
 	unknownFields protoimpl.UnknownFields
 
-	// The shard and revision that the response comes from.
+	// Identifies the shard that served the request, and its revision at that time.
 	Header *ResponseHeader `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
-	// True: `then` ran. False: `otherwise` ran.
+	// True if the operations in `then` ran, and false if the operations in `otherwise` ran.
 	Succeeded bool `protobuf:"varint,2,opt,name=succeeded,proto3" json:"succeeded,omitempty"`
-	// One result for each operation that ran, without headers. If they exceed what the client accepts, the last ones are
-	// errors although the transaction ran.
+	// One result for each operation that ran. These results have no headers of their own. If the response would be larger
+	// than the client accepts, the last results are replaced by errors, even though the whole transaction was applied.
 	Results []*OperationResult `protobuf:"bytes,3,rep,name=results,proto3" json:"results,omitempty"`
 }
 
@@ -2375,7 +2439,7 @@ func (x *TransactionResponse) GetResults() []*OperationResult {
 	return nil
 }
 
-// Opens a session in one shard.
+// A request to open a session with one shard. Specify the shard either by its id or by one of its keys.
 type OpenSessionRequest struct {
 	state         protoimpl.MessageState
 	sizeCache     protoimpl.SizeCache
@@ -2388,7 +2452,8 @@ type OpenSessionRequest struct {
 	//	*OpenSessionRequest_Shard
 	//	*OpenSessionRequest_Key
 	Target isOpenSessionRequest_Target `protobuf_oneof:"target"`
-	// The namespace of `key`, which matters if it is pinned. If empty, the default one.
+	// The namespace of `key`, or empty for the namespace `default`. It affects the choice of shard only if the namespace
+	// is pinned to one slot.
 	Namespace string `protobuf:"bytes,35,opt,name=namespace,proto3" json:"namespace,omitempty"`
 }
 
@@ -2457,12 +2522,14 @@ type isOpenSessionRequest_Target interface {
 }
 
 type OpenSessionRequest_Shard struct {
-	// The shard by its id. One that has been split gives WRONG_SHARD: fetch ShardMap.
+	// The id of the shard. If this shard has been split, the call fails with `WRONG_SHARD`, and you must call
+	// `ShardMap` to find the new shards.
 	Shard uint32 `protobuf:"varint,1,opt,name=shard,proto3,oneof"`
 }
 
 type OpenSessionRequest_Key struct {
-	// The shard that owns this key, also after a split.
+	// Any key of the shard. The session is opened in the shard that currently owns this key, so this field also works
+	// after a split.
 	Key []byte `protobuf:"bytes,2,opt,name=key,proto3,oneof"`
 }
 
@@ -2470,15 +2537,15 @@ func (*OpenSessionRequest_Shard) isOpenSessionRequest_Target() {}
 
 func (*OpenSessionRequest_Key) isOpenSessionRequest_Target() {}
 
-// The response to OpenSession.
+// The response to `OpenSession`.
 type OpenSessionResponse struct {
 	state         protoimpl.MessageState
 	sizeCache     protoimpl.SizeCache
 	unknownFields protoimpl.UnknownFields
 
-	// The response header. `header.shard` is the shard that the session belongs to.
+	// The response header, whose `shard` field identifies the shard that the session belongs to.
 	Header *ResponseHeader `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
-	// The session; never 0.
+	// The id of the new session, which is never 0.
 	Session uint64 `protobuf:"varint,2,opt,name=session,proto3" json:"session,omitempty"`
 }
 
@@ -2528,15 +2595,16 @@ func (x *OpenSessionResponse) GetSession() uint64 {
 	return 0
 }
 
-// Closes a session; the shard forgets the responses that it kept for it.
+// A request to close a session. The shard discards the responses that it had stored for retries in this session.
 type CloseSessionRequest struct {
 	state         protoimpl.MessageState
 	sizeCache     protoimpl.SizeCache
 	unknownFields protoimpl.UnknownFields
 
-	// The shard it was opened in, even if that has been split. WRONG_SHARD says that the shard was removed with its sessions.
+	// The id of the shard in which the session was opened, even if that shard has since been split. If the call fails
+	// with `WRONG_SHARD`, the shard and all of its sessions have already been removed.
 	Shard uint32 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
-	// The session.
+	// The id of the session to close.
 	Session uint64 `protobuf:"varint,2,opt,name=session,proto3" json:"session,omitempty"`
 }
 
@@ -2586,13 +2654,13 @@ func (x *CloseSessionRequest) GetSession() uint64 {
 	return 0
 }
 
-// The response to CloseSession.
+// The response to `CloseSession`.
 type CloseSessionResponse struct {
 	state         protoimpl.MessageState
 	sizeCache     protoimpl.SizeCache
 	unknownFields protoimpl.UnknownFields
 
-	// The shard and revision that the response comes from.
+	// Identifies the shard that served the request, and its revision at that time.
 	Header *ResponseHeader `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
 }
 
@@ -2635,13 +2703,13 @@ func (x *CloseSessionResponse) GetHeader() *ResponseHeader {
 	return nil
 }
 
-// One operation of a batch, pipeline or transaction.
+// One operation in a batch, pipeline or transaction. Exactly one field must be set.
 type Operation struct {
 	state         protoimpl.MessageState
 	sizeCache     protoimpl.SizeCache
 	unknownFields protoimpl.UnknownFields
 
-	// The operation; exactly one field must be set.
+	// The operation to run.
 	//
 	// Types that are assignable to Operation:
 	//
@@ -2774,37 +2842,37 @@ type Operation_Put struct {
 }
 
 type Operation_Delete struct {
-	// Removes a key.
+	// Deletes a key.
 	Delete *DeleteRequest `protobuf:"bytes,3,opt,name=delete,proto3,oneof"`
 }
 
 type Operation_CompareAndSwap struct {
-	// Writes a key if its value is the expected one.
+	// Writes a key only if its current value equals an expected value.
 	CompareAndSwap *CompareAndSwapRequest `protobuf:"bytes,4,opt,name=compare_and_swap,json=compareAndSwap,proto3,oneof"`
 }
 
 type Operation_Increment struct {
-	// Adds to the number that is stored at a key.
+	// Adds an amount to the integer that is stored in a key.
 	Increment *IncrementRequest `protobuf:"bytes,5,opt,name=increment,proto3,oneof"`
 }
 
 type Operation_Transaction struct {
-	// Runs a transaction; not inside a transaction.
+	// Runs a transaction. This is allowed in a batch or pipeline, but not inside another transaction.
 	Transaction *TransactionRequest `protobuf:"bytes,6,opt,name=transaction,proto3,oneof"`
 }
 
 type Operation_Append struct {
-	// Adds bytes to a value.
+	// Appends bytes to the value of a key.
 	Append *AppendRequest `protobuf:"bytes,7,opt,name=append,proto3,oneof"`
 }
 
 type Operation_Touch struct {
-	// Changes a TTL.
+	// Changes or removes the TTL of a key.
 	Touch *TouchRequest `protobuf:"bytes,8,opt,name=touch,proto3,oneof"`
 }
 
 type Operation_TimeToLive struct {
-	// Reads a TTL.
+	// Reads the remaining TTL of a key.
 	TimeToLive *TimeToLiveRequest `protobuf:"bytes,9,opt,name=time_to_live,json=timeToLive,proto3,oneof"`
 }
 
@@ -2826,13 +2894,14 @@ func (*Operation_Touch) isOperation_Operation() {}
 
 func (*Operation_TimeToLive) isOperation_Operation() {}
 
-// The result of one operation: its response, or its error.
+// The result of one operation in a batch, pipeline or transaction. If the operation failed, `error` is set. Otherwise,
+// the field with the same name as the operation is set.
 type OperationResult struct {
 	state         protoimpl.MessageState
 	sizeCache     protoimpl.SizeCache
 	unknownFields protoimpl.UnknownFields
 
-	// The field that matches the operation, or `error`.
+	// The operation's response or error.
 	//
 	// Types that are assignable to Result:
 	//
@@ -2963,52 +3032,53 @@ type isOperationResult_Result interface {
 }
 
 type OperationResult_Get struct {
-	// The result of a get.
+	// The result of a `Get` operation.
 	Get *GetResponse `protobuf:"bytes,1,opt,name=get,proto3,oneof"`
 }
 
 type OperationResult_Put struct {
-	// The result of a put.
+	// The result of a `Put` operation.
 	Put *PutResponse `protobuf:"bytes,2,opt,name=put,proto3,oneof"`
 }
 
 type OperationResult_Delete struct {
-	// The result of a delete.
+	// The result of a `Delete` operation.
 	Delete *DeleteResponse `protobuf:"bytes,3,opt,name=delete,proto3,oneof"`
 }
 
 type OperationResult_CompareAndSwap struct {
-	// The result of a compare-and-swap.
+	// The result of a `CompareAndSwap` operation.
 	CompareAndSwap *CompareAndSwapResponse `protobuf:"bytes,4,opt,name=compare_and_swap,json=compareAndSwap,proto3,oneof"`
 }
 
 type OperationResult_Increment struct {
-	// The result of an increment.
+	// The result of an `Increment` operation.
 	Increment *IncrementResponse `protobuf:"bytes,5,opt,name=increment,proto3,oneof"`
 }
 
 type OperationResult_Transaction struct {
-	// The result of a transaction.
+	// The result of a `Transaction` operation.
 	Transaction *TransactionResponse `protobuf:"bytes,6,opt,name=transaction,proto3,oneof"`
 }
 
 type OperationResult_Append struct {
-	// The result of an append.
+	// The result of an `Append` operation.
 	Append *AppendResponse `protobuf:"bytes,7,opt,name=append,proto3,oneof"`
 }
 
 type OperationResult_Touch struct {
-	// The result of a touch.
+	// The result of a `Touch` operation.
 	Touch *TouchResponse `protobuf:"bytes,8,opt,name=touch,proto3,oneof"`
 }
 
 type OperationResult_TimeToLive struct {
-	// The result of reading a TTL.
+	// The result of a `TimeToLive` operation.
 	TimeToLive *TimeToLiveResponse `protobuf:"bytes,9,opt,name=time_to_live,json=timeToLive,proto3,oneof"`
 }
 
 type OperationResult_Error struct {
-	// The operation failed; `definite` says whether it certainly had no effect.
+	// The error with which the operation failed. The operation may still have taken effect, unless the error's
+	// `definite` field is true.
 	Error *ErrorDetail `protobuf:"bytes,15,opt,name=error,proto3,oneof"`
 }
 
@@ -3032,15 +3102,15 @@ func (*OperationResult_TimeToLive) isOperationResult_Result() {}
 
 func (*OperationResult_Error) isOperationResult_Result() {}
 
-// Many operations, each of which succeeds or fails independently.
+// A request to run multiple operations, each of which succeeds or fails independently.
 type BatchRequest struct {
 	state         protoimpl.MessageState
 	sizeCache     protoimpl.SizeCache
 	unknownFields protoimpl.UnknownFields
 
-	// The operations: at most 1,000 of them, in at most 17 MiB.
+	// The operations to run. A batch can contain up to 1,000 operations with a total size of up to 17 MiB.
 	Operations []*Operation `protobuf:"bytes,1,rep,name=operations,proto3" json:"operations,omitempty"`
-	// The namespace of the operations that name none.
+	// The namespace for operations that do not specify their own.
 	Namespace string `protobuf:"bytes,35,opt,name=namespace,proto3" json:"namespace,omitempty"`
 }
 
@@ -3090,13 +3160,13 @@ func (x *BatchRequest) GetNamespace() string {
 	return ""
 }
 
-// The response to Batch.
+// The response to `Batch`.
 type BatchResponse struct {
 	state         protoimpl.MessageState
 	sizeCache     protoimpl.SizeCache
 	unknownFields protoimpl.UnknownFields
 
-	// One result for each operation, in the order of the request.
+	// One result for each operation, in the same order as in the request.
 	Results []*OperationResult `protobuf:"bytes,1,rep,name=results,proto3" json:"results,omitempty"`
 }
 
@@ -3139,20 +3209,21 @@ func (x *BatchResponse) GetResults() []*OperationResult {
 	return nil
 }
 
-// One batch on a stream.
+// One batch of operations on a `Pipeline` stream.
 type PipelineRequest struct {
 	state         protoimpl.MessageState
 	sizeCache     protoimpl.SizeCache
 	unknownFields protoimpl.UnknownFields
 
-	// An id that the response repeats. Choose a different one for each batch.
+	// An id that the server copies into the response, so that you can match responses to requests. Use a different id for
+	// each batch.
 	RequestId uint64 `protobuf:"varint,1,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
-	// The operations, with the same limits as in BatchRequest.
+	// The operations to run. The same limits apply as in `BatchRequest`.
 	Operations []*Operation `protobuf:"bytes,2,rep,name=operations,proto3" json:"operations,omitempty"`
-	// Milliseconds after which operations that have not begun are refused; 0: the server's default. The deadline of the
-	// stream, if it has one, applies as well.
+	// The timeout for this batch in milliseconds, or 0 for the server's default. Operations that have not started when it
+	// expires are rejected. If the stream has a deadline, that deadline also applies.
 	TimeoutMs uint32 `protobuf:"varint,3,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
-	// The namespace of the operations that name none.
+	// The namespace for operations that do not specify their own.
 	Namespace string `protobuf:"bytes,35,opt,name=namespace,proto3" json:"namespace,omitempty"`
 }
 
@@ -3216,17 +3287,17 @@ func (x *PipelineRequest) GetNamespace() string {
 	return ""
 }
 
-// The response to one batch on a stream.
+// The response to one batch on a `Pipeline` stream.
 type PipelineResponse struct {
 	state         protoimpl.MessageState
 	sizeCache     protoimpl.SizeCache
 	unknownFields protoimpl.UnknownFields
 
-	// The `request_id` of the request.
+	// The `request_id` of the batch that this response belongs to.
 	RequestId uint64 `protobuf:"varint,1,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
-	// One result for each operation, in the order of the request; empty where `error` is set.
+	// One result for each operation, in the same order as in the request. Empty if `error` is set.
 	Results []*OperationResult `protobuf:"bytes,2,rep,name=results,proto3" json:"results,omitempty"`
-	// Set if the whole batch was refused. None of its operations had an effect then.
+	// Set if the batch was rejected as a whole, in which case none of its operations had any effect.
 	Error *ErrorDetail `protobuf:"bytes,3,opt,name=error,proto3" json:"error,omitempty"`
 }
 

@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class AdminServiceStub(object):
-    """Shows the state of a cluster, changes its nodes, shards and namespaces, and saves and restores backups.
+    """The service for monitoring a cluster, managing its nodes, shards and namespaces, and saving and restoring backups.
     """
 
     def __init__(self, channel):
@@ -213,74 +213,78 @@ class AdminServiceStub(object):
 
 
 class AdminServiceServicer(object):
-    """Shows the state of a cluster, changes its nodes, shards and namespaces, and saves and restores backups.
+    """The service for monitoring a cluster, managing its nodes, shards and namespaces, and saving and restoring backups.
     """
 
     def GetCluster(self, request, context):
-        """Returns the status of the whole cluster: nodes, shards, leaders, open jobs and problems.
+        """Returns the status of the cluster, including its nodes, shards, leaders, unfinished jobs and problems.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListEvents(self, request, context):
-        """Returns the cluster's newest events. Needs no quorum.
+        """Returns the most recent events in the cluster. This call works even if the cluster has lost its quorum.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ExamineNode(self, request, context):
-        """Returns facts about one node's settings and machine, without secrets. Needs no quorum.
+        """Returns diagnostic information about the settings and the machine of one node, without any secrets. This call works
+        even if the cluster has lost its quorum.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetLoad(self, request, context):
-        """Returns the current rates of the nodes, namespaces and shards. Needs no quorum.
+        """Returns the current load on each node, namespace and shard. This call works even if the cluster has lost its
+        quorum.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Init(self, request, context):
-        """Creates a cluster from fresh nodes. Refused if one of them belongs to a cluster already.
+        """Creates a new cluster from a set of empty nodes. The call is rejected if any of the nodes already belongs to a
+        cluster.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def JoinNode(self, request, context):
-        """Adds a fresh node to this cluster, or all nodes of a host.
+        """Adds an empty node to the cluster, or adds all nodes of a new host.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReplaceNode(self, request, context):
-        """Begins to move all replicas of nodes to a fresh node or host. Each old node is removed when its replicas have moved.
+        """Starts moving all replicas from existing nodes to a new, empty node or host. Each old node is removed from the
+        cluster after its replicas have been moved.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RemoveNode(self, request, context):
-        """Removes a node that holds no replicas.
+        """Removes a node from the cluster. The node must not have any replicas.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ChangeReplicas(self, request, context):
-        """Adds, removes, moves or promotes one replica of one shard.
+        """Adds, removes, moves or promotes one replica of a shard.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SplitShard(self, request, context):
-        """Begins to split a shard into two new ones. It goes on serving meanwhile.
+        """Starts splitting a shard into two new shards. The shard continues to serve requests during the split.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -294,91 +298,95 @@ class AdminServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ListJobs(self, request, context):
-        """Returns the open jobs, or the ended ones, as the responding node knows them. Needs no quorum.
+        """Returns either the unfinished or the finished jobs, as known to the responding node. This call works even if the
+        cluster has lost its quorum.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetJob(self, request, context):
-        """Returns one job.
+        """Returns the status of one job.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CancelJob(self, request, context):
-        """Cancels a job. Refused if it has ended, or is in its last step.
+        """Cancels a job. The call is rejected if the job has already finished or has reached its last step.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def TransferLeader(self, request, context):
-        """Transfers the leadership of a shard to another voter.
+        """Transfers the leadership of a shard to another voting replica.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RecordRollingRestart(self, request, context):
-        """Records the progress of `raftcache cluster upgrade` or `raftcache cluster restart`. Refused if its job was cancelled, or another command drives one.
+        """Records the progress of `raftcache cluster upgrade` or `raftcache cluster restart` in a job. The call is rejected
+        if that job was canceled, or if another command is already running a rolling restart.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RaiseFeatureLevel(self, request, context):
-        """Finishes an upgrade by enabling the new release's features. Refused while a node is down or runs an older release.
+        """Completes an upgrade by enabling the features of the new release. The call is rejected if any node is down or still
+        runs an older release.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ChangeSetting(self, request, context):
-        """Changes a setting of the whole cluster while it runs.
+        """Changes a cluster-wide setting without a restart.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def LocateKey(self, request, context):
-        """Returns the slot and the shard that a key belongs to.
+        """Returns the hash slot and the shard that a key belongs to.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CreateNamespace(self, request, context):
-        """Creates a namespace. Refused if it exists with other settings.
+        """Creates a namespace. The call is rejected if a namespace with the same name but different settings already exists.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ChangeNamespace(self, request, context):
-        """Changes settings of a namespace.
+        """Changes the settings of a namespace.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DropNamespace(self, request, context):
-        """Drops a namespace with all its keys.
+        """Deletes a namespace and all of its keys.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReplaceNamespace(self, request, context):
-        """Gives the name of a namespace to another one, in one step.
+        """Atomically replaces one namespace with another by renaming them.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RunRedisCommands(self, request, context):
-        """Runs Redis commands on the keys of a namespace, for tools that export and import collections.
+        """Runs Redis commands on the keys of a namespace. Export and import tools use this call to read and write Redis
+        collections.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -392,70 +400,79 @@ class AdminServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def CopyShard(self, request, context):
-        """Tells a node to retain a shard's state as a copy for a backup. Repeat the call until the copy is ready.
+        """Asks a node to keep a point-in-time copy of a shard for a backup. Repeat the call until the response reports that
+        the copy is ready.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReadCopy(self, request, context):
-        """Reads the next bytes of a copy that `CopyShard` made.
+        """Reads the next chunk of a copy that was created with `CopyShard`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReleaseCopy(self, request, context):
-        """Deletes a copy that `CopyShard` made. The node does so itself ten minutes after a backup's last call.
+        """Deletes a copy that was created with `CopyShard`. Otherwise, the node deletes the copy automatically ten minutes
+        after the backup's last call.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CopyAuthTable(self, request, context):
-        """Returns all users, roles and tokens for a backup, with the hashes of their secrets. Needs a quorum of the catalog.
+        """Returns all users, roles and API tokens, including the hashes of their secrets, so that they can be saved in a
+        backup. A majority of the catalog's replicas must be available.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReportBackup(self, request, context):
-        """Records that a backup has succeeded, or how often one is expected. Metrics and `raftcache status` show it.
+        """Records that a backup has succeeded, or how often backups are expected. This information appears in the metrics and
+        in `raftcache status`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def BeginRestore(self, request, context):
-        """Begins or resumes a restore, adds the backup's users, and closes the cluster to clients. Refused if it holds keys or leases.
+        """Starts or resumes restoring a backup into an empty cluster. The call adds the users from the backup, and the
+        cluster rejects client requests until the restore is finished. The call fails if the cluster already contains keys
+        or leases.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RestoreKeys(self, request, context):
-        """Writes a batch of the backup's keys, for the `raftcache` command of release 0.5. Later releases call `LoadRecords`.
+        """Writes a batch of keys from a backup. Only the command line of release 0.5 uses this call, and later releases use
+        `LoadRecords` instead.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def LoadRecords(self, request, context):
-        """Copies stored records of a backup into a temporary namespace, or into a cluster that is being restored. Needs feature level 2.
+        """Writes records from a backup, in their storage format, into a temporary namespace or into a cluster that is being
+        restored. This call requires feature level 2.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def FinishRestore(self, request, context):
-        """Ends the restore, and opens the cluster to clients.
+        """Completes a restore, after which the cluster accepts client requests.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReportRestoreProgress(self, request, context):
-        """Records how much of the backup has been sent, so that the cluster can show the restore's progress and the time left.
+        """Records how much of a backup has been sent, so that the cluster can display the progress of the restore and
+        estimate the remaining time.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -648,7 +665,7 @@ def add_AdminServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class AdminService(object):
-    """Shows the state of a cluster, changes its nodes, shards and namespaces, and saves and restores backups.
+    """The service for monitoring a cluster, managing its nodes, shards and namespaces, and saving and restoring backups.
     """
 
     @staticmethod

@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class AuthServiceStub(object):
-    """Switches access control on and off, and manages users, roles and API tokens.
+    """The service for enabling and disabling access control, and for managing users, roles and API tokens.
     """
 
     def __init__(self, channel):
@@ -123,123 +123,130 @@ class AuthServiceStub(object):
 
 
 class AuthServiceServicer(object):
-    """Switches access control on and off, and manages users, roles and API tokens.
+    """The service for enabling and disabling access control, and for managing users, roles and API tokens.
     """
 
     def WhoAmI(self, request, context):
-        """Returns as whom the caller is signed in, and what it may do. Every user may call it.
+        """Returns the caller's user name and permissions. Any user can make this call.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetAuthStatus(self, request, context):
-        """Returns whether access control is on, and its state on each node. Needs the privilege `monitor`, and no quorum.
+        """Returns whether access control is enabled, and its status on each node. This call requires only the privilege
+        `monitor`, and works even if the cluster has lost its quorum.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def EnableAuth(self, request, context):
-        """Switches access control on. Refused without an administrator, or if the caller would lock itself out.
+        """Enables access control. The call is rejected if no administrator exists, or if enabling access control would lock
+        the caller out.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DisableAuth(self, request, context):
-        """Switches access control off. Refused while a node relies on it to protect ports beyond loopback.
+        """Disables access control. The call is rejected if any node relies on access control to protect a port that is
+        reachable from other machines.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def AddUser(self, request, context):
-        """Adds a user. Refused if it exists with other roles or credentials.
+        """Creates a user. The call is rejected if a user with the same name but different roles or credentials already
+        exists.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ChangeUser(self, request, context):
-        """Gives roles to a user or takes them away, or changes its certificate name. Refused if no administrator would be left.
+        """Grants or revokes the roles of a user, or changes the user's certificate name. The call is rejected if it would
+        leave the cluster without an administrator.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ChangePassword(self, request, context):
-        """Sets, adds or removes a password. Users who give their current password may change their own.
+        """Sets, adds or removes a user's password. Any user can change their own password by providing the current one.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DeleteUser(self, request, context):
-        """Deletes a user and its tokens. Refused if no administrator would be left.
+        """Deletes a user and all of the user's API tokens. The call is rejected if it would leave the cluster without an
+        administrator.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DeleteLibraries(self, request, context):
-        """Deletes libraries of Lua functions that a user has loaded for itself.
+        """Deletes Lua function libraries that belong to a user.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListUsers(self, request, context):
-        """Returns one page of the users.
+        """Returns one page of the list of users.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CreateRole(self, request, context):
-        """Creates a role. Refused if it exists with other rights.
+        """Creates a role. The call is rejected if a role with the same name but different permissions already exists.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ChangeRole(self, request, context):
-        """Adds rights to a role, or removes them.
+        """Adds permissions to a role or removes permissions from it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DeleteRole(self, request, context):
-        """Deletes a role, and takes it from all its users.
+        """Deletes a role and revokes it from all users who have it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListRoles(self, request, context):
-        """Returns one page of the roles, including the built-in ones.
+        """Returns one page of the list of roles, including the built-in roles.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CreateToken(self, request, context):
-        """Creates an API token. Users who signed in by password or certificate may create their own.
+        """Creates an API token. Any user who has authenticated with a password or certificate can create tokens for their own
+        account.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RevokeToken(self, request, context):
-        """Revokes an API token. Every user may revoke its own.
+        """Revokes an API token. Any user can revoke their own tokens.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListTokens(self, request, context):
-        """Returns one page of the API tokens, without their secrets. Every user may list its own.
+        """Returns one page of the list of API tokens, without their secrets. Any user can list their own tokens.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -342,7 +349,7 @@ def add_AuthServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class AuthService(object):
-    """Switches access control on and off, and manages users, roles and API tokens.
+    """The service for enabling and disabling access control, and for managing users, roles and API tokens.
     """
 
     @staticmethod
