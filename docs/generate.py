@@ -42,6 +42,8 @@ def pages() -> dict[Path, str]:
         TOP / "docs/reference/python-reference.md": python_reference(),
         TOP / "docs/reference/grpc-reference.md": proto_reference(
             "gRPC reference",
+            "This page describes the calls and messages of the gRPC API that applications use. To generate and configure a "
+            "client, see [Other languages](../how-to/applications/other-languages.md).",
             {
                 "raftcache/v1/kv.proto": "Calls",
                 "raftcache/v1/lease.proto": "Leases and locks",
@@ -53,6 +55,8 @@ def pages() -> dict[Path, str]:
         ),
         TOP / "docs/reference/admin-reference.md": proto_reference(
             "Admin API reference",
+            "This page describes the gRPC API for administering a cluster. The `raftcache` command uses this API, and you "
+            "can call it from your own tools to automate the same tasks.",
             {"raftcache/admin/v1/admin.proto": "Calls", "raftcache/admin/v1/auth.proto": "Access control"},
         ),
         TOP / "docs/reference/metrics-and-events.md": metrics_and_events(),
@@ -160,9 +164,9 @@ FIELD = re.compile(r"((?:repeated |optional )?(?:map<.+>|\w+)) (\w+) = \d+;|(\w+
 
 
 COLUMNS: dict[str, tuple[str, ...]] = {
-    "service": ("call", "request and answer"),
-    "message": ("field", "type"),
-    "enum": ("value",),
+    "service": ("Call", "Request and response"),
+    "message": ("Field", "Type"),
+    "enum": ("Value",),
 }
 
 
@@ -176,20 +180,27 @@ class Declared:
     members: list[tuple[str, str, str]] = dataclasses.field(default_factory=list)
 
 
-def proto_reference(title: str, files: dict[str, str]) -> str:
+def proto_reference(title: str, introduction: str, files: dict[str, str]) -> str:
     """One page for some .proto files, each with a heading."""
     parsed = {heading: parse_proto((TOP / "proto" / path).read_text()) for path, heading in files.items()}
     known = {each.name for _, declared in parsed.values() for each in declared}
     sources = ", ".join(f"[{path}](../../proto/{path})" for path in files)
-    parts = [f"# {title}\n\nFrom the comments of {sources}.\n"]
+    glossary = "The [glossary](data-model.md#glossary) defines terms such as *shard*, *slot* and *revision*."
+    parts = [f"# {title}\n\n{introduction} {glossary}\n\nThe page is generated from the comments in {sources}.\n"]
     for heading, (text, declared) in parsed.items():
         parts.append(f"## {heading}\n\n{text}\n")
         for each in declared:
             parts.append(f"### {each.name}\n\n{each.text}\n")
             if each.members:
                 rows = [(f"`{name}`", *_linked(type_, known), said) for name, type_, said in each.members]
-                parts.append(table((*COLUMNS[each.kind], "meaning"), rows))
-    return "\n".join(parts)
+                parts.append(table((*COLUMNS[each.kind], "Description"), rows))
+    return re.sub(r"\bdocs/([\w/-]+\.md)", _link_to_document, "\n".join(parts))
+
+
+def _link_to_document(path: re.Match[str]) -> str:
+    """Turns the path of a document in a comment into a link that shows the document's title."""
+    title = (TOP / path[0]).read_text().partition("\n")[0].removeprefix("# ")
+    return f"[{title}](../{path[1]})"
 
 
 def parse_proto(source: str) -> tuple[str, list[Declared]]:
