@@ -81,7 +81,7 @@ class _SettingFormat:
                 if self.unit == "switch":
                     return text == "on"
                 return number
-        raise InvalidRequest(f"{name} is {self.allowed}, not {text!r}", metadata={"field": "value"})
+        raise InvalidRequest(f"{name} must be {self.allowed}, not {text!r}", metadata={"field": "value"})
 
 
 def event_flags_of(bits: int) -> str:
@@ -107,23 +107,23 @@ class ClusterSettings:
             "",
             REPLICA_COUNTS[0],
             REPLICA_COUNTS[-1],
-            description="The number of replicas of every shard, the catalog included: 1, 3, 5 or 7. Shards have "
-            "fewer if the hosts or zones do not allow that many.",
+            description="The number of replicas of each shard, including the catalog, which stores the cluster "
+            "metadata. It must be 1, 3, 5 or 7. Shards have fewer replicas if there are not enough hosts or zones.",
         ),
     )
     read_leases: bool = field(
         default=False,
         metadata=_declare(
             "read-leases",
-            description="Whether a leader serves linearizable reads under its lease, without contacting other "
-            "nodes (Raft thesis, section 6.4.1). A single read at the leader is then several times as fast, "
-            "but is safe only while the clocks run.",
+            description="Whether a leader may serve linearizable reads without contacting other nodes while it holds "
+            "a read lease (Raft thesis, section 6.4.1). This makes individual reads on the leader several times "
+            "faster, but can return stale values if a node's clock stops, for example in a paused virtual machine.",
         ),
     )
     heal: bool = field(
         default=True,
         metadata=_declare(
-            "heal", description="Whether the replicas of dead nodes are rebuilt on other nodes automatically."
+            "heal", description="Whether the cluster automatically rebuilds the replicas of a dead node on other nodes."
         ),
     )
     heal_after_ms: int = field(
@@ -133,8 +133,8 @@ class ClusterSettings:
             "ms",
             1_000,
             YEAR_MS,
-            description="How long a node must be unreachable before it counts as dead and its replicas are "
-            "rebuilt. The default outlasts a reboot.",
+            description="How long a node must be unreachable before the cluster considers it dead and rebuilds its "
+            "replicas on other nodes. The default is long enough for a host to reboot.",
         ),
     )
     heal_limit_percent: int = field(
@@ -144,24 +144,26 @@ class ClusterSettings:
             "%",
             0,
             100,
-            description="The percentage of unreachable nodes above which no replica is moved automatically. The "
-            "default still heals the loss of one zone of three, or of two nodes of five.",
+            description="If more than this percentage of the nodes is unreachable, the cluster does not move any "
+            "replicas automatically. The default still allows the cluster to recover from the loss of one of three "
+            "zones, or two of five nodes.",
         ),
     )
     balance: bool = field(
         default=True,
         metadata=_declare(
             "balance",
-            description="Whether replicas are moved automatically to spread them over failure domains and evenly "
-            "over the nodes.",
+            description="Whether the cluster automatically moves replicas to spread them across zones, racks and "
+            "hosts, and to distribute them evenly among the nodes.",
         ),
     )
     balance_leaders: bool = field(
         default=True,
         metadata=_declare(
             "balance.leaders",
-            description="Whether the shards' preferred leaders are spread evenly over the nodes, moved off "
-            "nodes that lag, and moved to the nodes that send most of their requests.",
+            description="Whether the cluster automatically chooses which node should lead each shard. It distributes "
+            "leaders evenly among the nodes, moves them away from nodes that lag, and prefers the node from which "
+            "most of a shard's requests come.",
         ),
     )
     balance_after_ms: int = field(default=MINUTE_MS, metadata=_declare("balance.after", "ms", 1_000, DAY_MS))
@@ -174,7 +176,8 @@ class ClusterSettings:
         default=True,
         metadata=_declare(
             "split",
-            description="Whether shards are split automatically: by size, by load, and for nodes that hold none.",
+            description="Whether the cluster automatically splits a shard when the shard is too large or too busy, or "
+            "when more shards are needed to give every node a replica.",
         ),
     )
     split_size_bytes: int = field(
@@ -184,8 +187,8 @@ class ClusterSettings:
             "bytes",
             MIB,
             TIB,
-            description="The size above which a shard is split automatically. It bounds what one replica move or "
-            "rebuild copies.",
+            description="The size above which a shard is split automatically. This limits how much data must be "
+            "copied to move or rebuild one replica.",
         ),
     )
     split_retention_ms: int = field(default=10 * MINUTE_MS, metadata=_declare("split.retention", "ms", 1_000, DAY_MS))
@@ -196,8 +199,8 @@ class ClusterSettings:
         default=True,
         metadata=_declare(
             "client-cache",
-            description="Whether clients may keep copies of keys in their own memory, for which writers must then "
-            "wait.",
+            description="Whether clients may cache keys in their own memory. A write to a cached key must wait until "
+            "the clients have dropped their copies.",
         ),
     )
     client_cache_delegation_ms: int = field(
@@ -219,8 +222,8 @@ class ClusterSettings:
             "",
             0,
             256,
-            description="The maximum number of replica moves that run at once in the cluster. With 0, no new move "
-            "begins.",
+            description="The maximum number of replica moves that can run concurrently in the cluster. With 0, no new "
+            "moves are started.",
         ),
     )
     jobs_bytes_per_second: int = field(
@@ -230,8 +233,9 @@ class ClusterSettings:
             "bytes",
             0,
             TIB,
-            description="The limit on the rate at which replica moves and splits copy data. With 0, only each "
-            "node's own limit applies. A copy exceeds it rather than slow the writes of clients.",
+            description="The maximum combined rate at which replica moves and shard splits copy data. With 0, only "
+            "each node's own rate limit applies. A copy exceeds this rate if client writes would otherwise have to "
+            "be slowed down.",
         ),
     )
     keyspace_events: int = field(
@@ -256,7 +260,8 @@ def with_changed_setting(settings: ClusterSettings, *, name: str, value: str) ->
     setting = SETTINGS.get(name)
     if setting is None:
         raise InvalidRequest(
-            f"there is no setting {name!r}; there are: {', '.join(PUBLIC_SETTINGS)} (`raftcache help changelog` lists those that were renamed)",
+            f"there is no setting {name!r}; the valid names are {', '.join(PUBLIC_SETTINGS)} (`raftcache help "
+            "changelog` lists the settings that were renamed)",
             metadata={"field": "name"},
         )
     parsed: Any = parse_replica_count(value) if name == "replicas" else setting.parse(name, value)
@@ -268,7 +273,7 @@ def parse_replica_count(text: str) -> int:
     if text in map(str, REPLICA_COUNTS):
         return int(text)
     why = f": {text} replicas survive no more failures than {int(text) - 1}" if text in ("2", "4", "6") else ""
-    raise InvalidRequest(f"replicas is 1, 3, 5 or 7, not {text!r}{why}", metadata={"field": "value"})
+    raise InvalidRequest(f"replicas must be 1, 3, 5 or 7, not {text!r}{why}", metadata={"field": "value"})
 
 
 def value_as_text(name: str, value: str) -> str:

@@ -48,11 +48,11 @@ _WHAT_TO_USE = {
     r"tls\.client_ca": 'use tls.ca, with tls.client_auth = "required" (see `raftcache help tls`)',
     r"tls\.\w+_client_auth": 'use tls.client_auth, as in "required, admin=off"',
     r"listen\.advertise_\w+": 'use listen.advertise, as in "n1.example.com" or "peer=n1.example.com:7401"',
-    r"redis\.keyspace_events": "`CONFIG SET notify-keyspace-events` switches them on",
-    r"telemetry\..*": "OpenTelemetry's environment variables configure traces (see `raftcache help monitoring`)",
+    r"redis\.keyspace_events": "use `CONFIG SET notify-keyspace-events` to enable keyspace events",
+    r"telemetry\..*": "configure tracing with OpenTelemetry's environment variables (see `raftcache help monitoring`)",
     r"auth\.enabled?|\w+\.(password|requirepass|users?)": (
-        "the commands `raftcache auth user add` and `raftcache auth enable` switch access control on, and auth.required keeps "
-        "it on (see `raftcache help access-control`)"
+        "enable access control with `raftcache auth user add` and `raftcache auth enable`, and set auth.required to "
+        "enforce it (see `raftcache help access-control`)"
     ),
 }
 """Maps patterns of setting names that do not exist (removed, or often guessed) to advice on what to use."""
@@ -128,7 +128,7 @@ def parse_assignment(text: str) -> tuple[str, str]:
     path, equals, value = text.partition("=")
     _refuse_cluster_setting(path, where="command line")
     if equals and (hint := _suggest_section(path)):
-        raise ConfigError(f"{text!r} names no section{hint}", metadata={"path": path})
+        raise ConfigError(f"{text!r} does not specify a section{hint}", metadata={"path": path})
     if not equals or path.count(".") != 1:
         raise ConfigError(f"{text!r} is not an assignment; write section.key=value", metadata={"path": path})
     return path.strip(), value.strip()
@@ -190,7 +190,7 @@ def _from_file(path: Path, problems: list[ConfigError]) -> dict[tuple[str, str],
     except UnicodeDecodeError as error:
         raise ConfigError(f"{path}: is not UTF-8 text", metadata={"file": str(path)}) from error
     except tomllib.TOMLDecodeError as error:
-        raise ConfigError(f"{path}: is not TOML: {error}", metadata={"file": str(path)}) from error
+        raise ConfigError(f"{path}: is not valid TOML: {error}", metadata={"file": str(path)}) from error
 
     found = {}
     for section, table in document.items():
@@ -233,7 +233,7 @@ def _from_flags(flags: Mapping[str, object], problems: list[ConfigError]) -> dic
 def _refuse_cluster_setting(path: str, *, where: str) -> None:
     """Raises a `ConfigError` that names the command to use, if `path` belongs to the settings of the cluster."""
     if path.partition(".")[0].replace("_", "-") in _CLUSTER_PREFIXES:
-        raise _error(path, where, "a node does not read the settings of the whole cluster; use `raftcache cluster set`")
+        raise _error(path, where, "this is a cluster-wide setting, not a node setting; use `raftcache cluster set`")
 
 
 def _require_section(section: str, *, where: str) -> None:
@@ -344,7 +344,7 @@ def _check_per_port(setting: Setting, text: str) -> str:
     values = parse_per_port(text)
     for port in values:
         if port not in (ALL_PORTS, *setting.ports):
-            raise ValueError(f"names the port {port}; the ports of this setting are {', '.join(setting.ports)}")
+            raise ValueError(f"does not apply to the port {port}; the valid ports are {', '.join(setting.ports)}")
     if setting.choices:
         for choice in [value or OFF for value in values.values()] or [text]:
             _check_choice(setting, choice)
@@ -359,7 +359,7 @@ def _parse_integer(setting: Setting, raw: object) -> int:
     # TOML's true is Python's 1.
     if isinstance(raw, int) and not isinstance(raw, bool):
         if raw and setting.kind is SettingType.SIZE:
-            raise ValueError(f'needs a unit, and quotes: write "{raw}B" for bytes, or use KiB, MiB, GiB or TiB')
+            raise ValueError(f'needs a unit and quotes: write "{raw}B" for bytes, or use KiB, MiB, GiB or TiB')
         return raw
     counts = {SettingType.COUNT: "1000", SettingType.COUNT_OR_AUTO: f"4 or {AUTO}"}
     examples = {SettingType.SIZE: SIZE_EXAMPLES, **counts}.get(setting.kind, DURATION_EXAMPLES)

@@ -33,7 +33,7 @@ def parse_per_port(text: str) -> dict[str, str]:
     values = {ALL_PORTS: general.strip()} if general.strip() else {}
     for port, value in zip(exceptions[::2], exceptions[1::2], strict=True):
         if port in values:
-            raise ValueError(f"names the port {port} twice")
+            raise ValueError(f"specifies the port {port} twice")
         if not value.strip():
             raise ValueError(f"has no value for the port {port}; write one, or {port}={OFF}")
         values[port] = value.strip()

@@ -100,7 +100,7 @@ def find_port_conflict(listen: ListenSection, count: int) -> str:
             except ValueError as error:
                 return f"{user} {error}"
             if taken.setdefault(port, user) != user:
-                return f"{address} would be both {taken[port]} and {user}; change one of them"
+                return f"{address} would be used by both {taken[port]} and {user}; change one of them"
     return ""
 
 

@@ -169,14 +169,17 @@ class NodeSection:
 
     name: str = field(
         default="",
-        metadata=_text(description="The node's name in lists and logs. If empty, the machine's host name is used."),
+        metadata=_text(
+            description="The name that identifies the node in command output and logs. If empty, the machine's host "
+            "name is used."
+        ),
     )
     data_dir: str = field(
         default="raftcache-data",
         metadata=_text(
-            description="The directory for all of the node's data. It must be on a local file system. A relative "
-            "path starts at the working directory. Under systemd and in the container image the "
-            "default is $STATE_DIRECTORY, which is /var/lib/raftcache."
+            description="The directory in which the node stores all of its data. It must be on a local file system, "
+            "and a relative path is resolved from the working directory. Under systemd and in the container image, "
+            "the default is $STATE_DIRECTORY, which is /var/lib/raftcache."
         ),
     )
     processes: str = field(
@@ -184,38 +187,40 @@ class NodeSection:
         metadata=_count_or_auto(
             1,
             PROCESSES_MAX,
-            description="The number of nodes that this host runs, each in its own process. They share data_dir "
-            "and limits.memory_bytes_max. `auto` runs one for each core that the host or container "
-            "may use. Their `host` label defaults to `name`.",
+            description="The number of nodes to run on this host, each in its own process. With `auto`, one node runs "
+            "for each CPU core that is available to the host or container. The nodes share node.data_dir and "
+            "limits.memory_bytes_max, and their `host` label defaults to the value of node.name.",
         ),
     )
     zone: str = field(
         default="",
         metadata=_text(
-            description="The node's zone. A shard's replicas are spread over zones. If empty, the value of "
-            "`raftcache node label` applies."
+            description="The availability zone in which the node runs. The cluster spreads the replicas of each shard "
+            "across zones. If empty, the zone that was set with `raftcache node label` is used."
         ),
     )
     rack: str = field(
         default="",
         metadata=_text(
-            description="The node's rack. Within a zone, replicas are spread over racks. If empty, the value of "
-            "`raftcache node label` applies."
+            description="The rack in which the node runs. Within a zone, the cluster spreads the replicas of each "
+            "shard across racks. If empty, the rack that was set with `raftcache node label` is used."
         ),
     )
     host: str = field(
         default="",
         metadata=_text(
-            description="The node's machine. Two replicas of a shard never share a host. If empty, the value of "
-            "`raftcache node label` applies; without that, the node counts as a host of its own."
+            description="The machine on which the node runs. The cluster never places two replicas of a shard on the "
+            "same host. If empty, the host that was set with `raftcache node label` is used, and a node without that "
+            "label is treated as a separate host."
         ),
     )
     realm: str = field(
         default="",
         metadata=_text(
-            description="A name that keeps copies of a cluster apart: nodes and clients talk only to nodes of "
-            "their own realm. Set it on every copy that runs elsewhere, such as staging, before its "
-            "first start, so that the copy never joins the original."
+            description="A name that isolates a copy of a cluster from the original, because nodes and clients "
+            "communicate only with nodes in the same realm. If you copy a cluster to another environment, such as "
+            "staging, set a different realm before you first start the copy, so that it can never join the original "
+            "cluster."
         ),
     )
 
@@ -226,45 +231,52 @@ class ListenSection:
 
     client: str = field(
         default="127.0.0.1:7400",
-        metadata=_address(description="The address for gRPC clients. Port 0 takes any free port."),
+        metadata=_address(
+            description="The address on which the node accepts gRPC clients. With port 0, the operating system "
+            "chooses a free port."
+        ),
     )
-    peer: str = field(default="127.0.0.1:7401", metadata=_address(description="The address for the other nodes."))
+    peer: str = field(
+        default="127.0.0.1:7401",
+        metadata=_address(description="The address on which the node accepts connections from other nodes."),
+    )
     admin: str = field(
         default="127.0.0.1:7402",
         metadata=_address(
-            description="The address for /metrics, /livez, /readyz, /version and the console. It changes nothing "
-            "and shows no values. It speaks HTTPS if tls.cert is set."
+            description="The HTTP address that serves /metrics, /livez, /readyz, /version and the web console. This "
+            "port cannot be used to change the cluster, and it shows stored values only as far as "
+            "console.key_browser allows. It uses HTTPS if tls.cert is set."
         ),
     )
     redis: str = field(
         default="",
         metadata=_address(
-            description="The address for Redis clients, where the node acts as a single Redis server with all "
-            "keys. Empty turns it off."
+            description="The address on which the node accepts Redis clients. On this port, the node behaves like a "
+            "standalone Redis server that holds all keys. If empty, the port is disabled."
         ),
     )
     redis_cluster: str = field(
         default="",
         metadata=_address(
-            description="The address for Redis Cluster clients, where the node acts as a node of a Redis Cluster. "
-            "Empty turns it off."
+            description="The address on which the node accepts Redis Cluster clients. On this port, the node behaves "
+            "like a member of a Redis Cluster. If empty, the port is disabled."
         ),
     )
     redis_sentinel: str = field(
         default="",
         metadata=_address(
-            description="The address for Redis Sentinel clients, who are sent to listen.redis of a node that works. "
-            "Empty turns it off."
+            description="The address on which the node accepts Redis Sentinel clients, which it directs to the "
+            "listen.redis address of a healthy node. If empty, the port is disabled."
         ),
     )
     advertise: str = field(
         default="",
         metadata=_per_port(
             PORTS,
-            description="The host that clients, other nodes and tools are told to dial for the ports beyond "
-            "loopback. It is required if one listens on a wildcard (0.0.0.0). A single port may also "
-            "get another number, as in `n1.example.com, client=localhost:17400`. If empty, the "
-            "addresses above are advertised.",
+            description="The host name or IP address that clients, other nodes and tools should use to reach this "
+            "node's non-loopback ports. It is required if a port listens on a wildcard address such as 0.0.0.0. You "
+            "can also advertise a different host and port number for an individual port, as in `n1.example.com, "
+            "client=localhost:17400`. If empty, the node advertises the addresses on which it listens.",
         ),
     )
 
@@ -282,21 +294,22 @@ class TlsSection:
         default="",
         metadata=_per_port(
             PORTS,
-            description="The PEM file with the node's certificate chain. It switches TLS on for all ports. "
-            "`node.crt, admin=web.crt` gives one port its own, `node.crt, admin=off` leaves one "
-            "plain, and `peer=node.crt` secures only one.",
+            description="The PEM file that contains the node's certificate chain. Setting it enables TLS on all "
+            "ports, unless you list exceptions. For example, `node.crt, admin=web.crt` uses a different certificate "
+            "on the admin port, `node.crt, admin=off` disables TLS on the admin port, and `peer=node.crt` enables "
+            "TLS only on the peer port.",
         ),
     )
     key: str = field(
-        default="", metadata=_per_port(PORTS, description="The PEM file with the private key of tls.cert.")
+        default="", metadata=_per_port(PORTS, description="The PEM file that contains the private key for tls.cert.")
     )
     ca: str = field(
         default="",
         metadata=_per_port(
             PORTS,
-            description="The PEM file with the authorities that must have signed the certificates of other nodes, "
-            "and those of clients if tls.client_auth asks for them. Write `peer=ca.crt` for an "
-            "authority that signs only nodes.",
+            description="The PEM file that contains the trusted certificate authorities (CAs). They are used to "
+            "verify the certificates of other nodes, and also those of clients if tls.client_auth is enabled. To "
+            "trust a CA only for connections between nodes, write `peer=ca.crt`.",
         ),
     )
     client_auth: str = field(
@@ -306,9 +319,9 @@ class TlsSection:
             "off",
             "optional",
             "required",
-            description="Whether clients of the ports with TLS must present a certificate; other nodes always "
-            "must. Probes need one too, unless you write `required, admin=off`. The `grpcio` server "
-            "does not support `optional`.",
+            description="Whether clients must present a certificate on ports that use TLS. Other nodes must always "
+            "present one. The requirement also applies to health probes, unless you exempt the admin port with "
+            "`required, admin=off`. If grpc.server is `grpcio`, the gRPC port does not support `optional`.",
         ),
     )
     user_field: str = field(
@@ -318,25 +331,27 @@ class TlsSection:
             "dns",
             "uri",
             "email",
-            description="The field of a client's certificate that is compared with the certificate names of "
-            "users: the subject's common name, or the subject alternative names of one kind.",
+            description="The field of a client certificate that identifies the user. The node compares this field "
+            "with the certificate names that are assigned to users. You can choose the subject's common name or one "
+            "type of subject alternative name.",
         ),
     )
     node_names: str = field(
         default="",
         metadata=_text(
-            description="The names in the certificates of nodes, separated by commas; `*` matches any text. The "
-            "peer port then accepts only a certificate whose common name, DNS name or URI matches. It "
-            "is required if the peer port shares its authority with another port, unless that is the "
-            "one of `raftcache certs`."
+            description="A comma-separated list of the names that identify a certificate as belonging to a node, in "
+            "which `*` matches any text. If set, the peer port accepts only certificates with a matching common "
+            "name, DNS name or URI. This setting is required if the peer port trusts the same certificate authority "
+            "(CA) as another port, unless the CA was created by `raftcache certs`."
         ),
     )
     insecure: bool = field(
         default=False,
         metadata=_flag(
-            description="Allows listening beyond loopback addresses without TLS, and with neither auth.required "
-            "nor required client certificates. Passwords then cross the network in the clear, and "
-            "without access control anybody who reaches the ports can read and change all data."
+            description="Allows the node to listen on non-loopback addresses without TLS, and without requiring "
+            "authentication through auth.required or client certificates. Without TLS, passwords are sent over the "
+            "network unencrypted. Without access control, anyone who can reach the ports can read and change all "
+            "data."
         ),
     )
 
@@ -353,17 +368,18 @@ class AuthSection:
     required: bool = field(
         default=False,
         metadata=_flag(
-            description="Makes clients sign in at this node from its first start, and keeps it out of any cluster "
-            "whose access control is off. A port beyond loopback needs this, or required client "
-            "certificates."
+            description="Requires clients to authenticate from the first time that the node starts, and prevents the "
+            "node from joining a cluster in which access control is disabled. To listen on a non-loopback address, "
+            "you must either enable this setting or require client certificates."
         ),
     )
     bootstrap_token_file: str = field(
         default="",
         metadata=_text(
-            description="A file with a secret of at least 32 characters that signs in as an administrator until "
-            "the node belongs to a cluster, for `raftcache init` from another machine. On the node's "
-            "own machine, admin.token in data_dir does that at any time."
+            description="A file that contains a secret of at least 32 characters, which lets you run `raftcache init` "
+            "from another machine. The secret authenticates you as an administrator until the node joins a cluster. "
+            "On the node's own machine, you can use the file admin.token in the data directory instead, which is "
+            "always valid."
         ),
     )
     grace_ms: int = field(
@@ -371,9 +387,9 @@ class AuthSection:
         metadata=_duration_ms(
             2_000,
             7 * 86_400_000,
-            description="How long a node that cannot reach the catalog goes on with its copy of the users and "
-            "roles. It hears of no revocation meanwhile, and refuses clients afterwards. The default "
-            "outlasts the reboot of a host.",
+            description="How long a node continues to use its local copy of the users and roles when it cannot reach "
+            "the catalog, which is the shard that stores them. During this time, the node does not learn of revoked "
+            "permissions, and afterward it rejects clients. The default is long enough for a host to reboot.",
         ),
     )
     audit_log: str = field(
@@ -382,8 +398,9 @@ class AuthSection:
             "file",
             "stderr",
             "off",
-            description="Where sign-ins, refusals and changes are recorded, as JSON lines. `file` means "
-            "audit-access.log and audit-changes.log in the data directory.",
+            description="Where the node writes its audit log, which records logins, denied requests and changes as "
+            "JSON lines. With `file`, the records are written to audit-access.log and audit-changes.log in the data "
+            "directory.",
         ),
     )
 
@@ -402,9 +419,10 @@ class StorageSection:
         metadata=_size(
             0,
             GIB,
-            description="The lowest rate at which the node rereads its records, checkpoints and log to find "
-            "corruption. It reads faster if a pass would take over two hours. 0 turns the scrub off. "
-            "A record counts as at least 1.5 KiB, and a whole pass as at least 64 MiB.",
+            description="The minimum read rate of the scrub, a background task that rereads the node's records, "
+            "checkpoints and log to detect corruption. The scrub reads faster if a full pass would otherwise take "
+            "more than two hours. For this rate, each record counts as at least 1.5 KiB and each pass as at least 64 "
+            "MiB. Set it to 0 to disable the scrub.",
         ),
     )
     log_bytes_max: int = field(
@@ -412,10 +430,12 @@ class StorageSection:
         metadata=_size(
             4 * MIB,
             1 * TIB,
-            description="The maximum size of the log of all shards together. Beyond it, the shard with the oldest "
-            "segment drops the log below its checkpoint; if that is not enough, it writes a new "
-            "checkpoint. While a replica is absent or catches up, the log may grow to eight times this size, as "
-            "long as twice disk_free_bytes_min is free. It must hold four segments, which is 128 MiB.",
+            description="The maximum size of the write-ahead log, which all shards on the node share. When the log "
+            "exceeds this size, the shard with the oldest entries discards the entries that its checkpoint already "
+            "covers, and writes a new checkpoint if necessary. While a replica is down or catching up, the log can "
+            "grow to eight times this size, provided that the free disk space is at least twice "
+            "storage.disk_free_bytes_min. The value must be large enough for four log segments, which is 128 MiB by "
+            "default.",
         ),
     )
     shard_bytes_max: int = field(
@@ -423,9 +443,9 @@ class StorageSection:
         metadata=_size(
             0,
             16 * TIB,
-            description="The maximum size of one shard's records on disk. With 0, only the disk limits it. At 90 "
-            "% the shard refuses writes and still serves reads and deletes; the last 10 % is for "
-            "writes in flight. So it must be at least 2560 MiB.",
+            description="The maximum disk space for the records of one shard, or 0 for no limit. A shard rejects "
+            "writes when it reaches 90% of this size, but continues to serve reads and deletes. Because the "
+            "remaining 10% must hold the writes that are already in progress, a limit must be at least 2560 MiB.",
         ),
     )
     watch_history_bytes: int = field(
@@ -433,9 +453,9 @@ class StorageSection:
         metadata=_size(
             64 * KIB,
             64 * GIB,
-            description="The memory for the recent changes of all shards, from which watchers resume. A change "
-            "takes its key, its old and its new value, and 270 bytes. A watcher that is further "
-            "behind gets COMPACTED.",
+            description="The amount of memory in which the node keeps the recent changes of all shards, so that "
+            "watchers can resume after an interruption. Each change uses the size of its key, its old value and its "
+            "new value, plus 270 bytes. A watcher that falls behind this history receives the error COMPACTED.",
         ),
     )
     disk_free_bytes_min: int = field(
@@ -443,9 +463,9 @@ class StorageSection:
         metadata=_size(
             0,
             1 * TIB,
-            description="With less free disk space the node refuses writes and transfers its leaderships, but "
-            "keeps voting. The default holds several segments, so that the log never meets a full "
-            "disk.",
+            description="The amount of disk space that the node keeps free. When less is available, the node rejects "
+            "writes and transfers its leaderships to other nodes, but continues to vote. The default leaves space "
+            "for several log segments, so that the log does not run out of disk space.",
         ),
     )
 
@@ -488,9 +508,10 @@ class RaftSection:
         metadata=_duration_ms(
             5,
             1_000,
-            description="Raft's unit of time. A leader sends a heartbeat every 2 ticks, and a follower starts an "
-            "election after 10 to 19 ticks without one. Raise it if nodes are far apart, so that 10 "
-            "ticks are many round trips. It must be the same on all nodes.",
+            description="The length of a tick, which is the unit of Raft's timers. A leader sends a heartbeat every 2 "
+            "ticks, and a follower starts an election after 10 to 19 ticks without a heartbeat. If the nodes are far "
+            "apart, increase this value so that 10 ticks are much longer than a network round trip. All nodes must "
+            "use the same value.",
         ),
     )
 
@@ -564,9 +585,10 @@ class LimitsSection:
         metadata=_size(
             1,
             VALUE_BYTES_CEILING,
-            description="The maximum size of a value, an element of a collection or a published message. A node "
-            "with less than 1 GiB of memory accepts at most 1/64 of its memory. From feature level 2, this does not "
-            "limit the length of a string that SETBIT, SETRANGE or BITFIELD has changed, which is stored in chunks.",
+            description="The maximum size of a value, a collection element or a published message. On a node with "
+            "less than 1 GiB of memory, the limit is at most 1/64 of the memory. At feature level 2 and above, a "
+            "string that was modified with SETBIT, SETRANGE or BITFIELD can be longer, because it is stored in "
+            "chunks.",
         ),
     )
     batch_reply_bytes_max: int = field(
@@ -574,9 +596,9 @@ class LimitsSection:
         metadata=_size(
             1 * MIB,
             1 * GIB,
-            description="The maximum bytes of a Redis reply, and of the values in the response to a gRPC batch or "
-            "transaction. A gRPC write beyond it is applied, but its result is reported as unknown. A node accepts at "
-            "most 1/8 of its memory.",
+            description="The maximum size of a Redis reply, and the maximum total size of the values in the response "
+            "to a gRPC batch or transaction. If a gRPC write would exceed this limit, the write is still applied, "
+            "but its outcome is reported as unknown. The effective limit is at most 1/8 of the node's memory.",
         ),
     )
     transaction_bytes_max: int = field(
@@ -584,8 +606,8 @@ class LimitsSection:
         metadata=_size(
             4 * KIB,
             REQUEST_BYTES_DEFAULT,
-            description="The maximum bytes of keys and values in one transaction, counting both branches and the "
-            "conditions.",
+            description="The maximum total size of the keys and values in one transaction, including its conditions "
+            "and both of its branches.",
         ),
     )
     redis_call_bytes_max: int = field(
@@ -593,9 +615,10 @@ class LimitsSection:
         metadata=_size(
             64 * KIB,
             4 * GIB,
-            description="The maximum memory for the arguments of one Redis command, MULTI or script, and as much for "
-            "what it reads and for what it changes. An argument counts 48 bytes more than its length, and a key 256. "
-            "A node accepts at most 1/8 of its memory.",
+            description="The maximum amount of memory for one Redis command, MULTI transaction or script. The limit "
+            "applies separately to the arguments, the data that is read and the data that is changed. Each argument "
+            "counts as its length plus 48 bytes, and each key as its length plus 256 bytes. The effective limit is "
+            "at most 1/8 of the node's memory.",
         ),
     )
     redis_call_work_max: int = field(
@@ -603,9 +626,10 @@ class LimitsSection:
         metadata=_count(
             1_000,
             1 << 40,
-            description="The maximum work of one Redis command, MULTI or script. Each command counts 1, and so does "
-            "each page of a collection that it reads, and each 8 KiB of values that it processes. The other "
-            "transactions of its slot wait meanwhile, by default for up to about a minute.",
+            description="The maximum amount of work that one Redis command, MULTI transaction or script may do. One "
+            "unit of work is counted for each command, for each page of a collection that is read, and for each 8 "
+            "KiB of values that are processed. Other transactions on the same hash slot must wait while the call "
+            "runs, which can take up to about a minute with the default limit.",
         ),
     )
     memory_bytes_max: int = field(
@@ -613,10 +637,11 @@ class LimitsSection:
         metadata=_size(
             0,
             16 * TIB,
-            description="The node's memory limit without the page cache; at least 256 MiB. The limit of its "
-            "cgroup and the size of the machine apply too, and 0 means only those. Below 4 GiB the "
-            "default sizes of buffers shrink to fit. Near the limit the node refuses writes and "
-            "transfers its leaderships. With node.processes the limit is divided among the nodes.",
+            description="The maximum amount of memory that the node may use, excluding the page cache. The node also "
+            "respects its cgroup limit and the machine's memory size, and with 0 these are the only limits. Any "
+            "other value must be at least 256 MiB. When the node approaches its limit, it rejects writes and "
+            "transfers its leaderships to other nodes. If the limit is below 4 GiB, the default buffer sizes are "
+            "reduced to fit. If node.processes runs several nodes, the limit is divided among them.",
         ),
     )
     connections_max: int = field(
@@ -624,9 +649,10 @@ class LimitsSection:
         metadata=_count(
             1,
             1_000_000,
-            description="The maximum number of client connections on all ports together (Redis: 10,000). Clients "
-            "get at least half of the process's file descriptors (LimitNOFILE); the rest is for the "
-            "log, the states, probes and other nodes.",
+            description="The maximum number of client connections across all ports. The default is the same as in "
+            "Redis. Connections are also limited by the process's file descriptors (LimitNOFILE). At least half of "
+            "the descriptors are available to clients, and the rest are reserved for the log, database files, health "
+            "probes and other nodes.",
         ),
     )
 
@@ -691,8 +717,9 @@ class LimitsSection:
         metadata=_size(
             1 * KIB,
             4 * GIB,
-            description="The maximum disk space of a shard for idempotency keys and their results. One user may take "
-            "half of it, by default enough for 20,000 puts a second. Beyond it, writes with a new key are refused.",
+            description="The maximum disk space that each shard uses to store idempotency keys and the results of "
+            "their writes. A single user may use half of this space, which by default is enough for 20,000 puts per "
+            "second. When the limit is reached, writes with a new idempotency key are rejected.",
         ),
     )
 
@@ -715,8 +742,8 @@ class GrpcSection:
         metadata=_choice(
             "http2",
             "grpcio",
-            description="Which implementation serves gRPC: `http2` is built in, and `grpcio` is gRPC's own "
-            "library, which takes 30 to 40 times as much CPU time per call.",
+            description="The server implementation for the gRPC port. `http2` is raftcache's built-in server. "
+            "`grpcio` is the official gRPC library, which uses 30 to 40 times as much CPU time per call.",
         ),
     )
 
@@ -735,9 +762,10 @@ class RedisSection:
         metadata=_duration_ms(
             100,
             600_000,
-            description="How long a command waits, for a leader or behind other commands, before its connection is "
-            "closed. The time in which it makes progress does not count. The default lets workers "
-            "outlive a minute without a majority.",
+            description="How long a Redis command may wait, for example for a leader or behind other commands, before "
+            "the node closes its connection. Time during which the command makes progress does not count. The "
+            "default is long enough for clients such as queue workers to stay connected while a shard has no "
+            "majority for a minute.",
         ),
     )
     database_kind: str = field(
@@ -745,22 +773,25 @@ class RedisSection:
         metadata=_choice(
             "pinned",
             "sharded",
-            description="The kind of each database that this node creates. A pinned one lies in one shard, and is as "
-            "atomic as a single Redis. A sharded one is spread over all shards, and is atomic within each slot.",
+            description="How the Redis databases that this node creates are stored. A `pinned` database is kept in "
+            "one shard, so its commands are as atomic as on a standalone Redis server. A `sharded` database is "
+            "spread across all shards, and its commands are atomic only within a hash slot.",
         ),
     )
     strict_order: bool = field(
         default=False,
         metadata=_flag(
-            description="Runs the commands of a connection one after the other, at a round trip each. Otherwise a "
-            "pipeline keeps its order within each pinned database, and within each slot of a sharded one."
+            description="Whether the node waits for each command of a Redis connection to finish before it starts the "
+            "next, which costs a round trip per command. If disabled, pipelined commands are ordered only within "
+            "each pinned database, and within each hash slot of a sharded database."
         ),
     )
     strict_multi: bool = field(
         default=False,
         metadata=_flag(
-            description="Refuses a MULTI that cannot be atomic as a whole, such as one over several slots of a "
-            "sharded database. Otherwise it runs, and is atomic within each slot."
+            description="Whether the node rejects a MULTI transaction that cannot run atomically, such as one that "
+            "spans several hash slots of a sharded database. If disabled, the transaction runs, but is atomic only "
+            "within each slot."
         ),
     )
     script_cpu_ms: int = field(
@@ -768,16 +799,17 @@ class RedisSection:
         metadata=_duration_ms(
             20,
             60_000,
-            description="The CPU time after which a Lua script is stopped, without effect. A script gets 0.1 ms more "
-            "for each redis.call, and 1 s more for each MB that it receives or sends, up to 2 minutes. The other "
-            "scripts of the same user, and the transactions of the same slot, wait while one runs.",
+            description="The CPU time after which a Lua script is aborted and its changes are discarded. The limit is "
+            "extended by 0.1 ms for each redis.call and by 1 s for each MB that the script receives or sends, up to "
+            "2 minutes. While a script runs, the same user's other scripts and other transactions on the same hash "
+            "slot must wait.",
         ),
     )
     sentinel_masters: str = field(
         default="mymaster",
         metadata=_text(
-            description="The master names that listen.redis_sentinel knows, separated by commas. All lead to the "
-            "same node and the same keys."
+            description="A comma-separated list of the master names that clients can look up on the Sentinel port "
+            "(listen.redis_sentinel). All names refer to the same node and the same keys."
         ),
     )
 
@@ -790,8 +822,9 @@ class RedisSection:
         metadata=_size(
             16 << 20,
             1 << 30,
-            description="The memory of one user's Lua interpreter. Passing a value on takes several times its size. "
-            "All idle interpreters of a node together hold at most this much too.",
+            description="The maximum amount of memory for each user's Lua interpreter. A script needs several times "
+            "the size of a value in order to pass that value on. The same limit applies to the combined memory of "
+            "all idle interpreters on a node.",
         ),
     )
 
@@ -841,15 +874,16 @@ class ConsoleSection:
     enabled: bool = field(
         default=True,
         metadata=_flag(
-            description="Whether this node serves the console. The consoles of other nodes show this node in any case."
+            description="Whether this node serves the web console. Even if this is disabled, the node still appears "
+            "in the consoles of other nodes."
         ),
     )
     hosts: str = field(
         default="",
         metadata=_text(
-            description="Further DNS names under which people open the console, separated by commas. IP "
-            "addresses, localhost, the host's name and the advertised names always work. Other names "
-            "are refused, to prevent DNS rebinding."
+            description="A comma-separated list of additional DNS names at which the console can be opened. IP "
+            "addresses, localhost, the machine's host name and the node's advertised names are always accepted. Any "
+            "other name is rejected to prevent DNS rebinding attacks."
         ),
     )
     key_names: str = field(
@@ -859,10 +893,10 @@ class ConsoleSection:
             "never",
             "local",
             "always",
-            description="Who may see the names of hot keys and slow requests' keys in this console. `local` means "
-            "callers on this machine, including SSH tunnels. With access control, a user never sees a "
-            "key that it may not read, and `auto` is `always`. Without it, `auto` is `never` if the "
-            "client port has TLS, and otherwise `local`.",
+            description="Who can see key names in the console's lists of hot keys and slow requests. `local` shows "
+            "them only to clients on the node's machine, including SSH tunnels. If access control is enabled, `auto` "
+            "means `always`, and users see only the keys that they are allowed to read. Otherwise, `auto` means "
+            "`never` if the gRPC port uses TLS, and `local` if it does not.",
         ),
     )
     key_browser: str = field(
@@ -871,9 +905,10 @@ class ConsoleSection:
             "users",
             "local",
             "off",
-            description="Who may search keys and see values in this console. `users` means signed-in users, each "
-            "with its own rights. `local` adds callers on this machine while access control is off. "
-            "Both must also be allowed by console.key_names.",
+            description="Who can search for keys and view their values in the console. `users` allows logged-in users "
+            "to browse the keys that they are allowed to read. `local` additionally allows clients on the node's "
+            "machine while access control is disabled. In both cases, console.key_names must also allow the client "
+            "to see key names.",
         ),
     )
 
@@ -885,7 +920,7 @@ class LogSection:
     level: str = field(
         default="info",
         metadata=_choice(
-            "debug", "info", "warning", "error", description="The least severe level of events that are logged."
+            "debug", "info", "warning", "error", description="The minimum severity of the events that are logged."
         ),
     )
     format: str = field(
@@ -894,8 +929,8 @@ class LogSection:
             "auto",
             "json",
             "console",
-            description="The format of log lines. `auto` is `console` on a terminal, and otherwise `json` (one "
-            "object per line).",
+            description="The format of log lines. `json` writes one JSON object per line, and `console` writes "
+            "human-readable text. `auto` selects `console` on a terminal and `json` otherwise.",
         ),
     )
 

@@ -45,10 +45,10 @@ def _dump(config: Config, *, only_changed: bool) -> str:
 def sample() -> str:
     """Returns the sample configuration file: every public setting, commented out, with its default, range and description."""
     parts = [
-        "# raftcache: every setting of a node, with its default.\n"
-        "# Uncomment what you change. Precedence: command line, then RAFTCACHE_SECTION__KEY in the environment, then this\n"
-        '# file, then the default. Sizes need a unit ("64MiB"). Durations have one ("150ms"), or are bare numbers in the unit\n'
-        "# of the setting's name. `raftcache config check` reads this file as the server does.\n"
+        "# This file lists every setting of a raftcache node with its default value. To change a setting, uncomment it.\n"
+        "# Command-line options override environment variables (RAFTCACHE_SECTION__KEY), and both override this file.\n"
+        '# Sizes require a unit, as in "64MiB". Durations accept a unit, as in "150ms", and otherwise use the unit in the\n'
+        "# setting's name. Run `raftcache config check` to validate this file before you start the server.\n"
     ]
     for section, items in public_fields().items():
         parts.append(f"\n[{section}]\n")
@@ -65,13 +65,13 @@ def _comment(text: str) -> str:
 
 
 def allowed_values(setting: Setting) -> str:
-    """Returns a sentence such as " One of a, b." with a setting's allowed values, or "" if any text is allowed. The
+    """Returns a sentence such as " Values: a, b." with a setting's allowed values, or "" if any text is allowed. The
     sentence has a leading space.
     """
     if setting.choices:
-        return f" One of {', '.join(setting.choices)}."
+        return f" Values: {', '.join(setting.choices)}."
     if setting.hi:
-        return f" {format_value(setting, setting.lo)} to {format_value(setting, setting.hi)}."
+        return f" Range: {format_value(setting, setting.lo)} to {format_value(setting, setting.hi)}."
     return ""
 
 

@@ -73,7 +73,7 @@ def violations(config: Config) -> Iterator[ConfigViolation]:
             yield ConfigViolation(f"node.{label}", f"must be {LABEL_RULE}")
     if "@" in config.telemetry.otlp_endpoint:
         # No setting holds a secret, so that all may be shown.
-        problem = "must have no user or password; give credentials in OTEL_EXPORTER_OTLP_HEADERS"
+        problem = "must not contain a user or password; set credentials in OTEL_EXPORTER_OTLP_HEADERS"
         yield ConfigViolation("telemetry.otlp_endpoint", problem)
 
 
@@ -162,7 +162,7 @@ def _capacity_requirements(config: Config) -> tuple[_SizeRequirement, ...]:
             memtables,
             f"memtables of {format_size(storage.memtable_bytes)}",
         ),
-        ("storage.log_bytes_max", storage.log_bytes_max, 4 * storage.segment_bytes, "four segments"),
+        ("storage.log_bytes_max", storage.log_bytes_max, 4 * storage.segment_bytes, "four log segments"),
         (
             "storage.log_bytes_max",
             storage.log_bytes_max,
@@ -193,7 +193,7 @@ def _check_addresses(config: Config) -> Iterator[ConfigViolation]:
         if address := getattr(config.listen, port):
             host, number = parse_address(address)
             if number and (host, number) in taken:
-                yield ConfigViolation(f"listen.{port}", f"{address} is taken by listen.{taken[host, number]}")
+                yield ConfigViolation(f"listen.{port}", f"{address} is already used by listen.{taken[host, number]}")
             taken[host, number] = port
         elif port in ("client", "peer", "admin"):
             yield ConfigViolation(f"listen.{port}", "is empty; write host:port")
@@ -206,7 +206,11 @@ def _check_advertised(config: Config) -> Iterator[ConfigViolation]:
     listen, path = config.listen, "listen.advertise"
     if has_port_number(general := parse_per_port(listen.advertise).get(ALL_PORTS, "")):
         yield ConfigViolation(
-            path, f"{general} is no host; write a host (IPv6 in brackets), or name one port, as in client=HOST:PORT"
+            path,
+            (
+                f"{general} includes a port number; write only a host (IPv6 in brackets), or specify which port it is "
+                "for, as in client=HOST:PORT"
+            ),
         )
         return
     for port in PORTS:
@@ -221,7 +225,11 @@ def _check_advertised(config: Config) -> Iterator[ConfigViolation]:
             continue
         if is_wildcard(host):
             yield ConfigViolation(
-                path, f"must name a host for listen.{port}, because {address} is a wildcard, which cannot be dialled"
+                path,
+                (
+                    f"must specify a host for listen.{port}, because {address} is a wildcard address, which others "
+                    "cannot connect to"
+                ),
             )
 
 
@@ -242,7 +250,7 @@ def _check_processes(config: Config) -> Iterator[ConfigViolation]:
         why = " with this storage.memtable_bytes" if memory_needed(config) > MEMORY_BYTES_MIN else ""
         yield ConfigViolation(
             "node.processes",
-            f"{count} nodes need {format_size(needed)} of memory{why}, and the limit is {format_size(memory)}",
+            f"{count} nodes need {format_size(needed)} of memory{why}, but the limit is {format_size(memory)}",
         )
 
 
@@ -251,12 +259,12 @@ def _check_tls(config: Config) -> Iterator[ConfigViolation]:
     tls = config.tls
     secured = {port: each for port in PORTS if (each := tls_of(tls, port)).cert}
     if keyless := [port for port, each in secured.items() if not each.key]:
-        yield ConfigViolation("tls.key", f"must be set for listen.{keyless[0]}, because tls.cert is")
+        yield ConfigViolation("tls.key", f"must be set for listen.{keyless[0]}, because tls.cert is set")
     verifying = [port for port, each in secured.items() if each.client_auth != OFF]
     for name, used_by, needs in (
         ("key", list(secured), "tls.cert"),
-        ("ca", verifying, "tls.cert, and on a port for clients also tls.client_auth"),
-        ("client_auth", [port for port in secured if port != "peer"], "tls.cert on a port for clients"),
+        ("ca", verifying, "tls.cert, and also tls.client_auth on a client port"),
+        ("client_auth", [port for port in secured if port != "peer"], "tls.cert on a client port"),
     ):
         values = parse_per_port(getattr(tls, name))
         in_effect = {port if port in values else ALL_PORTS for port in used_by}
@@ -287,7 +295,8 @@ def _check_client_auth(config: Config) -> Iterator[ConfigViolation]:
         if (port, tls.client_auth, config.grpc.server) == ("client", "optional", "grpcio"):
             yield ConfigViolation(
                 "tls.client_auth",
-                "grpcio either requires a certificate or asks for none; write required or off, or grpc.server = http2",
+                "grpcio does not support optional client certificates; write required or off, or set grpc.server = "
+                "http2",
             )
 
 
@@ -302,8 +311,8 @@ def _check_exposure(config: Config) -> Iterator[ConfigViolation]:
         if port == "peer" and not own.cert and auth.required:
             yield ConfigViolation(
                 path,
-                f"{exposed}, so anybody on the network could act as a node and get around auth.required; set "
-                "tls.cert, tls.key and tls.ca for this port, also if tls.insecure is on",
+                f"{exposed}, so anybody on the network could act as a node and bypass auth.required; set tls.cert, "
+                "tls.key and tls.ca for this port, even if tls.insecure is enabled",
             )
         elif not own.cert and not tls.insecure:
             yield ConfigViolation(
@@ -323,7 +332,8 @@ def _check_exposure(config: Config) -> Iterator[ConfigViolation]:
         elif auth.bootstrap_token_file and port == "client":
             yield ConfigViolation(
                 "auth.bootstrap_token_file",
-                f"protects nothing, because anybody could run `raftcache init` at {address}; set auth.required = true",
+                f"provides no protection, because anybody could run `raftcache init` at {address}; set auth.required "
+                "= true",
             )
 
 

@@ -118,7 +118,7 @@ def test_unknown_names_in_environment_and_flags_say_where_they_stand() -> None:
     [
         ("limits.value_bytes_max", "1XB", "\"1XB\" has the unknown unit 'XB'; write"),
         ("limits.value_bytes_max", "1GiB", '"1GiB" is out of range; the range is 1B to 16MiB'),
-        ("redis.database_bytes_max", 4, '4 needs a unit, and quotes: write "4B"'),
+        ("redis.database_bytes_max", 4, '4 needs a unit and quotes: write "4B"'),
         ("redis.database_bytes_max", "4", '"4" needs a unit'),
         ("limits.value_bytes_max", True, "true is not a number"),
         ("limits.value_bytes_max", 1.5, "1.5 is not a number"),
@@ -147,10 +147,10 @@ def test_a_wrong_value_is_refused_with_what_is_allowed(path: str, value: object,
 
 
 def test_a_file_that_is_missing_or_no_toml_is_refused_by_name(write: Write, tmp_path: Path) -> None:
-    """A settings file that is missing or is not TOML is refused with its path."""
+    """A settings file that is missing or is not valid TOML is refused with its path."""
     missing = tmp_path / "missing.toml"
     assert f"{missing}: cannot be read: No such file or directory" == refusal(path=missing)
-    assert "is not TOML: " in refusal(path=write("[raft\n"))
+    assert "is not valid TOML: " in refusal(path=write("[raft\n"))
     binary = tmp_path / "binary.toml"
     binary.write_bytes(b"\xff\xfe")
     assert f"{binary}: is not UTF-8 text" == refusal(path=binary)

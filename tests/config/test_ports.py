@@ -26,11 +26,11 @@ def test_an_exception_changes_only_its_port(text: str, expected: list[str]) -> N
 @pytest.mark.parametrize(
     ("name", "text", "words"),
     [
-        ("tls.cert", "a, grpc=b", "the ports of this setting are client, peer"),
-        ("tls.cert", "a, redis-cluster=b", "names the port redis-cluster"),
+        ("tls.cert", "a, grpc=b", "the valid ports are client, peer"),
+        ("tls.cert", "a, redis-cluster=b", "does not apply to the port redis-cluster"),
         ("tls.cert", "peer=a, peer=b", "twice"),
         ("tls.cert", "a, peer=", "no value for the port peer"),
-        ("tls.client_auth", "required, peer=off", "names the port peer"),
+        ("tls.client_auth", "required, peer=off", "does not apply to the port peer"),
         ("tls.client_auth", "off, admin=require", "did you mean required"),
         ("tls.client_auth", "admin=off, required", "is not one of"),
         ("tls.cert", " , peer=a", "no value before its first comma"),
@@ -63,5 +63,5 @@ def test_a_sentinel_port_needs_a_redis_port_that_clients_can_dial() -> None:
     load(flags=wildcard)
     with pytest.raises(ConfigError, match="sends its clients there"):
         load(flags=sentinel)
-    with pytest.raises(ConfigError, match=r"must name a host for listen\.redis,"):
+    with pytest.raises(ConfigError, match=r"must specify a host for listen\.redis,"):
         load(flags=sentinel | wildcard)

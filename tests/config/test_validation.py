@@ -110,9 +110,9 @@ def test_passwords_without_tls_leave_no_way_around_them() -> None:
     """`tls.insecure` allows plain client ports with `auth.required`, but not a plain peer port, which may do anything."""
     trusted = {"listen.client": "192.0.2.1:7400", "tls.insecure": True, "auth.required": True}
     load(flags=trusted)
-    with pytest.raises(ConfigError, match=r"listen\.peer: .*get around auth\.required"):
+    with pytest.raises(ConfigError, match=r"listen\.peer: .*bypass auth\.required"):
         load(flags=trusted | {"listen.peer": "192.0.2.1:7401"})
-    with pytest.raises(ConfigError, match="protects nothing"):
+    with pytest.raises(ConfigError, match="provides no protection"):
         load(flags=trusted | {"auth.required": False, "auth.bootstrap_token_file": "token"})
 
 

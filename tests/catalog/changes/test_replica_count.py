@@ -70,7 +70,7 @@ def codes(metadata: ClusterMetadata) -> list[str]:
 @pytest.mark.parametrize("value", ["0", "2", "4", "9", "-3", "five", "", "3.0"])
 def test_a_bad_count_is_refused_with_the_allowed_ones(value: str) -> None:
     """Only 1, 3, 5 and 7 are replica counts."""
-    with pytest.raises(InvalidRequest, match="replicas is 1, 3, 5 or 7"):
+    with pytest.raises(InvalidRequest, match="replicas must be 1, 3, 5 or 7"):
         with_setting(cluster(), "replicas", value)
 
 

@@ -155,7 +155,7 @@ def test_settings_have_units_and_ranges(name: str, value: str, shown: str, wrong
     changed = with_changed_setting(DEFAULTS, name=name, value=value)
     assert shown == settings_as_text(changed)[name]
     assert changed == with_changed_setting(DEFAULTS, name=name, value=shown)
-    with pytest.raises(InvalidRequest, match=f"{name} is .* (to|or) "):
+    with pytest.raises(InvalidRequest, match=f"{name} must be .* (to|or) "):
         with_changed_setting(DEFAULTS, name=name, value=wrong)
 
 
