@@ -236,17 +236,20 @@ def _linked(type_: str, known: set[str]) -> list[str]:
 
 def settings_reference() -> str:
     """Returns the page of all public settings, those of a node and those of the cluster."""
-    head = ("setting", "default", "meaning")
+    head = ("Setting", "Default", "Description")
     parts = [
-        "# Settings reference\n\nWhere settings come from, and which ones matter: [Settings](../how-to/operations/settings.md).\n",
-        "## Each node\n\nA node reads these at its start.\n",
+        "# Settings reference\n\nThis page lists the settings of a node and the settings of the whole cluster, with "
+        "their defaults. To learn how to change them and which ones you are likely to need, see "
+        "[Settings](../how-to/operations/settings.md). The [glossary](data-model.md#glossary) defines the terms "
+        "that are used here.\n",
+        "## Each node\n\nA node reads these settings when it starts, so you must restart the node to apply a change.\n",
     ]
     for section, items in public_fields().items():
         rows = []
         for key, item in items.items():
             setting = setting_of(item)
             per_port = (
-                " It may [differ by port](../how-to/operations/tls.md#configure-ports-individually)."
+                " You can [set it for each port](../how-to/operations/tls.md#configure-ports-individually)."
                 if setting.ports
                 else ""
             )
@@ -258,11 +261,14 @@ def settings_reference() -> str:
         (
             f"`{name}`",
             f"`{defaults[name]}`",
-            each.description + (f" {each.allowed}." if each.unit != "switch" and name != "replicas" else ""),
+            each.description + (f" Range: {each.allowed}." if each.unit != "switch" and name != "replicas" else ""),
         )
         for name, each in PUBLIC_SETTINGS.items()
     ]
-    parts.append("## The whole cluster\n\n`raftcache cluster set NAME VALUE` changes these while the cluster runs.\n")
+    parts.append(
+        "## The whole cluster\n\nThese settings apply to all nodes. You can change them while the cluster is running "
+        "with `raftcache cluster set NAME VALUE`.\n"
+    )
     return "\n".join([*parts, table(head, rows)])
 
 
@@ -275,11 +281,15 @@ def metrics_and_events() -> str:
     events = [(f"`{name}`", level.name.lower(), text) for name, (level, text) in EVENTS.items()]
     return "\n".join(
         (
-            "# Metrics and events\n\nWhich of them to watch: [Monitoring](../how-to/operations/monitoring.md).\n",
-            "## Metrics\n\nServed at `/metrics` of the admin port. Times are in seconds, sizes in bytes.\n",
-            table(("metric", "labels", "meaning"), metrics),
-            "## Events\n\nThe `event` of a log line; `raftcache_events_total` counts them.\n",
-            table(("event", "level", "meaning"), events),
+            "# Metrics and events\n\nThis page lists the Prometheus metrics that a node exports and the events that it "
+            "logs. For advice on which ones to watch, see [Monitoring](../how-to/operations/monitoring.md). The "
+            "[glossary](data-model.md#glossary) defines the terms that are used here.\n",
+            "## Metrics\n\nEach node serves its metrics at `/metrics` on its admin port. Times are in seconds, and "
+            "sizes are in bytes.\n",
+            table(("Metric", "Labels", "Description"), metrics),
+            "## Events\n\nEach log line contains one of the following names in its `event` field. The metric "
+            "`raftcache_events_total` counts how often each event has occurred.\n",
+            table(("Event", "Level", "Description"), events),
         )
     )
 
@@ -290,8 +300,12 @@ def alerts() -> str:
         (f"[Raftcache{each.name}](../how-to/{each.page})", each.severity, f"{each.minutes} min", each.summary)
         for each in ALERTS
     ]
-    head = "# Alerts\n\nEach links to the page that says what to do. How to load them: [Monitoring](../how-to/operations/monitoring.md).\n\n"
-    return head + table(("alert", "severity", "after", "meaning"), rows)
+    head = (
+        "# Alerts\n\nThis page lists the Prometheus alerts that come with raftcache. An alert fires when its condition has "
+        "held for the time shown, and its name links to instructions for resolving the problem. To load the alerts into "
+        "Prometheus, see [Monitoring](../how-to/operations/monitoring.md).\n\n"
+    )
+    return head + table(("Alert", "Severity", "Fires after", "Description"), rows)
 
 
 if __name__ == "__main__":

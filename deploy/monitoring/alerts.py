@@ -50,7 +50,7 @@ def _calls(codes: str) -> str:
 ALERTS = (
     Alert(
         "NoLeader",
-        "Shards have no leader and serve no requests.",
+        "One or more shards have no leader and cannot serve requests.",
         "troubleshooting/quorum-lost.md",
         f"{names.NODE_LEADERLESS.name} > {names.NODE_STOPPED.name} or sum without (kind) ({names.SHARDS_WITHOUT_QUORUM.name}) > 0",
         minutes=1,
@@ -58,7 +58,7 @@ ALERTS = (
     ),
     Alert(
         "RequestsFail",
-        "More than 5 % of the calls fail.",
+        "More than 5% of the requests to the node are failing with server errors.",
         "troubleshooting/troubleshooting.md",
         f"{_calls('UNAVAILABLE|UNKNOWN|INTERNAL|DATA_LOSS')} > 0.05 * {_calls('.+')}",
         minutes=6,
@@ -66,7 +66,7 @@ ALERTS = (
     ),
     Alert(
         "DiskFull",
-        "The disk is full, and the node refuses writes.",
+        "The node is rejecting writes because its disk is full.",
         "troubleshooting/disk-full.md",
         f"{names.NODE_DISK_FULL.name} > 0",
         minutes=1,
@@ -74,7 +74,7 @@ ALERTS = (
     ),
     Alert(
         "MemoryFull",
-        "The memory is full, and the node refuses writes.",
+        "The node is rejecting writes because it is close to its memory limit.",
         "troubleshooting/troubleshooting.md#memory-is-full",
         f"{names.NODE_MEMORY_FULL.name} > 0",
         minutes=1,
@@ -82,7 +82,7 @@ ALERTS = (
     ),
     Alert(
         "ShardFull",
-        "A shard is full and refuses writes.",
+        "A shard is rejecting writes because it is close to its size limit.",
         "troubleshooting/troubleshooting.md#a-shard-is-full",
         f"{names.NODE_FULL.name} > 0",
         minutes=1,
@@ -90,7 +90,7 @@ ALERTS = (
     ),
     Alert(
         "ReplicaBroken",
-        "A replica has stopped, or still lacks log entries that damage destroyed.",
+        "A replica has stopped, or has not recovered the log entries that it lost to corruption.",
         "troubleshooting/corruption.md",
         f"{names.NODE_STOPPED.name} + {names.NODE_LOG_INCOMPLETE.name} > 0",
         minutes=5,
@@ -98,7 +98,7 @@ ALERTS = (
     ),
     Alert(
         "ReplicaWithoutState",
-        "A replica is still verifying its state, or still waits for a snapshot.",
+        "A replica is still verifying its database or waiting for a snapshot to replace it.",
         "troubleshooting/corruption.md#a-replica-has-no-usable-database",
         f"{names.NODE_VERIFYING.name} + {names.NODE_STATE_LOST.name} > 0",
         minutes=30,
@@ -119,7 +119,7 @@ ALERTS = (
     ),
     Alert(
         "UnderReplicated",
-        "Shards have fewer reachable, caught-up replicas than the cluster's replica count.",
+        "One or more shards have fewer reachable, up-to-date replicas than configured.",
         "operations/membership.md#shards-have-too-few-replicas",
         f"max by (job) ({names.SHARDS_UNDER_REPLICATED.name}) > 0",
         # Healing begins after ten minutes by default.
@@ -127,7 +127,7 @@ ALERTS = (
     ),
     Alert(
         "DiskShort",
-        "The disk is running out of room to split or compact a shard.",
+        "The node is running out of the disk space that it needs to split or compact a shard.",
         "troubleshooting/disk-full.md#disk-space-is-running-low",
         f"{names.NODE_DISK_LACKING.name} > 0",
         # A split or a snapshot takes that room for a while.
@@ -135,35 +135,35 @@ ALERTS = (
     ),
     Alert(
         "DiskFillsUp",
-        "At the pace of the last hour, the disk is full within four hours.",
+        "The disk will be full within four hours if usage keeps growing as in the last hour.",
         "troubleshooting/disk-full.md",
         f"predict_linear({names.NODE_DISK_FREE.name}[1h], 4 * 3600) < 0",
         minutes=30,
     ),
     Alert(
         "DiskSlow",
-        "The p99 of fsync is above 100 ms.",
+        "The disk is slow: the 99th percentile of fsync latency is above 100 ms.",
         "troubleshooting/slow-requests.md#a-disk-is-slow",
         f"{_p99(names.WAL_FSYNC_SECONDS)} > 0.1",
         minutes=10,
     ),
     Alert(
         "LoopLags",
-        "The node lacks CPU time: the p99 of its event loop's lag is above 50 ms.",
+        "The node is short of CPU time: the 99th percentile of event loop lag is above 50 ms.",
         "troubleshooting/slow-requests.md#a-shard-is-hot",
         f"{_p99(names.LOOP_LAG)} > 0.05",
         minutes=10,
     ),
     Alert(
         "Overloaded",
-        "The node refuses requests because too many are in flight.",
+        "The node is rejecting requests because too many are already in progress.",
         "troubleshooting/troubleshooting.md#a-node-is-overloaded",
         f"rate({names.RPC_REFUSED.name}[5m]) > 0",
         minutes=10,
     ),
     Alert(
         "LeadersFlap",
-        "The average shard keeps changing its leader.",
+        "The shards on the node are changing leaders unusually often.",
         "troubleshooting/slow-requests.md#a-disk-is-slow",
         # The 1 stands for the catalog.
         f"sum without (event) (increase({_events('leader_changed')}[10m])) > 6 * (1 + sum without (role) ({names.NODE_REPLICAS.name}))",
@@ -171,42 +171,42 @@ ALERTS = (
     ),
     Alert(
         "DamageFound",
-        "The node has found damaged or differing data in the last hour.",
+        "The node has found corrupted data or inconsistent replicas in the last hour.",
         "troubleshooting/corruption.md",
         _in_the_last_hour("damage_found", "log_damaged", "replicas_differ"),
         minutes=0,
     ),
     Alert(
         "CertificateExpires",
-        "A certificate expires within 14 days.",
+        "A TLS certificate will expire within 14 days.",
         "operations/tls.md#renew-certificates",
         f"min without (port) ({names.CERTIFICATE_EXPIRY.name}) - time() < 14 * 86400",
         minutes=5,
     ),
     Alert(
         "BackupOverdue",
-        "The last good backup is too old for its schedule.",
+        "No backup has succeeded within the time that the backup schedule allows.",
         "operations/backup.md#when-a-backup-is-overdue",
         f"(max by (job) ({names.BACKUP_DEADLINE.name}) > 0) < time()",
         minutes=5,
     ),
     Alert(
         "BackupUnconfigured",
-        "No backup scheduler has ever signed in. If you want none, run: raftcache backup expect never",
+        "No backup scheduler has ever connected. If this is intended, run: raftcache backup expect never",
         "operations/backup.md#when-a-backup-is-overdue",
         f"min by (job) ({names.BACKUP_UNCONFIGURED.name}) > 0",
         minutes=45,
     ),
     Alert(
         "BackupsUndeleted",
-        "Old backups cannot be deleted, so their store will fill up.",
+        "Old backups cannot be deleted, so the backup storage will eventually fill up.",
         "operations/backup.md#which-backups-are-kept",
         f"max by (job) ({names.BACKUPS_UNDELETED.name}) > 0",
         minutes=5,
     ),
     Alert(
         "ChangeStuck",
-        "A change of the cluster makes no progress.",
+        "A job, such as a replica move or a shard split, is not making progress.",
         "operations/membership.md#a-change-is-stuck",
         f"max by (job) ({names.JOBS_STALLED.name}) > 0",
         minutes=5,
@@ -216,7 +216,9 @@ ALERTS = (
 
 def rules() -> str:
     """Returns the text of Prometheus' rule file with all alerts."""
-    head = "---\n# Made by `make docs` from alerts.py. How to use it: docs/how-to/operations/monitoring.md.\n"
+    head = (
+        "---\n# Generated by `make docs` from alerts.py. For instructions, see docs/how-to/operations/monitoring.md.\n"
+    )
     return head + "groups:\n  - name: raftcache\n    rules:\n" + "".join(map(_rule, ALERTS))
 
 
@@ -232,6 +234,6 @@ def _rule(alert: Alert) -> str:
           severity: {alert.severity}
         annotations:
           summary: "{alert.summary}"
-          description: "`raftcache help {topic}` says what to do."
+          description: "Run `raftcache help {topic}` for instructions."
           runbook_path: docs/how-to/{alert.page.replace(".md", ".html")}
 """

@@ -66,44 +66,44 @@ def _figures() -> list[Panel]:
 def _cache_rows() -> dict[str, list[Panel]]:
     """Returns the graphs of what clients get from the cache, by the question that they answer."""
     return {
-        "Does the cache hit, and how fast is it?": [
+        "How effective and how fast is the cache?": [
             _graph(
                 "Hit ratio",
                 "percentunit",
-                "If it falls while evictions rise, the namespace is too small.",
+                "If the hit ratio falls while evictions rise, the namespace is too small.",
                 {_NAMESPACE: _hit_ratio("namespace")},
             ),
             _graph(
                 "Latency",
                 "s",
-                "The time that gRPC calls on keys and Redis commands spend in the cluster.",
+                "The time that the cluster takes to handle gRPC key operations and Redis commands.",
                 {"p50": _quantile(0.5, _REQUESTS), "p99": _quantile(0.99, _REQUESTS)},
             ),
             _graph(
                 "Slowest requests, p99",
                 "s",
-                "Writes wait for the disks of a majority; reads do not.",
+                "The methods with the highest latency. Unlike reads, writes wait for a majority to sync to disk.",
                 {"{{method}}": f"topk(8, {_quantile(0.99, _REQUESTS, 'method')})"},
             ),
         ],
-        "How much traffic is there, and does it fail?": [
+        "How much traffic is there, and are requests failing?": [
             _graph(
                 "Operations",
                 "ops",
-                "Each operation of a batch counts.",
+                "Operations per second. Each operation in a batch is counted separately.",
                 {"{{protocol}}": _rate("@operations_total", "protocol")},
             ),
             _graph(
                 "Errors",
                 "ops",
-                "UNAVAILABLE and UNKNOWN point to the cluster, RESOURCE_EXHAUSTED to a quota or limit.",
+                "UNAVAILABLE and UNKNOWN indicate a cluster problem. RESOURCE_EXHAUSTED indicates a quota or limit.",
                 {"{{code}}": _rate(_FAILED, "code"), "{{code}} in batches": _rate("@batch_errors_total", "code")},
                 shades="red",
             ),
             _graph(
                 "Clients",
                 "short",
-                "A number that only grows points to a client that leaks.",
+                "A number that keeps growing suggests that a client is leaking connections or watches.",
                 {
                     "connections": "sum(@client_connections)",
                     "blocked": "sum(@redis_blocked_clients)",
@@ -112,50 +112,58 @@ def _cache_rows() -> dict[str, list[Panel]]:
                 },
             ),
         ],
-        "Is there enough room?": [
+        "Is there enough space?": [
             _graph(
                 "Quota used",
                 "percentunit",
-                "At 100 % a namespace evicts keys or refuses writes.",
+                "When a namespace reaches 100% of its quota, it evicts keys or rejects writes.",
                 {f"{_NAMESPACE}, {what}": _quota_used(what) for what in ("bytes", "keys")},
             ),
             _graph(
                 "Keys",
                 "short",
-                "A sudden fall is a flush, or a shard without a leader.",
+                "A sudden drop means that a namespace was flushed or that a shard has no leader.",
                 {_NAMESPACE: "sum by (namespace) (@namespace_keys)"},
             ),
             _graph(
                 "Size",
                 "bytes",
-                "The size of one copy of each namespace.",
+                "The size of each namespace, not counting replication.",
                 {_NAMESPACE: "sum by (namespace) (@namespace_bytes)"},
             ),
             _graph(
                 "Evictions and expirations",
                 "ops",
-                "Evicted keys made room for others. Expired keys reached their TTL.",
+                "Keys are evicted to free space for other keys, and expire when their TTL runs out.",
                 {
                     f"{_NAMESPACE}, {what}": _rate(f"@namespace_{what}_total", "namespace")
                     for what in ("evictions", "expirations")
                 },
             ),
             _graph(
-                "Free memory", "bytes", "A node refuses writes before it runs out.", {_NODE: "@node_memory_free_bytes"}
+                "Free memory",
+                "bytes",
+                "A node starts to reject writes shortly before it runs out of memory.",
+                {_NODE: "@node_memory_free_bytes"},
             ),
-            _graph("Disk use", "bytes", "The log and the replicas of each node.", {_NODE: "@node_disk_used_bytes"}),
+            _graph(
+                "Disk use",
+                "bytes",
+                "The disk space used by each node's log and replicas.",
+                {_NODE: "@node_disk_used_bytes"},
+            ),
             _graph(
                 "Free disk space",
                 "bytes",
-                "A node refuses writes before it runs out.",
+                "A node starts to reject writes shortly before it runs out of disk space.",
                 {_NODE: "@node_disk_free_bytes"},
             ),
             _graph(
-                "Requests held back",
+                "Rejected and delayed requests",
                 "ops",
-                "Both stay at 0 while the cluster keeps up.",
+                "Both rates stay at 0 as long as the cluster keeps up with its load.",
                 {
-                    "refused at a limit": _rate("@rpc_overloaded_total"),
+                    "rejected at a limit": _rate("@rpc_overloaded_total"),
                     "waited for eviction": _rate("@eviction_stalls_total"),
                 },
                 shades="orange",
@@ -175,38 +183,43 @@ def _cluster_rows() -> dict[str, list[Panel]]:
             _graph(
                 "CPU",
                 "percentunit",
-                "A node can use about one core.",
+                "Each node can use about one CPU core, which is shown as 100%.",
                 {_NODE: _rate('process_cpu_seconds_total{job="$job", instance=~"$instance"}', "instance")},
             ),
             _graph(
                 "Event loop lag, p99",
                 "s",
-                "Every request of the node waits this long.",
+                "Event loop lag adds to the latency of every request on the node.",
                 p99_by_node("@eventloop_lag_seconds"),
             ),
             _graph(
                 "Waiting for disk reads",
                 "percentunit",
-                "The share of the time in which some work waits for data that is not cached.",
+                "The fraction of time during which at least one task is waiting for data to be read from disk.",
                 {_NODE: _rate("@disk_read_wait_seconds_total", "instance")},
             ),
-            _graph("Disk sync, p99", "s", "Every write waits for a sync.", p99_by_node("@wal_fsync_duration_seconds")),
+            _graph(
+                "Disk sync, p99",
+                "s",
+                "The latency of syncing the log to disk, which every write must wait for.",
+                p99_by_node("@wal_fsync_duration_seconds"),
+            ),
             _graph(
                 "Network round trip",
                 "s",
-                "From each node to its slowest peer.",
+                "The round-trip time from each node to its slowest peer.",
                 {_NODE: "max by (instance) (@peer_round_trip_seconds)"},
             ),
             _graph(
                 "Operations by node",
                 "ops",
-                "Clients should spread evenly.",
+                "Client traffic should be spread evenly across the nodes.",
                 {_NODE: _rate("@operations_total", "instance")},
             ),
             _graph(
                 "Wait for caching clients, p99",
                 "s",
-                "A write waits until clients have dropped their copies of its key.",
+                "The time that writes wait for clients to drop their cached copies of a key.",
                 p99_by_node("@client_cache_recall_wait_seconds"),
             ),
         ],
@@ -214,13 +227,13 @@ def _cluster_rows() -> dict[str, list[Panel]]:
             _graph(
                 "Backups",
                 "s",
-                "The age should not rise far above the interval.",
-                {"age of the last": _BACKUP_AGE, "interval": "max(@backup_interval_seconds > 0)"},
+                "The age of the last backup should not rise far above the backup interval.",
+                {"age of the last backup": _BACKUP_AGE, "interval": "max(@backup_interval_seconds > 0)"},
             ),
             _graph(
                 "Shards at risk",
                 "short",
-                "`raftcache status` names them, and says what to do.",
+                "Run `raftcache status` to see which shards are affected and what to do.",
                 {
                     "without quorum, {{kind}}": _WITHOUT_QUORUM,
                     "under-replicated, {{kind}}": "max by (kind) (@cluster_shards_under_replicated)",
@@ -230,7 +243,7 @@ def _cluster_rows() -> dict[str, list[Panel]]:
             _graph(
                 "Damaged replicas",
                 "short",
-                "The other replicas repair a lost state or log.",
+                "A replica that has lost its database or log entries is repaired from the other replicas.",
                 {
                     what.replace("_", " "): f"sum(@node_replicas_{what})"
                     for what in ("stopped", "state_lost", "log_incomplete")
@@ -238,28 +251,38 @@ def _cluster_rows() -> dict[str, list[Panel]]:
                 shades="red",
             ),
         ],
-        "What is the cluster changing?": [
-            _graph("Leaders", "short", "Each step is an election or a leader transfer.", {_NODE: "@node_leaders"}),
+        "What is changing in the cluster?": [
+            _graph(
+                "Leaders",
+                "short",
+                "The number of shards that each node leads. It changes with elections and leader transfers.",
+                {_NODE: "@node_leaders"},
+            ),
             _graph(
                 "Jobs",
                 "short",
-                "Splits, moves and other changes: see `raftcache jobs`.",
+                "Shard splits, replica moves and other background changes. Run `raftcache jobs` for details.",
                 {"open": "max(@jobs_open)", "stalled": "max(@jobs_stalled)"},
             ),
-            _graph("Shards", "short", "Each split adds one.", {"shards": "max(@cluster_shards)"}),
-        ],
-        "Can clients sign in?": [
             _graph(
-                "Sign-ins and refusals",
+                "Shards",
+                "short",
+                "The number of shards, which increases by one with each split.",
+                {"shards": "max(@cluster_shards)"},
+            ),
+        ],
+        "Can clients authenticate?": [
+            _graph(
+                "Logins and denied requests",
                 "ops",
-                "The audit log names the users.",
+                "See the audit log for the users involved.",
                 {"{{event}}": _rate("@audit_records_total", "event")},
                 shades="blue",
             ),
             _graph(
                 "Time until certificates expire",
                 "s",
-                "It is empty without TLS.",
+                "This graph is empty if TLS is disabled.",
                 {"{{port}}": "min by (port) (@certificate_expiry_timestamp_seconds) - time()"},
             ),
         ],
