@@ -102,7 +102,8 @@ class DiskNodeFiles:
         # A script that runs `init` at every start would turn the loss of a cluster into an empty one that looks healthy.
         if kept := quarantine.list_quarantined(self._disk, self._data.path):
             raise PreconditionFailed(
-                f"{kept[0]} keeps the data of an earlier cluster: save it with `raftcache debug recover`, and move it away"
+                f"{kept[0]} contains the data of an earlier cluster: save the data with `raftcache debug recover`, "
+                "and then move the directory elsewhere"
             )
         return self._save(PLAN_FILE, plan.epoch, plan.encode())
 

@@ -554,11 +554,14 @@ def _report_start(data: DataDirectory, crash: CrashReport, observer: TelemetryOb
         observer.event("node_crashed", stack=crash.previous)
     crash.mark_logged()
     for path in data.damaged:
-        observer.event("damage_found", file=path, reason="it is unreadable or fails its checksum, and is written anew")
+        observer.event(
+            "damage_found", file=path, reason="it is unreadable or fails its checksum, and will be rewritten"
+        )
     if data.quarantine_reason:
         advice = (
-            "if this node has its old name and peer address, the cluster fills it again. Otherwise, unless the old node still runs: "
-            f"`raftcache node replace OLD_NAME {entry.peer_address}`. If a majority is lost: `raftcache debug recover`"
+            "if this node has the same name and peer address as before, the cluster rebuilds its replicas "
+            "automatically. Otherwise, unless the old node is still running, run `raftcache node replace OLD_NAME "
+            f"{entry.peer_address}`. If a majority is lost, use `raftcache debug recover`"
         )
         observer.event("data_quarantined", reason=data.quarantine_reason, advice=advice)
 

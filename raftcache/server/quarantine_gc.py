@@ -30,7 +30,8 @@ class QuarantineGc:
     def notices(self) -> list[str]:
         """Returns a notice for `raftcache status` about each quarantined directory."""
         return [
-            f"{path} keeps the data of an earlier node (see `raftcache help corruption`)" for path in self._quarantined
+            f"{path} contains the data of an earlier node (see `raftcache help corruption`)"
+            for path in self._quarantined
         ]
 
     async def run(self, node: Node, stopping: asyncio.Event) -> None:

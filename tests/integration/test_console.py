@@ -42,7 +42,7 @@ def browser(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
 
 
 def sign_in(browser: Browser, user: str, secret: str) -> None:
-    browser.wait_for("#login:not([hidden])", "Sign in")
+    browser.wait_for("#login:not([hidden])", "Log in")
     script = "const form = document.forms.login; [form.user.value, form.secret.value] = arguments; form.requestSubmit()"
     browser.run(script, user, secret)
 
@@ -154,7 +154,7 @@ def test_the_console_follows_a_cluster_from_health_to_its_end(browser: Browser, 
         browser.photograph("quorum-lost")
         documents.append(json.loads(first.http("/api/v1/cluster")[1]))
         first.kill()
-        browser.wait_for("#errors", "does not respond")
+        browser.wait_for("#errors", "is not responding")
         browser.wait_for("#summary.stale", "Quorum lost")
     busy = ClusterInfo(1, 1, snapshots=[SnapshotProgress(1, 1, 0, 1, None)], restores=[RestoreProgress("a", 0, None)])
     documents.append(cluster_document(busy))
@@ -189,7 +189,7 @@ def test_a_rolling_restart_looks_like_maintenance_and_the_charts_keep_their_hist
         for node in cluster.nodes[1:]:
             assert 0 == node.stop()
             browser.wait_for("#nodes", f"{node.name}● stopped")
-            assert "Maintenance2 of 3 nodes upTolerates no node failure" in browser.texts("#summary")[0]
+            assert "Maintenance2 of 3 nodes upCannot tolerate a node failure" in browser.texts("#summary")[0]
             assert [] == browser.texts("#summary .error, #findings .problem, #nodes .error, #shards .error")
             assert "start it" not in browser.texts("#findings")[0]
             assert all_three_nodes == sum(rates())
@@ -197,7 +197,7 @@ def test_a_rolling_restart_looks_like_maintenance_and_the_charts_keep_their_hist
             cluster.restart(node)
             wait_until_healthy()
         assert 0 == first.stop()
-        browser.wait_for("#errors .waiting", "If it is restarting")
+        browser.wait_for("#errors .waiting", "If the node is restarting")
         browser.photograph("server-restarting")
         cluster.restart(first)
         wait_until_healthy()
@@ -244,13 +244,13 @@ def test_people_sign_in_to_the_console_and_out_of_it(browser: Browser, tmp_path:
         assert [""] == browser.texts("#nodes")
         browser.photograph("login")
         sign_in(browser, "root", password)
-        browser.wait_for("#account", "rootSign out")
+        browser.wait_for("#account", "rootLog out")
         browser.wait_for("#nodes", "n2")
         assert "" == browser.run("return document.cookie + document.forms.login.secret.value")
         browser.photograph("signed-in")
 
         browser.open(second, width=400, scheme="dark")
-        browser.wait_for("#login:not([hidden])", "Sign in")
+        browser.wait_for("#login:not([hidden])", "Log in")
         browser.photograph("login-narrow")
         sign_in(browser, "", (cluster.nodes[1].data / "admin.token").read_text().strip())
         browser.wait_for("#account", "(node admin)")
@@ -259,7 +259,7 @@ def test_people_sign_in_to_the_console_and_out_of_it(browser: Browser, tmp_path:
         browser.wait_for("#account", "root")
         assert [] == browser.errors()
         browser.click("#logout")
-        browser.wait_for("#login:not([hidden])", "Sign in")
+        browser.wait_for("#login:not([hidden])", "Log in")
         assert [""] == browser.texts("#nodes")
 
 
@@ -281,7 +281,7 @@ def test_the_key_browser_shows_hostile_data_as_text(browser: Browser, tmp_path: 
             client.expire(HOSTILE, 3 * 86400)
         url = f"http://{cluster.nodes[0].admin_address}/#browser"
         browser.open(url)
-        browser.wait_for("#found", "needs a signed-in user")
+        browser.wait_for("#found", "requires a logged-in user")
         cluster.enable_access_control(password.encode())
         sign_in(browser, "root", password)
         browser.wait_for("#account", "root")
@@ -294,7 +294,7 @@ def test_the_key_browser_shows_hostile_data_as_text(browser: Browser, tmp_path: 
             assert ([], True) == (browser.texts("main img"), browser.run(FITS))
             browser.click("#found .next")
             browser.wait_for("#found", "user:59")
-            search("absent", "No key")
+            search("absent", "no keys with this prefix")
             search(r"\xff\x00", "…string")
             browser.click("#found td button")
             browser.wait_for("#value pre", r"\x00\x01")

@@ -128,7 +128,7 @@ def test_the_bootstrap_token_never_opens_an_existing_cluster(config: Config) -> 
 def test_a_weak_bootstrap_token_is_refused_without_being_shown(config: Config, content: bytes) -> None:
     """An empty or short file must not become an administrator's secret."""
     Path(config.auth.bootstrap_token_file).write_bytes(content)
-    with pytest.raises(ConfigError, match="one word of 32 to") as caught:
+    with pytest.raises(ConfigError, match="a single word of 32 to") as caught:
         check_auth_settings(config)
     assert "abcdef" not in caught.value.message
     assert not admits(attach(config, InProcessCluster(1, init=False)[1]), content)
@@ -151,7 +151,7 @@ def test_a_member_of_an_open_cluster_is_refused_before_it_recovers(config: Confi
     check_auth_settings(config)
     save_member(home, epoch=1, enabled=False)
     Path(config.auth.bootstrap_token_file).unlink()
-    with pytest.raises(ConfigError, match=r"auth\.required: .*earlier settings.*raftcache auth enable"):
+    with pytest.raises(ConfigError, match=r"auth\.required: .*previous settings.*raftcache auth enable"):
         check_auth_settings(config)
     check_auth_settings(replace(config, auth=replace(config.auth, required=False)))
     (home / "nodes").mkdir()

@@ -31,7 +31,7 @@ _HEADERS = {
     "Cross-Origin-Resource-Policy": "same-origin",
     "Server": "raftcache",
 }
-_NOT_FOUND = "there is no such path; there are /metrics, /livez, /readyz, /readyz?verbose and /version, and the console is at /\n"
+_NOT_FOUND = "there is no such path; this port serves /metrics, /livez, /readyz, /readyz?verbose and /version, and the console is at /\n"
 
 
 class AdminApplication:
@@ -88,7 +88,7 @@ async def _refuse_unservable(request: web.Request, handler: Handler) -> web.Stre
     """Refuses a request that has a body, a method that its path does not take, or an unknown path."""
     refusal = request.match_info.http_exception
     if request.body_exists:
-        refusal = web.HTTPBadRequest(text="requests to this port have no body\n")
+        refusal = web.HTTPBadRequest(text="requests to this port must not have a body\n")
     if refusal is None:
         return await handler(request)
     if isinstance(refusal, web.HTTPNotFound):

@@ -54,7 +54,7 @@ class RequestAccess:
         be checked) or 503 (this node's users and roles are missing or may be out of date), and the reason as JSON.
         """
         if request.method not in (hdrs.METH_GET, hdrs.METH_HEAD) and CSRF_HEADER not in request.headers:
-            return web.json_response({"error": f"a POST needs the header {CSRF_HEADER}"}, status=403)
+            return web.json_response({"error": f"a POST request must have the header {CSRF_HEADER}"}, status=403)
         try:
             if request.match_info.route.resource not in self.public:
                 login = await self._checked_login(request)
@@ -97,7 +97,7 @@ class RequestAccess:
         nothing while access control is off, because `admit` has then not checked the credentials.
         """
         if not request.headers.get(hdrs.AUTHORIZATION):
-            return web.json_response({"error": "give the credentials in the header Authorization"}, status=400)
+            return web.json_response({"error": "send the credentials in the Authorization header"}, status=400)
         response = web.Response(status=204)
         if self._authorizer.enabled:
             self._sessions.close(self._session_id(request))

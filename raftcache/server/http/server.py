@@ -64,10 +64,14 @@ import is risky, because an upgrade may have replaced the installed files by the
 _END_OF_HEAD = b"\r\n\r\n"
 _MISHANDLED = (
     # A gRPC client has the wrong port. aiohttp would wait for the rest of HTTP/2's preface.
-    (re.compile(rb"\APRI "), HTTPStatus.HTTP_VERSION_NOT_SUPPORTED, "this port speaks HTTP/1.1"),
+    (re.compile(rb"\APRI "), HTTPStatus.HTTP_VERSION_NOT_SUPPORTED, "this port supports only HTTP/1.1"),
     # aiohttp raises an exception if it cannot decode the value of this header, or the host of an absolute URL.
-    (re.compile(rb"(?i)\nexpect:"), HTTPStatus.EXPECTATION_FAILED, "requests to this port have no body"),
-    (re.compile(rb"(?i)\A\s*\S+ +(?![/ ])\S*(xn--|[\x80-\xff])"), HTTPStatus.BAD_REQUEST, "the target is not a path"),
+    (re.compile(rb"(?i)\nexpect:"), HTTPStatus.EXPECTATION_FAILED, "requests to this port must not have a body"),
+    (
+        re.compile(rb"(?i)\A\s*\S+ +(?![/ ])\S*(xn--|[\x80-\xff])"),
+        HTTPStatus.BAD_REQUEST,
+        "the request target is not a path",
+    ),
 )
 """The requests that aiohttp would leave unanswered or log as bugs, each with the status and reason that refuse it."""
 
@@ -334,7 +338,9 @@ class HttpConnection(asyncio.Protocol):
             return
         head, end, _ = self._buffer[:HEAD_BYTES_MAX].partition(_END_OF_HEAD)
         if len(head) == HEAD_BYTES_MAX:
-            self._refuse(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE, f"a request has at most {HEAD_BYTES_MAX} bytes")
+            self._refuse(
+                HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE, f"a request must not exceed {HEAD_BYTES_MAX} bytes"
+            )
             return
         for pattern, status, reason in _MISHANDLED if end else ():
             if pattern.search(head):

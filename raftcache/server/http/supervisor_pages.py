@@ -73,7 +73,7 @@ class _SupervisorPages:
         """Responds with the metrics of all nodes, or with a node's refusal if the caller may not monitor the cluster."""
         responses = await self._ask_nodes(request, "/metrics")
         if not responses:
-            return web.Response(status=503, text="no node of this host responds\n")
+            return web.Response(status=503, text="no node on this host is responding\n")
         if not _may_monitor(responses):
             refusal = max(responses.values(), key=lambda each: each.status)
             kept = (name for name in (hdrs.CONTENT_TYPE, hdrs.WWW_AUTHENTICATE) if name in refusal.headers)
@@ -89,7 +89,7 @@ class _SupervisorPages:
     async def redirect(self, request: web.Request) -> web.Response:
         """Redirects to the same path on a listening node, or responds with status 503 if there is none."""
         if not (listening := self._listening()):
-            return web.Response(status=503, text="no node of this host listens\n")
+            return web.Response(status=503, text="no node on this host is listening\n")
         address = advertised(self._nodes[next(iter(listening))], "admin")
         # The caller's name for this host is known to work for the caller.
         if dialed := re.fullmatch(r"([\w.-]+|\[[\w:.]+\]):\d+", request.headers.get(hdrs.HOST, ""), re.ASCII):

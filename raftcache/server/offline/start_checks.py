@@ -30,9 +30,9 @@ def check_auth_settings(config: Config) -> None:
     # A cluster that awaits a restore gets its users from the backup.
     if metadata is not None and not (metadata.auth.enabled or metadata.restoring):
         raise ConfigError(
-            "auth.required: it is set, but access control was off in this node's cluster when the node last ran. Start the "
-            "node with its earlier settings, run `raftcache auth enable` unless that was done meanwhile, and then change "
-            "the settings (see `raftcache help tls`)",
+            "auth.required: is set, but access control was disabled in the cluster when this node last ran. Start "
+            "the node with its previous settings, run `raftcache auth enable` if access control is still disabled, "
+            "and then change the settings (see `raftcache help tls`)",
             metadata={"path": "auth.required"},
         )
 

@@ -74,7 +74,7 @@ class StoppedNode:
             raise DataDirectoryInUse(f"a node is running on {path}: stop all nodes of the old cluster first")
         identity = read_identity(DISK, path)
         if identity.cluster == NO_CLUSTER:
-            raise InvalidRequest(f"{path} belongs to no cluster")
+            raise InvalidRequest(f"{path} does not belong to a cluster")
         self.path, self.node, self.cluster = path, identity.node, identity.cluster
         self.notes: list[str] = []
         self.metadata = ClusterMetadata(identity.cluster, 0)

@@ -36,5 +36,5 @@ def newest_metadata(catalog: Records, known: ClusterMetadata) -> ClusterMetadata
             metadata = apply_patch(metadata, found.entries[0].value, metadata.epoch + 1)
         except (ValueError, KeyError) as error:
             # `known` may come from a copy of a data directory that has run as a second cluster.
-            raise Corruption(f"its changes do not fit the metadata of epoch {metadata.epoch}") from error
+            raise Corruption(f"its changes do not match the metadata of epoch {metadata.epoch}") from error
     return metadata

@@ -109,9 +109,9 @@ class UnsafeRecovery:
         """The newest users, roles and tokens that were found, or None if it is unknown whether access control was on."""
         if not self.metadata.epoch or (uninformed and not self.metadata.auth.enabled):
             self.auth = None
-        self.notes += [f"{path} may have known newer users and roles, which are lost" for path in uninformed]
+        self.notes += [f"{path} may have contained newer users and roles, which are lost" for path in uninformed]
         if not self.metadata.epoch:
-            self.notes.append("the list of shards is lost: all shards that are not named below are missing")
+            self.notes.append("the list of shards is lost: any shard that is not listed below is missing")
         absent = self.metadata.nodes.keys() - {survivor.node for survivor in self._survivors}
         self.notes += [f"no directory of node {self.metadata.display_name(node)} is used" for node in sorted(absent)]
         self._shards: dict[ShardId, list[SurvivingReplica]] = {shard: [] for shard in sorted(self.metadata.shards)}
@@ -135,7 +135,9 @@ class UnsafeRecovery:
                 self.notes.append(f"not used: {error.message}")
             for older in quarantine.list_quarantined(DISK, path):
                 if older not in paths:
-                    self.notes.append(f"{older} holds older data: name it too, unless it is a copy that ran elsewhere")
+                    self.notes.append(
+                        f"{older} holds older data: pass this directory too, unless it is a copy that ran elsewhere"
+                    )
         if len({survivor.cluster for survivor in survivors}) > 1:
             whose = ", ".join(f"{survivor.path} to {survivor.cluster}" for survivor in survivors)
             raise InvalidRequest(f"the directories belong to different clusters: {whose}")
@@ -190,9 +192,9 @@ class UnsafeRecovery:
             listed = listed_slots(self.metadata, finding.shard)
             lost = claims.unclaimed(listed) if listed else claims.unclaimed()
             if not lost:
-                self.notes.append(f"shard {finding.shard} is not used: no survivor has a state of it")
+                self.notes.append(f"shard {finding.shard} is not used: no survivor has its database")
             elif listed and lost != listed:
-                missing = f"the keys of the slots {', '.join(format_slots(lost))}: no survivor has a state"
+                missing = f"the keys of the slots {', '.join(format_slots(lost))}: no survivor has the shard's database"
                 findings.append(replace(finding, missing=missing))
             else:
                 findings.append(finding)
@@ -213,7 +215,8 @@ class UnsafeRecovery:
             with _rebuild_shard(shard, replicas, self.metadata, self._report, expected.source) as (finding, records):
                 if finding != self._trials[expected.shard]:
                     raise Corruption(
-                        f"the files of shard {finding.shard} read differently now: copy them to a sound disk"
+                        f"the files of shard {finding.shard} returned different data when they were read again: copy "
+                        "them to a healthy disk"
                     )
                 assert records is not None, f"shard {finding.shard} had a state in the trial"
                 replace(SlotOwnership.load(records), ranges=expected.slots).store(records)
@@ -257,7 +260,7 @@ def _rebuild_shard(
     states.sort(key=lambda state: (bool(state.refused), -state.checkpoint.index))
     if not states:
         held = {remains.path: remains.last_index for remains in replicas}
-        yield RecoveredShard(shard, held, "all its keys: no survivor has a state"), None
+        yield RecoveredShard(shard, held, "all its keys: no survivor has the shard's database"), None
         return
     trials: list[tuple[RecoveredShard, StateFile]] = []
     for state in states:

@@ -86,7 +86,9 @@ class DataDirectoryCheck:
         self._path = path
         require_data_directory(path)
         if is_in_use(path):
-            raise PreconditionFailed(f"a node runs on {path}, and scrubs it: to verify it now, stop the node")
+            raise PreconditionFailed(
+                f"a node is running on {path} and checks it in the background: to verify it now, stop the node"
+            )
         if not self._check_small_files():
             return
         log = self._check_log()
@@ -128,9 +130,9 @@ class DataDirectoryCheck:
     def _check_mirror(self, path: str, document_type: type) -> None:
         """Records damage if one of the two copies of a mirrored file is corrupt, or the primary copy is missing."""
         for copy in read_mirrored(DISK, path, document_type)[1]:
-            self._record_damage(copy, "it fails its checksum; the other copy is sound")
+            self._record_damage(copy, "it fails its checksum; the other copy is intact")
         if DISK.exists(path + MIRROR) and not DISK.exists(path):
-            self._record_damage(path, "it is missing; the other copy is sound")
+            self._record_damage(path, "it is missing; the other copy is intact")
 
     def _check_log(self) -> WalInspection | None:
         """Scans the write-ahead log and records its damage. Returns the scan, or None if the log is unreadable."""
@@ -185,7 +187,7 @@ class DataDirectoryCheck:
             if checkpoint.format != FORMAT:
                 raise ConfigError(f"{path}: verify it on a machine like the one that wrote it ({checkpoint.format})")
             if manifest.refused:
-                raise Corruption(f"the node has refused this state: {manifest.refused}")
+                raise Corruption(f"the node has rejected this database: {manifest.refused}")
             with closing(DISK.open(path)) as file:
                 file.drop_cache()
             with closing(CommitReader(path, checkpoint.root)) as reader:
@@ -198,9 +200,9 @@ class DataDirectoryCheck:
         with self._catch_damage(f"{directory}/{MANIFEST_FILE}"):
             manifest, damaged = read_manifest(DISK, directory)
             for path in damaged:
-                self._record_damage(path, "it fails its checksum" + ("; the other copy is sound" if manifest else ""))
+                self._record_damage(path, "it fails its checksum" + ("; the other copy is intact" if manifest else ""))
             if manifest is not None and not DISK.exists(path := f"{directory}/{MANIFEST_FILE}"):
-                self._record_damage(path, "it is missing; the other copy is sound")
+                self._record_damage(path, "it is missing; the other copy is intact")
             return manifest
         return None
 
@@ -216,7 +218,9 @@ class DataDirectoryCheck:
         try:
             yield
         except PermissionError as error:
-            raise ConfigError(f"no permission to read {error.filename}: run this as the user of the node") from error
+            raise ConfigError(
+                f"no permission to read {error.filename}: run this command as the user that runs the node"
+            ) from error
         except FileNotFoundError as error:
             self._record_damage(path, f"{error.filename or path}: it is missing", verdict)
         except (Corruption, IdentityMismatch, OSError, ValueError, RecursionError) as error:
@@ -261,4 +265,6 @@ def _log_owner(path: str) -> tuple[ClusterId, NodeId]:
         with closing(DISK.open(segment_path(f"{path}/{LOG}", number))) as file:
             if owner := owner_of_segment(file.pread(SEGMENT_HEADER_BYTES, 0)):
                 return owner
-    raise Corruption(f"{path}/{LOG} cannot be read: neither {IDENTITY} nor a segment says whose it is")
+    raise Corruption(
+        f"{path}/{LOG} cannot be read: neither {IDENTITY} nor any log segment identifies the node that wrote it"
+    )

@@ -135,11 +135,13 @@ def _issue(
     if expires <= now:
         raise ConfigError(
             f"{directory / AUTHORITY_CERTIFICATE} expired at {authority.not_valid_after_utc:%Y-%m-%d}; "
-            "begin a new authority: `raftcache certs ca --force`"
+            "create a new certificate authority with `raftcache certs ca --force`"
         )
     certificate_path, key_path = directory / f"{file_name}.crt", directory / f"{file_name}.key"
     _refuse_to_overwrite(
-        [certificate_path, key_path], force=force, loss="whoever uses them takes the new ones up without a restart"
+        [certificate_path, key_path],
+        force=force,
+        loss="anything that uses them will load the new files without a restart",
     )
     key = ec.generate_private_key(ec.SECP256R1())
     identifier = authority.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
@@ -163,11 +165,13 @@ def _load_authority(directory: Path) -> tuple[x509.Certificate, ec.EllipticCurve
         certificate = x509.load_pem_x509_certificate(certificate_path.read_bytes())
         key = load_pem_private_key(key_path.read_bytes(), password=None)
     except FileNotFoundError as error:
-        raise ConfigError(f"{error.filename} does not exist; make the authority first: `raftcache certs ca`") from None
+        raise ConfigError(
+            f"{error.filename} does not exist; create the certificate authority first with `raftcache certs ca`"
+        ) from None
     except OSError as error:
         raise ConfigError(f"{error.filename} cannot be read: {error.strerror}") from None
     except (TypeError, ValueError) as error:
-        raise ConfigError(f"the authority in {directory} cannot be used: {error}") from None
+        raise ConfigError(f"the certificate authority in {directory} cannot be used: {error}") from None
     if not isinstance(key, ec.EllipticCurvePrivateKey) or key.public_key() != certificate.public_key():
         raise ConfigError(f"{key_path} is not the key of {certificate_path}")
     return certificate, key
@@ -231,7 +235,7 @@ def _refuse_to_overwrite(paths: list[Path], *, force: bool, loss: str) -> None:
     """Raises `ConfigError` if one of `paths` exists, unless forced. `loss` says what overwriting would do."""
     existing = [str(path) for path in paths if path.exists()]
     if existing and not force:
-        raise ConfigError(f"{' and '.join(existing)} exist already; with --force they are replaced, and {loss}")
+        raise ConfigError(f"{' and '.join(existing)} already exist; --force replaces them, and {loss}")
 
 
 def _write_pair(

@@ -9,6 +9,6 @@ def require_assertions() -> None:
     """Raises `ConfigError` under `python -O`, which strips the assertions that stop a replica before it harms data."""
     if sys.flags.optimize:
         raise ConfigError(
-            "raftcache checks its invariants with assertions, and this interpreter strips them: "
+            "raftcache relies on assertions to check its invariants, but they are disabled in this interpreter: "
             "start it without -O and without PYTHONOPTIMIZE"
         )

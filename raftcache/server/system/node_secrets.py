@@ -52,7 +52,7 @@ def read_bootstrap_token(path: str) -> str:
     else:
         if BOOTSTRAP_TOKEN_BYTES_MIN <= len(token) <= SECRET_BYTES_MAX and all(0x20 < byte < 0x7F for byte in token):
             return token_digest(token)
-        problem = f"must hold one word of {BOOTSTRAP_TOKEN_BYTES_MIN} to {SECRET_BYTES_MAX} ASCII characters"
+        problem = f"must contain a single word of {BOOTSTRAP_TOKEN_BYTES_MIN} to {SECRET_BYTES_MAX} ASCII characters"
     raise ConfigError(
         f"auth.bootstrap_token_file: {path} {problem}; `openssl rand -hex 32` prints a good token",
         metadata={"path": "auth.bootstrap_token_file"},

@@ -48,8 +48,9 @@ def require_all_members(data_dir: str, count: int) -> None:
     if left_out := [number for number in joined_nodes(data_dir) if number > count]:
         paths = ", ".join(node_directories(data_dir)[number] for number in left_out)
         raise ConfigError(
-            f"node.processes is {count}, but {data_dir} holds {max(left_out)} nodes: start with --processes {max(left_out)}. "
-            f"To run fewer, `raftcache node decommission` the last ones, stop the host, and delete {paths}",
+            f"node.processes is {count}, but {data_dir} holds {max(left_out)} nodes: start with --processes "
+            f"{max(left_out)}. To run fewer nodes, remove the last ones with `raftcache node decommission`, stop the "
+            f"host, and delete {paths}",
             metadata={"path": "node.processes"},
         )
 

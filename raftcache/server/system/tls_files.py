@@ -94,7 +94,7 @@ def _refuse_shared_authority(of_clients: list[x509.Certificate], of_peers: list[
         name = authority.subject.rfc4514_string()
         if trusted & {authority.subject, authority.issuer} and name != f"CN={AUTHORITY_NAME}":
             raise ConfigError(
-                f"tls.ca: the peer port shares the authority {name} with clients, so a client whose certificate is valid "
+                f"tls.ca: the peer port shares the CA {name} with clients, so a client whose certificate is valid "
                 "for servers too could act as a node, and read and change everything; set tls.node_names to the names in "
                 'the certificates of the nodes, or write tls.ca = "peer=FILE" with an authority that signs only nodes',
                 metadata={"path": "tls.ca"},

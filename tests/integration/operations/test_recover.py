@@ -214,7 +214,7 @@ def test_discarded_state_is_not_taken_for_damage(disks: list[Path]) -> None:
         write_manifest(OsDisk(), directory, msgspec.structs.replace(manifest, outdated=True))
         shutil.rmtree(manifest.database_directory(directory))
     assert {"its state"} == {report.lost for report in DataDirectoryCheck(str(disks[2])).replicas}
-    assert "no survivor has a state" in " ".join(run(disks[2], "--dry-run").stdout.split())
+    assert "no survivor has the shard's database" in " ".join(run(disks[2], "--dry-run").stdout.split())
     assert (VALUES, "") == recovered(disks[2], disks[0])
 
 

@@ -78,11 +78,11 @@ def test_nothing_is_overwritten_unless_forced(tmp_path: Path) -> None:
     """A second authority would orphan all that the first one signed; the message says so."""
     first = create_authority(tmp_path, now=NOW)
     before = first.certificate.read_bytes()
-    with pytest.raises(ConfigError, match=r"ca\.crt and .*ca\.key exist already.*would stop being accepted"):
+    with pytest.raises(ConfigError, match=r"ca\.crt and .*ca\.key already exist.*would stop being accepted"):
         create_authority(tmp_path, now=NOW)
     assert first.certificate.read_bytes() == before
     issued = issue_node(tmp_path, "n1", now=NOW)
-    with pytest.raises(ConfigError, match=r"node-n1\.crt and .*node-n1\.key exist already"):
+    with pytest.raises(ConfigError, match=r"node-n1\.crt and .*node-n1\.key already exist"):
         issue_node(tmp_path, "n1", now=NOW)
     before = issued.key.read_bytes()
     assert issue_node(tmp_path, "n1", force=True, now=NOW).key.read_bytes() != before
@@ -94,13 +94,15 @@ def test_leftover_key_alone_is_not_overwritten(tmp_path: Path) -> None:
     """A key without its certificate is not overwritten either."""
     create_authority(tmp_path, now=NOW)
     (tmp_path / "ca.crt").unlink()
-    with pytest.raises(ConfigError, match=r"ca\.key exist already"):
+    with pytest.raises(ConfigError, match=r"ca\.key already exist"):
         create_authority(tmp_path, now=NOW)
 
 
 def test_authority_comes_first(tmp_path: Path) -> None:
     """Issuing without an authority fails with a message that says how to create one."""
-    with pytest.raises(ConfigError, match=r"ca\.crt does not exist; make the authority first: `raftcache certs ca`"):
+    with pytest.raises(
+        ConfigError, match=r"ca\.crt does not exist; create the certificate authority first with `raftcache certs ca`"
+    ):
         issue_node(tmp_path, "n1", now=NOW)
 
 
@@ -119,7 +121,7 @@ def test_damaged_authority_is_refused(tmp_path: Path) -> None:
 def test_expired_authority_issues_nothing(tmp_path: Path) -> None:
     """An expired authority refuses to issue certificates, which would be invalid from the start."""
     create_authority(tmp_path, days=1, now=NOW)
-    with pytest.raises(ConfigError, match=r"expired at 2026-01-03; begin a new authority"):
+    with pytest.raises(ConfigError, match=r"expired at 2026-01-03; create a new certificate authority"):
         issue_node(tmp_path, "n1", now=NOW + timedelta(days=2))
 
 

@@ -21,4 +21,4 @@ def test_an_interpreter_that_strips_assertions_is_refused(options: list[str]) ->
     """Going on without the invariants' checks could harm data."""
     done = subprocess.run([sys.executable, *options, "-c", PROGRAM], capture_output=True, text=True, check=False)
     assert done.returncode != 0
-    assert "ConfigError: raftcache checks its invariants with assertions" in done.stderr
+    assert "ConfigError: raftcache relies on assertions" in done.stderr

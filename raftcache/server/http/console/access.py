@@ -70,14 +70,14 @@ class ConsoleAccess:
     def require_key_browser(self, request: web.Request) -> None:
         """Raises `PermissionDenied` unless this node's settings let the caller use the key browser."""
         if self._key_browser == "off":
-            raise PermissionDenied("the key browser is switched off by the setting `console.key_browser`")
+            raise PermissionDenied("the key browser is disabled by the setting `console.key_browser`")
         if not self._authorizer.enabled and not (self._key_browser == "local" and _is_local(request)):
             raise PermissionDenied(
-                "the key browser needs a signed-in user, and access control is off. With `console.key_browser = local` "
-                "it also serves callers on the node's machine"
+                "the key browser requires a logged-in user, but access control is disabled. To allow clients on the "
+                "node's machine, set `console.key_browser = local`"
             )
         if not self._allows_key_names(request):
-            raise PermissionDenied("the setting `console.key_names` hides keys from this caller")
+            raise PermissionDenied("the setting `console.key_names` hides keys from this client")
 
     def _allows_key_names(self, request: web.Request) -> bool:
         """Returns whether the setting `console.key_names` lets the caller see the names of keys."""

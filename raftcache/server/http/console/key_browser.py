@@ -78,7 +78,7 @@ class KeyBrowser:
             elif ranges := ranges[1:]:
                 cursor = stored_range(*ranges[0])[0]
         if granted != self._readable_ranges(login, namespace, prefix):
-            raise Unavailable("your rights have just changed: search again")
+            raise Unavailable("your permissions have just changed: search again")
         return {"keys": [_key_document(each) for each in keys], "cursor": cursor.hex() if ranges else None}
 
     async def show(self, login: Login, namespace: str, stored_key: bytes, offset: int) -> Document | None:
@@ -148,7 +148,7 @@ class KeyBrowser:
                         return await PeerClient(self._node).call(leader, rpc, request)
             engine.router.invalidate_leader(shard)
             await asyncio.sleep(POLL_SECONDS)
-        raise Unavailable(f"the leader of shard {shard} does not respond: try again")
+        raise Unavailable(f"the leader of shard {shard} is not responding: try again")
 
 
 def _key_document(key: KeySummary) -> Document:

@@ -45,7 +45,9 @@ _FILES = {
     "/keys.js": ("keys.js", "text/javascript"),
     "/icon.svg": ("icon.svg", "image/svg+xml"),
 }
-_MISDIRECTED = "the console does not know this host name: use the node's IP address, or add the name to console.hosts\n"
+_MISDIRECTED = (
+    "the console does not accept this host name: use the node's IP address, or add the name to console.hosts\n"
+)
 
 
 class WebConsole:
@@ -145,7 +147,7 @@ class WebConsole:
         """Returns the part of a value that the parameters `id` and `offset` ask for, or None if the key is absent."""
         key, offset = _hex_parameter(request, "id", FOLDED_KEY_BYTES), request.query.get("offset", "0")
         if not re.fullmatch("[0-9]{1,15}", offset):
-            raise InvalidRequest("the offset must be a whole number, from 0")
+            raise InvalidRequest("the offset must be a non-negative integer")
         return await self._keys.show(self._access.login(request), namespace, key, int(offset))
 
     async def _close(self, app: web.Application) -> None:

@@ -88,7 +88,7 @@ def test_rights_that_shrink_during_a_search_hide_its_result() -> None:
     bench.nodes.make_leader(bench.nodes[2])
     bench.wire.call("SET k v")
     bench.nodes.hold_calls = lambda call: bool(call.kind == CONSOLE_KEYS.number and bench.auth.set_roles("ada", role))
-    with pytest.raises(Unavailable, match="rights have just changed"):
+    with pytest.raises(Unavailable, match="permissions have just changed"):
         bench.names()
 
 

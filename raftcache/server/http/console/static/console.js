@@ -7,7 +7,7 @@ import { VIEWS, selected, verdict } from "./views.js";
 const REFRESH_MS = 5_000;
 const TYPING_MS = 250;
 const RESTART_MS = 60_000; // how long the node that serves the page may be silent before that is shown as an error
-const SILENT = "This node does not respond. If it is restarting, the page will resume by itself. Grey parts are out of date. Any other node serves the same console.";
+const SILENT = "This node is not responding, so the grayed-out sections are out of date. If the node is restarting, the page will resume automatically. You can also open the console on any other node.";
 const LARGE_CELLS_MAX = 80;
 const LARGE_NODES_MAX = 15;
 
@@ -109,7 +109,7 @@ function askForCredentials(refusal) {
   byId("filter").reset();
   for (const id of ["errors", "updated", ...Object.values(VIEWS).flatMap(Object.keys)]) show(id, []);
   show("refusal", refusal);
-  document.title = "Sign in · raftcache";
+  document.title = "Log in · raftcache";
   document.querySelector("main").hidden = true;
   byId("login").hidden = false;
   byId("login").elements.user.focus();
@@ -132,7 +132,7 @@ async function signIn(event) {
       show("refusal", prose((await response.json()).error));
     }
   } catch {
-    show("refusal", "This node does not respond.");
+    show("refusal", "This node is not responding.");
   }
   secret.value = "";
   form.querySelector("button").disabled = false;
@@ -141,7 +141,7 @@ async function signIn(event) {
 async function signOut() {
   const response = await call("logout", "POST").catch(() => null);
   if (response?.ok) location.reload();
-  else show("errors", html("p", {}, "This node does not respond, so you are still signed in."));
+  else show("errors", html("p", {}, "This node is not responding, so you are still logged in."));
 }
 
 byId("login").addEventListener("submit", signIn);

@@ -31,7 +31,7 @@ const pager = (note, starts, next, open) =>
 async function load(id, path, parameters, view) {
   const request = call(`${path}?${new URLSearchParams(parameters)}`)
     .then((response) => response.json())
-    .catch(() => ({ error: "This node does not respond." }));
+    .catch(() => ({ error: "This node is not responding." }));
   requests.set(id, request);
   byId(id).classList.add("stale");
   const body = await request;
@@ -47,7 +47,7 @@ function list(query, cursors) {
         action({ title: key.key }, html("code", {}, key.key), () => open({ namespace: query.namespace, id: key.id }, [0])),
         key.type, ttl(key), length(key),
       ])))
-      : empty(cursor === null ? "No key that you may read has this prefix." : "No key so far. There is more to search."),
+      : empty(cursor === null ? "There are no keys with this prefix that you are allowed to read." : "No keys found yet. Select Next to continue the search."),
     pager(`Page ${cursors.length}`, cursors, cursor, (starts) => list(query, starts)),
   ]);
 }
@@ -55,7 +55,7 @@ function list(query, cursors) {
 async function open(query, offsets) {
   await load("value", "key", { ...query, offset: offsets.at(-1) }, (key) => [
     html("h3", {}, html("code", {}, key.key)),
-    small(joined(key.type, length(key), `TTL ${ttl(key)}`, `counts for ${bytes(key.used_bytes)} of the quota`)),
+    small(joined(key.type, length(key), `TTL ${ttl(key)}`, `uses ${bytes(key.used_bytes)} of the quota`)),
     html("div", { class: "scroll" },
       key.elements
         ? table(COLUMNS[key.type], key.elements.map((cells) => cells.map((cell) => html("code", {}, cell))))

@@ -33,7 +33,7 @@ const restarting = (cluster) => new Set(cluster.nodes.filter((each) => each.main
 
 function tolerance({ failure_tolerance: count }) {
   if (count < 0) return "A shard is unavailable";
-  return count ? `Tolerates ${plural(count, "node failure")}` : "Tolerates no node failure";
+  return count ? `Tolerates ${plural(count, "node failure")}` : "Cannot tolerate a node failure";
 }
 
 const figures = (...all) =>
@@ -51,7 +51,7 @@ function summary(cluster, load, documents) {
     ["Operations per second", number(latest("operations_per_second")),
       html("span", { class: latest("errors_per_second") ? "error" : "" }, `${number(latest("errors_per_second"))} errors per second`)],
     ["Latency, p99", duration(latest("request_p99_ms")), `p50 ${duration(latest("request_p50_ms"))}`],
-    ["Keys", number(counted ? sum(stored, "keys") : null), counted ? bytes(sum(stored, "used_bytes")) : "a shard is silent"],
+    ["Keys", number(counted ? sum(stored, "keys") : null), counted ? bytes(sum(stored, "used_bytes")) : "a shard is not responding"],
     ["Clients", number(load.nodes.length ? sum(load.nodes, "connections") : null), "open connections"]);
 }
 
@@ -81,26 +81,26 @@ function namespaces({ namespaces: all }, load) {
       ratio(rate && hitPercent(rate.hits_per_second, rate.misses_per_second)),
       number(rate && rate.hits_per_second + rate.misses_per_second),
       usage(each, each.used_bytes, each.bytes_max, bytes), usage(each, each.keys, each.keys_max, number),
-      each.eviction !== "none" ? `evicts by ${each.eviction}` : (each.bytes_max ?? each.keys_max) === null ? small("no quota") : "refuses writes",
+      each.eviction !== "none" ? `evicts by ${each.eviction}` : (each.bytes_max ?? each.keys_max) === null ? small("no quota") : "rejects writes",
       number(rate?.evictions_per_second), number(rate?.expirations_per_second),
     ];
   }));
 }
 
 function clients({ clients: all, silent_nodes: silent }) {
-  const gap = silent.length > 0 && empty(`These nodes do not respond, so their clients are missing: ${silent.join(", ")}`);
-  if (!all.length) return gap || empty("No client is connected.");
+  const gap = silent.length > 0 && empty(`These nodes are not responding, so their clients are not listed: ${silent.join(", ")}`);
+  if (!all.length) return gap || empty("No clients are connected.");
   return [gap, table(["Host", "Protocol", "User", "Name", "Connections"],
     all.map((each) => [each.host, each.protocol === "grpc" ? "gRPC" : "Redis", each.user ?? "–", secret(each.name), each.connections]))];
 }
 
 function failures({ errors }) {
-  if (!errors.length) return empty("No request has failed.");
+  if (!errors.length) return empty("No failed requests.");
   return table(["Request", "Status", "Count"], errors.map((each) => [methodName(each.method), html("small", { class: "error" }, each.code), number(each.count)]));
 }
 
 function slow({ slow_requests: all }, _, { cluster }) {
-  if (!all.length) return empty("No request was slow.");
+  if (!all.length) return empty("No slow requests.");
   const names = new Map(cluster?.nodes.map((each) => [each.node, each.name]));
   return table(["Time", "Duration", "Request", "Key", "User", "Client", "Node"], all.map((each) => [
     small(moment(each.time_ms)), duration(each.took_ms), methodName(each.method), secret(each.key),
@@ -250,12 +250,12 @@ function shards(cluster, load) {
 }
 
 function keys({ hot_keys: hot }) {
-  if (!hot.length) return empty("No key stands out.");
+  if (!hot.length) return empty("No hot keys.");
   const rows = hot.map(({ key, namespace, shard, operations_per_second: rate }) => [
     secret(key),
     namespace ?? "–", shard, number(rate), bar(rate / hot[0].operations_per_second),
   ]);
-  const rule = "A name is shown to those who may read the key, as far as the setting `console.key_names` allows.";
+  const rule = "A key's name is shown only if you may read the key and the setting `console.key_names` allows it.";
   const hint = hot.some((each) => each.key === null) ? small(prose(rule)) : "";
   return [table(["Key", "Namespace", "Shard", "Ops/s", "Load"], rows), hint];
 }
@@ -271,7 +271,7 @@ function jobs({ jobs: all }) {
       job.ended_ms ? "" : bar(job.percent ? job.percent / 100 : job.done / (job.total || 1)),
       small(prose(joined(
         moment(job.ended_ms || job.submitted_ms), `by ${job.by}`, job.total > 1 && job.total !== 100 && `${job.done} of ${job.total}`, job.reason,
-        job.note && ["queued", "running"].includes(job.state) ? `waits for ${job.note}` : job.note)))));
+        job.note && ["queued", "running"].includes(job.state) ? `waiting for ${job.note}` : job.note)))));
 }
 
 function snapshots(cluster) {
@@ -303,8 +303,8 @@ function kinds({ events: all, omitted }) {
 function events({ events: all, omitted, silent_nodes: silent }) {
   const more = Object.entries(omitted).map(([name, count]) => `${number(count)} ${name}`).join(", ");
   const notes = [
-    more && `Older events not shown: ${more}. ${selected.event ? "`raftcache events --limit 5000` has all." : "Select a name to see them."}`,
-    silent.length && `No response from ${silent.join(", ")}: their last events may be missing.`,
+    more && `Older events not shown: ${more}. ${selected.event ? "Run `raftcache events --limit 5000` to see them." : "Select an event name to see them."}`,
+    silent.length && `No response from ${silent.join(", ")}, so their latest events may be missing.`,
   ];
   return [...notes.map((text) => text && html("p", { class: "muted" }, prose(text))), all.length ? eventTable(all) : empty("No events match.")];
 }
@@ -322,7 +322,7 @@ function eventTable(all) {
 const identity = (cluster) => html("span", {}, joined(`cluster ${cluster.cluster}`, `feature level ${cluster.feature_level}`));
 
 const account = ({ user, session }) =>
-  user ? [html("b", {}, user), session && html("button", { id: "logout" }, "Sign out")] : [];
+  user ? [html("b", {}, user), session && html("button", { id: "logout" }, "Log out")] : [];
 
 // By the document that they show, then by the id of their place in the page.
 export const VIEWS = {
