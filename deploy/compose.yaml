@@ -1,17 +1,17 @@
 ---
-# Three nodes on one machine, with a daily backup (docs/how-to/operations/docker.md). In this folder:
+# Runs three nodes on one machine, with a daily backup (see docs/how-to/operations/docker.md). Run in this directory:
 #
 #   docker compose up --wait                           gRPC on port 7400, Redis on 6379, the console on 7402
 #   docker compose --profile monitoring up --wait      also Grafana on port 3000, and Prometheus on 9090
 #
-# There is no TLS and no access control here. The ports are published on loopback only, and the network belongs to these
-# containers; do not run it like this anywhere else (docs/how-to/operations/tls.md).
+# This setup uses neither TLS nor access control. That is acceptable only because the ports are published on loopback
+# and the network is private to these containers. For any other deployment, see docs/how-to/operations/tls.md.
 
 name: raftcache
 
 x-container: &container
   image: ${RAFTCACHE_IMAGE:-raftcache}
-  # The name `raftcache` on a public registry is not ours.
+  # Never pull the image, because an image named `raftcache` in a public registry does not come from this project.
   pull_policy: never
   restart: unless-stopped
   read_only: true
@@ -26,7 +26,7 @@ x-node: &node
   stop_grace_period: 60s
   networks:
     default:
-      # This name leads to every running node.
+      # This name resolves to all running nodes.
       aliases: [raftcache]
 
 x-settings: &settings
@@ -34,14 +34,14 @@ x-settings: &settings
   RAFTCACHE_LISTEN__PEER: 0.0.0.0:7401
   RAFTCACHE_LISTEN__ADMIN: 0.0.0.0:7402
   RAFTCACHE_LISTEN__REDIS: 0.0.0.0:6379
-  # It names nodes as n1 to n4, so it serves only the containers of this network, and is not published.
+  # Sentinel returns the host names n1 to n4, which resolve only inside this network, so its port is not published.
   RAFTCACHE_LISTEN__REDIS_SENTINEL: 0.0.0.0:26379
   RAFTCACHE_TLS__INSECURE: "true"
 
 services:
   n1:
     <<: *node
-    # All services use the image that this one builds.
+    # This service builds the image that all raftcache services use.
     build:
       context: ..
       dockerfile: deploy/Dockerfile
@@ -82,7 +82,7 @@ services:
     volumes:
       - n3:/var/lib/raftcache
 
-  # Started only if it is named, to grow the cluster.
+  # An extra node for growing the cluster. It starts only if you specify it on the command line.
   n4:
     <<: *node
     profiles: [grow]
@@ -97,7 +97,7 @@ services:
     volumes:
       - n4:/var/lib/raftcache
 
-  # If the cluster exists already, `init` reports it and changes nothing.
+  # If the cluster already exists, `init` reports this and changes nothing.
   init:
     <<: *container
     restart: "no"
@@ -110,7 +110,8 @@ services:
 
   backup:
     <<: *container
-    # The image's check is for nodes, and `up --wait` fails on a disabled one. `raftcache status` reports late backups.
+    # The image's health check works only for nodes, and `up --wait` fails if the check is disabled, so this check
+    # always succeeds. Use `raftcache status` to detect overdue backups.
     healthcheck: {test: [CMD, "true"]}
     depends_on:
       init: {condition: service_completed_successfully}

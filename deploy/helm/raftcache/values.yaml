@@ -1,29 +1,34 @@
 ---
-# The values of the raftcache chart, with their defaults. The guide is docs/how-to/operations/kubernetes.md.
+# Default values for the raftcache chart. For instructions, see docs/how-to/operations/kubernetes.md.
 
 image:
-  # Required: where you have pushed the image of deploy/Dockerfile.
+  # Required. The repository to which you have pushed the image built from deploy/Dockerfile.
   repository: ""
   # The default is the chart's appVersion.
   tag: ""
   pullPolicy: IfNotPresent
 imagePullSecrets: []
-# The first part of the name of every object. The default is RELEASE-raftcache, or RELEASE if that contains "raftcache".
-# A default that is longer than 45 characters, or no valid name of a Service, is adapted and gets a hash.
+# The prefix of every object's name. The default is RELEASE-raftcache, or RELEASE if the release name contains
+# "raftcache". If the default is longer than 45 characters or is not a valid Service name, the chart adjusts it and
+# appends a hash.
 fullnameOverride: ""
 clusterDomain: cluster.local
 
-# The number of pods. An upgrade adds new pods to the cluster, and moves the data off those that are to go.
+# The number of pods. When you change it, `helm upgrade` adds new pods to the cluster, or moves the data off the surplus
+# pods before it removes them.
 replicaCount: 3
-# The number of raftcache nodes in each pod. A node uses one core and needs at least 512 MiB. It can only be raised.
+# The number of raftcache nodes in each pod. Each node uses one core and needs at least 512 MiB of memory. You can
+# increase this value later, but not decrease it.
 processes: 1
-# The shards of a new cluster. With 0 it gets the fewest that give each node a replica. It splits them as it grows.
+# The initial number of shards. With 0, a new cluster starts with just enough shards to give every node a replica.
+# Shards are split automatically as the cluster grows.
 shards: 0
-# The resources of each pod. Nodes size their buffers by the memory limit. A CPU limit would delay their heartbeats.
+# The resources of each pod. Nodes size their buffers according to the memory limit. Avoid a CPU limit, because
+# throttling delays Raft heartbeats.
 resources:
   requests: {cpu: 1, memory: 2Gi}
   limits: {memory: 2Gi}
-# The volume of each pod. Every write waits for an fsync, so choose SSDs.
+# The persistent volume of each pod. Use SSDs, because every write waits for an fsync.
 persistence:
   size: 32Gi
   storageClass: ""
@@ -31,25 +36,27 @@ persistence:
 tls:
   # Whether the gRPC, Redis and admin ports use TLS. Connections between nodes always do.
   enabled: true
-  # The chart creates an authority and a certificate, unless one of the next two values is set.
-  # A Secret with tls.crt, tls.key and ca.crt.
+  # The name of a Secret that contains tls.crt, tls.key and ca.crt. If neither existingSecret nor issuerRef is set, the
+  # chart creates its own certificate authority (CA) and certificate.
   existingSecret: ""
-  # An issuer of cert-manager that fills in ca.crt, as in {kind: ClusterIssuer, name: internal-ca}.
+  # A cert-manager issuer, such as {kind: ClusterIssuer, name: internal-ca}. The issuer must provide ca.crt.
   issuerRef: {}
-  # Further DNS names under which clients reach the cluster.
+  # Additional DNS names that clients use to reach the cluster.
   extraNames: []
 
-# The users, by name. Each gets a random password in the Secret FULLNAME-user-NAME, unless `existingSecret` names a
-# Secret with the key `password`. A user who is removed from here is deleted.
+# The cluster's users, by name. Each user gets a random password, which is stored in the Secret FULLNAME-user-NAME. To
+# supply your own, set the user's `existingSecret` to a Secret with the key `password`. If you remove a user from this
+# list, the user is deleted from the cluster.
 #   web: {roles: [readwrite]}
 users:
   admin: {roles: [admin]}
-  # The chart's Jobs sign in as this user. Its password also lets them create the cluster.
+  # The chart's Jobs authenticate as this user, and also use its password to create the cluster.
   helm: {roles: [admin]}
-  # These two exist only with backup.enabled and metrics.serviceMonitor.enabled.
+  # These two users are created only if backup.enabled or metrics.serviceMonitor.enabled is set, respectively.
   backup: {roles: [backup]}
   prometheus: {roles: [monitor]}
-# Roles besides admin, operator, monitor, backup, readwrite and readonly. A role that is removed from here stays.
+# Custom roles, in addition to the built-in roles admin, operator, monitor, backup, readwrite and readonly. Removing a
+# role from this list does not delete it from the cluster.
 #   shop:
 #     keys: [{access: [read, write], namespace: redis-0, prefix: "shop:"}]
 #     channels: [{access: [read, write], prefix: "shop:"}]
@@ -57,21 +64,25 @@ users:
 #   pages:  # Without `flush`, a role cannot run FLUSHDB. The role readwrite can.
 #     keys: [{access: [read, write, flush], namespace: redis-1}]
 roles: {}
-# The names of further roles that `users` may have, which you manage with `raftcache auth role`.
+# The names of roles that you manage yourself with `raftcache auth role` and want to assign in `users`.
 existingRoles: []
-# The namespaces of keys. Redis database N is redis-N. `kind` (pinned or sharded) applies only to a new namespace.
-# A namespace or limit that is removed from here stays; `none` lifts a limit. `evict` needs no limit: it also applies
-# when the volumes or the memory run short. Turning it on for stored keys needs confirmLoss.
+# The raftcache namespaces to create. Redis database N is the namespace redis-N. `kind` (pinned or sharded) takes effect
+# only when the namespace is created. Removing a namespace or a limit from this list does not change the cluster, so set
+# a limit to `none` to remove it. `evict` also works without a limit, in which case keys are evicted when disk space or
+# memory runs low. Enabling eviction for a namespace that already contains keys requires confirmLoss.
 #   redis-0: {maxBytes: 4GiB, maxKeys: none, evict: s3fifo, defaultTtl: 1h, kind: pinned}
 namespaces: {}
-# Settings of the whole cluster, as for `raftcache cluster set`. A setting that is removed from here keeps its value.
+# Cluster-wide settings, as accepted by `raftcache cluster set`. If you remove a setting from this list, it keeps its
+# current value.
 #   replicas: 5
 #   heal.after: 30m
 clusterSettings: {}
-# Whether an upgrade may evict stored keys or lower the failure tolerance. Otherwise it fails, and the log of its Job
-# says how much would be lost. Keeping fewer backups needs it too, to take effect. Give it for one upgrade, with --set.
+# Allows an upgrade to evict stored keys or reduce the cluster's failure tolerance. Without this confirmation, such an
+# upgrade fails, and the log of its Job shows how much would be lost. Reducing the number of backups to keep also takes
+# effect only with this confirmation. Pass it with --set for a single upgrade.
 confirmLoss: false
-# Settings of each node, by section (docs/how-to/operations/settings.md). A change restarts the pods one at a time.
+# Node settings, grouped by section (see docs/how-to/operations/settings.md). Changing them restarts the pods one at a
+# time.
 #   limits: {connections_max: 20000}
 settings: {}
 
@@ -82,24 +93,26 @@ redis:
   enabled: true
   # The port of the Service.
   port: 6379
-  # Sentinel sends clients to the name of a pod, so it serves only those inside Kubernetes.
+  # Sentinel directs clients to the DNS name of a pod, so it works only for clients inside Kubernetes.
   sentinel:
     enabled: true
     port: 26379
 
-# Limits who may connect to the nodes, if your network plugin enforces NetworkPolicies. Only nodes reach the peer port.
-# `clients` and `monitoring` are lists of podSelector, namespaceSelector and ipBlock, as in a policy's `from`.
+# Restricts who can connect to the nodes, provided that your network plugin enforces NetworkPolicies. Only other nodes
+# can reach the peer port. `clients` and `monitoring` are lists of podSelector, namespaceSelector and ipBlock entries,
+# as in the `from` field of a NetworkPolicy.
 networkPolicy:
   enabled: false
-  # Who reaches the gRPC, Redis and Sentinel ports. The default is every pod of the release's namespace.
+  # Who can connect to the gRPC, Redis and Sentinel ports. The default is every pod in the release's namespace.
   clients:
     - podSelector: {}
-  # Who reaches the admin port, with the metrics and the console. Probes and `kubectl port-forward` need no entry.
+  # Who can connect to the admin port, which serves the metrics and the console. Probes and `kubectl port-forward` work
+  # without an entry.
   monitoring: []
-  # Further ingress rules, such as for a service mesh or for a port that `settings` opens.
+  # Additional ingress rules, for example for a service mesh or for a port that you open in `settings`.
   extraIngress: []
 
-# These objects need the Prometheus Operator. `labels` are those by which your Prometheus selects them.
+# These objects require the Prometheus Operator. Set `labels` to the labels that your Prometheus uses to select them.
 metrics:
   serviceMonitor:
     enabled: false
@@ -108,72 +121,77 @@ metrics:
   prometheusRule:
     enabled: false
     labels: {}
-    # The address at which you serve the documentation site (`make site`). With it, each alert has a runbook_url.
+    # The URL at which you host the documentation site (built with `make site`). If set, each alert gets a runbook_url.
     runbookBaseUrl: ""
 
 backup:
   enabled: false
   every: 24h
-  # The time of day in UTC, as in "03:00".
+  # The time of day at which backups run, in UTC, such as "03:00".
   at: ""
-  # A backup stays if it is one of the newest `keep`, or the last one of so many hours, days or weeks.
-  # If all four are 0, keep and keepDaily are 7.
+  # The retention policy. The newest `keep` backups are kept, as well as the last backup of each hour, day and week for
+  # the given number of hours, days and weeks. If all four values are 0, keep and keepDaily default to 7.
   keep: 0
   keepHourly: 0
   keepDaily: 0
   keepWeekly: 0
-  # The uncompressed bytes that are saved per second, as in 50MiB, or 0 for no limit. The default is 6MiB for each node.
+  # The maximum backup rate in uncompressed bytes per second, such as 50MiB, or 0 for no limit. The default is 6MiB per
+  # node.
   rate: ""
   encryption:
-    # A Secret whose key `backup.key` is a file from `raftcache backup keygen`. Without it, backups are not encrypted.
-    # The chart makes no such key, because it would be lost together with the cluster.
+    # The name of a Secret whose entry `backup.key` contains a key from `raftcache backup keygen`. If empty, backups are
+    # not encrypted. The chart does not generate this key, because the key would then be lost along with the cluster.
     existingSecret: ""
   s3:
-    # As in s3://bucket/folder. Without it, backups go to a volume.
+    # The location of the backups, such as s3://bucket/folder. If empty, backups are stored on a persistent volume.
     url: ""
-    # The address of a store other than Amazon's.
+    # The endpoint of an S3-compatible service, if you do not use Amazon S3.
     endpoint: ""
     region: ""
-    # A Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+    # The name of a Secret that contains AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
     existingSecret: ""
-    # A Secret with ca.crt, if the store's certificate is from an authority of your own.
+    # The name of a Secret that contains ca.crt, if the service's certificate was issued by a private CA.
     caSecret: ""
-  # A ServiceAccount that has access to the bucket, in place of that Secret.
+  # A ServiceAccount with access to the bucket, as an alternative to s3.existingSecret.
   serviceAccountName: ""
   persistence:
     size: 64Gi
     storageClass: ""
     existingClaim: ""
-  # Fills a new cluster from the backups before it serves clients. It has no effect on a cluster that exists.
+  # Restores a backup into a new cluster before the cluster serves clients. This has no effect on an existing cluster.
   restore:
     enabled: false
-    # The default is the newest backup.
+    # The name of the backup to restore. The default is the newest backup.
     name: ""
-    # Whether to restore a plain backup although `encryption` is set. Nothing then proves who wrote it.
+    # Allows an unencrypted backup to be restored even though `encryption` is set. The origin of such a backup cannot be
+    # verified.
     noKey: false
   resources:
     requests: {cpu: 100m, memory: 256Mi}
     limits: {memory: 1Gi}
   podAnnotations: {}
-  # Further variables, such as options of the AWS SDK.
+  # Additional environment variables, such as options for the AWS SDK.
   extraEnv: []
 
 # The Jobs that create and configure the cluster.
 jobs:
-  # A Job never ends while a service mesh's proxy runs in its pod. To leave that out: {linkerd.io/inject: disabled}.
+  # A Job cannot complete while a service mesh proxy is running in its pod, so disable proxy injection here, for example
+  # with {linkerd.io/inject: disabled}.
   podAnnotations: {}
   resources:
     requests: {cpu: 100m, memory: 128Mi}
     limits: {memory: 256Mi}
 
-# `required` gives each pod a machine of its own. With `preferred`, one machine may hold all replicas of a shard.
+# With `required`, each pod runs on a different machine. With `preferred`, pods can share a machine, so one machine may
+# hold all replicas of a shard.
 podAntiAffinity: required
 nodeAffinity: {}
-# The default spreads the pods over zones where that is possible.
+# By default, the pods are spread across zones where possible.
 topologySpreadConstraints: []
 podDisruptionBudget:
   enabled: true
-# How long a restarted pod must be ready before the next one stops. DNS caches may hold its old address for 30 s.
+# How long a restarted pod must be ready before the next pod is stopped. This delay is needed because DNS caches can
+# keep a pod's old address for 30 s.
 minReadySeconds: 30
 podAnnotations: {}
 extraEnv: []

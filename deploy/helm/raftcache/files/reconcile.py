@@ -113,10 +113,10 @@ def shrink(values: Document) -> None:
             socket.getaddrinfo(pod_address(values, count), None)
         except socket.gaierror:
             return
-        raise StepError(f"no pod can be removed while the cluster does not respond: {error}") from error
+        raise StepError(f"no pod can be removed while the cluster is not responding: {error}") from error
     staying = [pods.get(pod_address(values, ordinal), []) for ordinal in range(count)]
     if any(len({node["peer_address"] for node in nodes}) > values["processes"] for nodes in staying):
-        raise StepError("`processes` cannot be lowered, because every node of a pod holds data")
+        raise StepError("`processes` cannot be lowered, because every node in a pod holds data")
     if leaving := [node["node"] for pod in surplus_pods(values, pods) for node in pods[pod]]:
         if "replicas" in values["clusterSettings"]:
             raftcache(
@@ -193,7 +193,7 @@ def configure(values: Document) -> None:
     if surplus := surplus_pods(values, members()):
         raise StepError(f"these pods were removed before their data was moved; raise replicaCount again: {surplus}")
     if awaits_restore():
-        raise NotReadyError("the backup is not restored yet")
+        raise NotReadyError("the backup has not been restored yet")
     for name, value in values["clusterSettings"].items():
         # YAML reads `on` and `off` as booleans.
         text = ("on" if value else "off") if isinstance(value, bool) else str(value)

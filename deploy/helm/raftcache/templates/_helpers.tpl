@@ -78,9 +78,9 @@ securityContext: {{- toYaml .Values.podSecurityContext | nindent 2 }}
 
 {{/* The fields that all containers share. */}}
 {{- define "raftcache.container" -}}
-{{- $repository := required "Set image.repository to where you have pushed the image." .Values.image.repository -}}
+{{- $repository := required "Set image.repository to the repository to which you have pushed the image." .Values.image.repository -}}
 {{- if regexMatch ":[^/@]*$" $repository -}}
-{{- fail "image.repository must not include a tag. Set that in image.tag." -}}
+{{- fail "image.repository must not include a tag. Set the tag in image.tag." -}}
 {{- end -}}
 image: "{{ $repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
 imagePullPolicy: {{ .Values.image.pullPolicy }}

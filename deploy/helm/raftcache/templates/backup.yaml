@@ -141,5 +141,5 @@ metadata:
 spec: {{- include "raftcache.claim" $backup.persistence | nindent 2 }}
 {{- end }}
 {{- else if $backup.restore.enabled }}
-{{- fail "backup.restore.enabled needs backup.enabled, and the location of the backups." }}
+{{- fail "backup.restore.enabled requires backup.enabled and the location of the backups." }}
 {{- end }}

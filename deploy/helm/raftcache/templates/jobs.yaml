@@ -43,7 +43,7 @@ template:
 {{- end }}
 
 {{- if not (has "admin" .Values.users.helm.roles) }}
-{{- fail "users.helm needs the role admin, because the chart's Jobs sign in as that user." }}
+{{- fail "users.helm must have the role admin, because the chart's Jobs authenticate as that user." }}
 {{- end }}
 {{- $join := include "raftcache.job" (list . "join" "-reconcile" (list "helm")) }}
 ---

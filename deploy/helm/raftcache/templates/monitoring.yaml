@@ -36,7 +36,7 @@ spec:
 
 {{- if $rule.enabled }}
 {{- if not $monitor.enabled }}
-{{- fail "metrics.prometheusRule needs metrics.serviceMonitor, whose series its alerts select." }}
+{{- fail "metrics.prometheusRule requires metrics.serviceMonitor, because the alerts use the metrics that it collects." }}
 {{- end }}
 {{- /* Every selector gets this release's job, so that two releases do not both report each other's problems. */}}
 {{- $rules := .Files.Get "files/alerts.yaml" | fromYaml }}

@@ -13,7 +13,7 @@
 {{- if (.Values.networkPolicy).enabled }}
 {{- $servers := include "raftcache.selector" (list . "server") | fromYaml }}
 {{- if and .Values.metrics.serviceMonitor.enabled (not .Values.networkPolicy.monitoring) }}
-{{- fail "Name the pods of Prometheus in networkPolicy.monitoring. Otherwise the policy blocks metrics.serviceMonitor." }}
+{{- fail "Add the Prometheus pods to networkPolicy.monitoring. Otherwise the policy blocks metrics.serviceMonitor." }}
 {{- end }}
 ---
 apiVersion: networking.k8s.io/v1

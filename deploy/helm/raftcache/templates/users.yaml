@@ -2,7 +2,7 @@
 {{- $defined := .Values.roles | default dict | keys | sortAlpha }}
 {{- range $defined }}
 {{- if has . $builtIn }}
-{{- fail (printf "roles.%s is built in, and cannot be changed. Give your role another name." .) }}
+{{- fail (printf "roles.%s is built in and cannot be changed. Give your role a different name." .) }}
 {{- end }}
 {{- end }}
 {{- $known := concat $builtIn $defined (.Values.existingRoles | default list) }}
