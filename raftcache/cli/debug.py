@@ -5,9 +5,9 @@ import click
 
 @click.group()
 def debug() -> None:
-    """Report a bug, measure, and inspect or rescue data.
+    """Report a bug, run a benchmark, or inspect and rescue data.
 
-    `verify`, `log` and `recover` read data directories, and need no running cluster.
+    `verify`, `log` and `recover` read data directories directly, so they do not need a running cluster.
 
     \b
     raftcache debug bundle

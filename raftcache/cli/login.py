@@ -34,17 +34,24 @@ DEFAULT_PROFILE = "default"
 
 @click.command()
 @click.option(
-    "--expires", default="30d", metavar="DURATION", show_default=True, help="How long a sign-in by password lasts."
+    "--expires",
+    default="30d",
+    metavar="DURATION",
+    show_default=True,
+    help="How long a login with a password remains valid.",
 )
-@click.option("--namespace", metavar="NAME", help="The namespace of later commands, if not the default one.")
+@click.option(
+    "--namespace", metavar="NAME", help="The namespace that later commands use, instead of the default namespace."
+)
 @connection_options
 @output_option
 @click.pass_context
 def login(ctx: click.Context, /, expires: str, namespace: str | None, output: str, **options: Any) -> None:
-    """Sign in to a cluster, and remember it for later commands.
+    """Log in to a cluster, and remember it for later commands.
 
-    It saves the addresses, the TLS options and a token that expires as a profile, in a file that only you may read. The
-    profile becomes the current one. --profile names it; with a name that exists, you sign in to that cluster again.
+    The command saves the addresses, the TLS options and an expiring token as a profile, in a file that only you can
+    read. The new profile becomes the current profile. Use --profile to name it, or to log in again with an existing
+    profile.
 
     \b
     raftcache auth login --endpoints n1.example.com,n2.example.com --tls-ca ca.pem --user ada
@@ -55,7 +62,7 @@ def login(ctx: click.Context, /, expires: str, namespace: str | None, output: st
     if lifetime_ms <= 0:
         raise click.BadParameter(f"{expires!r} is not a duration; write 8h or 30d", param_hint="--expires")
     if options["profile"] and not re.fullmatch(r"\w[\w.:-]*", options["profile"]):
-        raise click.BadParameter("a name consists of letters, digits and . : _ -", param_hint="--profile")
+        raise click.BadParameter("a profile name may contain only letters, digits and . : _ -", param_hint="--profile")
     profiles = load_profiles()
     target = find_target(ctx, profiles, creates_profile=True)
     name = options["profile"] or target.profile or _new_name(profiles, target)
@@ -100,7 +107,7 @@ def _with_credentials(target: Target, known: Profile | None) -> Target:
         if has_terminal() and not (user and credentials.password):
             user = click.prompt("User", default=user or None, err=True)
         if not user:
-            raise click.UsageError("say who you are with --user, --token-file or --tls-cert")
+            raise click.UsageError("specify your credentials with --user, --token-file or --tls-cert")
         target = replace(target, credentials=replace(credentials, user=user))
     return with_typed_password(target)
 
@@ -125,9 +132,9 @@ def _sign_in(target: Target, lifetime_ms: int) -> Profile:
         )
         if me.method == "node secret":
             raise CliError(
-                "a node's own token is not saved: it works at that node only, and until the node restarts",
+                "a node's admin token cannot be saved, because it is valid only on that node and only until the node restarts",
                 code=ExitCode.USAGE,
-                hint="use it with --token-file for `raftcache auth user add` or `raftcache auth user password`, then sign in as that user",
+                hint="use it with --token-file for `raftcache auth user add` or `raftcache auth user password`, then log in as that user",
             )
         if me.method == "password":
             # With a secret that is drawn here, a repeated call creates no second token.
@@ -136,10 +143,10 @@ def _sign_in(target: Target, lifetime_ms: int) -> Profile:
             token = admin.call_with_retries(request).token
             return replace(profile, token=request.secret.decode(), token_id=token.id, expires_ms=token.expires_ms)
     if not me.enabled:
-        note("access control is off, so the cluster has not checked your credentials")
+        note("access control is off, so the cluster did not check your credentials")
         if credentials.password:
             note(
-                f"your password is in {profiles_path()}; when access control is on, `raftcache auth login` replaces it by a token"
+                f"your password is stored in {profiles_path()}; once access control is enabled, run `raftcache auth login` to replace it with a token"
             )
             return replace(profile, password=_text_of(credentials.password))
     return replace(profile, token=_text_of(credentials.token or credentials.password), expires_ms=me.token.expires_ms)
@@ -169,15 +176,20 @@ def _revoke(profile: Profile, timeout: float) -> CliError | None:
         if isinstance(error, Unauthenticated) and error.sent_by_node:
             return None
         return CliError(
-            f"the token {profile.token_id} is deleted here, but could not be revoked: {error.message}",
+            f"the token {profile.token_id} was deleted locally, but could not be revoked: {error.message}",
             code=ExitCode.UNAVAILABLE,
-            hint=f"it is valid until {format_timestamp(profile.expires_ms)}, or `raftcache auth token revoke {profile.token_id}`",
+            hint=f"it remains valid until {format_timestamp(profile.expires_ms)}, unless you run `raftcache auth token revoke {profile.token_id}`",
         )
     return None
 
 
 _timeout_option = click.option(
-    "--timeout", type=duration, metavar="DURATION", default=TIMEOUT, show_default=True, help="Time to revoke the token."
+    "--timeout",
+    type=duration,
+    metavar="DURATION",
+    default=TIMEOUT,
+    show_default=True,
+    help="Time limit for revoking the token.",
 )
 
 
@@ -186,7 +198,7 @@ _timeout_option = click.option(
 @_timeout_option
 @output_option
 def logout(name: str | None, timeout: float, output: str) -> None:
-    """Sign out, and revoke the token that login has created.
+    """Log out, and revoke the token that login created.
 
     The profile keeps its addresses and TLS options, so that `raftcache auth login` needs only the password.
 
@@ -197,7 +209,7 @@ def logout(name: str | None, timeout: float, output: str) -> None:
     profiles = load_profiles()
     name = name or profiles.current
     if not name:
-        raise CliError("there is no current profile to sign out of", code=ExitCode.NOT_FOUND)
+        raise CliError("there is no current profile to log out of", code=ExitCode.NOT_FOUND)
     saved = profiles.require(name)
     profiles.by_name[name] = replace(saved, password="", token="", token_id="", expires_ms=0)
     save_profiles(profiles)
@@ -207,13 +219,13 @@ def logout(name: str | None, timeout: float, output: str) -> None:
         output,
         "profile",
         _describe(profiles, name),
-        f"signed out of {name}" if saved.token or saved.password else f"{name} holds no password or token",
+        f"logged out of {name}" if saved.token or saved.password else f"{name} holds no password or token",
     )
 
 
 @click.group()
 def profile() -> None:
-    """List, select and delete the clusters that login has saved.
+    """List, select and delete the profiles that login saved.
 
     \b
     raftcache auth profile list
@@ -248,7 +260,7 @@ def list_profiles(output: str) -> None:
 @click.argument("name")
 @output_option
 def use_profile(name: str, output: str) -> None:
-    """Make a profile the current one, which commands use by default.
+    """Select the profile that commands use by default.
 
     \b
     raftcache auth profile use staging
@@ -265,7 +277,7 @@ def use_profile(name: str, output: str) -> None:
 @_timeout_option
 @output_option
 def delete_profile(name: str, timeout: float, output: str) -> None:
-    """Sign out of a profile, and delete it.
+    """Log out of a profile, and delete it.
 
     \b
     raftcache auth profile delete staging

@@ -27,7 +27,7 @@ _ANY_KEY = 2
 
 def of_drop(namespace: admin_pb2.Namespace) -> str:
     """Returns a warning that says how much data dropping `namespace` deletes."""
-    return f"this deletes namespace {namespace.name} for good, which holds {_content(namespace)}"
+    return f"this permanently deletes namespace {namespace.name}, which holds {_content(namespace)}"
 
 
 def of_emptying(namespace: admin_pb2.Namespace) -> str:
@@ -37,7 +37,7 @@ def of_emptying(namespace: admin_pb2.Namespace) -> str:
 
 def of_replacement(namespace: admin_pb2.Namespace) -> str:
     """Returns a warning that says how much data a restore in place takes away from the clients of `namespace`."""
-    return f"this replaces namespace {namespace.name}, which holds {_content(namespace)}; those are kept under another name, and its locks end"
+    return f"this replaces namespace {namespace.name}, which holds {_content(namespace)}; the old keys are kept under another name, and its locks are released"
 
 
 def may_hold_keys(namespace: admin_pb2.Namespace) -> bool:
@@ -114,7 +114,7 @@ def over_limit_outcome(settings: admin_pb2.NamespaceSettings) -> str:
         return "evicts the excess"
     if _reach(settings):
         return "evicts only keys with a TTL, and rejects writes while the other keys exceed the limit"
-    return "refuses writes"
+    return "rejects writes"
 
 
 def _reach(settings: admin_pb2.NamespaceSettings) -> int:
@@ -125,7 +125,7 @@ def _reach(settings: admin_pb2.NamespaceSettings) -> int:
 def _content(namespace: admin_pb2.Namespace) -> str:
     """Returns how many keys and bytes `namespace` holds, as a phrase."""
     if namespace.statistics_hidden:
-        return "an amount that you may not see"
+        return "an amount of data that you are not permitted to see"
     known = f"{plural(namespace.keys, 'key')} in {format_bytes(namespace.used_bytes)}"
     silent = len(namespace.silent_shards)
     return f"{known}, not counting {plural(silent, 'shard')} that did not report" if silent else known
@@ -238,7 +238,7 @@ def _risk(voters: set[int], domains: Mapping[int, str], label: str) -> str:
     if 2 * most >= len(voters):
         return f"would not survive the failure of {label} {name}"
     if 2 * (most + unknown) >= len(voters):
-        return f"may not survive the failure of a {label}, because a node lacks that label"
+        return f"may not survive the failure of a {label}, because a node does not have that label"
     return ""
 
 

@@ -37,37 +37,37 @@ COMMANDS: dict[str, dict[str, tuple[str, str]]] = {
         "help": ("help.commands:help_", "Explain a command, or show a page of the documentation."),
     },
     "Data": {
-        "get": ("data.keys:get", "Read keys."),
+        "get": ("data.keys:get", "Read one or more keys."),
         "put": ("data.keys:put", "Write one key."),
         "del": ("data.keys:delete", "Delete keys, by name or by range."),
         "scan": ("data.scan:scan", "List keys and values, in key order."),
         "incr": ("data.keys:incr", "Add to a number."),
-        "ttl": ("data.ttl:ttl", "Show or change how long a key has left to live."),
-        "watch": ("data.watch:watch", "Show the changes of keys as they happen."),
+        "ttl": ("data.ttl:ttl", "Show or change the time to live (TTL) of a key."),
+        "watch": ("data.watch:watch", "Show changes to keys as they happen."),
         "txn": ("data.transaction:txn", "Run a transaction: compare, then write, atomically."),
         "lease": ("data.lease:lease", "Grant, renew and revoke leases."),
-        "lock": ("data.lock:lock", "Run a program under a lock."),
+        "lock": ("data.lock:lock", "Run a program under a lock, or show who holds the lock."),
         "export": ("transfer.export_import:export", "Write keys as JSON lines or to Redis."),
         "import": ("transfer.export_import:import_keys", "Read keys from JSON lines, an RDB file or Redis."),
     },
     "Cluster": {
-        "init": ("cluster.init:init", "Create a cluster from fresh nodes."),
-        "status": ("cluster.status:status", "Show the cluster and what is wrong with it."),
+        "init": ("cluster.init:init", "Create a cluster from new nodes."),
+        "status": ("cluster.status:status", "Show the cluster's status and any problems."),
         "events": ("cluster.events:events", "Show what has happened in the cluster, and why."),
         "doctor": ("doctor.commands:doctor", "Check settings, disks, clocks, ports and certificates."),
         "cluster": ("cluster.settings:cluster", "Change settings, show the load, upgrade or restart."),
         "node": ("cluster.node:node", "List, add, drain, replace and remove nodes."),
         "shard": ("cluster.shard:shard", "List and split shards, and move replicas and leaders."),
-        "jobs": ("cluster.jobs:jobs", "List, follow and cancel changes of the cluster."),
+        "jobs": ("cluster.jobs:jobs", "List, follow and cancel changes to the cluster."),
         "namespace": ("cluster.namespace:namespace", "Create, change, list and drop namespaces."),
         "backup": ("backup.commands:backup", "Save, list, verify and restore backups."),
-        "auth": ("auth.switch:auth", "Sign in, and manage users, roles and tokens."),
+        "auth": ("auth.switch:auth", "Log in, and manage users, roles and tokens."),
     },
     "Server": {
-        "serve": ("server.serve:serve", "Run one node, or one for each core, until SIGTERM."),
+        "serve": ("server.serve:serve", "Run one node, or one node per core, until SIGTERM."),
         "config": ("server.config:config", "Check and show a node's settings."),
         "certs": ("server.certs:certs", "Create certificates for TLS."),
-        "debug": ("debug:debug", "Report a bug, measure, and inspect or rescue data."),
+        "debug": ("debug:debug", "Report a bug, run a benchmark, or inspect and rescue data."),
     },
 }
 """The top-level commands, as `{help heading: {name: ("module:attribute" in this package, short help)}}`."""
@@ -139,7 +139,9 @@ class RootGroup(click.Group):
         except OSError as error:
             if error.filename is not None or error.errno not in OUTPUT_ERRNOS:
                 raise
-            CliError(f"standard output cannot be written: {error.strerror}; what was asked for may be done").show()
+            CliError(
+                f"standard output cannot be written: {error.strerror}; the command may still have taken effect"
+            ).show()
             # Otherwise the interpreter would retry the failed write when it exits.
             sys.stdout = open(os.devnull, "w")  # noqa: SIM115 - open until the end
             sys.exit(ExitCode.FAILURE)
@@ -188,7 +190,7 @@ class RootGroup(click.Group):
             if error.name is None or error.name.startswith("raftcache"):
                 raise
             if error.name in sys.stdlib_module_names:
-                CliError(f"this command runs on Linux only: Python has no {error.name} here").show()
+                CliError(f"this command runs on Linux only: Python has no {error.name} on this platform").show()
             else:
                 extra = "redis" if error.name.partition(".")[0] == "redis" else "server"
                 CliError(

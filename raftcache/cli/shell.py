@@ -41,8 +41,10 @@ SECRET_PATTERN = re.compile(r"rct_\w+_\w|:\S*@|--(password|token)[= ]")
 def shell(ctx: click.Context, target: Target, output: str) -> None:
     """Run many commands, with history and completion.
 
-    Type commands without the leading `raftcache`. TAB completes commands, options and keys, Ctrl-C clears the line, Ctrl-D or `exit`
-    ends the shell. If standard input is not a terminal, its lines run without a prompt, and the exit code is that of the last
+    Type commands without the leading `raftcache`. Tab completes commands, options and keys, and Ctrl-C clears the line.
+    To leave the shell, press Ctrl-D or type `exit`.
+
+    If standard input is not a terminal, the shell runs each line without a prompt, and exits with the code of the last
     command that failed.
 
     \b
@@ -56,7 +58,7 @@ def shell(ctx: click.Context, target: Target, output: str) -> None:
     connect.shell_clients = {}
     ctx.call_on_close(_close_clients)
     if sys.stdin is not None and sys.stdin.isatty():
-        note("`help` lists the commands; Ctrl-D ends the shell")
+        note("`help` lists the commands; Ctrl-D exits the shell")
         for line in _read_lines(options):
             _run_line(line, options)
         return

@@ -50,7 +50,7 @@ def changes(admin: FakeAdmin) -> int:
         ("shard replicas add 1 n4", "zone a"),
         ("shard replicas promote 1 n5", "zone b"),
         ("node label n3 --zone a", "1 shard and the catalog would not survive the failure of zone a"),
-        ("node label n3 --zone=", "lacks that label"),
+        ("node label n3 --zone=", "does not have that label"),
         ("node label n1 n2 --host h", "1 shard would not survive the failure of host h"),
     ],
 )

@@ -50,7 +50,7 @@ def _parse_event_name(text: str) -> str:
         near = difflib.get_close_matches(text, JOURNALED_EVENTS, cutoff=0.5)
         hint = f"did you mean {' or '.join(near)}?" if near else "see `raftcache help metrics-and-events`"
         raise click.BadParameter(
-            f"the cluster keeps no event {text!r}; {hint} (`raftcache help changelog` lists those that were renamed)"
+            f"the cluster does not record an event named {text!r}; {hint} (`raftcache help changelog` lists renamed events)"
         )
     return text
 
@@ -58,7 +58,13 @@ def _parse_event_name(text: str) -> str:
 @click.command()
 @target_options
 @output_option
-@click.option("--since", "since_ms", type=_parse_since, metavar="DURATION", help="Only events of the last 10m, 2h, 7d.")
+@click.option(
+    "--since",
+    "since_ms",
+    type=_parse_since,
+    metavar="DURATION",
+    help="Only events within this period, such as 10m, 2h or 7d.",
+)
 @click.option("--level", type=click.Choice(["info", "warning", "error"]), help="Only events at least this severe.")
 @click.option(
     "--event", "names", type=_parse_event_name, multiple=True, metavar="NAME", help="Only this event; may be repeated."
@@ -69,21 +75,23 @@ def _parse_event_name(text: str) -> str:
     type=_parse_event_name,
     multiple=True,
     metavar="NAME",
-    help="Not this event; may be repeated.",
+    help="Exclude this event; may be repeated.",
 )
 @click.option("--search", metavar="TEXT", help="Only events with this text in their name or details.")
-@click.option("--node", metavar="NODE", help="Only events by or about this node; it may have left the cluster.")
+@click.option("--node", metavar="NODE", help="Only events from or about this node, which may be a former member.")
 @click.option("--shard", type=click.IntRange(0, 2**32 - 1), metavar="SHARD", help="Only events of this shard.")
-@click.option("--limit", type=click.IntRange(1, LIMIT_MAX), metavar="N", help="Show the newest N, with all repeats.")
+@click.option(
+    "--limit", type=click.IntRange(1, LIMIT_MAX), metavar="N", help="Show the newest N events, including all repeats."
+)
 @click.option("-f", "--follow", is_flag=True, help="Keep printing new events until Ctrl-C.")
 def events(target: Target, output: str, follow: bool, **conditions: Any) -> None:
     """Show what has happened in the cluster, and why.
 
-    Lists elections, jobs, damage, and nodes that joined or left, oldest first. The cluster keeps a few thousand events,
-    including those of nodes that are gone. The command needs no quorum.
+    Lists events such as elections, jobs, detected corruption and membership changes, oldest first. The cluster keeps a
+    few thousand events, including events from former nodes. The command works without a quorum.
 
-    It shows up to 100 events, and of those that repeat only the newest five, so that frequent events hide no rare one.
-    With --event or --limit it shows the repeats too.
+    By default, it shows up to 100 events, and only the five newest occurrences of a repeated event, so that frequent
+    events do not hide rare ones. Use --event or --limit to see all occurrences.
 
     \b
     raftcache events --since 1h --level warning
@@ -96,7 +104,7 @@ def events(target: Target, output: str, follow: bool, **conditions: Any) -> None
         request.repeats_max = LIMIT_DEFAULT if request.names else REPEATS_DEFAULT
     found = _list_events(target, request)
     if found.silent_nodes:
-        note(f"no response from {', '.join(found.silent_nodes)}: their last events may be missing")
+        note(f"no response from {', '.join(found.silent_nodes)}: their latest events may be missing")
     _print_events(found, output)
     if found.omitted and not request.limit and output != JSON:
         counts = ", ".join(f"{count:,} {name}" for name, count in Counter(found.omitted).most_common())

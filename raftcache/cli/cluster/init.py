@@ -42,12 +42,15 @@ LEADERS_SECONDS = 10.0
 """How long `init` waits for every shard to elect its first leader. That usually takes one or two seconds."""
 POLL_SECONDS = 0.1
 SIGN_IN_HINT = (
-    "a node without a cluster has no users: on its machine add `--token-file DATA/admin.token`, and elsewhere\n"
-    "--token-file with a copy of its auth.bootstrap_token_file. If the cluster exists already, sign in as an admin\n"
-    "--tls-cert and --tls-key name your certificate, --tls-ca the authority of the nodes' certificates"
+    "a node without a cluster has no users: on its host, add `--token-file DATA/admin.token`; from another host, use\n"
+    "--token-file with a copy of its auth.bootstrap_token_file. If the cluster already exists, log in as an administrator\n"
+    "--tls-cert and --tls-key specify your certificate, and --tls-ca the CA of the nodes' certificates"
 )
 """The advice for an `init` whose credentials a node has refused."""
-FEW_SHARDS_NOTE = "It will split its shards until each node holds one; `raftcache cluster set split off` prevents that."
+FEW_SHARDS_NOTE = (
+    "The cluster will split its shards until every node holds one. To prevent this, run "
+    "`raftcache cluster set split off`."
+)
 
 
 @click.command()
@@ -55,8 +58,13 @@ FEW_SHARDS_NOTE = "It will split its shards until each node holds one; `raftcach
 @click.option("--peers", metavar="HOST:PORT,...", help="Peer addresses of all nodes.")
 @click.option("--shards", type=click.IntRange(1, SHARDS_MAX), help="Number of shards.  [default: nodes / replicas]")
 @click.option("--replicas", metavar="1|3|5|7", help="Replicas of each shard.  [default: 3]")
-@click.option("--for-restore", is_flag=True, help="Refuse clients until `raftcache backup restore` has ended.")
-@click.option("--admin", "admin_name", metavar="NAME", help="Add this first admin, and switch access control on.")
+@click.option("--for-restore", is_flag=True, help="Reject clients until `raftcache backup restore` has finished.")
+@click.option(
+    "--admin",
+    "admin_name",
+    metavar="NAME",
+    help="Create this user as the first administrator, and enable access control.",
+)
 @new_password_options(may_generate=False)
 @target_options
 @output_option
@@ -73,21 +81,23 @@ def init(
     target: Target,
     output: str,
 ) -> None:
-    """Create a cluster from fresh nodes.
+    """Create a cluster from new nodes.
 
-    Name all nodes by their peer addresses; a host's address stands for all its nodes.
-    They belong to no cluster yet, and run or are just starting. The node that --endpoint names by its
-    client address does the work and is always a member; it must listen already. Returns when every shard has a leader, or after about 10 s. If the cluster
-    exists already, nothing changes.
+    List the peer addresses of all nodes in --peers. The address of a host stands for all nodes on that host. The nodes
+    must be running or starting, and must not belong to a cluster.
+
+    The node whose client address you give in --endpoint creates the cluster and always becomes a member, so it must
+    already be listening. The command returns when every shard has a leader, or after about 10 s. If the cluster already
+    exists, nothing changes.
 
     \b
     raftcache init --endpoint 10.0.0.1:7400 --peers 10.0.0.1:7401,10.0.0.2:7401,10.0.0.3:7401
     raftcache init --peers 127.0.0.1:7401       one node: no fault tolerance
     raftcache init --peers n1:7401,n2:7401,n3:7401 --admin ada --token-file /var/lib/raftcache/admin.token
 
-    The cluster splits its shards by itself as it gets more nodes, data or load, and never merges them.
-    A shard's replicas are spread over zones and racks, and never share a host. Three survive one failure,
-    and five survive two; `raftcache cluster set replicas` changes their number later.
+    The cluster splits its shards automatically as nodes, data or load are added, but never merges them. A shard's
+    replicas are spread over zones and racks, and never share a host. Three replicas tolerate one failure, and five
+    tolerate two. You can change the count later with `raftcache cluster set replicas`.
     """
     wanted = _peer_addresses([*addresses, *(peers or "").split(",")])
     one = with_default_timeout(
@@ -119,7 +129,9 @@ def _peer_addresses(words: list[str]) -> list[str]:
     """
     wanted = [word.strip() for word in words if word.strip()]
     if not wanted:
-        raise click.UsageError("name the peer addresses of all first nodes with --peers, as in --peers n1:7401,n2:7401")
+        raise click.UsageError(
+            "list the peer addresses of all initial nodes with --peers, as in --peers n1:7401,n2:7401"
+        )
     for address in wanted:
         check_address(address, "--peers")
     if twice := [address for address in wanted if wanted.count(address) > 1]:
@@ -168,16 +180,16 @@ def _report_created(
     """Prints that `request` has created the cluster `identity`, and what to do next. `cluster` is its status, if known."""
     size, advice = "", []
     if request.admin:
-        advice.append(f"Access control is on: `raftcache auth login --user {request.admin}` signs you in.")
+        advice.append(f"Access control is on. Log in with `raftcache auth login --user {request.admin}`.")
     if request.for_restore:
-        advice.append("It refuses clients until `raftcache backup restore` has ended.")
+        advice.append("The cluster rejects clients until `raftcache backup restore` has finished.")
     if cluster is not None:
         _warn_of_few_hosts(cluster)
         shards = serving_shards(cluster)
         size = f" of {plural(len(cluster.nodes), 'node')} and {plural(len(shards), 'shard')}"
         if sum(len(each.replicas) for each in shards) < len(cluster.nodes):
             advice.append(FEW_SHARDS_NOTE)
-    text = "\n".join([f"made cluster {identity}{size}; `raftcache status` shows it", *advice])
+    text = "\n".join([f"created cluster {identity}{size}; `raftcache status` shows it", *advice])
     show(output, "init", {"cluster": str(identity), "made": True}, text)
 
 
@@ -190,7 +202,7 @@ def _report_existing(cluster: admin_pb2.GetClusterResponse, request: admin_pb2.I
         raise CliError(
             f"these nodes already form cluster {cluster.cluster}, and its access control is off; nothing was changed",
             code=ExitCode.PRECONDITION,
-            hint=f"`raftcache auth user add {request.admin} --role admin` and `raftcache auth enable` switch it on",
+            hint=f"to enable it, run `raftcache auth user add {request.admin} --role admin` and `raftcache auth enable`",
         )
     found = len(serving_shards(cluster))
     if request.shards not in (0, found):
@@ -198,7 +210,7 @@ def _report_existing(cluster: admin_pb2.GetClusterResponse, request: admin_pb2.I
     if request.replicas not in (0, count := int(cluster.settings.get("replicas", "3"))):
         note(f"the replica count is {count}; `raftcache cluster set replicas {request.replicas}` changes it")
     if request.for_restore and not any(job.kind == "restore" for job in cluster.jobs):
-        note("the cluster is open to clients; it takes a restore only while it holds no keys")
+        note("the cluster is open to clients, and accepts a restore only while it contains no keys")
     text = f"these nodes already form cluster {cluster.cluster}; nothing was changed"
     show(output, "init", {"cluster": str(cluster.cluster), "made": False}, text)
 
@@ -212,7 +224,7 @@ def _create_cluster(admin: AdminClient, request: admin_pb2.InitRequest) -> int:
         except OutcomeUnknown as error:
             if attempts == INIT_ATTEMPTS or admin.seconds_left < LEADERS_SECONDS:
                 raise
-            note(f"{error.message}; going on")
+            note(f"{error.message}; continuing")
             attempts += 1
 
 
@@ -238,7 +250,7 @@ def _await_leaders(admin: AdminClient) -> admin_pb2.GetClusterResponse | None:
                 return cluster
         # Poll slow nodes less often: they need their CPU time for the elections.
         time.sleep(max(POLL_SECONDS, before - admin.seconds_left))
-    note("not every shard has a leader yet; `raftcache status` says what is wrong")
+    note("not every shard has a leader yet; `raftcache status` shows what is wrong")
     return cluster
 
 
@@ -247,13 +259,13 @@ def _warn_of_few_hosts(cluster: admin_pb2.GetClusterResponse) -> None:
     hosts = len({node.host or node.node for node in cluster.nodes})
     if hosts < min(3, len(cluster.nodes)):
         note(
-            f"these nodes share {plural(hosts, 'host')}, and a shard has one replica on each host: it stops when one of its "
-            "nodes does. Fault tolerance needs three hosts"
+            f"these nodes share {plural(hosts, 'host')}, and a shard has at most one replica per host, so it becomes "
+            "unavailable if one of its nodes fails. Fault tolerance requires three hosts"
         )
     elif "replicas" in cluster.settings:
         for finding in cluster.findings:
             if finding.code in ("too_few_hosts", "too_few_zones"):
-                note(f"{finding.text}; the shards grow when enough nodes have joined")
+                note(f"{finding.text}; replicas will be added when enough nodes have joined")
 
 
 def _existing_cluster(admin: AdminClient, wanted: list[str]) -> admin_pb2.GetClusterResponse | None:
@@ -271,7 +283,7 @@ def _existing_cluster(admin: AdminClient, wanted: list[str]) -> admin_pb2.GetClu
         return cluster
     strangers = ", ".join(sorted(set(wanted) - members))
     raise CliError(
-        f"this node belongs to cluster {cluster.cluster} already, and {strangers} to another one or to none",
+        f"this node already belongs to cluster {cluster.cluster}, which does not include {strangers}",
         code=ExitCode.PRECONDITION,
-        hint="`raftcache node join PEER_ADDRESS` adds a fresh node to an existing cluster",
+        hint="`raftcache node join PEER_ADDRESS` adds a new node to an existing cluster",
     )

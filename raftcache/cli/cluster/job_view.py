@@ -29,7 +29,7 @@ def find_job(admin: AdminClient, name: str, *, steps: bool = False) -> admin_pb2
     """
     found = admin.job(name, steps=steps)
     if not found.HasField("job"):
-        hint = "`raftcache jobs list` and `raftcache jobs list --ended` show those that it remembers"
+        hint = "`raftcache jobs list` and `raftcache jobs list --ended` show the open and recent jobs"
         raise CliError(f"the cluster has no job {name!r}", code=ExitCode.NOT_FOUND, hint=hint)
     return found
 
@@ -160,9 +160,10 @@ def _poll_job(target: Target, job_id: int) -> admin_pb2.Job:
             told = progress
             time.sleep(POLL_SECONDS)
     raise CliError(
-        f"job {job_id} has not ended after {target.timeout:g} s: {told}",
+        f"job {job_id} has not finished after {target.timeout:g} s: {told}",
         code=ExitCode.UNAVAILABLE,
-        hint=f"the cluster goes on with it: `raftcache jobs show {job_id} --wait`, or `raftcache jobs cancel {job_id}`",
+        hint=f"the job continues in the background: follow it with `raftcache jobs show {job_id} --wait`, or stop "
+        f"it with `raftcache jobs cancel {job_id}`",
     )
 
 

@@ -16,7 +16,7 @@ from raftcache.cli.toolkit.output import JSON, Document, output_option, show
 WAIT_SECONDS = 3600.0
 """The default timeout with `--wait`, which is enough to copy a few hundred gigabytes."""
 
-_wait_option = click.option("--wait", is_flag=True, help="Wait until the job has ended, by default up to 1h.")
+_wait_option = click.option("--wait", is_flag=True, help="Wait for the job to finish, by default for up to 1h.")
 _dry_run_option = click.option("--dry-run", is_flag=True, help="Check the change without making it.")
 
 
@@ -59,9 +59,12 @@ def job_options(function: Any) -> Any:
     @_dry_run_option
     @_wait_option
     @click.option(
-        "--job-id", "key", default="", help="Your own id for the job. Repeated with it, the command submits nothing."
+        "--job-id",
+        "key",
+        default="",
+        help="Your own id for the job. Repeating the command with the same id does not submit a second job.",
     )
-    @click.option("--reason", default="", help="Why, for the history.")
+    @click.option("--reason", default="", help="A reason to record in the job history.")
     @target_options
     @output_option
     @wraps(function)
@@ -80,16 +83,16 @@ def with_wait_timeout(target: Target) -> Target:
 
 @click.group()
 def jobs() -> None:
-    """List, follow and cancel changes of the cluster.
+    """List, follow and cancel changes to the cluster.
 
-    Each move of a replica, split, change of the replica count, drain, decommission, replacement, restore and upgrade is a job,
-    whoever asked for it. JOB is its number, or what was given as --job-id.
+    Every replica move, split, replica count change, drain, decommission, replacement, restore and upgrade runs as a
+    job, whether an operator or the cluster started it. JOB is the job's number, or the id that you gave with --job-id.
 
     \b
     raftcache jobs list
     raftcache jobs show 12 --wait
     raftcache jobs cancel 12
-    raftcache cluster set jobs.moves-max 0      no more moves begin
+    raftcache cluster set jobs.moves-max 0      start no new moves
     """
 
 
@@ -98,9 +101,9 @@ def jobs() -> None:
 @target_options
 @output_option
 def list_(ended: bool, target: Target, output: str) -> None:
-    """List the open jobs, and what each waits for.
+    """List the open jobs, and what each is waiting for.
 
-    Of the jobs that have ended, the cluster keeps the last 100 that operators submitted, and the last 100 others.
+    The history (--ended) contains the last 100 jobs that operators submitted and the last 100 other jobs.
 
     \b
     raftcache jobs list
@@ -117,9 +120,9 @@ def list_(ended: bool, target: Target, output: str) -> None:
 @target_options
 @output_option
 def show_(name: str, wait: bool, target: Target, output: str) -> None:
-    """Show one job, and what each of its shards waits for.
+    """Show one job, and what each of its shards is waiting for.
 
-    With --wait the exit code is 0 only if the job is done.
+    With --wait, the exit code is 0 only if the job succeeds.
 
     \b
     raftcache jobs show 12
@@ -138,12 +141,13 @@ def show_(name: str, wait: bool, target: Target, output: str) -> None:
 @target_options
 @output_option
 def cancel(name: str, dry_run: bool, wait: bool, target: Target, output: str) -> None:
-    """Stop a job. Its nodes are active again; replicas that have moved stay where they are.
+    """Cancel a job.
 
-    A cancelled split leaves its shard as it was, and pauses automatic splits for ten minutes.
+    The job's nodes become active again, but replicas that have already moved are not moved back. Cancelling a split
+    leaves the shard unchanged, and pauses automatic splits for ten minutes.
 
-    A move whose new replica votes already is finished instead, and --wait then ends with exit code 1. A job that has ended, or is in
-    its last step, refuses (exit code 6).
+    If the new replica of a move is already a voter, the move is completed instead, and --wait exits with code 1. A job
+    that has ended or is in its last step cannot be cancelled (exit code 6).
 
     \b
     raftcache jobs cancel 12 --wait

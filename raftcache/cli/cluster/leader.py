@@ -18,7 +18,8 @@ from raftcache.cli.toolkit.output import output_option, show
 def transfer_leader(shard: int, to: str | None, target: Target, output: str) -> None:
     """Transfer the leadership of SHARD to another voter.
 
-    Returns when the other node leads. Later the cluster may move the leadership again, to keep leaders spread over the nodes.
+    The command returns when the new leader has taken over. The cluster may later move the leadership again to keep
+    leaders evenly distributed.
 
     \b
     raftcache shard transfer-leader 1

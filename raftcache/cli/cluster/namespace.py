@@ -30,8 +30,8 @@ COUNTS = ("keys", "used_bytes", "hits", "misses", "evictions", "expirations")
 def namespace() -> None:
     """Create, change, list and drop namespaces.
 
-    A namespace is a key space of its own, with limits, eviction and a default TTL. Commands on keys take --namespace; without it
-    they use the namespace `default`, which always exists.
+    A namespace is a separate set of keys with its own limits, eviction policy and default TTL. Commands that work on
+    keys use the namespace given by --namespace, or otherwise the namespace `default`, which always exists.
 
     \b
     raftcache namespace create sessions --default-ttl 1h
@@ -46,7 +46,7 @@ def _or_none(parse: Callable[[str], int]) -> Callable[[str], int]:
         if text == NONE:
             return 0
         if not 0 < (number := parse(text)) <= INT64_MAX:
-            raise click.BadParameter(f"{text!r} is not an amount above 0; `{NONE}` removes the setting")
+            raise click.BadParameter(f"{text!r} is not a positive amount; `{NONE}` removes the setting")
         return number
 
     return limit
@@ -56,20 +56,26 @@ def _settings_options(function: Callable[..., None]) -> Callable[..., None]:
     """Adds the options for a namespace's settings to a command, which gets them as the parameter `settings`."""
 
     @click.option(
-        "--max-bytes", type=_or_none(size), metavar="SIZE|none", help="Size quota over all shards: 500MB, 4GiB."
+        "--max-bytes",
+        type=_or_none(size),
+        metavar="SIZE|none",
+        help="Size quota for all shards together, such as 500MB or 4GiB.",
     )
-    @click.option("--max-keys", type=_or_none(parse_uint64), metavar="N|none", help="Key quota over all shards.")
+    @click.option(
+        "--max-keys", type=_or_none(parse_uint64), metavar="N|none", help="Key quota for all shards together."
+    )
     @click.option(
         "--evict",
         type=click.Choice([NONE, "s3fifo", "lru", "ttl", "volatile-s3fifo", "volatile-lru"]),
-        help="At a limit, or when a node runs short of space: refuse writes, or remove the keys not used again "
-        "(recommended), used least recently, or expiring soonest. ttl and the volatile policies remove only keys with a TTL.",
+        help="What to do when a limit is reached or a node is low on space: reject writes, or evict the keys that "
+        "are not reused (recommended), were least recently used, or expire soonest. ttl and the volatile "
+        "policies evict only keys with a TTL.",
     )
     @click.option(
         "--default-ttl",
         type=_or_none(lambda text: round(parse_seconds(text) * 1000)),
         metavar="DURATION|none",
-        help="TTL of keys that are written without one: 90s, 1h.",
+        help="TTL for keys that are written without one, such as 90s or 1h.",
     )
     @functools.wraps(function)
     def run(
@@ -88,7 +94,7 @@ def _settings_options(function: Callable[..., None]) -> Callable[..., None]:
 @click.option(
     "--pinned/--sharded",
     default=None,
-    help="Keep all keys in one shard, so that any of them can change atomically together, or spread them over all shards.",
+    help="Keep all keys in one shard, so that a transaction can use any of them, or spread the keys over all shards.",
 )
 @_settings_options
 @target_options
@@ -96,9 +102,9 @@ def _settings_options(function: Callable[..., None]) -> Callable[..., None]:
 def create(name: str, pinned: bool | None, settings: admin_pb2.NamespaceSettings, target: Target, output: str) -> None:
     """Create a namespace.
 
-    Without options it has no limits, no eviction and no default TTL. It is sharded, unless it is a Redis database (redis-0 to
-    redis-15): that gets the kind of new databases. `raftcache namespace convert` changes the kind. The command may be repeated
-    with the same options.
+    By default, the namespace has no limits, no eviction and no default TTL, and is sharded. A Redis database (redis-0
+    to redis-15) is instead pinned or sharded like any other new database. You can change the kind later with `raftcache
+    namespace convert`. It is safe to repeat the command with the same options.
 
     \b
     raftcache namespace create sessions --max-bytes 4GiB --evict s3fifo --default-ttl 1h
@@ -121,16 +127,16 @@ def create(name: str, pinned: bool | None, settings: admin_pb2.NamespaceSettings
 def set_(name: str, settings: admin_pb2.NamespaceSettings, yes: bool, target: Target, output: str) -> None:
     """Change settings of a namespace.
 
-    Settings that are not given stay as they are. With a limit below what is stored, the namespace evicts the excess, or
-    refuses to grow. A policy also evicts when a node runs short of space. The command asks before it lets stored keys be
-    evicted.
+    Settings that you do not specify are unchanged. If you set a limit below the current usage, the namespace evicts the
+    excess or rejects writes that add data, depending on its eviction policy. An eviction policy also applies when a
+    node is low on space. The command asks for confirmation if stored keys could be evicted.
 
     \b
     raftcache namespace set sessions --max-bytes 8GiB --default-ttl none
     raftcache namespace set default --max-bytes 4GiB --evict s3fifo
     """
     if not settings.ListFields():
-        raise click.UsageError("name a setting: --max-bytes, --max-keys, --evict or --default-ttl")
+        raise click.UsageError("specify a setting: --max-bytes, --max-keys, --evict or --default-ttl")
     with translate_errors(writes=False):
         confirm(losses.of_settings(fetch_namespace(name, target), settings), yes=yes)
     changed = _change(admin_pb2.ChangeNamespaceRequest(name=name, settings=settings), target)
@@ -145,8 +151,8 @@ def set_(name: str, settings: admin_pb2.NamespaceSettings, yes: bool, target: Ta
 def drop(name: str, yes: bool, target: Target, output: str) -> None:
     """Drop a namespace with all its keys.
 
-    The command says how many there are, and asks. They disappear at once; their space is freed in the background.
-    To delete only the keys, use `raftcache del --all --namespace NAME`.
+    The command shows the number of keys and asks for confirmation. The keys disappear immediately, and their space is
+    freed in the background. To delete the keys but keep the namespace, use `raftcache del --all --namespace NAME`.
 
     \b
     raftcache namespace drop sessions
@@ -162,21 +168,28 @@ def drop(name: str, yes: bool, target: Target, output: str) -> None:
 
 @namespace.command()
 @click.argument("name")
-@click.option("--pinned/--sharded", default=None, help="The kind that the namespace is to get.")
-@click.option("--ignore-retries", is_flag=True, help="Do not wait for idempotency keys. A retry may then apply twice.")
-@click.option("--force", is_flag=True, help="Convert it even if the nodes seem to lack disk space for the copy.")
+@click.option("--pinned/--sharded", default=None, help="The kind to convert the namespace to.")
+@click.option(
+    "--ignore-retries",
+    is_flag=True,
+    help="Do not wait for idempotency keys to expire. A retried write may then be applied twice.",
+)
+@click.option(
+    "--force", is_flag=True, help="Convert even if the nodes do not appear to have enough disk space for the copy."
+)
 @target_options
 @output_option
 def convert(name: str, pinned: bool | None, ignore_retries: bool, force: bool, target: Target, output: str) -> None:
     """Make a namespace pinned or sharded.
 
-    A pinned namespace keeps all its keys in one shard, so that any of them can change atomically together. A sharded one spreads
-    them over all shards.
+    A pinned namespace keeps all its keys in one shard, so that a transaction can use any of them. A sharded namespace
+    spreads its keys over all shards.
 
-    Stop the clients that write to it first. The command copies its keys with their TTLs, checks that none has changed, and gives the
-    copy its name and settings in one step. Before that step, it waits until the idempotency keys of earlier writes have expired, by
-    default within five minutes. The original stays as NAME.old until you drop it. Here --timeout is the time for each request.
-    With access control, it needs the role admin.
+    First stop the clients that write to the namespace. The command copies the keys with their TTLs, verifies that none
+    has changed, and waits for the idempotency keys of earlier writes to expire (up to five minutes by default). The
+    copy then atomically takes over the name and settings. The original is kept as NAME.old until you drop it.
+
+    --timeout applies to each request. If access control is enabled, you need the role admin.
 
     \b
     raftcache namespace convert redis-0 --sharded
@@ -184,7 +197,7 @@ def convert(name: str, pinned: bool | None, ignore_retries: bool, force: bool, t
     from raftcache.cli.backup.convert import convert_namespace
 
     if pinned is None:
-        raise click.UsageError("give --pinned or --sharded")
+        raise click.UsageError("specify --pinned or --sharded")
     with translate_errors(writes=True):
         done = convert_namespace(name, target, pinned=pinned, ignore_retries=ignore_retries, check_space=not force)
     _print_change(name, done, output)
@@ -243,7 +256,7 @@ def _fetch_documents(name: str, target: Target) -> list[dict[str, Any]]:
     if silent := sorted({shard for each in found for shard in each.silent_shards}):
         note(f"the statistics are incomplete; these shards did not report: {', '.join(map(str, silent))}")
     if any(each.statistics_hidden for each in found):
-        note("statistics need the right to read all keys of a namespace, or the privilege monitor")
+        note("statistics require permission to read all keys of a namespace, or the privilege monitor")
     return [_namespace_document(each) for each in found]
 
 

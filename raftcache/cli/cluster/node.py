@@ -29,7 +29,7 @@ _nodes_argument = click.argument("names", metavar="NODE...", nargs=-1, required=
 def node() -> None:
     """List, add, drain, replace and remove nodes.
 
-    NODE is a node's name or id, or a host: that stands for all nodes with this `host` label.
+    NODE is the name or id of a node. It can also be a host, which stands for all nodes with that `host` label.
 
     \b
     raftcache node list
@@ -62,10 +62,11 @@ def list_(wide: bool, target: Target, output: str) -> None:
 @output_option
 @click.pass_context
 def join(ctx: click.Context, peer_address: str, target: Target, output: str) -> None:
-    """Add a fresh node to the cluster, or all nodes of a host.
+    """Add a new node, or all nodes of a host, to the cluster.
 
-    PEER_ADDRESS is where it listens for other nodes. It holds no data at first; the cluster moves its share to it
-    after a minute, or the command says why not. For a node that is a member already, the command updates its addresses.
+    PEER_ADDRESS is the address on which the node listens for other nodes. The node starts without data, and the cluster
+    begins to move replicas to it after a minute. If something prevents this, the command reports the reason. If the
+    node is already a member, the command updates its addresses.
 
     \b
     raftcache serve --data-dir ./n4 --name n4 --listen-client ... &
@@ -85,7 +86,8 @@ def join(ctx: click.Context, peer_address: str, target: Target, output: str) -> 
 def drain(names: tuple[str, ...], options: JobOptions) -> None:
     """Move all leaderships off nodes or hosts, until `undrain`.
 
-    A drained node gets no more replicas. It keeps its own, votes and serves clients. It stays drained after a restart.
+    A drained node keeps its replicas, and continues to vote and serve clients, but receives no new replicas. It remains
+    drained after a restart.
 
     \b
     raftcache node drain n2 --wait --reason "firmware update"
@@ -97,7 +99,7 @@ def drain(names: tuple[str, ...], options: JobOptions) -> None:
 @_nodes_argument
 @job_options
 def undrain(names: tuple[str, ...], options: JobOptions) -> None:
-    """Let drained nodes or hosts lead again.
+    """Allow drained nodes or hosts to lead shards again.
 
     \b
     raftcache node undrain n2
@@ -110,12 +112,14 @@ def undrain(names: tuple[str, ...], options: JobOptions) -> None:
 @yes_option
 @job_options
 def decommission(names: tuple[str, ...], yes: bool, options: JobOptions) -> None:
-    """Move all replicas off nodes or hosts, then remove them. They need not be running.
+    """Move all replicas off nodes or hosts, then remove them.
 
-    The cluster chooses the new places, and goes on if this command is interrupted. It refuses (exit code 6) if too few hosts would be
-    left, or the data would not fit. It asks if a shard would no longer survive the failure of a zone or rack.
+    The nodes do not have to be running. The cluster chooses where the replicas go, and continues even if this command
+    is interrupted. The command fails (exit code 6) if too few hosts would remain or the data would not fit. It asks for
+    confirmation if a shard would no longer survive the failure of a zone or rack.
 
-    Name all nodes that are to go at once, so that no replica moves twice. Stop them when the job is done.
+    List all nodes that you want to remove in one command, so that no replica moves twice. Stop the nodes when the job
+    is done.
 
     \b
     raftcache node decommission n4 n5 --wait
@@ -127,21 +131,22 @@ def decommission(names: tuple[str, ...], yes: bool, options: JobOptions) -> None
 @_nodes_argument
 @click.option("--zone", help="The zone. A shard's replicas are spread over zones.")
 @click.option("--rack", help="The rack. Within a zone, replicas are spread over racks.")
-@click.option("--host", help="The host. Two replicas of a shard never share one.")
+@click.option("--host", help="The host. Two replicas of a shard are never placed on the same host.")
 @yes_option
 @job_options
 def label(names: tuple[str, ...], yes: bool, options: JobOptions, **labels: str | None) -> None:
-    """Set the zone, rack or host label of nodes or hosts. An empty value removes a label.
+    """Set the zone, rack or host label of nodes or hosts.
 
-    The settings node.zone, node.rack and node.host do the same, and take precedence. The command asks if a shard would no longer
-    survive the failure of a zone, rack or host.
+    An empty value removes a label. The node settings node.zone, node.rack and node.host set the same labels, and take
+    precedence. The command asks for confirmation if a shard would no longer survive the failure of a zone, rack or
+    host.
 
     \b
     raftcache node label n1 n2 --zone eu-1a --rack r7
     """
     given = {name: value for name, value in labels.items() if value is not None}
     if not given:
-        raise CliError("no label is given", code=ExitCode.USAGE, hint="add --zone, --rack or --host")
+        raise CliError("no label was specified", code=ExitCode.USAGE, hint="add --zone, --rack or --host")
     _submit_node_job("label", names, options, given, yes=yes)
 
 
@@ -198,18 +203,19 @@ def _resolve_nodes(
 @node.command()
 @click.argument("name", metavar="NODE")
 @click.argument("peer_address")
-@click.option("--force", is_flag=True, help="Replace NODE even though it works.")
+@click.option("--force", is_flag=True, help="Replace NODE even if it is working.")
 @yes_option
 @job_options
 def replace(name: str, peer_address: str, force: bool, yes: bool, options: JobOptions) -> None:
-    """Move all replicas of NODE to a fresh node, then remove NODE.
+    """Move all replicas of NODE to a new node, then remove NODE.
 
-    PEER_ADDRESS is where the fresh node or host listens for other nodes. Hosts may differ in their number of nodes. The command
-    refuses (exit code 6) if the node at PEER_ADDRESS holds replicas or lacks disk space, and, without --force, if NODE works.
-    The fresh node may have NODE's name. The cluster does the work, and goes on if this command is interrupted. A fresh node with
-    NODE's name and NODE's peer address needs no command.
+    PEER_ADDRESS is the address on which the new node or host listens for other nodes. A new host may run a different
+    number of nodes than the old host. The new node may have the same name as NODE. If it has both the same name and the
+    same peer address, it replaces NODE automatically and you do not need this command.
 
-    The command asks if a shard would no longer survive the failure of a zone or rack.
+    The command fails (exit code 6) if the new node already holds replicas or does not have enough disk space, or if
+    NODE is still working and you omit --force. It asks for confirmation if a shard would no longer survive the failure
+    of a zone or rack. The cluster continues the replacement even if this command is interrupted.
 
     \b
     raftcache serve --data-dir ./n4 --name n4 --listen-client ... &
@@ -244,9 +250,10 @@ def replace(name: str, peer_address: str, force: bool, yes: bool, options: JobOp
 @target_options
 @output_option
 def remove(name: str, dry_run: bool, target: Target, output: str) -> None:
-    """Remove a node or host that holds no replicas. It need not be running.
+    """Remove a node or host that holds no replicas.
 
-    While it holds replicas, the command refuses (exit code 6). `raftcache node decommission` moves them first.
+    The node does not have to be running. If it still holds replicas, the command fails (exit code 6). Use `raftcache
+    node decommission` to move the replicas first.
 
     \b
     raftcache node remove n2

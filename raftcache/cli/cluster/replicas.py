@@ -24,9 +24,10 @@ CALL_SECONDS = 10.0
 def replicas() -> None:
     """Add, remove, move or promote one replica of a shard.
 
-    The command submits a job and the shard's leader carries it out; --wait returns when it is complete. A new replica catches
-    up first and votes afterwards. A change that would put the shard's majority at risk is refused (exit code 6), and one that
-    lowers its failure tolerance needs a confirmation. NODE is a name or an id.
+    Each command submits a job, which the shard's leader carries out. Use --wait to wait for the job to finish. A new
+    replica becomes a voter only after it has caught up. A change that would put the shard's majority at risk is
+    rejected (exit code 6), and a change that lowers its failure tolerance requires confirmation. NODE is the name or id
+    of a node.
 
     \b
     raftcache shard replicas move 1 n2 n4 --dry-run     shows the fault tolerance before and after
@@ -75,7 +76,7 @@ def remove(shard: int, node: str, yes: bool, options: JobOptions) -> None:
 def move(shard: int, node: str, to: str, yes: bool, options: JobOptions) -> None:
     """Move the replica of SHARD from NODE to another node.
 
-    The shard loses no fault tolerance meanwhile.
+    The shard keeps its failure tolerance during the move.
 
     \b
     raftcache shard replicas move 1 n2 n4 --wait --timeout 5m

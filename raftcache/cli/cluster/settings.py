@@ -21,7 +21,7 @@ from raftcache.config.load import section_fields, section_names
 def cluster() -> None:
     """Change settings, show the load, upgrade or restart.
 
-    All nodes share these settings, unlike those in a node's file (`raftcache config`).
+    Cluster settings apply to all nodes. For the settings of a single node, see `raftcache config`.
 
     \b
     raftcache cluster show
@@ -38,7 +38,7 @@ def cluster() -> None:
 def show_(name: str | None, target: Target, output: str) -> None:
     """Show all settings with their defaults, or the value of NAME.
 
-    `raftcache help cluster set` explains them.
+    `raftcache help cluster set` explains each setting.
 
     \b
     raftcache cluster show
@@ -48,7 +48,9 @@ def show_(name: str | None, target: Target, output: str) -> None:
         found = admin.cluster()
     values = dict(found.default_settings) | dict(found.settings)
     if name and name not in values:
-        hint = "`raftcache cluster show` lists them, and `raftcache config show` those of a node"
+        hint = (
+            "`raftcache cluster show` lists the cluster settings, and `raftcache config show` lists the node settings"
+        )
         raise CliError(f"the cluster has no setting {name!r}", code=ExitCode.NOT_FOUND, hint=hint)
     rows = [(each, values[each], found.default_settings.get(each)) for each in ([name] if name else sorted(values))]
     settings = {each: {"value": value, "default": default} for each, value, default in rows}
@@ -62,33 +64,35 @@ def show_(name: str | None, target: Target, output: str) -> None:
 @click.option(
     "--wait",
     is_flag=True,
-    help="For replicas: wait until the shards have that many. Exit code 6 if hosts or zones are too few.",
+    help="For replicas: wait until every shard has the new count. Exits with code 6 if there are too few hosts or zones.",
 )
 @yes_option
 @target_options
 @output_option
 def set_(name: str, value: str, wait: bool, yes: bool, target: Target, output: str) -> None:
-    """Change the setting NAME to VALUE. All nodes follow within seconds; none restarts.
+    """Change the cluster setting NAME to VALUE.
 
-    replicas (1, 3, 5, 7; default 3): the number of replicas of every shard. Three survive one failure, and five survive
-    two. A job adds or removes replicas while clients go on; `raftcache status` shows its progress. The command asks before
-    it lowers the count.
+    The change takes effect on all nodes within seconds, without a restart.
+
+    replicas (1, 3, 5, 7; default 3): the number of replicas of every shard. Three replicas tolerate one failure, and
+    five tolerate two. A job adds or removes replicas without interrupting clients, and `raftcache status` shows its
+    progress. Lowering the count requires confirmation.
 
     read-leases (on, off; default off): leaders serve reads without confirming their leadership with the other nodes,
-    so a single read at the leader is several times as fast. The risk: a virtual machine that is paused together with its
-    clock may return an old value when it resumes.
+    which makes a single read at the leader several times faster. The risk is that a virtual machine whose clock stops
+    while it is paused may return a stale value when it resumes.
 
     \b
     heal                   on    rebuild dead nodes' replicas elsewhere
     heal.after             10m   a node that is down this long counts as dead
-    heal.limit             40%   do not heal while more nodes are down
+    heal.limit             40%   stop healing if more than this is down
     balance                on    spread replicas evenly
     balance.leaders        on    spread leaders evenly; relieve slow nodes
     split                  on    split shards by size, by load and for new nodes
-    split.size             2GiB  split a shard that is larger
+    split.size             2GiB  split a shard larger than this
     client-cache           on    see `raftcache help client-cache`
-    jobs.moves-max         8     replicas that move at once; 0 pauses
-    jobs.bytes-per-second  0     limit of their snapshots; 0: none
+    jobs.moves-max         8     concurrent replica moves; 0 pauses moves
+    jobs.bytes-per-second  0     rate limit for copying data; 0: no limit
 
     \b
     raftcache cluster set replicas 5 --wait
@@ -123,7 +127,7 @@ def _check_count_reached(target: Target, replicas: str) -> None:
     for finding in cluster.findings:
         if finding.code in ("too_few_hosts", "too_few_zones"):
             raise CliError(
-                f"the setting is changed, but the shards have fewer than {replicas} replicas",
+                f"the setting was changed, but the shards have fewer than {replicas} replicas",
                 code=ExitCode.PRECONDITION,
                 hint=finding.advice,
             )

@@ -38,7 +38,7 @@ def shard() -> None:
     "--all",
     "show_all",
     is_flag=True,
-    help="Also list the catalog (shard 0), and the shards that a split fills or has closed.",
+    help="Also list the catalog (shard 0), and shards that are being filled or were closed by a split.",
 )
 @click.option("--wide", is_flag=True, help="Show all columns in full, with one line for each shard.")
 @target_options
@@ -63,7 +63,7 @@ def list_(show_all: bool, wide: bool, target: Target, output: str) -> None:
 @keys_options
 @output_option
 def locate(words: tuple[str, ...], key_b64: bytes | None, target: Target, output: str) -> None:
-    """Show a key's slot, shard and nodes. The key need not exist.
+    """Show a key's slot, shard and nodes. The key does not have to exist.
 
     \b
     raftcache shard locate user:7
@@ -89,15 +89,15 @@ def locate(words: tuple[str, ...], key_b64: bytes | None, target: Target, output
 @click.option(
     "--by",
     type=click.Choice(["keys", "load"]),
-    help="Split where the keys halve (the default), or the recent requests.",
+    help="Divide the keys evenly (the default), or the recent requests.",
 )
 @job_options
 def split(number: int, at: int | None, by: str | None, options: JobOptions) -> None:
-    """Split SHARD into two new shards while it serves.
+    """Split SHARD into two new shards without downtime.
 
-    The command submits a job, which copies the shard's keys into the new shards. Clients get no errors, and their writes
-    wait for a moment at the end. `raftcache jobs cancel` stops the job until then. The old shard is deleted ten minutes
-    later, and shards cannot be merged again.
+    The command submits a job that copies the shard's keys into the new shards. Clients see no errors, but writes pause
+    briefly in the final step. Until that step, you can stop the job with `raftcache jobs cancel`. The old shard is
+    deleted ten minutes after the split. Shards cannot be merged again.
 
     \b
     raftcache shard split 1 --dry-run            shows where the shard would be split
@@ -106,7 +106,7 @@ def split(number: int, at: int | None, by: str | None, options: JobOptions) -> N
     raftcache shard split 1 --at 4096
     """
     if at is not None and by is not None:
-        raise click.UsageError("--at and --by both choose the slot: give one of them")
+        raise click.UsageError("--at and --by both choose the slot: specify only one of them")
     request = admin_pb2.SplitShardRequest(
         shard=number, at=at, by_load=by == "load", dry_run=options.dry_run, key=options.key, reason=options.reason
     )

@@ -24,11 +24,14 @@ from raftcache.cli.toolkit.output import JSON, note, output_option, write_json
     "--interval", type=duration, metavar="DURATION", default="2s", show_default=True, help="Interval of --watch."
 )
 def status(target: Target, output: str, watch: bool, interval: float) -> None:
-    """Show the cluster and what is wrong with it.
+    """Show the cluster's status and any problems.
 
-    It begins with how many more node failures the cluster survives, its problems, and what to do. Nodes, jobs and shards
-    follow; `raftcache node list` and `raftcache shard list` have more columns. Exit code 0: nothing
-    needs attention; 5: something does, or a node is restarting; 4: no node responds.
+    The output begins with the number of additional node failures that the cluster can tolerate, followed by any
+    problems and what to do about them. It then summarizes nodes, jobs and shards. For more columns, use `raftcache node
+    list` and `raftcache shard list`.
+
+    The exit code is 0 if the cluster is healthy, 5 if it has a problem or a node is restarting, and 4 if no node
+    responds.
 
     \b
     raftcache status
@@ -74,6 +77,6 @@ def _hint_at_other_nodes(cluster: admin_pb2.GetClusterResponse, target: Target) 
     ]
     if cluster.failure_tolerance < 0 and unasked:
         note(
-            "the node that answered may be cut off from a working majority; "
-            f"`raftcache status --endpoints {','.join(unasked)}` asks the nodes that it does not reach"
+            "the node that responded may be cut off from a working majority; "
+            f"`raftcache status --endpoints {','.join(unasked)}` queries the nodes that it cannot reach"
         )

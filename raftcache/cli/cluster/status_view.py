@@ -34,9 +34,11 @@ def find_node(cluster: Cluster, text: str) -> admin_pb2.Node:
     listed = ", ".join(f"{node.name} ({node.node})" for node in cluster.nodes)
     if named:
         raise CliError(
-            f"{len(named)} nodes have the name {text!r}", code=ExitCode.USAGE, hint=f"name it by its id: {listed}"
+            f"{len(named)} nodes have the name {text!r}",
+            code=ExitCode.USAGE,
+            hint=f"specify the node by its id: {listed}",
         )
-    raise CliError(f"the cluster has no node {text!r}", code=ExitCode.NOT_FOUND, hint=f"there are {listed}")
+    raise CliError(f"the cluster has no node {text!r}", code=ExitCode.NOT_FOUND, hint=f"its nodes are {listed}")
 
 
 def find_nodes(cluster: Cluster, text: str) -> list[admin_pb2.Node]:
@@ -48,7 +50,7 @@ def find_nodes(cluster: Cluster, text: str) -> list[admin_pb2.Node]:
     if hosted and named and hosted != named:
         listed = ", ".join(dict.fromkeys(f"{node.name} ({node.node})" for node in named + hosted))
         raise CliError(
-            f"{text!r} is both a node and a host", code=ExitCode.USAGE, hint=f"name nodes by their ids: {listed}"
+            f"{text!r} is both a node and a host", code=ExitCode.USAGE, hint=f"specify the nodes by their ids: {listed}"
         )
     return sorted(hosted, key=lambda node: (len(node.name), node.name)) or [find_node(cluster, text)]
 
@@ -61,7 +63,7 @@ def find_shard(cluster: Cluster, number: int) -> admin_pb2.Shard:
     raise CliError(
         f"the cluster has no shard {number}",
         code=ExitCode.NOT_FOUND,
-        hint="`raftcache shard list` shows the shards; a split replaces a shard by two with new ids",
+        hint="`raftcache shard list` shows the shards; a split replaces a shard with two shards that have new ids",
     )
 
 

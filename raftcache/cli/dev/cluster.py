@@ -73,8 +73,8 @@ def require_free_ports(nodes: Iterable[DevNode]) -> None:
             if not _is_free(port):
                 raise CliError(
                     f"port {port} ({node.name}, for {purpose}) is in use by another process",
-                    hint="choose other ports with --base-port or --random-ports, or see who has it: "
-                    f"ss -ltnp 'sport = :{port}'",
+                    hint="choose other ports with --base-port or --random-ports, or find the process with: ss -ltnp "
+                    f"'sport = :{port}'",
                 )
 
 
@@ -87,7 +87,7 @@ def random_ports(nodes: int, taken: Collection[int] = ()) -> list[tuple[int, int
             found.append(port)
         if len(found) == 3 * nodes:
             return [(found[3 * n], found[3 * n + 1], found[3 * n + 2]) for n in range(nodes)]
-    raise CliError(f"no {3 * nodes} free ports were found between {RANDOM_PORTS[0]} and {RANDOM_PORTS[1]}")
+    raise CliError(f"could not find {3 * nodes} free ports between {RANDOM_PORTS[0]} and {RANDOM_PORTS[1]}")
 
 
 def new_node(number: int, ports: tuple[int, int, int]) -> DevNode:
@@ -183,7 +183,7 @@ def wait_ready(cluster: DevCluster, nodes: Iterable[DevNode]) -> None:
     """Waits until `nodes` listen. Raises: `CliError` with the end of its log if a node exits or times out."""
     for node in nodes:
         if not wait_until(partial(_listens, cluster, node), START_SECONDS, poll_seconds=POLL_SECONDS):
-            raise _start_failure(cluster, node, f"does not listen after {START_SECONDS:.0f} s")
+            raise _start_failure(cluster, node, f"is not listening after {START_SECONDS:.0f} s")
 
 
 def _listens(cluster: DevCluster, node: DevNode) -> bool:
@@ -266,7 +266,7 @@ def _init_cluster(cluster: DevCluster, *, auth: bool, replicas: int | None) -> N
                 cluster.password_file.touch(0o600)
                 cluster.password_file.write_text(secrets.token_hex(16) + "\n")
             request.admin, request.admin_password = ADMIN_USER, cluster.password_file.read_bytes().strip()
-        note(f"making a cluster of {plural(cluster.shards, 'shard')}")
+        note(f"creating a cluster of {plural(cluster.shards, 'shard')}")
         admin.send(request)
 
 
@@ -297,7 +297,7 @@ def wait_leaders(cluster: DevCluster) -> tuple[int, int]:
 
     if not wait_until(all_led, LEADER_SECONDS, poll_seconds=POLL_SECONDS):
         raise CliError(
-            f"the nodes run, but after {LEADER_SECONDS:.0f} s: {missing}",
+            f"the nodes are running, but after {LEADER_SECONDS:.0f} s: {missing}",
             code=ExitCode.UNAVAILABLE,
             hint="\n".join(line for node in cluster.nodes for line in [f"{node.name}:", *log_tail(cluster.log(node))]),
         )
@@ -307,7 +307,7 @@ def wait_leaders(cluster: DevCluster) -> tuple[int, int]:
 def stop(cluster: DevCluster) -> None:
     """Stops all nodes and removes the state file. The nodes shut down cleanly only if their data is kept."""
     if not cluster.ephemeral and (left := _signal_and_wait(cluster.nodes, TERMINATION_SIGNALS)):
-        note(f"{len(left)} of the nodes did not end within {STOP_SECONDS:.0f} s and are killed")
+        note(f"{len(left)} of the nodes did not exit within {STOP_SECONDS:.0f} s and will be killed")
     kill(cluster.nodes)
     dev_state.forget(cluster)
 
@@ -322,8 +322,8 @@ def stop_node(node: DevNode) -> None:
     """Shuts one node down cleanly with SIGTERM, and waits for it to exit. Raises: `CliError` on a timeout."""
     if _signal_and_wait([node], TERMINATION_SIGNALS):
         raise CliError(
-            f"{node.name} did not end within {STOP_SECONDS:.0f} s",
-            hint=f"`raftcache dev kill {node.name}` ends it at once",
+            f"{node.name} did not exit within {STOP_SECONDS:.0f} s",
+            hint=f"`raftcache dev kill {node.name}` terminates it immediately",
         )
 
 

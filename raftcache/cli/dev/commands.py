@@ -64,15 +64,15 @@ def tag_option(function: Callable[..., None]) -> Callable[..., None]:
 @click.option("--base-port", type=click.IntRange(1024, 65_000), help="Client port of the first node.  [default: 7400]")
 @click.option("--random-ports", is_flag=True, help="Use random free ports.")
 @click.option("--redis", is_flag=True, help="Also open ports for Redis, Redis Cluster and Sentinel clients.")
-@click.option("--auth", is_flag=True, help="Switch access control on, with a user `admin` and a random password.")
+@click.option("--auth", is_flag=True, help="Enable access control, with a user `admin` and a random password.")
 @click.option("--ephemeral", is_flag=True, help="Use a temporary directory, deleted at the end (default).")
-@click.option("--detach", is_flag=True, help="Return when the cluster is ready; `raftcache dev stop` ends it.")
-@click.option("--tag", help=f"Name of the cluster, to run several.  [default: {DEFAULT_TAG}]")
+@click.option("--detach", is_flag=True, help="Return when the cluster is ready; `raftcache dev stop` stops it.")
+@click.option("--tag", help=f"Name of the cluster, if you run more than one.  [default: {DEFAULT_TAG}]")
 @click.option(
     "--set", "settings", multiple=True, metavar="SECTION.KEY=VALUE", help="A setting for all nodes; may be repeated."
 )
 @click.option(
-    "--ready-file", type=click.Path(path_type=Path, dir_okay=False), help="Write the JSON line into this file as well."
+    "--ready-file", type=click.Path(path_type=Path, dir_okay=False), help="Also write the line of JSON to this file."
 )
 @output_option
 @click.pass_context
@@ -95,8 +95,9 @@ def dev(
 ) -> None:
     """Start a cluster on this machine.
 
-    Runs until Ctrl-C, or with --detach until `raftcache dev stop`. Other commands find it by themselves. If standard output is
-    not a terminal, one line of JSON says that the cluster is ready.
+    The cluster runs until you press Ctrl-C or, with --detach, until you run `raftcache dev stop`. Other commands find
+    it automatically. If standard output is not a terminal, the command prints one line of JSON when the cluster is
+    ready.
 
     \b
     raftcache dev                              three nodes, one shard, temporary data
@@ -104,8 +105,8 @@ def dev(
     raftcache dev --detach --random-ports      for scripts and tests
     raftcache dev --replicas 5                 five nodes, of which two may fail
     raftcache dev --redis                      then: redis-cli -p 7403, or redis-cli -c -p 7404
-    raftcache dev --auth                       clients must sign in; the banner says how
-    raftcache dev kill 2                       kill -9 of one node; the others go on
+    raftcache dev --auth                       clients must log in; the banner shows how
+    raftcache dev kill 2                       kill -9 of one node; the others keep running
     raftcache dev start 2                      start it again with its data
     raftcache dev logs 2 -f                    follow its log
     raftcache dev stop                         stop the cluster
@@ -116,7 +117,7 @@ def dev(
     if ephemeral and data_dir is not None:
         raise click.UsageError("--ephemeral deletes its data at the end and --data-dir keeps it: choose one")
     if random_ports and base_port is not None:
-        raise click.UsageError("--random-ports and --base-port exclude each other")
+        raise click.UsageError("--random-ports and --base-port cannot be used together")
     options = DevOptions(
         nodes,
         shards,
@@ -224,7 +225,9 @@ def _check_settings(settings: list[str]) -> None:
     flags = dict(map(parse_assignment, settings))
     for path in flags:
         if path.partition(".")[0] in RESERVED_SECTIONS:
-            raise click.UsageError(f"--set {path}: a development cluster chooses its names, addresses and TLS itself")
+            raise click.UsageError(
+                f"--set {path}: a development cluster chooses its own names, addresses and TLS settings"
+            )
     load(flags=flags)
 
 
@@ -265,7 +268,7 @@ def _new_cluster(options: DevOptions) -> DevCluster:
         try:
             cluster.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         except OSError as error:
-            raise CliError(f"{cluster.directory} cannot be made: {error.strerror}", code=ExitCode.USAGE) from None
+            raise CliError(f"{cluster.directory} cannot be created: {error.strerror}", code=ExitCode.USAGE) from None
     dev_state.save_layout(cluster)
     return cluster
 
@@ -277,9 +280,9 @@ def _clear_stale(tag: str) -> None:
         return
     if found.alive:
         raise CliError(
-            f"development cluster {tag!r} runs already: {', '.join(found.endpoints)}",
+            f"development cluster {tag!r} is already running: {', '.join(found.endpoints)}",
             code=ExitCode.PRECONDITION,
-            hint="`raftcache dev ps` shows it, `raftcache dev stop` ends it; --tag NAME starts a second one"
+            hint="`raftcache dev ps` shows it, `raftcache dev stop` stops it; --tag NAME starts a second one"
             + (
                 ""
                 if any(node.state != "dead" for node in found.nodes)
@@ -300,18 +303,18 @@ def _reuse_cluster(saved: DevCluster, options: DevOptions) -> DevCluster:
     ):
         if asked is not None and asked != made:
             raise CliError(
-                f"the cluster in {options.data_dir} was made with {option} {made}, not {asked}",
+                f"the cluster in {options.data_dir} was created with {option} {made}, not {asked}",
                 code=ExitCode.PRECONDITION,
-                hint=f"leave {option} out to start it as it is, or name another --data-dir",
+                hint=f"omit {option} to start it unchanged, or choose another --data-dir",
             )
     if options.random_ports:
-        note(f"the cluster in {options.data_dir} keeps its ports; --random-ports is for a new one")
+        note(f"the cluster in {options.data_dir} keeps its ports; --random-ports applies only to a new cluster")
     owner = next((c for c in dev_state.running_clusters() if c.directory == saved.directory), None)
     if owner is not None:
         raise CliError(
-            f"the cluster in {options.data_dir} runs already, as {owner.tag!r}",
+            f"the cluster in {options.data_dir} is already running as {owner.tag!r}",
             code=ExitCode.PRECONDITION,
-            hint=f"`raftcache dev stop --tag {owner.tag}` ends it",
+            hint=f"`raftcache dev stop --tag {owner.tag}` stops it",
         )
     saved.tag = options.tag
     return saved
@@ -371,7 +374,7 @@ def _banner(cluster: DevCluster, identity: int, *, shards: int, detach: bool) ->
         f'    with Client("{endpoints}") as client:',
         '        client.put("greeting", b"hello")',
         "",
-        f"  To end it: {endings}",
+        f"  To stop it: {endings}",
     ]
     return "\n".join(lines)
 
@@ -380,7 +383,7 @@ def _kill_suggestion(nodes: int, tag_option: str) -> list[str]:
     """Returns the banner lines that suggest killing a node, and restarting it if the majority would be lost."""
     kill, start = f"raftcache dev kill 1{tag_option}", f"raftcache dev start 1{tag_option}"
     if nodes > 2:
-        return [f"    {kill}      # kill -9: the others go on; `{start}` brings it back"]
+        return [f"    {kill}      # kill -9: the others keep running; `{start}` brings it back"]
     return [f"    {kill}      # kill -9: without a majority the cluster waits", f"    {start}     # brings it back"]
 
 
@@ -436,7 +439,7 @@ def _choose_tag(tag: str | None) -> str:
     if len(tags) == 1:
         return tags[0]
     if len(tags) > 1 and DEFAULT_TAG not in tags:
-        raise click.UsageError(f"there are several development clusters: say which with --tag ({', '.join(tags)})")
+        raise click.UsageError(f"there are several development clusters: select one with --tag ({', '.join(tags)})")
     return DEFAULT_TAG
 
 
@@ -448,7 +451,7 @@ def _load_cluster(tag: str) -> DevCluster:
         raise CliError(
             f"there is no development cluster {tag!r}",
             code=ExitCode.NOT_FOUND,
-            hint=f"there are: {', '.join(others)}; --tag says which" if others else "`raftcache dev` starts one",
+            hint=f"select one with --tag: {', '.join(others)}" if others else "`raftcache dev` starts one",
         )
     return cluster
 
@@ -571,9 +574,9 @@ def _set_paused(node: DevNode, paused: bool) -> None:
 
 @_node_command
 def kill(names: Nodes, tag: str | None, output: str) -> None:
-    """Kill nodes (SIGKILL), like a crash.
+    """Kill nodes (SIGKILL), to simulate a crash.
 
-    No acknowledged write is lost: each is on a majority's disks.
+    No acknowledged write is lost, because every such write is on disk on a majority of the replicas.
 
     \b
     raftcache dev kill 2
@@ -583,7 +586,7 @@ def kill(names: Nodes, tag: str | None, output: str) -> None:
 
     def act(cluster: DevCluster, node: DevNode) -> str:
         if (pid := _live_pid(node)) is None:
-            return f"{node.name} is dead already"
+            return f"{node.name} is already dead"
         dev_cluster.kill([node])
         return f"killed {node.name} (process {pid})"
 
@@ -594,7 +597,7 @@ def kill(names: Nodes, tag: str | None, output: str) -> None:
 def pause(names: Nodes, tag: str | None, output: str) -> None:
     """Pause nodes (SIGSTOP).
 
-    They keep their connections and do not respond.
+    Paused nodes keep their connections open, but do not respond.
 
     \b
     raftcache dev pause 1
@@ -639,14 +642,14 @@ def start(names: Nodes, tag: str | None, output: str) -> None:
         cluster = _load_cluster(chosen)
         nodes = [cluster.node(name) for name in names] or cluster.nodes
         dead = [node for node in nodes if node.state == "dead"]
-        said = [f"{node.name} is {node.state} already" for node in nodes if node not in dead and names]
+        said = [f"{node.name} is already {node.state}" for node in nodes if node not in dead and names]
         _require_directory(cluster)
         dev_cluster.require_free_ports(dead)
         for node in dead:
             dev_cluster.spawn(cluster, node)
         dev_cluster.wait_ready(cluster, dead)
         said += [f"started {node.name} (process {_pid_text(node)})" for node in dead]
-    show(output, "dev-cluster", _cluster_document(cluster), "\n".join(said or ["all nodes run already"]))
+    show(output, "dev-cluster", _cluster_document(cluster), "\n".join(said or ["all nodes are already running"]))
 
 
 def _require_directory(cluster: DevCluster) -> None:
@@ -685,7 +688,7 @@ def restart(names: Nodes, tag: str | None, output: str) -> None:
     type=click.IntRange(0, 1_000_000),
     default=50,
     show_default=True,
-    help="Lines to show of each node.",
+    help="Number of lines to show per node.",
 )
 @tag_option
 @output_option

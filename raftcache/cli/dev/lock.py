@@ -36,7 +36,7 @@ def locked(tag: str) -> Iterator[None]:
                     raise CliError(
                         f"another `raftcache dev` has been changing cluster {tag!r} for {LOCK_SECONDS:.0f} s",
                         code=ExitCode.UNAVAILABLE,
-                        hint="find it with `ps`, end it, and try again",
+                        hint="find it with `ps`, stop it, and try again",
                     ) from None
                 if not told:
                     note(f"waiting for another `raftcache dev` that is changing cluster {tag!r}")

@@ -53,7 +53,7 @@ def access_results(
         text = "no administrator has a password or certificate"
         found.append(CheckResult("access", WARNING, text, "add one, with the token in a node's DATA_DIR/admin.token"))
     if status.enabled and (plain := [node.name for node in status.nodes if node.plain_peer_port]):
-        text = "whoever reaches the peer port needs no credentials"
+        text = "anyone who can reach the peer port has access without credentials"
         found.append(CheckResult("access", WARNING, text, "set tls.cert, tls.key and tls.ca", plain))
     ends_ms = [
         token.expires_ms
@@ -63,5 +63,5 @@ def access_results(
     if ends_ms:
         text = f"{plural(len(ends_ms), 'token')} will expire soon, the first at {format_timestamp(min(ends_ms))[:16]}"
         found.append(CheckResult("access", WARNING, text, "replace them; `raftcache auth token list` shows which"))
-    summary = f"on; {plural(status.users, 'user')}" if status.enabled else "off: every client may do everything"
+    summary = f"on; {plural(status.users, 'user')}" if status.enabled else "off: every client has full access"
     return found or [CheckResult("access", OK, summary)]

@@ -25,7 +25,7 @@ CLOCK_OFFSET_MS_MAX = 500
 does not depend on it, but expiry times and the order of events do.
 """
 UNFIT_FILE_SYSTEMS = {
-    **dict.fromkeys(("tmpfs", "ramfs"), "which a reboot empties"),
+    **dict.fromkeys(("tmpfs", "ramfs"), "which is erased by a reboot"),
     **dict.fromkeys(("nfs", "nfs4", "cifs", "smb3", "9p"), "where locks and memory maps are unreliable"),
     "overlay": "which is deleted with its container",
 }
@@ -134,7 +134,7 @@ def _check_disk(facts: NodeFacts) -> Iterator[CheckResult]:
     """Checks a node's free disk space, file system and fsync latency."""
     free, floor = facts.disk_free_bytes, facts.settings["storage.disk_free_bytes_min"]
     if free < floor and facts.disk_accepts_writes:
-        text = f"{free // MIB:,} MiB are free; writes go on only while the databases have free pages"
+        text = f"{free // MIB:,} MiB are free; writes continue only while the databases have free pages"
         yield CheckResult("disk", WARNING, text, "free some space; see `raftcache help disk-full`")
     elif free < max(2 * floor, facts.disk_bytes // 10):
         text = f"{free // MIB:,} of {facts.disk_bytes // MIB:,} MiB are free; writes stop at {floor // MIB:,} MiB"
@@ -142,7 +142,7 @@ def _check_disk(facts: NodeFacts) -> Iterator[CheckResult]:
             "disk",
             FAILURE if free < floor else WARNING,
             text,
-            "free some space, or let caches evict; see `raftcache help disk-full`",
+            "free some space, or enable eviction for caches; see `raftcache help disk-full`",
         )
     if why := UNFIT_FILE_SYSTEMS.get(facts.file_system):
         text = f"the data is on {facts.file_system}, {why}"
@@ -158,18 +158,18 @@ def _check_disk(facts: NodeFacts) -> Iterator[CheckResult]:
 def _check_page_cache(facts: NodeFacts) -> Iterator[CheckResult]:
     """Checks whether a node often waits for reads of its disk, and says why."""
     if facts.loop_faults_per_second > LOOP_FAULTS_PER_SECOND_MAX:
-        symptom = f"the whole node stops for the disk {facts.loop_faults_per_second:,} times a second"
+        symptom = f"the whole node blocks on disk reads {facts.loop_faults_per_second:,} times per second"
     elif facts.read_wait_percent > READ_WAIT_PERCENT_MAX:
-        symptom = f"work waits for reads of the disk {facts.read_wait_percent} % of the time"
+        symptom = f"the node waits for disk reads {facts.read_wait_percent}% of the time"
     else:
         return
     data, cache = facts.data_bytes // MIB, facts.memory_free_bytes // MIB
     if data > cache:
         cause = f"{data:,} MiB of data do not fit into {cache:,} MiB of page cache"
-        advice = "if that is too slow, add memory or nodes, or get a faster disk"
+        advice = "if requests are too slow, add memory or nodes, or get a faster disk"
     else:
         cause = f"its {data:,} MiB of data would fit into memory, but are not cached"
-        advice = "if it lasts, look for other programs that take the page cache"
+        advice = "if this persists, look for other programs that use the page cache"
     yield CheckResult("disk", WARNING, f"{symptom}: {cause}", f"{advice}; see `raftcache help slow-requests`")
 
 
@@ -179,7 +179,7 @@ def _check_limits(facts: NodeFacts) -> Iterator[CheckResult]:
     if facts.files_open > facts.files_max * 0.9:
         yield CheckResult("limits", FAILURE, f"{facts.files_open:,} of {facts.files_max:,} files are open", advice)
     elif facts.files_max <= connections:
-        text = f"{facts.files_max:,} files may be open, too few for limits.connections_max ({connections:,})"
+        text = f"only {facts.files_max:,} files can be open, too few for limits.connections_max ({connections:,})"
         yield CheckResult("limits", WARNING, text, advice)
     free, floor = facts.memory_free_bytes, facts.memory_reserve_bytes
     if free < 1.5 * floor:
@@ -195,19 +195,24 @@ def _check_software(facts: NodeFacts) -> Iterator[CheckResult]:
         verdict = FAILURE if facts.certificates_end_ms <= facts.wall_ms else WARNING
         yield CheckResult("certificates", verdict, notice, "renew it; see `raftcache help tls`")
     if settings["tls.insecure"]:
-        text = "tls.insecure is on: the ports may be open to anybody, and data and passwords may be sent in the clear"
-        yield CheckResult("config", WARNING, text, "secure the ports, and turn it off; see `raftcache help tls`")
+        text = "tls.insecure is on: the ports may be open to anyone, and data and passwords may be sent unencrypted"
+        yield CheckResult(
+            "config", WARNING, text, "secure the ports, and disable tls.insecure; see `raftcache help tls`"
+        )
     if not settings["storage.scrub_bytes_per_second"]:
         yield CheckResult(
-            "config", WARNING, "the scrub is off: damage is found late", "set storage.scrub_bytes_per_second"
+            "config",
+            WARNING,
+            "the scrub is disabled, so corruption is detected late",
+            "set storage.scrub_bytes_per_second",
         )
     if facts.seccomp_problem:
         text = f"a bug in Lua would expose the node's files and memory: {facts.seccomp_problem}"
         advice = "use Linux with seccomp on x86-64 or arm64, or grant the privilege `scripts` only to trusted users"
         yield CheckResult("scripts", WARNING, text, advice)
     if facts.build != "compiled":
-        text = "the interpreted build takes up to three times the CPU time"
-        yield CheckResult("versions", WARNING, text, "install the compiled one; see `raftcache help install`")
+        text = "the interpreted build uses up to three times as much CPU time"
+        yield CheckResult("versions", WARNING, text, "install the compiled build; see `raftcache help install`")
 
 
 # --- Nodes side by side -------------------------------------------------------------------------------------------
@@ -246,5 +251,5 @@ def _check_connections(nodes: list[ExaminedNode]) -> Iterator[CheckResult]:
     running = {node.node: node.name for node in nodes}
     for node in nodes:
         if missed := [running[other] for other in node.facts.unreachable if other in running]:
-            advice = "check firewalls and listen.advertise; `raftcache events --event peer_unreachable` has the error"
+            advice = "check firewalls and listen.advertise; `raftcache events --event peer_unreachable` shows the error"
             yield CheckResult("ports", FAILURE, f"no connection to {join_names(missed)}", advice, [node.name])

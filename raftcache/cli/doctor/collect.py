@@ -99,7 +99,11 @@ def _check_status(cluster: Cluster) -> Iterator[CheckResult]:
         passing = {finding.text for finding in cluster.findings if finding.code == "replica_verifying"}
         verdict = WARNING if passing.issuperset(cluster.problems) else FAILURE
         text = first + (f" (and {len(more)} more)" if more else "")
-        advice = "stop no other node, and see `raftcache status`" if cluster.maintenance else "see `raftcache status`"
+        advice = (
+            "do not stop any other node, and see `raftcache status`"
+            if cluster.maintenance
+            else "see `raftcache status`"
+        )
         yield CheckResult("cluster", verdict, text, advice, planned=cluster.maintenance and verdict == FAILURE)
     elif cluster.failure_tolerance < 1:
         yield CheckResult(
@@ -174,7 +178,7 @@ def check_machine(path: Path | None, assignments: tuple[str, ...]) -> list[Check
         return [CheckResult("certificates", FAILURE, error.message, "see `raftcache help tls`"), *found]
     except OSError as error:
         text = f"{config.node.data_dir} cannot be written: {error.strerror}"
-        return [CheckResult("disk", FAILURE, text, "create node.data_dir, and give it to the node's user"), *found]
+        return [CheckResult("disk", FAILURE, text, "create node.data_dir, and make the node's user its owner"), *found]
     return run_checks([ExaminedNode(config.node.name or socket.gethostname(), facts)], found)
 
 
@@ -186,5 +190,5 @@ def _check_ports_free(listen: ListenSection) -> Iterator[CheckResult]:
                 family, *_ = socket.getaddrinfo(*parse_address(address), type=socket.SOCK_STREAM)[0]
                 socket.create_server(parse_address(address), family=family).close()
             except OSError as error:
-                advice = f"change listen.{port}; if the node runs already, use `raftcache doctor --endpoints`"
+                advice = f"change listen.{port}; if the node is already running, use `raftcache doctor --endpoints`"
                 yield CheckResult("ports", FAILURE, f"cannot listen on {address}: {error.strerror}", advice)

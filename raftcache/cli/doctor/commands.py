@@ -29,8 +29,11 @@ def doctor(
 ) -> None:
     """Check settings, disks, clocks, ports and certificates.
 
-    It also checks versions, limits and access control, on every node. It changes nothing and needs no quorum; --timeout applies to each node. Exit code 0:
-    at most warnings; 5: a check failed, or a node is in maintenance; 4: no node responds.
+    The command also checks versions, limits and access control on every node. It changes nothing and works without a
+    quorum. --timeout applies to each node.
+
+    The exit code is 0 if there are no failures (warnings are allowed), 5 if a check failed or a node is in maintenance,
+    and 4 if no node responds.
 
     \b
     raftcache doctor

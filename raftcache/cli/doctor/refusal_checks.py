@@ -28,7 +28,7 @@ def check_refusals(admin: AdminClient, now_ms: int) -> list[CheckResult]:
     for event in reversed(events):
         by_setting.setdefault(event.fields.get("reason", "a limit"), []).append(event)
     found = [_warning(setting, newest_first) for setting, newest_first in by_setting.items()]
-    return found or [CheckResult("calls", OK, "none has exceeded a size limit in the last day")]
+    return found or [CheckResult("calls", OK, "no call has exceeded a size limit in the last day")]
 
 
 def _warning(setting: str, newest_first: list[admin_pb2.ClusterEvent]) -> CheckResult:

@@ -17,12 +17,13 @@ from raftcache.cli.toolkit.output import JSON, note, output_option, write_json
 @target_options
 @output_option
 def bundle(file: Path | None, target: Target, output: str) -> None:
-    """Write what a bug report needs into a ZIP file.
+    """Collect diagnostics for a bug report in a ZIP file.
 
-    It holds the status, events, checks, settings and metrics of all nodes.
+    The file contains the status, events, check results, settings and metrics of all nodes. This includes addresses,
+    paths, and the names of nodes and namespaces. It does not include keys, values, passwords, tokens, hashes, private
+    keys or environment variables. Nothing is uploaded.
 
-    It holds no keys, values, passwords, tokens, hashes, private keys or environment variables. It does hold addresses, paths, and the names of nodes and
-    namespaces. Nodes that do not respond are listed as missing; --timeout applies to each node. Nothing is uploaded.
+    Nodes that do not respond are listed as missing. --timeout applies to each node.
 
     \b
     raftcache debug bundle                 raftcache-support-TIME.zip
@@ -34,7 +35,9 @@ def bundle(file: Path | None, target: Target, output: str) -> None:
             missing = write_bundle(path, admin)
         except OSError as error:
             code = ExitCode.USAGE if isinstance(error, FileExistsError | FileNotFoundError) else ExitCode.FAILURE
-            raise CliError(f"{path} cannot be written: {error.strerror}", code=code, hint="name another file") from None
+            raise CliError(
+                f"{path} cannot be written: {error.strerror}", code=code, hint="choose another file"
+            ) from None
     if output == JSON:
         write_json("support-bundle", {"file": str(path), "missing": missing})
         return

@@ -60,7 +60,7 @@ def help_(ctx: click.Context, words: tuple[str, ...]) -> None:
 def version(output: str) -> None:
     """Show the release and build of this program.
 
-    `raftcache status` shows those of the nodes.
+    `raftcache status` shows the releases that the nodes run.
 
     \b
     raftcache debug version -o json | jq -r .version

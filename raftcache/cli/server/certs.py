@@ -16,10 +16,10 @@ _directory_option = click.option(
     type=click.Path(path_type=Path, file_okay=False),
     default="certs",
     show_default=True,
-    help="Directory of the authority and all certificates.",
+    help="Directory for the CA and all certificates.",
 )
-_force_option = click.option("--force", is_flag=True, help="Replace files that exist.")
-_days_option = click.option("--days", type=click.IntRange(1, 36_500), help="Days until it expires.")
+_force_option = click.option("--force", is_flag=True, help="Overwrite existing files.")
+_days_option = click.option("--days", type=click.IntRange(1, 36_500), help="Days until the certificate expires.")
 
 
 @click.group()
@@ -27,8 +27,8 @@ def certs() -> None:
     """Create certificates for TLS.
 
     \b
-    raftcache certs ca                                 an authority, in ./certs
-    raftcache certs node n1 --host n1.example.com      for a node: serves and dials
+    raftcache certs ca                                 a certificate authority, in ./certs
+    raftcache certs node n1 --host n1.example.com      for a node, as server and client
     raftcache certs client backup                      for a client or a user
 
     A node then runs with
@@ -48,7 +48,9 @@ def certs() -> None:
 @_force_option
 @output_option
 def ca(directory: Path, days: int | None, force: bool, output: str) -> None:
-    """Create a certificate authority. Protect its key: whoever has it can impersonate any node and client.
+    """Create a certificate authority (CA).
+
+    Protect the CA's private key, because anyone who has it can impersonate any node or client.
 
     \b
     raftcache certs ca --dir certs
@@ -68,7 +70,7 @@ def ca(directory: Path, days: int | None, force: bool, output: str) -> None:
 def node(name: str, hosts: tuple[str, ...], directory: Path, days: int | None, force: bool, output: str) -> None:
     """Create a certificate for a node.
 
-    It serves all ports, and never signs in as a user.
+    The node uses the certificate on all of its ports. It cannot be used to log in as a user.
 
     \b
     raftcache certs node n1 --host n1.example.com --host 10.0.0.5
@@ -87,7 +89,8 @@ def node(name: str, hosts: tuple[str, ...], directory: Path, days: int | None, f
 def client(name: str, directory: Path, days: int | None, force: bool, output: str) -> None:
     """Create a certificate for a client or a user.
 
-    NAME is its common name. With access control on, it signs in as the user who has NAME as certificate name.
+    NAME is the certificate's common name. If access control is enabled, the certificate authenticates the user whose
+    certificate name is NAME.
 
     \b
     raftcache certs client backup

@@ -19,8 +19,8 @@ from raftcache.errors import ConfigError
 def config() -> None:
     """Check and show a node's settings.
 
-    Settings come from flags of `raftcache serve`, then RAFTCACHE_SECTION__KEY in the environment, then the TOML file, then
-    the defaults.
+    In order of precedence, settings come from the flags of `raftcache serve`, environment variables of the form
+    RAFTCACHE_SECTION__KEY, the TOML file, and the defaults.
 
     \b
     raftcache config sample > raftcache.toml           all settings with comments
@@ -43,16 +43,17 @@ _set_option = click.option(
 @_set_option
 @output_option
 def check(path: Path | None, file: Path | None, assignments: tuple[str, ...], output: str) -> None:
-    """Check settings and the files that they name. Exit code 0: a node would start with them; 1: it would not, and why.
+    """Check settings and the files that they refer to.
 
-    Ports and disks are checked when the node starts.
+    The exit code is 0 if a node would start with these settings. Otherwise, the command prints the reason and exits
+    with code 1. Ports and disks are checked when the node starts.
 
     \b
     raftcache config check raftcache.toml
     RAFTCACHE_LISTEN__CLIENT=0.0.0.0:7400 raftcache config check
     """
     if path is not None and file is not None:
-        raise click.UsageError("give the file once, with --config or without")
+        raise click.UsageError("specify the file only once, either as an argument or with --config")
     try:
         settings = load(path=path or file, environ=os.environ, flags=dict(map(parse_assignment, assignments)))
         check_certificates(settings)
@@ -94,7 +95,7 @@ def check_auth(settings: Config) -> None:
 @_file_option
 @_set_option
 @click.option(
-    "--effective", "what", flag_value="effective", default="effective", help="All settings in force.  [default]"
+    "--effective", "what", flag_value="effective", default="effective", help="All settings in effect.  [default]"
 )
 @click.option("--default", "what", flag_value="default", help="The defaults.")
 @click.option("--diff", "what", flag_value="diff", help="Only settings that differ from the defaults.")
@@ -102,7 +103,7 @@ def check_auth(settings: Config) -> None:
 def show(path: Path | None, assignments: tuple[str, ...], what: str, output: str) -> None:
     """Print settings as TOML.
 
-    It reads --config, --set and the environment, as a node would. It does not ask a running node.
+    The command reads --config, --set and the environment, as a node would. It does not query a running node.
 
     \b
     raftcache config show --diff --config raftcache.toml
@@ -119,7 +120,8 @@ def show(path: Path | None, assignments: tuple[str, ...], what: str, output: str
         return
     if not text:
         note(
-            "every setting has its default" + ("" if path else "; no file was read: --config FILE names a node's file")
+            "every setting has its default"
+            + ("" if path else "; no file was read: use --config FILE to read a node's file")
         )
     click.echo(text, nl=False)
 

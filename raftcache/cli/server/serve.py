@@ -50,22 +50,24 @@ FLAGS = {
 @click.option("--name", help="Name in lists and logs.  [default: the host name]")
 @click.option("--processes", metavar="N|auto", help="Nodes to run on this host; auto: one per core.  [default: 1]")
 @click.option(
-    "--node-number", type=int, hidden=True, help="Given by the supervisor: which of the host's nodes this is."
+    "--node-number", type=int, hidden=True, help="Set by the supervisor: the number of this node on its host."
 )
 @click.option("--listen-client", metavar="HOST:PORT", help="Address for clients.  [default: 127.0.0.1:7400]")
 @click.option("--listen-peer", metavar="HOST:PORT", help="Address for other nodes.  [default: 127.0.0.1:7401]")
 @click.option(
     "--listen-admin", metavar="HOST:PORT", help="Address for metrics and probes (HTTP).  [default: 127.0.0.1:7402]"
 )
-@click.option("--advertise", metavar="HOST", help="Host that others should dial; for one port, also peer=HOST:PORT.")
+@click.option(
+    "--advertise", metavar="HOST", help="Host that others connect to. For a single port, use the form peer=HOST:PORT."
+)
 @click.option("--log-level", metavar="LEVEL", help="debug, info, warning or error.")
 @click.option("--log-format", metavar="FORMAT", help="json, console or auto.")
-@click.option("--insecure", is_flag=True, help="Allow other than loopback addresses without TLS or sign-in.")
+@click.option("--insecure", is_flag=True, help="Allow non-loopback addresses without TLS or authentication.")
 @click.option(
     "--ready-file",
     type=click.Path(path_type=Path, dir_okay=False),
     metavar="FILE",
-    help="Written when the node listens: its addresses, as JSON.",
+    help="Write the node's addresses to this file as JSON once it is listening.",
 )
 def serve(
     config_path: Path | None,
@@ -75,11 +77,13 @@ def serve(
     node_number: int | None,
     **flags: str | None,
 ) -> None:
-    """Run one node, or one for each core, until SIGTERM.
+    """Run one node, or one node per core, until SIGTERM.
 
-    Settings come from flags, then RAFTCACHE_SECTION__KEY in the environment, then the file, then the defaults; `raftcache
-    config sample` explains them. Create a cluster from the first nodes with `raftcache init`. When the node listens, it writes one
-    line of JSON with its addresses to standard output.
+    In order of precedence, settings come from flags, environment variables of the form RAFTCACHE_SECTION__KEY, the
+    settings file, and the defaults. `raftcache config sample` explains every setting.
+
+    Once the node is listening, it prints its addresses to standard output as one line of JSON. After you have started
+    the initial nodes, create the cluster with `raftcache init`.
 
     \b
     raftcache serve --data-dir ./n1 --name n1
@@ -167,7 +171,7 @@ def _supervise(host: "Config", ready_file: Path | None) -> None:
     # -P: the working directory must not decide which code runs.
     command = [sys.executable, "-P", "-m", "raftcache.cli", "serve", "--node-number"]
     if not asyncio.run(Supervisor(host, command, lambda addresses: _announce_ready(addresses, ready_file)).run()):
-        raise CliError("nodes of this host have failed; the log above says why")
+        raise CliError("nodes on this host have failed; see the log above for the cause")
 
 
 def _prepare_process() -> None:

@@ -12,18 +12,21 @@ from raftcache.cli.toolkit.output import Document, output_option, show
 if TYPE_CHECKING:
     from raftcache.server.offline.verify import DataDirectoryCheck
 
-_LAST_RESORT = "If the other nodes have lost the same, `raftcache debug recover DIR... --dry-run` says what is left of the cluster."
+_LAST_RESORT = "If the other nodes have lost the same data, `raftcache debug recover DIR... --dry-run` shows what can be recovered."
 ADVICE = {
     "sound": "No damage.",
     "repairs_itself": "Nothing is lost. Check the disk, then start the node: it repairs these files.",
-    "needs_peers": f"Check the disk, then start the node: it fetches what is lost here from the other replicas.\n{_LAST_RESORT}",
-    "needs_replacing": "This node may have lost votes or acknowledged writes, and cannot come back as the same member.\n"
-    f"Start it while the others run: it quarantines these files and gets its data from the other nodes. If it refuses, replace it (see `raftcache help membership`).\n{_LAST_RESORT}",
+    "needs_peers": f"Check the disk, then start the node: it fetches the lost data from the other replicas.\n{_LAST_RESORT}",
+    "needs_replacing": "This node may have lost votes or acknowledged writes, and cannot rejoin as the same member.\n"
+    "Start it while the other nodes are running: it quarantines these files and gets its data "
+    "from the other nodes. If it does not start, replace it (see `raftcache help membership`).\n"
+    f"{_LAST_RESORT}",
 }
 _NO_OTHER_REPLICA = (
-    "No other node has a replica of {shards}, so a start cannot repair this. Check the disk, and stop all nodes.\n"
-    "`raftcache debug recover DIR... --dry-run` says what can be saved from their data directories (see `raftcache help quorum-lost`).\n"
-    "Or restore a backup (see `raftcache help backup`)."
+    "No other node has a replica of {shards}, so starting the node cannot repair this. Check the disk, and stop all nodes.\n"
+    "`raftcache debug recover DIR... --dry-run` shows what can be recovered from their data directories (see "
+    "`raftcache help quorum-lost`).\n"
+    "Alternatively, restore a backup (see `raftcache help backup`)."
 )
 
 
@@ -32,10 +35,11 @@ _NO_OTHER_REPLICA = (
 @output_option
 @click.pass_context
 def verify(ctx: click.Context, directory: str, output: str) -> None:
-    """Check a data directory for damage. It must be a stopped node's, or a copy, and is not changed.
+    """Check a data directory for corruption.
 
-    Reads identity, log, hard state and checkpoints. Reports what is damaged, what only other nodes
-    have, and what to do. Exit code 0: intact; 5: damaged.
+    Use the directory of a stopped node, or a copy. The command reads the node's identity, log, hard state and
+    checkpoints without changing them. It reports what is damaged, which data only other nodes still have, and what to
+    do. The exit code is 0 if the directory is intact, and 5 if it is damaged.
 
     \b
     raftcache debug verify /var/lib/raftcache

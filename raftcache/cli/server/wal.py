@@ -32,7 +32,9 @@ PAGE_BYTES = 1 << 20
 @click.option("--shard", type=click.IntRange(0), metavar="N", help="Only this shard.")
 @click.option("--from", "first", type=click.IntRange(0), default=0, metavar="INDEX", help="The first entry to show.")
 @click.option("--to", "last", type=click.IntRange(0), default=1 << 62, metavar="INDEX", help="The last entry to show.")
-@click.option("--values", is_flag=True, help="Show values, not only their sizes; never those of shard 0.")
+@click.option(
+    "--values", is_flag=True, help="Show values as well as their sizes. The values of shard 0 are never shown."
+)
 @output_option
 @click.pass_context
 def log(
@@ -40,10 +42,11 @@ def log(
 ) -> None:
     """Print the entries of a write-ahead log, shard by shard.
 
-    It also prints those after damage, and changes nothing.
+    The command also prints the entries that follow a damaged part of the log. It changes nothing.
 
-    One line per command: shard, index, term, status, command. The status is `committed`, `unknown` (this node had not
-    recorded a commit yet) or `remnant` (after damage). JSON has one line per entry. Exit code 5: the log is damaged.
+    Each line shows the shard, index, term, status and command. The status is `committed`, `unknown` (this node had not
+    yet recorded a commit) or `remnant` (the entry follows a damaged part). JSON output has one line per entry instead
+    of one per command. The exit code is 5 if the log is damaged.
 
     \b
     raftcache debug log ./copy-of-n2 | grep greeting
@@ -53,12 +56,12 @@ def log(
 
     require_data_directory(directory)
     if is_in_use(directory):
-        note("a node runs on this directory: what it is writing now may look like damage")
+        note("a node is running on this directory, so writes in progress may look like damage")
     try:
         found = survey_log(directory)
     except OSError as error:
         raise CliError(
-            f"the log cannot be read: {error}", hint=f"`raftcache debug verify {directory}` says more"
+            f"the log cannot be read: {error}", hint=f"`raftcache debug verify {directory}` shows details"
         ) from None
     with closing(found):
         for of_shard, status, entry in _read_entries(found, shard, range(first, last + 1)):

@@ -190,7 +190,7 @@ class AdminClient:
                     return result
                 if result.timed_out and not result.definite:
                     raise OutcomeUnknown(
-                        f"{endpoint} has not responded within {self._target.timeout:g} s: the change may be under way"
+                        f"{endpoint} has not responded within {self._target.timeout:g} s: the change may be in progress"
                     ) from result.error
                 took = seconds - self.seconds_left
                 elsewhere = result.reason in _NODE_LOCAL_REASONS and self.seconds_left >= took + RESPONSE_SECONDS_MAX
@@ -301,7 +301,7 @@ class AdminClient:
         return EndpointsFailed(
             f"no node responds: {reasons}",
             causes,
-            hint=f"the addresses come from {self._target.origin}; check that they are client addresses, and the TLS options",
+            hint=f"the addresses come from {self._target.origin}; check that they are client addresses, and check the TLS options",
         )
 
 

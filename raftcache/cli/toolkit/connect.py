@@ -42,9 +42,9 @@ def require_cluster(target: Target) -> None:
         if all_tags():
             start = "all nodes of the development cluster are dead: `raftcache dev start` brings them back"
         raise CliError(
-            f"no cluster runs here: nothing listens on {address}",
+            f"no cluster is running here: nothing is listening on {address}",
             code=ExitCode.UNAVAILABLE,
-            hint=f"{start}\n--endpoints or RAFTCACHE_ENDPOINTS names one that runs elsewhere",
+            hint=f"{start}\nfor a cluster that runs elsewhere, use --endpoints or RAFTCACHE_ENDPOINTS",
         ) from None
 
 

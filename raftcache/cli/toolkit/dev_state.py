@@ -96,7 +96,9 @@ class DevCluster:
                 return node
         names = ", ".join(f"{number} ({node.name})" for number, node in enumerate(self.nodes, 1))
         raise CliError(
-            f"development cluster {self.tag!r} has no node {text!r}", code=ExitCode.NOT_FOUND, hint=f"there are {names}"
+            f"development cluster {self.tag!r} has no node {text!r}",
+            code=ExitCode.NOT_FOUND,
+            hint=f"its nodes are {names}",
         )
 
     @property
@@ -128,7 +130,10 @@ def load(tag: str) -> DevCluster | None:
 
     Raises: `CliError` if the state file is unreadable.
     """
-    hint = "it lists the processes of a development cluster; look for `raftcache serve` among yours, then remove it"
+    hint = (
+        "this file lists the processes of a development cluster; check for running `raftcache serve` "
+        "processes, then delete the file"
+    )
     return _read(state_directory() / f"{tag}.json", hint)
 
 
@@ -157,7 +162,7 @@ def save_layout(cluster: DevCluster) -> None:
 
 def load_layout(directory: Path) -> DevCluster | None:
     """Returns the cluster that is saved in a data directory, or None. Raises: `CliError` if that is unreadable."""
-    return _read(directory / DATA_FILE, "name another --data-dir")
+    return _read(directory / DATA_FILE, "choose another --data-dir")
 
 
 def _read(path: Path, hint: str) -> DevCluster | None:
@@ -177,7 +182,7 @@ def write_file(path: Path, text: str) -> None:
         temporary.replace(path)
     except OSError as error:
         raise CliError(
-            f"{path} cannot be written: {error.strerror}", hint="free space, or name another directory"
+            f"{path} cannot be written: {error.strerror}", hint="free some space, or choose another directory"
         ) from error
 
 

@@ -16,8 +16,8 @@ def find_default_endpoints() -> tuple[tuple[str, ...], str]:
     clusters = {cluster.tag: cluster for cluster in running_clusters()}
     if len(clusters) > 1 and DEFAULT_TAG not in clusters:
         raise click.UsageError(
-            f"there are several development clusters here ({', '.join(sorted(clusters))}): say which one with --endpoints; "
-            "`raftcache dev ps` lists their addresses"
+            f"there are several development clusters here ({', '.join(sorted(clusters))}): select one with "
+            "--endpoints; `raftcache dev ps` lists their addresses"
         )
     chosen = clusters.get(DEFAULT_TAG) or next(iter(clusters.values()), None)
     if chosen is not None:

@@ -42,27 +42,29 @@ EXIT_CODES: dict[str, ExitCode] = {
 """The exit code for each error reason. An error whose reason is missing gets the code of its nearest base class."""
 
 _TIMEOUT_HINT = "`raftcache status` shows what is wrong; --timeout allows more time"
-_UNKNOWN_OUTCOME_HINT = "the write may have happened, or may still happen: read before you repeat it"
+_UNKNOWN_OUTCOME_HINT = "the write may have happened, or may still happen: read the key before you retry"
 
 HINTS: dict[str, str] = {
-    "NOT_LEADER": "an election is under way; `raftcache status` shows who leads",
-    "OVERLOADED": "the node is at a limit: send less at once, or try again in a moment",
+    "NOT_LEADER": "an election is in progress; `raftcache status` shows the leaders",
+    "OVERLOADED": "the node is overloaded: send fewer concurrent requests, or try again in a moment",
     "STORAGE_FULL": "an operator must free some space; reads still work",
     "DEADLINE_EXPIRED": _TIMEOUT_HINT,
     "DEADLINE_EXCEEDED": _TIMEOUT_HINT,
     "UNAUTHENTICATED": (
-        "`raftcache auth login` signs you in; --user or --token-file does so for one command\n"
-        "--tls-cert and --tls-key name your certificate, --tls-ca the authority of the nodes' certificates\n"
-        "if no admin's password is known, `--token-file DATA/admin.token` signs you in on a node's own machine"
+        "log in with `raftcache auth login`, or use --user or --token-file for a single command\n"
+        "--tls-cert and --tls-key specify your certificate, and --tls-ca the CA of the nodes' certificates\n"
+        "if no administrator's password is known, use `--token-file DATA/admin.token` on a node's own host"
     ),
-    "PERMISSION_DENIED": "`raftcache auth whoami` shows your roles; an admin gives you more with `raftcache auth user grant`",
+    "PERMISSION_DENIED": "`raftcache auth whoami` shows your roles; an administrator can grant more with `raftcache auth user grant`",
 }
 
 TOO_LARGE = (errors.ValueTooLarge, errors.BatchTooLarge)
 """The errors with which a node refuses a single value that exceeds `limits.value_bytes_max`. `BatchTooLarge` means that
 the value exceeds even the limit on a whole request.
 """
-TOO_LARGE_HINT = "a value may have 16MiB if every node has 1GiB of memory, and none has lowered limits.value_bytes_max"
+TOO_LARGE_HINT = (
+    "a value can be up to 16MiB if every node has 1GiB of memory and no node has lowered limits.value_bytes_max"
+)
 
 _Value = TypeVar("_Value")
 

@@ -17,7 +17,7 @@ def parse_int64(value: str | int) -> int:
         return int(text)
     if text.startswith("-") and not digits.isdigit():
         raise click.NoSuchOption(text)
-    raise click.BadParameter(f"{text!r} is not a whole number of 64 bits")
+    raise click.BadParameter(f"{text!r} is not a 64-bit integer")
 
 
 def parse_uint64(value: str | int) -> int:
@@ -25,4 +25,4 @@ def parse_uint64(value: str | int) -> int:
     text = str(value)
     if text.isascii() and text.isdigit() and len(text) <= DIGITS_MAX and int(text) <= UINT64_MAX:
         return int(text)
-    raise click.BadParameter(f"{text!r} is not a whole number of 0 or more")
+    raise click.BadParameter(f"{text!r} is not a non-negative integer")

@@ -40,7 +40,7 @@ class PasswordSource:
             password = text.encode()
         else:
             raise click.UsageError(
-                "there is no terminal to ask for the new password on: use --password-stdin or --new-password-file"
+                "cannot prompt for the new password without a terminal: use --password-stdin or --new-password-file"
             )
         check_new_password(password)
         return password
@@ -53,7 +53,7 @@ def read_secret(path: Path) -> bytes:
     """
     secret = read_file(path).rstrip(b"\r\n")
     if b"\n" in secret or secret.decode(errors="ignore").encode() != secret:
-        raise click.UsageError("a password is one line of UTF-8 text")
+        raise click.UsageError("a password must be one line of UTF-8 text")
     return secret
 
 
@@ -72,11 +72,13 @@ def new_password_options(*, may_generate: bool) -> Callable[[Callable[..., Any]]
             **options: Any,
         ) -> Any:
             if password_stdin + generate_password + (new_password_file is not None) > 1:
-                raise click.UsageError("name only one source of the new password")
+                raise click.UsageError("specify only one source for the new password")
             source = PasswordSource(Path("-") if password_stdin else new_password_file, generate_password)
             return function(*args, password_source=source, **options)
 
-        generate = click.option("--generate-password", is_flag=True, help="Draw a random password, and print it once.")
+        generate = click.option(
+            "--generate-password", is_flag=True, help="Generate a random password, and print it once."
+        )
         return generate(run) if may_generate else run
 
     return decorate

@@ -95,7 +95,9 @@ def base64_bytes(value: str | bytes) -> bytes:
     try:
         return base64.b64decode(value, validate=True)
     except (binascii.Error, ValueError) as error:
-        raise click.BadParameter(f"{value!r} is not base64; `printf '\\x01' | base64` makes it") from error
+        raise click.BadParameter(
+            f"{value!r} is not base64; `printf '\\x01' | base64` shows how to encode bytes"
+        ) from error
 
 
 def text_bytes(value: str | bytes) -> bytes:
@@ -106,7 +108,9 @@ def text_bytes(value: str | bytes) -> bytes:
 # --- Confirmation -------------------------------------------------------------------------------------------------
 
 
-yes_option = click.option("-y", "--yes", is_flag=True, help="Do not ask before data or failure tolerance is lost.")
+yes_option = click.option(
+    "-y", "--yes", is_flag=True, help="Do not ask for confirmation, even if data or failure tolerance would be lost."
+)
 
 
 def confirm(loss: str, *, yes: bool) -> None:
@@ -120,10 +124,10 @@ def confirm(loss: str, *, yes: bool) -> None:
         return
     # A script that captures standard error would wait at a question that nobody sees.
     if not (yes or (has_terminal() and sys.stderr.isatty())):
-        raise CliError(loss, code=ExitCode.PRECONDITION, hint="that was not done; add --yes to confirm it")
+        raise CliError(loss, code=ExitCode.PRECONDITION, hint="nothing was done; add --yes to confirm")
     note(loss)
     if not (yes or click.confirm("Continue?", err=True)):
-        raise CliError("that was not done", code=ExitCode.PRECONDITION)
+        raise CliError("nothing was done", code=ExitCode.PRECONDITION)
 
 
 # --- Which cluster ------------------------------------------------------------------------------------------------
@@ -163,7 +167,7 @@ def connection_options(function: Decorated) -> Decorated:
             "--profile",
             envvar="RAFTCACHE_PROFILE",
             metavar="NAME",
-            help="A cluster that `raftcache auth login` has saved.  [env: RAFTCACHE_PROFILE]",
+            help="Use this profile, saved by `raftcache auth login`.  [env: RAFTCACHE_PROFILE]",
         ),
         click.option(
             "--timeout",
@@ -173,45 +177,47 @@ def connection_options(function: Decorated) -> Decorated:
             default=TIMEOUT,
             show_default=True,
             show_envvar=True,  # An error then names the variable, too.
-            help="Time for the whole command, retries included.",
+            help="Time limit for the whole command, including retries.",
         ),
         click.option(
             "--user",
             "sign_in_user",
             metavar="NAME",
-            help="Sign in as this user; asks for the password.  [env: RAFTCACHE_USER, RAFTCACHE_PASSWORD]",
+            help="Log in as this user; prompts for the password.  [env: RAFTCACHE_USER, RAFTCACHE_PASSWORD]",
         ),
         click.option(
             "--password-file",
             "sign_in_password_file",
             type=path,
-            help="A file with your own password.  [env: RAFTCACHE_PASSWORD_FILE]",
+            help="Read your password from this file.  [env: RAFTCACHE_PASSWORD_FILE]",
         ),
         click.option(
             "--token-file",
             "sign_in_token_file",
             type=path,
-            help="Sign in with the token in this file.  [env: RAFTCACHE_TOKEN_FILE, RAFTCACHE_TOKEN]",
+            help="Log in with the token in this file.  [env: RAFTCACHE_TOKEN_FILE, RAFTCACHE_TOKEN]",
         ),
         click.option(
             "--allow-plaintext",
             is_flag=True,
             help="Send the password or token to other machines without TLS.  [env: RAFTCACHE_ALLOW_PLAINTEXT]",
         ),
-        click.option("--tls", "use_tls", is_flag=True, help="Use TLS, and trust the system's authorities."),
+        click.option("--tls", "use_tls", is_flag=True, help="Use TLS, and trust the system's CAs."),
         click.option(
             "--tls-ca",
             type=path,
             envvar="RAFTCACHE_CA",
-            help="Use TLS; the authority that signed the nodes' certificates.  [env: RAFTCACHE_CA]",
+            help="Use TLS, and trust this CA for the nodes' certificates.  [env: RAFTCACHE_CA]",
         ),
         click.option(
             "--tls-cert",
             type=path,
             envvar="RAFTCACHE_CERT",
-            help="Your certificate, if nodes ask for one.  [env: RAFTCACHE_CERT]",
+            help="Your certificate, if the nodes require one.  [env: RAFTCACHE_CERT]",
         ),
-        click.option("--tls-key", type=path, envvar="RAFTCACHE_KEY", help="Its private key.  [env: RAFTCACHE_KEY]"),
+        click.option(
+            "--tls-key", type=path, envvar="RAFTCACHE_KEY", help="Your certificate's private key.  [env: RAFTCACHE_KEY]"
+        ),
     )
     for decorator in reversed(decorators):
         function = decorator(function)
@@ -248,7 +254,7 @@ class TextCommand(click.Command):
             guesses = error.possibilities
             hint = "If it is a key or a value, write -- before it."
             if error.option_name in ("--password", "--token"):
-                hint = "No option takes a secret, because others could read it in the process list."
+                hint = "No option accepts a secret, because others could read it in the process list."
             elif self.name == "lock":
                 hint = "If it belongs to the program, write -- before the program."
             elif error.option_name == "--prefix":
@@ -278,7 +284,7 @@ def take_key(words: list[str], key_b64: bytes | None) -> bytes:
     else:
         raise click.UsageError("Missing argument 'KEY'.")
     if not key:
-        raise click.UsageError("the key is empty; keys have at least one byte")
+        raise click.UsageError("the key is empty; a key must have at least one byte")
     return key
 
 
@@ -312,6 +318,6 @@ def read_file(path: Path) -> bytes:
     if len(data) > FILE_BYTES_MAX:
         name = "standard input" if str(path) == "-" else path
         raise click.UsageError(
-            f"{name} has more than {FILE_BYTES_MAX >> 20} MiB, the most that a node may take at once"
+            f"{name} is larger than {FILE_BYTES_MAX >> 20} MiB, the most that a node can accept in one request"
         )
     return data

@@ -169,7 +169,7 @@ def write_value(value: bytes) -> None:
     shown = printable(value, lines=True)
     click.echo(shown)
     if shown.encode() != value:
-        note(f"({len(value)} bytes, shown with escapes; a pipe or -o json gives them exactly)")
+        note(f"({len(value)} bytes, shown with escapes; use a pipe or -o json for the exact bytes)")
 
 
 def format_timestamp(time_ms: int, precision: Literal["seconds", "milliseconds"] = "milliseconds") -> str:

@@ -67,7 +67,7 @@ def load_profiles() -> Profiles:
         return Profiles()
     try:
         if os.name == "posix" and path.stat().st_mode & 0o077:
-            raise CliError(f"{path} holds credentials, and other users may use it", hint=f"chmod 600 {path}")
+            raise CliError(f"{path} contains credentials, but other users can access it", hint=f"chmod 600 {path}")
         document = json.loads(path.read_bytes())
         return Profiles({name: Profile(**each) for name, each in document["profiles"].items()}, document["current"])
     except OSError as error:

@@ -127,8 +127,8 @@ def find_target(ctx: click.Context, profiles: Profiles, *, creates_profile: bool
     endpoints, url = parse_endpoints_and_url(text)
     if url.has_secret and "endpoints" in typed:
         raise click.UsageError(
-            "--endpoints holds a password or token, which other users of this machine can see in the process list. "
-            "Put the URL into RAFTCACHE_ENDPOINTS, or use `raftcache auth login`, --user or --token-file."
+            "--endpoints contains a password or token, which other users of this machine can see in the process "
+            "list. Put the URL into RAFTCACHE_ENDPOINTS, or use `raftcache auth login`, --user or --token-file."
         )
     if not name or not set(endpoints) <= set(profiles.require(name).endpoints):
         if only_typed and not creates_profile:
@@ -186,7 +186,7 @@ def with_typed_password(target: Target) -> Target:
     if not known.get((target.endpoints, user)):
         if not has_terminal():
             raise click.UsageError(
-                "no password is given, and there is no terminal to ask on: use --password-file or RAFTCACHE_PASSWORD"
+                "no password was given, and there is no terminal for a prompt: use --password-file or RAFTCACHE_PASSWORD"
             )
         known[target.endpoints, user] = click.prompt(f"Password of {user}", hide_input=True, err=True)
     return replace(target, credentials=replace(target.credentials, password=known[target.endpoints, user]))
@@ -225,9 +225,9 @@ def _client_tls(given: dict[str, Any], default: dict[str, str] | None) -> "Tls |
 
     files = {name: given[f"tls_{name}"] for name in ("ca", "cert", "key") if given.get(f"tls_{name}")}
     if ("cert" in files) != ("key" in files):
-        raise click.UsageError("--tls-cert and --tls-key go together; only one of them is given")
+        raise click.UsageError("--tls-cert and --tls-key must be used together")
     if "ca" in files or given.get("use_tls") or default is not None:
         return Tls(**(default or {}) | files)
     if files:
-        raise click.UsageError("--tls-cert needs --tls-ca, the authority of the nodes' certificates, or --tls")
+        raise click.UsageError("--tls-cert requires --tls-ca (the CA of the nodes' certificates) or --tls")
     return None

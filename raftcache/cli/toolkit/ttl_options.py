@@ -42,7 +42,7 @@ def ttl_options(*, replaces: bool) -> Callable[[Decorated], Decorated]:
         decorated: Any = run
         if replaces:
             decorated = click.option("--keep-ttl", is_flag=True, help="Keep the key's current TTL.")(decorated)
-        about = f"{'The' if replaces else 'A new'} key expires after this time (30s, 7d), or at it (2030-01-01T12:00Z)."
+        about = f"{'The' if replaces else 'A new'} key expires after this duration (30s, 7d) or at this time (2030-01-01T12:00Z)."
         result: Decorated = click.option("--ttl", type=parse_ttl, metavar="TTL", help=about)(sliding_option(decorated))
         return result
 

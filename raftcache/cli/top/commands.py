@@ -22,12 +22,13 @@ from raftcache.clock import SystemClock
 @output_option
 @click.option("--json", "as_json", is_flag=True, help="The same as -o json: one line for each sample.")
 @duration_option("--interval", default="5s", help="Time between two samples.")
-@click.option("-n", "--count", type=click.IntRange(1), metavar="N", help="End after N samples.")
+@click.option("-n", "--count", type=click.IntRange(1), metavar="N", help="Exit after N samples.")
 def top(target: Target, output: str, as_json: bool, interval: float, count: int | None) -> None:
     """Show live rates of nodes, namespaces and shards.
 
-    The numbers are those of each node's latest 5 seconds. A terminal is redrawn until you press q; a pipe gets one sample
-    after the other. The command goes on while nodes are down, and --timeout applies to each request.
+    The rates cover the last 5 seconds on each node. In a terminal, the display refreshes until you press q. In a pipe,
+    the samples are printed one after another. The command keeps running while nodes are down, and --timeout applies to
+    each request.
 
     \b
     raftcache cluster top

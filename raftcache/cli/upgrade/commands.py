@@ -26,7 +26,8 @@ def _rolling_options(function: Decorated) -> Decorated:
         "command",
         metavar="COMMAND",
         callback=_require_host_placeholder,
-        help="A shell command to run for each {host}: its `host` label, or the node's name. Default: you act by hand.",
+        help="A shell command to run for each {host}: its `host` label, or the node's name. By default, you "
+        "perform each step manually.",
     )
     force = click.option(
         "--force",
@@ -50,9 +51,9 @@ def upgrade(
 ) -> None:
     """Move all nodes to another release, host by host.
 
-    The command names the next host to upgrade, and waits until that host is back and has caught up. When all hosts are
+    The command shows the next host to upgrade, and waits until that host is back and has caught up. When all hosts are
     done, it raises the cluster's feature level, which enables the features of the new release. After that, no node can
-    return to the old release. If the command is interrupted, run it again.
+    be downgraded to the old release. If the command is interrupted, run it again.
 
     --timeout limits the wait for each host (default: one hour). If a host takes longer, the command exits with code 6.
 
@@ -60,7 +61,7 @@ def upgrade(
     raftcache cluster upgrade --dry-run
     raftcache cluster upgrade
     raftcache cluster upgrade --run 'ssh {host} sudo ./upgrade.sh'
-    raftcache cluster upgrade --to 0.5.0        go back
+    raftcache cluster upgrade --to 0.5.0        roll back
     """
     cluster = fetch_cluster(target)
     plan = RollingPlan(cluster, choose_release(cluster, to), force=force)
@@ -76,8 +77,8 @@ def upgrade(
 def restart(*, command: str | None, force: bool, dry_run: bool, target: Target, output: str) -> None:
     """Restart all nodes, host by host.
 
-    Use it for new settings or a new kernel. The command names the next host to restart, and waits until that host is
-    back and has caught up. If the command is interrupted, run it again.
+    Use this to apply new settings or a new kernel. The command shows the next host to restart, and waits until that
+    host is back and has caught up. If the command is interrupted, run it again.
 
     --timeout limits the wait for each host (default: one hour). If a host takes longer, the command exits with code 6.
 

@@ -122,7 +122,11 @@ def _unstable_nodes(cluster: Cluster, *, before: Cluster) -> Iterator[str]:
     for node in cluster.nodes:
         if not node.alive:
             is_needed = node.replicas or node.catalog_voter
-            advice = "" if is_needed else "; it holds nothing: `raftcache node remove` it if it is gone for good"
+            advice = (
+                ""
+                if is_needed
+                else "; it holds no replicas, so if it is permanently lost, remove it with `raftcache node remove`"
+            )
             yield f"{node.name} is stopped" if node.maintenance else f"{node.name} does not respond{advice}"
     steady = {(node.node, node.version, node.started_ms) for node in before.nodes if node.alive}
     for node in cluster.nodes:
@@ -146,6 +150,6 @@ def _lagging_shards(cluster: Cluster, *, before: Cluster, stopping: set[int]) ->
             if replica.membership not in VOTING or replica.node in stopping:
                 continue
             if replica.role == "unknown":
-                yield f"the replica of shard {shard.shard} on {node_name(cluster, replica.node)} does not run"
+                yield f"the replica of shard {shard.shard} on {node_name(cluster, replica.node)} is not running"
             if "candidate" in replica.role or replica.match_index < committed.get(shard.shard, shard.commit_index):
                 yield f"{node_name(cluster, replica.node)} is catching up"

@@ -43,9 +43,9 @@ def fetch_cluster(target: Target) -> Cluster:
     """
     if target.has_node_token:
         raise CliError(
-            "admin.token works at one node only, and not after its restart",
+            "admin.token is valid only on one node, and only until that node restarts",
             code=ExitCode.USAGE,
-            hint="sign in as a user with the role operator",
+            hint="log in as a user with the role operator",
         )
     with AdminClient(replace(target, timeout=min(target.timeout, CALL_SECONDS))) as admin:
         return admin.cluster()
@@ -67,7 +67,7 @@ def choose_release(cluster: Cluster, wanted: str | None) -> str:
     release = wanted or max([*(node.version for node in cluster.nodes), VERSION], key=_release_order)
     if not re.fullmatch(r"\d+\.\d+\.\d+[\w.+-]{0,32}", release):
         raise CliError(
-            f"{release!r} is not a release number", code=ExitCode.USAGE, hint=f"name one as in --to {VERSION}"
+            f"{release!r} is not a release number", code=ExitCode.USAGE, hint=f"specify a release, as in --to {VERSION}"
         )
     oldest = FIRST_RELEASES.get(max(cluster.feature_level, BASE))
     if oldest is None:
@@ -75,9 +75,9 @@ def choose_release(cluster: Cluster, wanted: str | None) -> str:
         oldest = min((node.version for node in cluster.nodes if node.version), key=_release_order)
         if is_older(release, than=oldest):
             raise CliError(
-                f"the cluster has feature level {cluster.feature_level}, which release {VERSION} does not know",
+                f"the cluster has feature level {cluster.feature_level}, which release {VERSION} does not support",
                 code=ExitCode.PRECONDITION,
-                hint=f"to go back, use the `raftcache` command of release {oldest}",
+                hint=f"to roll back, use the `raftcache` command of release {oldest}",
             )
     if is_older(release, than=FIRST_RELEASES[BASE]):
         raise CliError(
@@ -87,7 +87,7 @@ def choose_release(cluster: Cluster, wanted: str | None) -> str:
         )
     if is_older(release, than=oldest):
         raise CliError(
-            f"release {release} cannot start at feature level {cluster.feature_level}, and the level never falls",
+            f"release {release} cannot start at feature level {cluster.feature_level}, and the level cannot be lowered",
             code=ExitCode.PRECONDITION,
             hint=f"choose {oldest} or newer",
         )
@@ -179,7 +179,7 @@ class RollingRunner:
                 raise CliError(
                     f"no progress in {self._timeout_seconds:g} s at: {self._describe_step(step)}",
                     code=ExitCode.PRECONDITION,
-                    hint="`raftcache status` shows what is wrong; the same command continues from here",
+                    hint="`raftcache status` shows what is wrong; run the same command again to continue",
                 )
 
     def _poll(self) -> WaitForCluster | RestartHost | FinishRestart:
@@ -243,8 +243,8 @@ class RollingRunner:
         line = command.replace("{host}", shlex.quote(host))
         if status := subprocess.call(line, shell=True, stdout=STANDARD_ERROR):
             raise CliError(
-                f"`{line}` ended with status {status}",
-                hint=f"make sure that {host} is running; then the same command continues from here",
+                f"`{line}` exited with status {status}",
+                hint=f"make sure that {host} is running, then run the same command again to continue",
             )
         self._last_commanded_host = host
 

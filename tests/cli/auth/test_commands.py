@@ -92,7 +92,7 @@ def test_one_line_grants_keys_channels_and_scripts(command: Command, cluster: Au
         ("auth token create ada --expires 30", "needs a unit"),
         ("get key --password secret", "process list"),
         ("put key value --token secret", "process list"),
-        ("auth user list --user ada", "no password is given"),
+        ("auth user list --user ada", "no password was given"),
     ],
 )
 def test_mistake_is_refused_before_anything_is_sent(command: Command, line: str, advice: str) -> None:

@@ -230,7 +230,7 @@ def test_a_change_that_times_out_has_an_unknown_outcome(run: Run, admin: FakeAdm
     result = run("shard", "transfer-leader", "1", "--endpoint", admin.address, "--timeout", "500ms")
     admin.held.set()
     assert ExitCode.UNKNOWN == result.exit_code
-    assert "may be under way" in result.stderr
+    assert "may be in progress" in result.stderr
 
 
 def test_nodes_are_named_by_name_or_id(run: Run, admin: FakeAdmin) -> None:
@@ -292,7 +292,7 @@ def test_init_for_a_restore_says_whether_the_cluster_is_closed(run: Run, admin: 
     command = ("init", "--for-restore", "--endpoint", admin.address, "127.0.0.1:7401")
     assert "is open to clients" in run(*command).stderr
     admin.cluster_error = NotInCluster("this node does not belong to a cluster yet")
-    assert "refuses clients until" in run(*command).stdout
+    assert "rejects clients until" in run(*command).stdout
     assert [True] == [request.for_restore for request in admin.changes]
 
 
@@ -300,7 +300,7 @@ def test_init_counts_the_node_that_it_asked(run: Run, admin: FakeAdmin) -> None:
     """The node that receives `init` counts as a member although only the others were named."""
     admin.cluster_error = NotInCluster("this node does not belong to a cluster yet: run `raftcache init`")
     said = run("init", "--endpoint", admin.address, "--peers", "b:1,c:1", "--shards", "1").stdout
-    assert f"made cluster {CLUSTER} of 3 nodes and 1 shard;" in said
+    assert f"created cluster {CLUSTER} of 3 nodes and 1 shard;" in said
     assert "will split its shards" not in said
 
 
@@ -354,7 +354,7 @@ def test_init_retries_after_a_lost_response(run: Run, admin: FakeAdmin) -> None:
     admin.cluster_error = NotInCluster("this node does not belong to a cluster yet: run `raftcache init`")
     admin.error = OutcomeUnknown("a node was silent")
     result = run("init", "--endpoint", admin.address, "a:1")
-    assert (ExitCode.UNKNOWN, 2) == (result.exit_code, result.stderr.count("going on"))
+    assert (ExitCode.UNKNOWN, 2) == (result.exit_code, result.stderr.count("continuing"))
 
 
 def test_init_goes_on_where_only_a_part_of_a_host_has_joined(run: Run, admin: FakeAdmin) -> None:
@@ -363,7 +363,7 @@ def test_init_goes_on_where_only_a_part_of_a_host_has_joined(run: Run, admin: Fa
     cluster.nodes[0].host = cluster.nodes[1].host = "h1"
     cluster.nodes[0].alive = False
     arguments = ("init", "--endpoint", admin.address, cluster.nodes[0].peer_address)
-    assert "made cluster" in run(*arguments).stdout
+    assert "created cluster" in run(*arguments).stdout
     admin.error = PreconditionFailed("the node belongs to a cluster already")
     assert "nothing was changed" in run(*arguments).stdout
 
@@ -386,7 +386,7 @@ def test_init_of_a_cluster_that_is_there_changes_nothing(run: Run, admin: FakeAd
 
 def test_join_prints_what_the_cluster_did(run: Run, admin: FakeAdmin) -> None:
     """A member's address, typed by mistake, must not look as if the cluster had grown."""
-    assert "is a member already\n" == run("node", "join", "127.0.0.1:7431", "--endpoint", admin.address).stdout
+    assert "is already a member\n" == run("node", "join", "127.0.0.1:7431", "--endpoint", admin.address).stdout
 
 
 def test_nodes_are_listed_joined_and_removed(run: Run, admin: FakeAdmin) -> None:

@@ -29,8 +29,8 @@ def test_dry_run_says_where_the_keys_halve_and_changes_nothing(nodes: InProcessC
     for key in (b"{bar}1", b"{bar}2", b"{bar}3", b"foo"):
         nodes.put(nodes[1], key)
     said = run("shard", "split", "1", "--dry-run").stdout
-    assert "with 75 % and 25 % of its keys" in said
-    assert f"slot {slot_of(b'bar')} alone has 75 %" in said
+    assert "with 75% and 25% of its keys" in said
+    assert f"slot {slot_of(b'bar')} alone has 75%" in said
     assert {} == nodes[1].engine.metadata.jobs
 
 
@@ -57,7 +57,7 @@ def test_repeated_command_finds_its_job(nodes: InProcessCluster, run: Run) -> No
         (("0",), ExitCode.USAGE, "holds the cluster metadata"),
         (("9",), ExitCode.NOT_FOUND, "no shard 9"),
         (("1", "--at", "0"), ExitCode.USAGE, "from 1 to 16383"),
-        (("1", "--at", "5", "--by", "load"), ExitCode.USAGE, "give one of them"),
+        (("1", "--at", "5", "--by", "load"), ExitCode.USAGE, "specify only one of them"),
         (("1", "--by", "load"), ExitCode.PRECONDITION, "too few requests"),
     ],
 )

@@ -272,7 +272,7 @@ def test_kept_data_is_started_from_again(shell: Shell, tmp_path: Path) -> None:
     shell("dev", "stop", "--tag", "kept")
     assert set() == alive({node["pid"] for node in made["nodes"]})
     refused = shell.run("dev", "--tag", "kept", "--detach", *kept, "--nodes", "3")
-    assert (ExitCode.PRECONDITION, True) == (refused.exit_code, "was made with --nodes 1" in refused.stderr)
+    assert (ExitCode.PRECONDITION, True) == (refused.exit_code, "was created with --nodes 1" in refused.stderr)
     again = shell.start("kept", *kept, *QUICK)
     assert (made["cluster"], made["endpoints"]) == (again["cluster"], again["endpoints"])
     assert b"value" == shell("get", "kept", *endpoint)
@@ -470,7 +470,7 @@ def test_the_suggestions_work_in_the_order_shown(tmp_path: Path, count: int) -> 
         assert "raftcache dev kill 1" in commands
         execute("bash", "-ec", commands)
         execute(sys.executable, "-c", program)
-        execute("bash", "-c", banner.split("To end it: ")[1].splitlines()[0])
+        execute("bash", "-c", banner.split("To stop it: ")[1].splitlines()[0])
     finally:
         shell("dev", "stop", "--all")
 

@@ -35,7 +35,7 @@ def test_tab_completes_commands_options_and_topics(name: str, tmp_path: Path) ->
             (f"{preamble}; {line}", ""),
             ("raftcache deb\tvers\t--out\tj\t", "raftcache.version/v1"),
             ("raftcache help troubl\t", "Troubleshooting"),
-            ("raftcache help shard loc\t", "The key need not exist"),
+            ("raftcache help shard loc\t", "The key does not have to exist"),
         ):
             os.write(terminal, f"{typed}; printf 'all %s' done\n".encode())
             assert expected in read_screen(terminal, until="all done")

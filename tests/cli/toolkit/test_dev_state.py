@@ -107,7 +107,7 @@ def test_a_stop_too_many_leaves_other_clusters_alone(run: Run, tmp_path: Path) -
     """A repeated stop does not stop the one cluster that remains; a tagged cluster is stopped by its tag."""
     dev_state.save(cluster("two", tmp_path / "two", ephemeral=True))
     result = run("dev", "stop")
-    assert (ExitCode.NOT_FOUND, True) == (result.exit_code, "there are: two; --tag says which" in result.stderr)
+    assert (ExitCode.NOT_FOUND, True) == (result.exit_code, "with --tag: two" in result.stderr)
     assert ["two"] == dev_state.all_tags()
     assert ExitCode.OK == run("dev", "stop", "--tag", "two").exit_code
 

@@ -53,7 +53,7 @@ def test_a_key_is_text_or_base64() -> None:
 def test_a_file_without_end_is_refused(run: Run) -> None:
     """An endless input file is refused before it fills the memory."""
     result = run("put", "a", "--file", "/dev/zero", "--endpoints", "127.0.0.1:1")
-    assert (ExitCode.USAGE, True) == (result.exit_code, "/dev/zero has more than 32 MiB" in result.stderr)
+    assert (ExitCode.USAGE, True) == (result.exit_code, "/dev/zero is larger than 32 MiB" in result.stderr)
     (limit,) = (each for each in fields(LimitsSection) if each.name == "batch_bytes_max")
     assert FILE_BYTES_MAX == limit.metadata["setting"].hi
 

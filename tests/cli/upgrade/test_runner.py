@@ -50,7 +50,7 @@ def test_next_host_waits_for_a_second_poll_of_the_last() -> None:
         (lambda c: setattr(c.shards[1], "leader", 0), "shard 1 has no leader"),
         (lambda c: setattr(c.shards[1].replicas[2], "match_index", 8), "n3 is catching up"),
         (lambda c: setattr(c.shards[1].replicas[2], "role", "pre-candidate"), "n3 is catching up"),
-        (lambda c: setattr(c.shards[1].replicas[2], "role", "unknown"), "on n3 does not run"),
+        (lambda c: setattr(c.shards[1].replicas[2], "role", "unknown"), "on n3 is not running"),
         (lambda c: c.findings.add(code="replica_verifying", text="it is verifying", node=1), "it is verifying"),
         (lambda c: c.findings.add(code="state_lost", text="it has lost its state", node=3), "it has lost its state"),
         (lambda c: setattr(c, "epoch", 2), "stale cluster metadata"),
@@ -159,7 +159,7 @@ def test_dry_run_lists_what_is_left(run: Run, admin: FakeAdmin) -> None:
         (["--to", "0.1.1"], ExitCode.PRECONDITION, "choose 0.5.0 or newer"),
         (["--to", "0.4.0"], ExitCode.PRECONDITION, "0.4.0 cannot read the data directories"),
         (["--run", "true"], ExitCode.USAGE, "must contain {host}"),
-        (["--run", "false {host}"], ExitCode.FAILURE, "`false n1` ended with status 1"),
+        (["--run", "false {host}"], ExitCode.FAILURE, "`false n1` exited with status 1"),
     ],
 )
 def test_upgrade_ends_with_the_reason(run: Run, admin: FakeAdmin, words: list[str], code: ExitCode, said: str) -> None:
