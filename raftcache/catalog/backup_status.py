@@ -58,6 +58,6 @@ class BackupStatus:
         Raises: `InvalidRequest` unless the interval is 0, or between a second and a year.
         """
         if interval_ms and not INTERVAL_MS_MIN <= interval_ms <= YEAR_MS:
-            raise InvalidRequest("the interval of backups is 1s to 365d", metadata={"field": "interval_ms"})
+            raise InvalidRequest("the backup interval must be between 1s and 365d", metadata={"field": "interval_ms"})
         since_ms = self.expected_since_ms if self.interval_ms else now_ms
         return replace(self, interval_ms=interval_ms, expected_since_ms=since_ms)

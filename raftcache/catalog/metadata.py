@@ -215,13 +215,13 @@ class ClusterMetadata:
     def require_shard(self, shard: ShardId) -> ShardMetadata:
         """Returns the entry of a shard that an operator has named. Raises: `InvalidRequest` if there is none."""
         if shard not in self.shards:
-            raise InvalidRequest(f"there is no shard {shard}; `raftcache shard list` names them")
+            raise InvalidRequest(f"there is no shard {shard}; `raftcache shard list` shows the shards")
         return self.shards[shard]
 
     def require_node(self, node: NodeId) -> NodeMetadata:
         """Returns the entry of a node that an operator has named. Raises: `InvalidRequest` if there is none."""
         if node not in self.nodes:
-            raise InvalidRequest(f"node {node} is not in the cluster; `raftcache node list` names its nodes")
+            raise InvalidRequest(f"node {node} is not in the cluster; `raftcache node list` shows the nodes")
         return self.nodes[node]
 
     def is_active(self, node: NodeId) -> bool:
@@ -327,7 +327,7 @@ class ClusterMetadata:
         level = _HEADER.decode(data).format
         if level > NEWEST:
             raise UnsupportedVersion(
-                f"the cluster has feature level {level}, and this release knows up to {NEWEST}: upgrade this node"
+                f"the cluster has feature level {level}, and this release supports levels up to {NEWEST}: upgrade this node"
             )
         document = _DOCUMENT.decode(data)
         return ClusterMetadata(
@@ -399,11 +399,11 @@ def initial_metadata(
     Raises: `InvalidRequest` if the number of shards is out of range, or if `nodes` is empty or has a node twice.
     """
     if shards is not None and not 1 <= shards <= SHARDS_MAX:
-        raise InvalidRequest(f"a cluster has 1 to {SHARDS_MAX} shards, not {shards}")
+        raise InvalidRequest(f"a cluster must have 1 to {SHARDS_MAX} shards, not {shards}")
     if not nodes:
         raise InvalidRequest("init needs at least one node")
     if len({node.node for node in nodes}) != len(nodes):
-        raise InvalidRequest("init was given the same node twice: name each node's peer address once")
+        raise InvalidRequest("init was given the same node twice: list each node's peer address once")
     listed = {node.node: node for node in sorted(nodes, key=lambda node: node.node)}
     localities = {node: entry.locality for node, entry in listed.items()}
     voters = voters_possible(localities, replicas)
@@ -427,7 +427,7 @@ def initial_metadata(
     )
 
 
-RENAME_ADVICE = "start this one with another --name (node.name; without it, a node has its host's name)"
+RENAME_ADVICE = "start this node with another --name (node.name, which defaults to the host name)"
 """The advice that ends an error message about two nodes with the same name."""
 
 
@@ -444,7 +444,7 @@ def with_node(metadata: ClusterMetadata, node: NodeMetadata) -> ClusterMetadata:
         node = replace(node.with_labels(listed.labels | node.labels), state=listed.state)
     if node.name in (other.name for other in metadata.nodes.values() if other.node != node.node):
         if listed is None:
-            raise PreconditionFailed(f"the cluster has a node named {node.name} already: {RENAME_ADVICE}")
+            raise PreconditionFailed(f"the cluster already has a node named {node.name}: {RENAME_ADVICE}")
         node = replace(node, name=listed.name)
     return metadata if node == listed else replace(metadata, nodes=metadata.nodes | {node.node: node})
 
@@ -458,7 +458,7 @@ def with_feature_level(metadata: ClusterMetadata, level: int, *, promised: set[N
     if metadata.feature_level >= level:
         return metadata
     if metadata.nodes.keys() - promised:
-        raise Unavailable("a node has joined meanwhile; try again")
+        raise Unavailable("a node joined in the meantime; try again")
     return replace(metadata, feature_level=level)
 
 

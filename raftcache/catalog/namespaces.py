@@ -124,7 +124,7 @@ class NamespaceList:
                 )
             return self
         if len(self.by_name) >= NAMESPACES_MAX:
-            raise PreconditionFailed(f"a cluster has at most {NAMESPACES_MAX} namespaces: drop one first")
+            raise PreconditionFailed(f"a cluster can have at most {NAMESPACES_MAX} namespaces: drop one first")
         number = self._new_number(self._with_fewest_pinned(shards) if settings.pinned else None)
         new = settings.apply_to(Namespace(number, name, token_floor=self.token_floor))
         return NamespaceList(self.epoch + 1, serial_of(number) + 1, self.by_name | {name: new}, self.token_floor)
@@ -176,7 +176,7 @@ class NamespaceList:
             return self
         new = self._renamed(replacement, to=name)
         if replacement_number not in (None, new.number):
-            raise PreconditionFailed(f"namespace {replacement} was flushed or created anew meanwhile")
+            raise PreconditionFailed(f"namespace {replacement} was flushed or recreated in the meantime")
         if old is None:
             return self._with([new])
         if name == DEFAULT_NAME and is_pinned(new.number):
@@ -237,7 +237,7 @@ class NamespaceList:
         """
         for each in self.by_name.values():
             if each.renamed_epoch and (each.name == earlier.name) != (each.number == earlier.number):
-                raise PreconditionFailed(f"namespace {earlier.name} was renamed or replaced meanwhile: try again")
+                raise PreconditionFailed(f"namespace {earlier.name} was renamed or replaced in the meantime: try again")
 
     def _renamed(self, name: str, *, to: str) -> Namespace:
         return replace(self.named(name), name=to, renamed_epoch=self.epoch + 1, suspended_epoch=0)
@@ -275,7 +275,8 @@ def check_name(name: str) -> None:
     """Raises `InvalidRequest` unless a namespace may have this name."""
     if len(name) > NAMESPACE_NAME_BYTES_MAX or len(base_name(name)) > BASE_NAME_BYTES_MAX or not _NAME.fullmatch(name):
         raise InvalidRequest(
-            f"the name of a namespace has 1 to {BASE_NAME_BYTES_MAX} of a-z 0-9 _ . - and begins with a letter or digit",
+            f"a namespace name must have 1 to {BASE_NAME_BYTES_MAX} characters from a-z 0-9 _ . - and begin with "
+            "a letter or digit",
             metadata={"field": "name"},
         )
 

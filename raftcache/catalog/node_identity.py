@@ -41,8 +41,8 @@ class NodeIdentity:
             )
         if self.feature_level < metadata.feature_level:
             raise PreconditionFailed(
-                f"the cluster has feature level {metadata.feature_level}, and the release of the node at {self.address} knows "
-                f"up to {self.feature_level}: start a newer release on it"
+                f"the cluster has feature level {metadata.feature_level}, and the release of the node at "
+                f"{self.address} supports levels up to {self.feature_level}: start a newer release on it"
             )
         self.check_auth(metadata, "first run `raftcache auth enable`")
 

@@ -11,8 +11,8 @@ from msgspec import Struct
 from raftcache.model.ids import NodeId
 
 RESTORING_MESSAGE: Final = (
-    "clients are refused until a backup is restored completely; "
-    "if `raftcache backup restore` has not begun or was interrupted, run it"
+    "clients are rejected until a backup has been completely restored; run `raftcache backup restore` if it "
+    "has not been started or was interrupted"
 )
 
 

@@ -145,14 +145,15 @@ class AuthSync:
         if self._node.engine is None or not self._authorizer.enabled:
             return {}
         if self._authorizer.state is not TableState.CURRENT:
-            message = "it refuses clients, because the catalog (shard 0) has not confirmed its users and roles"
+            message = "it rejects clients, because the catalog (shard 0) has not confirmed its users and roles"
             return {message: "auth_table_expired"}
         age_ns = self.unconfirmed_ns()
         if age_ns < UNCONFIRMED_AFTER_NS:
             return {}
         message = (
-            f"it cannot reach the catalog (shard 0), and checks access by users and roles from {age_ns // NS_PER_SECOND} s "
-            f"ago; in {(self._grace_ns - age_ns) // NS_PER_SECOND} s it will refuse clients (auth.grace_ms)"
+            "it cannot reach the catalog (shard 0), and is checking access with users and roles from "
+            f"{age_ns // NS_PER_SECOND} s ago; in {(self._grace_ns - age_ns) // NS_PER_SECOND} s it will reject "
+            "clients (auth.grace_ms)"
         )
         return {message: "auth_table_unconfirmed"}
 

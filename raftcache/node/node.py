@@ -211,8 +211,8 @@ class Node:
         """Returns why this node is not a member of a cluster and what to do, or "" if it is one."""
         if self.engine is None:
             return (
-                "this node does not belong to a cluster yet: run `raftcache init` on one of the first nodes, "
-                "or `raftcache node join` or `raftcache node replace` against a running cluster"
+                "this node does not belong to a cluster yet: run `raftcache init` on one of the initial nodes, or "
+                "`raftcache node join` or `raftcache node replace` against a running cluster"
             )
         if self.engine.registry.removed:
             return (
@@ -273,7 +273,7 @@ class Node:
         """Serves `REQUIRE_FEATURE_LEVEL`. Raises: `UnsupportedVersion` if this release is too old for `level`."""
         if level > NEWEST:
             # This node was restarted with this release after it was asked which one it runs.
-            raise UnsupportedVersion(f"its release knows feature levels up to {NEWEST}, not {level}: upgrade it")
+            raise UnsupportedVersion(f"its release supports feature levels up to {NEWEST}, not {level}: upgrade it")
         self._files.require_level(level)
 
     def identity(self) -> NodeIdentity:
@@ -333,7 +333,7 @@ class Node:
         if self.cluster is not None:
             if self.cluster == plan.cluster:
                 return
-            raise PreconditionFailed(f"node {self.node} belongs to cluster {self.cluster} already")
+            raise PreconditionFailed(f"node {self.node} already belongs to cluster {self.cluster}")
         if self.node not in plan.nodes:
             raise InvalidRequest(f"node {self.node} is not in the plan of cluster {plan.cluster}")
         if self._init_running or self.initializing_cluster not in (None, plan.cluster):
@@ -369,7 +369,7 @@ class Node:
                 self._files.require_level(metadata.feature_level)
                 self.engine.metadata_cache.adopt(metadata)
                 return
-            raise PreconditionFailed(f"node {self.node} belongs to cluster {self.cluster} already")
+            raise PreconditionFailed(f"node {self.node} already belongs to cluster {self.cluster}")
         if self.node not in metadata.nodes:
             raise InvalidRequest(f"node {self.node} is not in the metadata of cluster {metadata.cluster}")
         if self._init_running or self.initializing_cluster is not None:

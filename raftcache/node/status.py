@@ -202,8 +202,8 @@ def node_status(
     notices |= dict.fromkeys(engine.controller.split_notices(), "not_splitting")
     lacking, work = lacking_headroom(env, engine.registry)
     if lacking and not engine.space_guard.disk_low:
-        free = f"{env.disk_free() // MIB:,} MiB are free, and {lacking // MIB + 1:,} MiB more should be"
-        notices[f"its disk is running out of room to {work}: {free}"] = "disk_short"
+        free = f"{env.disk_free() // MIB:,} MiB are free, and {lacking // MIB + 1:,} MiB more are needed"
+        notices[f"its disk is running out of space to {work}: {free}"] = "disk_short"
     # A member may be listed under its old name or address for a few seconds after a restart.
     listed = {each for entry in metadata.nodes.values() for each in (entry.name, entry.peer_address)}
     if waiting := ", ".join(name for name, address in siblings.items() if not {name, address} & listed):

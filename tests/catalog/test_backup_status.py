@@ -56,7 +56,7 @@ def test_an_impossible_interval_is_refused(interval_ms: int) -> None:
         (
             replace(DAILY, last_success_ms=NOW),
             37,
-            ["a backup is expected every 24h, but the last good one is 37.0 hours old"],
+            ["a backup is expected every 24h, but the last successful backup is 37.0 hours old"],
         ),
     ],
 )

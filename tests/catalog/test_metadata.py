@@ -156,7 +156,7 @@ def test_one_change_at_a_time() -> None:
     """
     once = changed(metadata(), "add", 4)
     for action, at, target in (("add", 5, None), ("move", 1, 5), ("remove", 1, None)):
-        with pytest.raises(PreconditionFailed, match=r"in progress.*cancels"):
+        with pytest.raises(PreconditionFailed, match=r"in progress.*cancel it"):
             changed(once, action, at, target)
     assert changed(once, "add", 5, shard=ShardId(2)).shards[ShardId(2)].change is not None
 
@@ -240,7 +240,7 @@ def test_tolerance_of_a_replacement_of_a_dead_voter_does_not_fall() -> None:
 def test_names_of_nodes_are_unique() -> None:
     """Node names are unique: a node that returns under a taken name keeps its old name and gets its new addresses."""
     made = with_node(with_node(ClusterMetadata(ClusterId(1), 1), node(1)), node(2))
-    with pytest.raises(PreconditionFailed, match="a node named n1 already: start this one with another --name"):
+    with pytest.raises(PreconditionFailed, match="already has a node named n1: start this node with another --name"):
         with_node(made, replace(node(3), name="n1"))
     moved = replace(node(2), name="n1", peer_address="10.9.9.9:1")
     assert replace(moved, name="n2") == with_node(made, moved).nodes[NodeId(2)]

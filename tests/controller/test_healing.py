@@ -182,7 +182,7 @@ def test_a_rebuild_whose_node_dies_goes_on_elsewhere() -> None:
     nodes.hold_snapshots = True
     stop_replica(nodes[3])
     nodes.until(lambda: bool(nodes.held_snapshots), "the rebuild to begin")
-    with pytest.raises(PreconditionFailed, match="a voter short"):
+    with pytest.raises(PreconditionFailed, match="one voter too few"):
         administer(nodes, nodes[1].administration.jobs.cancel(planned(nodes)[0].id))
     nodes[3].crash()
     nodes.hold_snapshots = False

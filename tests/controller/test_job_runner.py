@@ -343,7 +343,7 @@ def test_a_cancelled_restore_keeps_the_cluster_closed_until_it_is_resumed() -> N
     administer(nodes, asked.jobs.cancel(2))
     with pytest.raises(PreconditionFailed, match="was cancelled"):
         administer(nodes, asked.backups.finish_restore(7))
-    assert "until a backup is restored" in nodes.get(nodes[FIRST], b"k").result.message
+    assert "until a backup has been completely restored" in nodes.get(nodes[FIRST], b"k").result.message
     administer(nodes, restore(asked))
     assert (2, "done") == (ended(nodes).id, ended(nodes).state)
 
@@ -364,7 +364,7 @@ def test_a_removal_that_was_meant_as_a_cancel_takes_no_voter(monkeypatch: pytest
     administer(nodes, asked.administration.change_replicas(ReplicaChangeSpec(SHARD, "remove", SPARE)))
     nodes.held_snapshots.pop()()
     assert "done" == ended(nodes).state
-    with pytest.raises(PreconditionFailed, match="meanwhile"):
+    with pytest.raises(PreconditionFailed, match="in the meantime"):
         transforms[-1](asked.engine.metadata)
 
 

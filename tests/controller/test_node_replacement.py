@@ -211,7 +211,7 @@ def test_working_member_is_no_successor(nodes: InProcessCluster) -> None:
 
 def test_node_with_the_same_shards_is_no_successor(nodes: InProcessCluster) -> None:
     """A member with the same shards is refused as a successor, because they would lose a replica."""
-    with pytest.raises(PreconditionFailed, match="name an empty node"):
+    with pytest.raises(PreconditionFailed, match="specify an empty node"):
         administer(nodes, nodes[1].administration.node_replace([nodes[3].node], nodes[2].address))
 
 
@@ -222,7 +222,7 @@ def test_replacements_that_would_wait_for_ever_are_refused(nodes: InProcessClust
     nodes.hold_snapshots = True
     administer(nodes, asked.node_replace([nodes[3].node], first.address, force=True))
     for _ in ("before the moves", "during the moves"):
-        with pytest.raises(PreconditionFailed, match="name an empty node"):
+        with pytest.raises(PreconditionFailed, match="specify an empty node"):
             administer(nodes, asked.node_replace([nodes[2].node], first.address))
         until_moving(nodes)
     first.crash()

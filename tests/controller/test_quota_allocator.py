@@ -20,7 +20,7 @@ def limited(shards: int) -> InProcessCluster:
     nodes = InProcessCluster(3, shards=shards)
     nodes.make_leader(nodes[1], CATALOG)
     created = administer(nodes, nodes[1].administration.namespaces.create("ours", NamespaceChange(keys_max=KEYS_MAX)))
-    assert "namespace ours is created" == created
+    assert "namespace ours was created" == created
     return nodes
 
 
@@ -65,4 +65,4 @@ def test_only_a_change_of_namespaces_cuts_the_pause_short(monkeypatch: pytest.Mo
     nodes.tick(5)
     assert [] == asked
     changed = administer(nodes, nodes[1].administration.namespaces.change("ours", NamespaceChange(keys_max=10)))
-    assert "namespace ours is changed" == changed
+    assert "namespace ours was changed" == changed

@@ -191,7 +191,7 @@ def test_a_rolling_restart_looks_like_maintenance_and_the_charts_keep_their_hist
             browser.wait_for("#nodes", f"{node.name}● stopped")
             assert "Maintenance2 of 3 nodes upCannot tolerate a node failure" in browser.texts("#summary")[0]
             assert [] == browser.texts("#summary .error, #findings .problem, #nodes .error, #shards .error")
-            assert "start it" not in browser.texts("#findings")[0]
+            assert "start the node" not in browser.texts("#findings")[0]
             assert all_three_nodes == sum(rates())
             browser.photograph("maintenance")
             cluster.restart(node)

@@ -113,7 +113,7 @@ def test_node_that_has_just_started_is_waited_for(nodes: InProcessCluster, monke
 def test_node_that_cannot_promise_holds_the_level(nodes: InProcessCluster) -> None:
     """The feature level is not raised if a node cannot record it, because of a full disk or an older release."""
     nodes.hold_calls = lambda call: call.kind == REQUIRE_FEATURE_LEVEL.number and call.target == 3
-    with pytest.raises(Unavailable, match=r"stays 1, because of node n3 \(3\).*may already refuse"):
+    with pytest.raises(Unavailable, match=r"stays 1, because of node n3 \(3\).*may no longer start"):
         raise_level(nodes)
     nodes.hold_calls = lambda call: False
     assert {BASE} == {node.engine.feature_level for node in nodes}
@@ -170,7 +170,7 @@ def test_node_that_joins_while_the_level_is_raised_is_asked_first() -> None:
     """Raising the feature level fails, and can be repeated, if a node joins before the metadata is changed."""
     entries = [NodeMetadata(number, f"n{number}", "", "", "") for number in (1, 2)]  # type: ignore[arg-type]
     metadata = initial_metadata(ClusterId(7), entries, 1, feature_level=BASE)
-    with pytest.raises(Unavailable, match="joined meanwhile"):
+    with pytest.raises(Unavailable, match="joined in the meantime"):
         with_feature_level(metadata, NEXT_LEVEL, promised={entries[0].node})
     raised = with_feature_level(metadata, NEXT_LEVEL, promised=set(metadata.nodes))
     assert NEXT_LEVEL == ClusterMetadata.decode(raised.encode(), 2).feature_level

@@ -299,7 +299,7 @@ def test_a_conversion_is_refused_until_its_locks_are_free(is_released: bool) -> 
     number = scene.leader.engine.metadata.namespaces.named(NAME).number
     lease = scene.run(Lock(b"job", 2_000, namespace=number)).claim
     for _ in range(3):
-        with pytest.raises(PreconditionFailed, match="second holder"):
+        with pytest.raises(PreconditionFailed, match="second client"):
             scene.convert(scene.versions())
         scene.nodes.tick(10)
         assert lease == scene.run(KeepAlive(lease)).lease

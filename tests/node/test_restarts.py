@@ -80,7 +80,7 @@ def test_each_phase_of_a_restart_is_maintenance_without_tolerance() -> None:
     (finding,) = status(nodes).findings
     assert ("node_down", "problem", True) == (finding.code, finding.severity, finding.planned)
     assert "node n3 (3) was shut down for maintenance, and is expected back within 10m" == finding.text
-    assert finding.advice.startswith("stop no other node")
+    assert finding.advice.startswith("do not stop any other node")
     return_in_need_of_a_snapshot(nodes)
     assert ("maintenance", 0, ["", "", "starting"]) == verdict(nodes)
     send_held_snapshots(nodes)
@@ -154,7 +154,7 @@ def test_absence_that_lasts_too_long_is_a_fault(heal_after: str, drained: bool, 
     reporter.tick()
     assert ("unhealthy", 1) == (verdict(nodes)[0], len(nodes[1].observer.of("node_down")))
     assert "does not respond; it was shut down more than" in status(nodes).problems[0]
-    assert status(nodes).findings[0].advice.startswith("start it")
+    assert status(nodes).findings[0].advice.startswith("start the node")
 
 
 @pytest.mark.parametrize("second", [lambda nodes: nodes[2].kill(), lambda nodes: shut_down(nodes, nodes[2])])

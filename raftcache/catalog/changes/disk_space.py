@@ -130,8 +130,9 @@ def _reserve_for_job(
         return ""
     lacking_mib = max(1, sum([space.needed_bytes(shard) for shard in unplaced]) // MIB)
     return (
-        f"there is not enough space for the replicas of {format_shards(sorted(set(unplaced)))}, which take {lacking_mib} MiB. "
-        "A receiver needs that much disk space beyond storage.disk_free_bytes_min, and free memory: free some space, or add a node"
+        f"there is not enough space for the replicas of {format_shards(sorted(set(unplaced)))}, which use "
+        f"{lacking_mib} MiB. A receiving node needs that much disk space beyond storage.disk_free_bytes_min, and "
+        "free memory: free some space, or add a node"
     )
 
 

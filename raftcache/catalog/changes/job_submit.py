@@ -50,14 +50,16 @@ def submit_job(metadata: ClusterMetadata, spec: JobSpec, origin: JobOrigin, now_
     Raises: `InvalidRequest` for an invalid spec or key; `PreconditionFailed` if the cluster cannot do the job now.
     """
     if origin.key and (origin.key.isdigit() or not is_valid_label(origin.key)):
-        raise InvalidRequest(f"the id of a job has {LABEL_RULE}, and is no number", metadata={"field": "key"})
+        raise InvalidRequest(f"a job id must have {LABEL_RULE}, and must not be a number", metadata={"field": "key"})
     if known := find_job(metadata, spec, origin.key):
         if known.spec != spec:
-            raise PreconditionFailed(f"job {known.id} ({known.what}) has the id {origin.key!r}: choose another one")
+            raise PreconditionFailed(
+                f"job {known.id} ({known.what}) already has the id {origin.key!r}: choose another one"
+            )
         return metadata
     if len(metadata.open_jobs()) >= OPEN_JOBS_MAX:
         raise PreconditionFailed(
-            f"{OPEN_JOBS_MAX} jobs are open: wait for some, or cancel them (`raftcache jobs list`)"
+            f"{OPEN_JOBS_MAX} jobs are open: wait for some to finish, or cancel some (`raftcache jobs list`)"
         )
     origin = replace(origin, reason=origin.reason[:REASON_CHARACTERS_MAX])
     job = Job(metadata.next_change, spec, spec.describe(metadata.short_name), origin, JobState.QUEUED, now_ms)
@@ -91,11 +93,11 @@ def receiver_refusal(
     """
     listed = metadata.nodes[receiver]
     if listed.state is not NodeState.ACTIVE:
-        return f"node {listed.name} is {listed.state.value} and gets no replicas"
+        return f"node {listed.name} is {listed.state.value} and cannot receive replicas"
     if source is not None and metadata.nodes[source].host_key == listed.host_key:
         return ""
     if any(r.node != receiver and metadata.nodes[r.node].host_key == listed.host_key for r in shard.replicas):
-        return f"host {listed.host} has a replica of shard {shard.shard} already: choose a node on another host"
+        return f"host {listed.host} already has a replica of shard {shard.shard}: choose a node on another host"
     return ""
 
 
@@ -168,7 +170,7 @@ def _admit_split(metadata: ClusterMetadata, job: Job, spec: SplitSpec) -> Cluste
     check_split(metadata, spec)
     for other in metadata.open_jobs():
         if isinstance(other.spec, SplitSpec) and other.spec.shard == spec.shard:
-            raise PreconditionFailed(f"shard {spec.shard} is being split already: {_describe_conflict(other)}")
+            raise PreconditionFailed(f"shard {spec.shard} is already being split: {_describe_conflict(other)}")
     return metadata.with_job(replace(job, total=PERCENT))
 
 
@@ -233,7 +235,7 @@ def _admit_leaving(metadata: ClusterMetadata, job: Job, nodes: tuple[NodeId, ...
 def _check_members(metadata: ClusterMetadata, nodes: tuple[NodeId, ...]) -> None:
     """Raises `InvalidRequest` if `nodes` is empty or has a node that is not in the cluster."""
     if not nodes:
-        raise InvalidRequest("name at least one node", metadata={"field": "nodes"})
+        raise InvalidRequest("specify at least one node", metadata={"field": "nodes"})
     for node in nodes:
         metadata.require_node(node)
 
@@ -289,7 +291,7 @@ def cancel_job(metadata: ClusterMetadata, job_id: int, now_ms: int, why: str | N
     """
     job = metadata.jobs.get(job_id)
     if job is None:
-        raise InvalidRequest(f"there is no job {job_id}; `raftcache jobs list` names the open ones")
+        raise InvalidRequest(f"there is no job {job_id}; `raftcache jobs list` shows the open jobs")
     if job.state in (JobState.CANCELLING, JobState.CANCELLED):
         return metadata
     if refusal := _cancel_refusal(metadata, job, by_operator=why is None):
@@ -317,13 +319,13 @@ def _cancel_refusal(metadata: ClusterMetadata, job: Job, *, by_operator: bool) -
     """Returns why the job cannot be cancelled, as the end of a sentence that begins with its name, or "" if it can."""
     spec = job.spec
     if not job.is_open:
-        return f"has ended already: {job.state.value}"
+        return f"has already ended: {job.state.value}"
     if spec == ReplicaCountSpec(metadata.settings.replicas):
         return (
-            "follows the setting: change that with `raftcache cluster set replicas`, "
-            "or pause the job with `raftcache cluster set jobs.moves-max 0`"
+            "applies the replica count: change the count with `raftcache cluster set replicas`, or pause the job "
+            "with `raftcache cluster set jobs.moves-max 0`"
         )
-    too_late = "is in its last step, which cannot be taken back"
+    too_late = "is in its last step, which cannot be undone"
     if isinstance(spec, RestoreSpec) and spec.stage > RestoreStage.LOADING:
         # Shards may have finished their restore.
         return too_late
@@ -333,8 +335,8 @@ def _cancel_refusal(metadata: ClusterMetadata, job: Job, *, by_operator: bool) -
             return too_late
         if spec.action == "rebuild" and by_operator:
             return (
-                "has given the stopped replica up, so a cancel would leave the shard a voter short. "
-                "If it is stuck, add a node: the replica is then rebuilt there"
+                "has already discarded the stopped replica, so cancelling would leave the shard with one voter too "
+                "few. If the job is stuck, add a node on which the replica can be rebuilt"
             )
     return ""
 

@@ -94,8 +94,10 @@ def _with_overlapping_change(
     if under_way == structs.replace(wanted, id=under_way.id):
         return metadata
     if isinstance(under_way, ClosedShard):
-        raise PreconditionFailed(f"shard {shard.shard} {under_way.describe()}: change the replicas of those instead")
-    way_out = ", or `remove` the new replica, which cancels it" if isinstance(under_way, ReplicaChange) else ""
+        raise PreconditionFailed(
+            f"shard {shard.shard} {under_way.describe()}: change the replicas of the new shards instead"
+        )
+    way_out = ", or cancel it by removing the new replica" if isinstance(under_way, ReplicaChange) else ""
     raise PreconditionFailed(
         f"shard {shard.shard} has a change in progress ({under_way.describe()}); wait for it (`raftcache shard list` "
         f"shows what it waits for){way_out}"
@@ -151,7 +153,7 @@ def _receiver_and_outgoing(
             if node in shard.voter_nodes() and shard.change is None:
                 return None, None
             if len(shard.voters()) >= VOTERS_MAX:
-                raise PreconditionFailed(f"shard {shard.shard} has {VOTERS_MAX} voters, the most it may have")
+                raise PreconditionFailed(f"shard {shard.shard} has {VOTERS_MAX} voters, which is the maximum")
             return node, None
         case "remove":
             if here is not None and shard.voters() == (here,):

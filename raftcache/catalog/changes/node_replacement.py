@@ -35,7 +35,7 @@ def replace_host(
     cannot be a successor.
     """
     if not old:
-        raise InvalidRequest("name at least one node", metadata={"field": "nodes"})
+        raise InvalidRequest("specify at least one node", metadata={"field": "nodes"})
     settled = {found.entry.node for found in new}
     for job, spec in replacements_by(metadata, new):
         keyed = bool(origin.key) and f"{job.origin.key}/".startswith(f"{origin.key}/")
@@ -64,8 +64,9 @@ def _check_fresh(metadata: ClusterMetadata, found: NodeIdentity) -> None:
     held = [shard.shard for shard in metadata.shards_on((node,))]
     if held and not any(node in (spec.node, spec.successor) for _, spec in _open_replacements(metadata)):
         raise PreconditionFailed(
-            f"the node at {found.address} is {metadata.short_name(node)}, a working member with replicas of {format_shards(held)}: "
-            "name an empty node. `raftcache node decommission` moves a node's replicas to the other members"
+            f"the node at {found.address} is {metadata.short_name(node)}, a working member with replicas of "
+            f"{format_shards(held)}: specify an empty node. `raftcache node decommission` moves a node's replicas to "
+            "the other members"
         )
 
 
@@ -102,7 +103,7 @@ def replace_node(
         if other.node == old:
             first = metadata.short_name(other.successor)
             raise PreconditionFailed(
-                f"node {first} is replacing node {listed.name} already. If it is gone, too: `raftcache node replace {first} {new.address}`"
+                f"node {first} is already replacing node {listed.name}. If it is also lost, run `raftcache node replace {first} {new.address}`"
             )
         if other == ReplaceSpec(entry.node, old):
             metadata = cancel_job(metadata, job.id, now_ms, f"node {entry.name} has returned")
@@ -121,7 +122,7 @@ def _check_successor(metadata: ClusterMetadata, spec: ReplaceSpec) -> None:
     for shard in metadata.shards_on(spec.nodes):
         if (shard.change is None and shard.on_node(successor)) or any(map(shard.on_node, predecessors)):
             raise PreconditionFailed(
-                f"node {metadata.display_name(successor)} has or gets a replica of shard {shard.shard} already: name an empty node"
+                f"node {metadata.display_name(successor)} already has or is receiving a replica of shard {shard.shard}: specify an empty node"
             )
         if why := receiver_refusal(metadata, shard, receiver=successor, source=spec.node):
             raise PreconditionFailed(why)

@@ -41,7 +41,7 @@ def record_rolling_restart(
     if not job.is_open:
         if finished or job.state is JobState.DONE:
             return metadata
-        raise PreconditionFailed(f"job {job.id} ({job.what}) was cancelled: stop no further host")
+        raise PreconditionFailed(f"job {job.id} ({job.what}) was cancelled: do not stop any more hosts")
     # In an upgrade each node reports its release. In a plain restart only the job remembers which nodes are done.
     done = metadata.nodes.keys() & (restart.done if restart.release else restart.done + job.spec.done)
     job = replace(job, spec=structs.replace(restart, done=tuple(sorted(done))), total=len(metadata.nodes))
@@ -73,7 +73,7 @@ def _with_runner(
             continue
         if not spec.paused:
             raise PreconditionFailed(
-                f"another command drives job {job.id} ({job.what}). If it was killed, run `raftcache jobs cancel {job.id}` first"
+                f"another command is running job {job.id} ({job.what}). If it was killed, run `raftcache jobs cancel {job.id}` first"
             )
         if spec.release == restart.release:
             return metadata.with_job(replace(job, spec=structs.replace(spec, runner=restart.runner)))

@@ -43,7 +43,7 @@ def slots_to_split(metadata: ClusterMetadata, shard_id: ShardId) -> tuple[int, i
         raise InvalidRequest("shard 0 holds the cluster metadata and no keys, so it cannot be split")
     shard = metadata.require_shard(shard_id)
     if not shard.ranges:
-        assert shard.change is not None, f"shard {shard_id} has neither slots nor a part in a split"
+        assert shard.change is not None, f"shard {shard_id} has no slots and is not part of a split"
         raise PreconditionFailed(f"shard {shard_id} has no slots ({shard.change.describe()})")
     ((lo, hi),) = shard.ranges
     if hi - lo == 1:
@@ -60,16 +60,16 @@ def check_split(metadata: ClusterMetadata, spec: SplitSpec) -> None:
     lo, hi = slots_to_split(metadata, spec.shard)
     if not lo < spec.at < hi:
         raise InvalidRequest(
-            f"shard {spec.shard} has the slots {lo} to {hi - 1}, so its second half begins at one from {lo + 1} to "
-            f"{hi - 1}, not at {spec.at}",
+            f"shard {spec.shard} has the slots {lo} to {hi - 1}, so its second half must begin at a slot from "
+            f"{lo + 1} to {hi - 1}, not at {spec.at}",
             metadata={"field": "at"},
         )
     if metadata.restoring:
-        raise PreconditionFailed("no shard is split until the restore of the backup has finished")
+        raise PreconditionFailed("shards cannot be split until the restore of the backup has finished")
     # Each split in progress lists two new shards, and will add one to the count.
     listed = [shard.change for shard in metadata.shards.values() if shard.ranges]
     if len(listed) + sum(isinstance(change, Split) for change in listed) >= SHARDS_MAX:
-        raise PreconditionFailed(f"a cluster has at most {SHARDS_MAX} shards")
+        raise PreconditionFailed(f"a cluster can have at most {SHARDS_MAX} shards")
     if metadata.next_shard >= SHARD_ID_MAX:
         raise PreconditionFailed("the cluster has used up its shard ids: restore a backup of it into a new cluster")
 

@@ -154,8 +154,8 @@ def _wide_outage(cluster: ClusterView) -> str:
     if len({view.locality.host or view.name for view in silent}) <= 1 or len(silent) * 100 <= limit * len(counted):
         return ""
     return (
-        f"nothing is healed or balanced while more than {limit}% of the nodes do not respond. If they are lost for good: "
-        "`raftcache cluster set heal.limit 100%`"
+        f"healing and balancing are paused while more than {limit}% of the nodes do not respond. If they are "
+        "permanently lost, run `raftcache cluster set heal.limit 100%`"
     )
 
 
@@ -290,10 +290,10 @@ class _Planner:
             if lost is None or shard.busy or self.moves >= heals_max:
                 continue
             if not self._settings.heal:
-                obstacles[lost] = "healing is off: `raftcache cluster set heal on`"
+                obstacles[lost] = "healing is off: run `raftcache cluster set heal on`"
             elif 2 * len(shard.live_voters) <= len(shard.voters):
                 obstacles[lost] = (
-                    "their shards have no leader or no majority with a state: bring their other nodes back"
+                    "their shards have no leader or no majority with intact data: start the other nodes of these shards"
                 )
             elif (target := self._healing_target(shard, lost)) is None:
                 obstacles[lost] = _why_no_target(shard)
@@ -578,7 +578,7 @@ def _why_no_target(shard: ShardView) -> str:
     """Returns why no node can take a lost replica of the shard, as the end of a notice."""
     links = [waits_for for node, waits_for in sorted(shard.blocked.items()) if node not in shard.voters]
     if links:
-        return f"they wait for {links[0]}"
+        return f"they are waiting for {links[0]}"
     return "no other host can take them: add a node with `raftcache node join`"
 
 

@@ -148,7 +148,7 @@ def _choose(
     waiting = [each for each in candidates if each.shard.shard in backed_off]
     if is_paused:
         waiting += divisible
-    why = "and waits because a split has failed or was cancelled; `raftcache shard split` does not wait"
+    why = "but automatic splits are paused because a split failed or was cancelled; `raftcache shard split` still works"
     for candidate in waiting:
         _add_notice(plan, metadata, candidate, why)
     return divisible[0] if divisible and not is_paused else None
@@ -256,7 +256,7 @@ def _obstacle(metadata: ClusterMetadata, cluster: ClusterView, candidate: _Candi
     if shard.stopped:
         return "one of its replicas has stopped"
     if trigger is SplitTrigger.LOAD and len(cluster.data_shards()) >= LOAD_SHARDS_PER_NODE_MAX * len(cluster.nodes):
-        return f"there are {LOAD_SHARDS_PER_NODE_MAX} shards for each node already; `raftcache shard split --by load` still works"
+        return f"there are already {LOAD_SHARDS_PER_NODE_MAX} shards per node; `raftcache shard split --by load` still works"
     if (trouble := _node_trouble(metadata, cluster)) or at is None:
         return trouble
     try:
@@ -268,7 +268,7 @@ def _obstacle(metadata: ClusterMetadata, cluster: ClusterView, candidate: _Candi
     if placement is None:
         return "too few hosts are active and have disk space for a copy of it"
     if trigger is SplitTrigger.NODES and set(idle).isdisjoint(placement[0] + placement[1]):
-        return "no idle node would get one of its children"
+        return "no idle node would get one of the new shards"
     return ""
 
 

@@ -113,7 +113,7 @@ class BackupAdmin:
         registry = self._node.require_engine().registry
         listed = registry.metadata.shards.get(shard)
         if listed is not None and isinstance(listed.change, NewShard) and shard not in registry.owners:
-            raise Unavailable(f"shard {shard} is new, and does not serve yet")
+            raise Unavailable(f"shard {shard} is new, and is not serving yet")
         try:
             # Only an open shard serves this read, so no copy is older than the shard's opening.
             index_min = (await self._read_barrier(shard)).index
@@ -182,11 +182,12 @@ class BackupAdmin:
         _check_backup(backup)
         if not CATALOG_SHARD < shard < self._node.require_engine().metadata.next_shard:
             raise InvalidRequest(
-                f"there is no shard {shard} with keys; `raftcache shard list` names them", metadata={"field": "shard"}
+                f"there is no shard {shard} with keys; `raftcache shard list` shows the shards",
+                metadata={"field": "shard"},
             )
         if node not in self._node.require_engine().metadata.nodes:
             raise InvalidRequest(
-                f"there is no node {node}; `raftcache node list` names them", metadata={"field": "node"}
+                f"there is no node {node}; `raftcache node list` shows the nodes", metadata={"field": "node"}
             )
 
     # --- Restoring ----------------------------------------------------------------------------------------------------
@@ -236,7 +237,7 @@ class BackupAdmin:
         if spec.stage is RestoreStage.DONE:
             # Success would tell somebody who wants to undo a wrong delete that the keys are back.
             raise PreconditionFailed(
-                f"this backup is restored already, and the cluster is open; nothing was changed. {_NEW_CLUSTER_ADVICE}"
+                f"this backup has already been restored, and the cluster is open; nothing was changed. {_NEW_CLUSTER_ADVICE}"
             )
         if metadata.auth.enabled or spec.was_open:
             await self._await_all_nodes(metadata)
@@ -283,7 +284,7 @@ class BackupAdmin:
             operation.check(self._node.env.settings.limits, internal=True)
             result = (await self._submit(shard, operation)).result
             if not (isinstance(result, InternalResult) and result.succeeded):
-                raise PreconditionFailed(f"shard {shard} takes no more keys of a backup: its restore has ended")
+                raise PreconditionFailed(f"shard {shard} accepts no more keys from a backup: its restore has finished")
 
     async def load_planner(self, namespace: int, restored_backup: int | None) -> LoadPlanner:
         """Returns the planner for loads into the namespace with this number. `restored_backup` is the backup from which

@@ -154,7 +154,7 @@ class ClusterBootstrap:
             twin = members.get(found.entry.node)
             if twin is not None:
                 raise InvalidRequest(
-                    f"{twin.address} and {address} lead to the same node {found.entry.node}: name each node once"
+                    f"{twin.address} and {address} lead to the same node {found.entry.node}: list each node once"
                 )
             members[found.entry.node] = found
         members.setdefault(self._node.node, self._node.identity())
@@ -202,7 +202,7 @@ class ClusterBootstrap:
         if for_restore:
             plan = submit_job(plan, RESTORE_AWAITED, OPERATOR, self._node.clock.wall_ms())
         for member in members.values():
-            member.check_auth(plan, "name the first administrator with `raftcache init --admin NAME`")
+            member.check_auth(plan, "specify the first administrator with `raftcache init --admin NAME`")
         self._check_no_other_init()
         self._node.save_plan(plan)
         return plan
@@ -223,8 +223,8 @@ class ClusterBootstrap:
                 plan = ClusterMetadata.decode(encoded, 1) if encoded else None
             if plan is None or plan.cluster != cluster or set(plan.nodes) != set(members):
                 raise PreconditionFailed(
-                    f"the node at {member.address} belongs to cluster {cluster} already: "
-                    "start it on an empty data directory, or leave it out"
+                    f"the node at {member.address} already belongs to cluster {cluster}: start it on an empty data "
+                    "directory, or leave it out"
                 )
         return plan
 

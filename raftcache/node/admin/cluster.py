@@ -188,7 +188,7 @@ class ClusterAdmin:
                 submitted.append(result)
         if submitted and not dry_run:
             await self._invite([found for found in fresh if found.entry.node in after.nodes], after)
-        return submitted or [SubmitResult(f"these nodes are at {peer_address} already: nothing to do")]
+        return submitted or [SubmitResult(f"these nodes are already at {peer_address}: nothing to do")]
 
     async def _identify_host(self, peer_address: str) -> list[NodeIdentity]:
         """Returns the identity of the node at `peer_address`, followed by those of the other nodes on its host."""
@@ -231,24 +231,25 @@ class ClusterAdmin:
         if refusals := feature_level_blockers(info, NEWEST):
             raise PreconditionFailed(
                 "\n  ".join(
-                    [f"the feature level stays {present}, because not every node knows level {NEWEST}:", *refusals]
+                    [f"the feature level stays {present}, because not every node supports level {NEWEST}:", *refusals]
                 )
             )
         if dry_run:
-            return f"all nodes know feature level {NEWEST}; it would be raised from {present} (dry run: nothing was changed)"
+            return f"all nodes support feature level {NEWEST}; it would be raised from {present} (dry run: nothing was changed)"
         for node in info.nodes:
             try:
                 await self._peers.call_with_retry(node.node, REQUIRE_FEATURE_LEVEL, NEWEST)
             except RaftCacheError as refusal:
                 raise Unavailable(
-                    f"the feature level stays {present}, because of node {node.name} ({node.node}): {refusal.message}. "
-                    "Try again, and do not go back: nodes may already refuse the older release"
+                    f"the feature level stays {present}, because of node {node.name} ({node.node}): "
+                    f"{refusal.message}. Try again, and do not downgrade: some nodes may no longer start with the "
+                    "older release"
                 ) from refusal
         promised = {node.node for node in info.nodes}
         after = await self._peers.update_metadata(
             lambda metadata: with_feature_level(metadata, NEWEST, promised=promised)
         )
-        message = f"the cluster has feature level {NEWEST} now; no node can go back to an older release"
+        message = f"the cluster has feature level {NEWEST} now; nodes can no longer be downgraded to an older release"
         by_expiry = sorted(name for name, each in after.namespaces.by_name.items() if each.eviction is Eviction.TTL)
         if by_expiry and present < VOLATILE_POLICIES:
             message += (
@@ -278,10 +279,11 @@ class ClusterAdmin:
         if job := replica_count_job(after):
             lines.append(f"job {job.id}: {job.what}; `raftcache status` shows its progress")
         if shortage := domain_shortage(after):
-            lines.append(f"{shortage.text}; the shards grow when enough nodes have joined")
+            lines.append(f"{shortage.text}; replicas will be added when enough nodes have joined")
         if count == 1:
             lines.append(
-                "with one replica, a shard stops when its node does, and its data is lost with that node's disk"
+                "with one replica, a shard is unavailable while its node is down, and its data is lost if that "
+                "node's disk fails"
             )
         return SubmitResult("\n".join(lines), job)
 
@@ -316,7 +318,7 @@ class ClusterAdmin:
                 raise unconfirmed
             found = metadata.shards[shard]
             if found.change is None:
-                return SubmitResult(f"shard {shard} has these replicas already: nothing to do")
+                return SubmitResult(f"shard {shard} already has these replicas: nothing to do")
             return SubmitResult(
                 f"shard {shard} has this change in progress: {_shard_info(info, shard).change}",
                 find_job(metadata, spec),
@@ -367,7 +369,7 @@ class ClusterAdmin:
         if listed.leader == NO_REPLICA:
             raise Unavailable(f"shard {shard} has no leader, so its leadership cannot be transferred")
         if target is not None and listed.leader_node == target:
-            return f"node {engine.metadata.display_name(target)} leads shard {shard} already"
+            return f"node {engine.metadata.display_name(target)} already leads shard {shard}"
         to = await self._peers.call(listed.leader_node, TRANSFER_LEADER, TransferLeaderRequest(shard, target))
         give_up_ns = self._node.clock.monotonic_ns() + TRANSFER_TIMEOUT_NS
         while self._node.clock.monotonic_ns() < give_up_ns:
@@ -389,8 +391,8 @@ def _check_nodes_are_lost(info: ClusterInfo, replaced: list[NodeId]) -> None:
         if node.node in replaced and node.alive and node.node in holders:
             down = ", ".join(other.name for other in info.nodes if not other.alive) or "none"
             raise PreconditionFailed(
-                f"node {node.name} is a working member with replicas (nodes that are down: {down}). "
-                "Check the name; to replace this node all the same, add --force"
+                f"node {node.name} is a working member with replicas (nodes that are down: {down}). Check the name; "
+                "to replace this node anyway, add --force"
             )
 
 
@@ -403,7 +405,7 @@ def _with_checked_cancel(spec: ReplicaChangeSpec, checked: ReplicaChange, metada
     changed = begin_replica_change(metadata, spec)
     change = changed.shards[spec.shard].change
     if changed is not metadata and isinstance(change, ReplicaChange) and change.action != checked.action:
-        raise PreconditionFailed(f"shard {spec.shard} has changed meanwhile: see `raftcache shard list`")
+        raise PreconditionFailed(f"shard {spec.shard} changed in the meantime: see `raftcache shard list`")
     return changed
 
 
@@ -432,7 +434,8 @@ def _check_receiver_is_up(info: ClusterInfo, shard: ShardMetadata, change: Repli
     node = next((each for each in info.nodes if placed is not None and each.node == placed.node), None)
     if node is not None and not node.alive:
         raise PreconditionFailed(
-            f"node {node.name} ({node.node}) does not respond at {node.peer_address}: start it before it gets a replica"
+            f"node {node.name} ({node.node}) does not respond at {node.peer_address}: start it before you place a "
+            "replica on it"
         )
 
 

@@ -62,7 +62,7 @@ class DiagnosticsAdmin:
         Raises: `InvalidRequest` for an unknown node; another `RaftCacheError` if it does not respond.
         """
         if node not in self._node.require_engine().metadata.nodes:
-            raise InvalidRequest(f"the cluster has no node {node}; `raftcache node list` names them")
+            raise InvalidRequest(f"the cluster has no node {node}; `raftcache node list` shows the nodes")
         return await self._peers.call(node, EXAMINE_NODE, metrics)
 
     async def load(self) -> ClusterLoad:

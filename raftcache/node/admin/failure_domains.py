@@ -18,8 +18,8 @@ def label_findings(metadata: ClusterMetadata) -> Iterator[Finding]:
     label, lacking = missing_label(metadata.remaining_localities())
     if lacking:
         text = (
-            f"the label {label} is missing on {format_nodes(lacking, metadata.short_name)}: "
-            f"no replica is moved for a better spread over {label}s until all nodes have it"
+            f"the label {label} is missing on {format_nodes(lacking, metadata.short_name)}: replicas are not "
+            f"rebalanced across {label}s until all nodes have this label"
         )
         yield Finding("labels_missing", text)
 
@@ -73,8 +73,8 @@ def domain_shortage(metadata: ClusterMetadata) -> Finding | None:
         return Finding("too_few_hosts", f"{count} replicas need {count} hosts, and the cluster has {hosts}")
     if metadata.voters_per_shard() < count:
         text = (
-            f"{count} replicas need more hosts in the smaller zones or racks: "
-            f"one would hold {count // 2 + 1} replicas of a shard, and its failure would stop the shard"
+            f"{count} replicas need more hosts in the smaller zones or racks: otherwise one zone or rack would hold "
+            f"{count // 2 + 1} replicas of a shard, and its failure would stop the shard"
         )
         return Finding("too_few_zones", text)
     return None

@@ -38,9 +38,9 @@ ReplicaStatuses = dict[ReplicaId, ReplicaStatus]
 BUSY_CPU_PERCENT: Final = 80
 """The CPU use, in per cent of one core, from which a node counts as near its limit. Its event loop has one thread."""
 _BEHIND: Final = {
-    FollowerHealth.STATE_LOST: "is behind and waits for a snapshot",
-    FollowerHealth.NEEDS_SNAPSHOT: "is behind and waits for a snapshot",
-    FollowerHealth.LAGGING: "is behind and does not keep up with the writes",
+    FollowerHealth.STATE_LOST: "is behind and is waiting for a snapshot",
+    FollowerHealth.NEEDS_SNAPSHOT: "is behind and is waiting for a snapshot",
+    FollowerHealth.LAGGING: "is behind and cannot keep up with the writes",
     FollowerHealth.SILENT: "does not respond to its leader",
 }
 
@@ -166,7 +166,7 @@ def _absent_node_findings(
             )
             yield Finding(code, text, node, since_ms=_earliest_onset(everybody, f"node_down/{node}"))
         if node in refused:
-            text = f"node {metadata.display_name(node)} is refused by the other nodes: {refused[node]}"
+            text = f"node {metadata.display_name(node)} is rejected by the other nodes: {refused[node]}"
             yield Finding("node_refused", text, node, since_ms=_earliest_onset(everybody, f"node_refused/{node}"))
 
 
@@ -188,7 +188,7 @@ def _describe_silent_node(
             return "node_down", f"{text}, and is expected back within {limit}"
         text += f"; it was shut down more than {limit} ago" if restart.is_overdue else "; it was shut down"
     if displaced:
-        text += f"; a node that is not this member answers at {listed.peer_address}"
+        text += f"; a different node responds at {listed.peer_address}"
     healing = [
         job
         for job in metadata.jobs.values()
@@ -202,7 +202,7 @@ def _describe_silent_node(
         return "node_down", text
     rebuilt = any(job.state is JobState.DONE for job in healing)
     state = "its replicas were rebuilt on other nodes" if rebuilt else "it holds no replicas"
-    return "node_down", f"{text}; {state}: `raftcache node remove {listed.name}` if it is gone for good"
+    return "node_down", f"{text}; {state}: run `raftcache node remove {listed.name}` if it is permanently lost"
 
 
 def _node_findings(node: NodeId, name: str, status: NodeStatus) -> Iterator[Finding]:
@@ -263,7 +263,7 @@ def _shard_findings(
 ) -> Iterator[Finding]:
     """Yields the problems of one shard and its replicas."""
     number = shard.shard
-    snapshot = "it waits for a snapshot" + _snapshot_failures(shard, statuses)
+    snapshot = "it is waiting for a snapshot" + _snapshot_failures(shard, statuses)
     if shard.leader == NO_REPLICA and (why := _why_no_state_is_usable(metadata, shard, reports)):
         snapshot = "no replica can send it a snapshot"
         since_ms = _earliest_onset(_statuses_of_shard_nodes(shard, statuses), f"no_leader/{number}")
@@ -311,12 +311,14 @@ def _why_no_state_is_usable(metadata: ClusterMetadata, shard: ShardInfo, reports
     others = [each for each in running if not each.state_lost and (each.keys >= 0 or each.verifying or each.stopped)]
     if not lost or not all(lost.intersection(report.unreachable_logs) for report in others):
         return ""
-    why = "no running replica has a state"
+    why = "no running replica has a usable database"
     if others:
-        why = f"replica {others[0].replica} has a state, but lacks entries that no running replica has in its log"
+        why = (
+            f"replica {others[0].replica} has a database, but is missing entries that no running replica has in its log"
+        )
     if down := [metadata.display_name(each.node) for each in shard.replicas if each.replica not in reports]:
-        return f"{why}. Start node {' or '.join(down)}, or see `raftcache debug recover --help` for what can be saved without it"
-    return f"{why}. See `raftcache debug recover --help`: it saves all that can be read"
+        return f"{why}. Start node {' or '.join(down)}, or see `raftcache debug recover --help` for what can be recovered without it"
+    return f"{why}. See `raftcache debug recover --help` to recover the data that is still readable"
 
 
 def _leader_findings(
@@ -328,14 +330,14 @@ def _leader_findings(
         since_ms = _earliest_onset(
             _statuses_of_shard_nodes(shard, statuses), f"shard_full/{number}", "disk_full", "memory_full"
         )
-        yield Finding("shard_full", f"shard {number} refuses writes: {full}", shard=number, since_ms=since_ms)
+        yield Finding("shard_full", f"shard {number} rejects writes: {full}", shard=number, since_ms=since_ms)
     if disagreement := leader.repair_waits_for:
-        text = f"shard {number} has other members than the cluster metadata lists; waits for {disagreement}"
+        text = f"shard {number} has members that differ from the cluster metadata; waiting for {disagreement}"
         yield Finding("members_differ", text, shard=number)
     if undecided := leader.diverged:
         text = (
-            f"replicas {', '.join(map(str, undecided))} of shard {number} have different states, and no majority says "
-            "which is right: bring its other replicas back, or replace one of these"
+            f"replicas {', '.join(map(str, undecided))} of shard {number} contain different data, and no majority "
+            "can decide which is correct: start the shard's other replicas, or replace one of these replicas"
         )
         since_ms = _earliest_onset(_statuses_of_shard_nodes(shard, statuses), f"replicas_differ/{number}")
         yield Finding("replicas_differ", text, shard=number, since_ms=since_ms)
@@ -377,8 +379,9 @@ def _pinned_findings(metadata: ClusterMetadata, info: ClusterInfo, statuses: Nod
         held = [each.name for each in pinned if pinned_slot(each.number) == slot]
         if held and any(lo <= slot < hi for lo, hi in shard.ranges):
             text = (
-                f"pinned namespace {' or '.join(held)} nears the CPU of node {metadata.display_name(shard.leader_node)}, "
-                f"which leads its shard {shard.shard} and uses {leader.cpu_percent} % of a core"
+                f"pinned namespace {' or '.join(held)} is close to the CPU limit of node "
+                f"{metadata.display_name(shard.leader_node)}, which leads its shard {shard.shard} and uses "
+                f"{leader.cpu_percent}% of a core"
             )
             yield Finding("pinned_near_limit", text, shard.leader_node, shard.shard)
 
@@ -393,18 +396,20 @@ def _pinned_space_findings(names: dict[int, str], node: NodeId, name: str, statu
             subject = f"pinned namespace {names[number]} ({size / MIB:.0f} MiB)"
             if status.disk_full or "disk_short" in status.findings.notices.values():
                 yield Finding(
-                    "pinned_near_limit", f"{subject} nears the disk space of node {name}", node, replica.shard
+                    "pinned_near_limit", f"{subject} is about to fill the disk of node {name}", node, replica.shard
                 )
             if status.memory_short:
-                yield Finding("pinned_near_limit", f"{subject} nears the memory of node {name}", node, replica.shard)
+                yield Finding(
+                    "pinned_near_limit", f"{subject} is about to fill the memory of node {name}", node, replica.shard
+                )
 
 
 def _job_findings(metadata: ClusterMetadata, statuses: NodeStatuses) -> Iterator[Finding]:
     stalled = {job_id for status in statuses.values() for job_id in status.stalled_jobs}
     for job in metadata.open_jobs():
         if job.id in stalled:
-            text = f"job {job.id} ({job.what}) makes no progress" + (
-                f": it waits for {job.note}" if job.note and job.is_active else ""
+            text = f"job {job.id} ({job.what}) is not making progress" + (
+                f": it is waiting for {job.note}" if job.note and job.is_active else ""
             )
             yield Finding("job_stalled", text, since_ms=job.progressed_ms or job.submitted_ms)
     for listed in metadata.nodes.values():
@@ -416,9 +421,9 @@ def _job_findings(metadata: ClusterMetadata, statuses: NodeStatuses) -> Iterator
 def _backup_findings(backups: BackupStatus, now_ms: int) -> Iterator[Finding]:
     """Yields notices if the next backup is overdue at the time `now_ms`, or old ones cannot be deleted."""
     if backups.undeleted:
-        yield Finding("backups_undeleted", f"the store refuses to delete old backups: {backups.undeleted}")
+        yield Finding("backups_undeleted", f"old backups cannot be deleted from the store: {backups.undeleted}")
     if 0 < backups.deadline_ms < now_ms:
-        last = f"the last good one is {(now_ms - backups.last_success_ms) / 3_600_000:.1f} hours old"
+        last = f"the last successful backup is {(now_ms - backups.last_success_ms) / 3600000:.1f} hours old"
         expected = f"a backup is expected every {format_duration(backups.interval_ms, unit='ms')}"
         text = f"{expected}, but {last if backups.last_success_ms else 'none has succeeded'}"
         yield Finding("backup_overdue", text, since_ms=backups.deadline_ms)
@@ -435,7 +440,7 @@ def _cluster_findings(metadata: ClusterMetadata, info: ClusterInfo) -> Iterator[
         yield Finding("uneven_timeouts", text)
     known = _common_feature_level(info)
     if known > info.feature_level:
-        text = f"all nodes know feature level {known}, and the cluster has {info.feature_level}: `raftcache cluster upgrade` raises it"
+        text = f"all nodes support feature level {known}, but the cluster has {info.feature_level}: `raftcache cluster upgrade` raises it"
         yield Finding("upgrade_unfinished", text)
     if metadata.restoring:
         submitted = [job.submitted_ms for job in metadata.open_jobs() if isinstance(job.spec, RestoreSpec)]

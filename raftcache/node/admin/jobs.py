@@ -139,9 +139,9 @@ class JobAdmin:
         if at is None:
             point = await self._split_point(info, shard, by_load=by_load)
             at, unit = Slot(point.at), "requests" if by_load else "keys"
-            shares = f", with {point.lower_percent} % and {100 - point.lower_percent} % of its {unit}"
+            shares = f", with {point.lower_percent}% and {100 - point.lower_percent}% of its {unit}"
             if 2 * point.top_slot_percent > 100:
-                shares += f"\nslot {point.top_slot} alone has {point.top_slot_percent} % of them, and cannot be divided"
+                shares += f"\nslot {point.top_slot} alone has {point.top_slot_percent}% of them, and cannot be divided"
         submitted = await self.submit(SplitSpec(shard, at), origin, dry_run=dry_run)
         halves = f"the two new shards get the slots {lo}-{at - 1} and {at}-{hi - 1}{shares}"
         return at, SubmitResult(f"{submitted.description}\n{halves}", submitted.job)
@@ -155,12 +155,12 @@ class JobAdmin:
         leader = next((each.leader_node for each in info.shards if each.shard == shard), None)
         points = await self._peers.call(leader, SPLIT_POINTS, shard) if leader else None
         if points is None:
-            raise Unavailable(f"shard {shard} has no leader that could say where it halves; try again")
+            raise Unavailable(f"shard {shard} has no leader that could determine the split point; try again")
         point = points.by_load if by_load else points.by_keys
         if point is None:
             raise PreconditionFailed(
-                f"shard {shard} has had too few requests to tell where they halve: that takes about 1,000 in 30 s. "
-                "Split it by its keys, or at a slot"
+                f"shard {shard} has had too few requests to be split by load, which requires about 1,000 requests in "
+                "30 s. Split it by its keys, or at a slot"
             )
         return point
 

@@ -33,8 +33,8 @@ def with_joined(
             metadata = replace_node(metadata, old=namesake.node, new=found, origin=origin, now_ms=now_ms)
         else:
             raise PreconditionFailed(
-                f"the cluster has a node named {entry.name} already, at {namesake.peer_address}. If that one is lost, run "
-                f"`raftcache node replace {entry.name} {found.address}`; else {RENAME_ADVICE}"
+                f"the cluster already has a node named {entry.name}, at {namesake.peer_address}. If that node is "
+                f"lost, run `raftcache node replace {entry.name} {found.address}`; otherwise {RENAME_ADVICE}"
             )
     return metadata
 
@@ -46,7 +46,7 @@ def describe_join(found: NodeIdentity, *, before: ClusterMetadata, after: Cluste
     if old is None or found.cluster is None:
         outcome = "has joined" if found.cluster is None else "has joined again"
     else:
-        outcome = "is a member already" + ("" if old == listed else ", and its addresses and labels are up to date now")
+        outcome = "is already a member" + ("" if old == listed else ", and its addresses and labels are up to date now")
     return f"node {after.display_name(listed.node)} at {listed.peer_address} {outcome}; {_describe_replicas(found, listed, after)}"
 
 
@@ -65,18 +65,18 @@ def _describe_replicas(found: NodeIdentity, listed: NodeMetadata, metadata: Clus
     if metadata.settings.heal and shards_to_resize(metadata, shrink=False):
         return f"the shards now grow to {metadata.voters_per_shard()} replicas: `raftcache status` shows the progress"
     if obstacle := _balance_obstacle(found, listed, metadata):
-        return f"balance gives it no replicas, because {obstacle}"
+        return f"the balancer will not move replicas to it, because {obstacle}"
     wait = SETTINGS["balance.after"].format(metadata.settings.balance_after_ms)
     needed = shards_to_cover(nodes=len(metadata.remaining_localities()), voters=metadata.voters_per_shard())
     if metadata.settings.split and metadata.settings.balance_leaders and len(metadata.owners()) < needed:
-        return f"it holds no replicas yet, and a shard is split for it after {wait}, unless one Redis database or slot has most of the data"
-    return f"it holds no replicas yet, and balance begins to move its share to it after {wait}"
+        return f"it holds no replicas yet, and a shard will be split for it after {wait}, unless one Redis database or slot has most of the data"
+    return f"it holds no replicas yet, and the balancer will start moving replicas to it after {wait}"
 
 
 def _balance_obstacle(found: NodeIdentity, listed: NodeMetadata, metadata: ClusterMetadata) -> str:
     """Returns the reason why balancing will move no replicas to this empty node, or "" if none is known."""
     if not metadata.settings.balance:
-        return "it is off: `raftcache cluster set balance on`"
+        return "balancing is off: run `raftcache cluster set balance on`"
     if not metadata.settings.jobs_moves_max:
         return "jobs.moves-max is 0"
     if not found.free_bytes:
@@ -91,5 +91,5 @@ def _balance_obstacle(found: NodeIdentity, listed: NodeMetadata, metadata: Clust
     held = metadata.replica_counts()
     data = [shard for shard in metadata.shards.values() if shard.shard != CATALOG_SHARD]
     if not any(held[placed.node] > 1 for shard in data for placed in shard.replicas):
-        return "no node has more than one; it is a spare for healing"
+        return "no node has more than one replica; it serves as a spare for healing"
     return ""

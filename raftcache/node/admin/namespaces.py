@@ -85,7 +85,7 @@ class NamespaceAdmin:
             raise PreconditionFailed(f"namespace {name} exists, and is pinned to another slot")
         where = f", pinned to shard {min(self._shards_of(number))}" if is_pinned(number) else ""
         return await self._wait_until_propagated(
-            listed, [namespace], f"namespace {name} is created{where}{_policy_note(namespace, settings)}"
+            listed, [namespace], f"namespace {name} was created{where}{_policy_note(namespace, settings)}"
         )
 
     async def change(self, name: str, change: NamespaceChange, before_loss: Callable[[], None] = lambda: None) -> str:
@@ -110,7 +110,7 @@ class NamespaceAdmin:
             held = f"{keys} {'key' if keys == 1 else 'keys'} of {size} bytes"
             excess = f"; with {held} it is over its limit, {_over_limit_outcome(namespace.eviction)}"
         return await self._wait_until_propagated(
-            listed, [namespace], f"namespace {name} is changed{excess}{_policy_note(namespace, change)}"
+            listed, [namespace], f"namespace {name} was changed{excess}{_policy_note(namespace, change)}"
         )
 
     async def drop(self, name: str) -> str:
@@ -120,7 +120,7 @@ class NamespaceAdmin:
         """
         namespace = (await self._peers.read_metadata()).namespaces.by_name.get(name)
         listed = await self._update_names(name, lambda old: old if namespace is None else old.without(namespace))
-        outcome = "does not exist: nothing to do" if namespace is None else "is dropped"
+        outcome = "does not exist: nothing to do" if namespace is None else "was dropped"
         # A backup lists the dropped namespace for as long as its shards do. Another may already have taken its name.
         affected = [each for each in (listed.by_name.get(name), namespace) if each is not None]
         return await self._wait_until_propagated(listed, affected, f"namespace {name} {outcome}")
@@ -155,7 +155,7 @@ class NamespaceAdmin:
                 _check_unused(namespace, if_version, parts)
             wait_ms = max([part.retryable_for_ms for part in parts], default=0)
             if wait_ms and not ignore_retries:
-                message = f"for {wait_ms // 1000 + 1} s more, a client may retry a write to {namespace.name}"
+                message = f"for another {wait_ms // 1000 + 1} s, a client may retry a write to {namespace.name}"
                 raise RetriesPending(f"{message}, which would apply a second time", metadata={"wait_ms": str(wait_ms)})
 
         listed = await self._update_names(name, change, check)
@@ -185,7 +185,7 @@ class NamespaceAdmin:
             new = change(old)
             if any((each.number, each.suspended_epoch) not in suspensions for each in old.losing_names_in(new)):
                 raise Unavailable(
-                    f"namespace {name} was created, flushed or resumed meanwhile; nothing was changed: try again"
+                    f"namespace {name} was created, flushed or resumed in the meantime; nothing was changed: try again"
                 )
             return old if new is old else new.with_token_floor(token_floor)
 
@@ -257,7 +257,7 @@ class NamespaceAdmin:
         try:
             await self._await_adoption(listed, namespaces, by_nodes=True)
         except Unavailable:
-            return f"{response}; some shards do not know it yet, and will follow: see `raftcache status`"
+            return f"{response}; some shards have not applied the change yet, but will: see `raftcache status`"
         return response
 
     async def _collect_usage(self, *, leaders: bool) -> list[NamespaceUsageReport]:
@@ -328,14 +328,16 @@ def _check_unused(namespace: Namespace, version: str, parts: list[SuspendedPart]
         raise PreconditionFailed(f"keys of {namespace.name} were changed while they were copied: {advice}")
     if locked_ms := max([part.locked_for_ms for part in parts], default=0):
         advice = f"stop the clients that use them, and try again after {locked_ms // 1000 + 1} s"
-        raise PreconditionFailed(f"locks of {namespace.name} are in use, and would get a second holder: {advice}")
+        raise PreconditionFailed(
+            f"locks of {namespace.name} are in use, and could be acquired by a second client: {advice}"
+        )
 
 
 def _over_limit_outcome(policy: Eviction) -> str:
     """Returns the end of a sentence that says what a namespace with `policy` does while it exceeds its limit."""
     if policy.is_volatile:
         return "but evicts only keys with a TTL, and rejects writes while the other keys exceed the limit"
-    return "and refuses writes that add to it" if policy is Eviction.NONE else "and evicts the excess"
+    return "and rejects writes that add data" if policy is Eviction.NONE else "and evicts the excess"
 
 
 def _policy_note(namespace: Namespace, requested: NamespaceChange) -> str:

@@ -124,13 +124,13 @@ class PeerClient:
         advertised = found.entry.peer_address
         if advertised == address or found.entry.node == self._node.node:
             return found
-        hint = f"the node at {address} tells others to reach it at {advertised} (listen.advertise)"
+        hint = f"the node at {address} advertises the address {advertised} (listen.advertise)"
         try:
             there = await self._identify_at(advertised)
         except (InvalidRequest, PreconditionFailed, Unavailable, OutcomeUnknown) as error:
-            raise InvalidRequest(f"{hint}, but no node answers there: {error.message}") from error
+            raise InvalidRequest(f"{hint}, but no node responds there: {error.message}") from error
         if there.entry.node != found.entry.node:
-            raise InvalidRequest(f"{hint}, and there node {there.entry.node} answers")
+            raise InvalidRequest(f"{hint}, but node {there.entry.node} responds there")
         return found
 
     async def _identify_at(self, address: str) -> NodeIdentity:
@@ -146,7 +146,7 @@ class PeerClient:
             # An HTTP port waits for more bytes, and a firewall drops the packets. A longer timeout would help in
             # neither case.
             raise Unavailable(
-                f"no node answers at {address}: check that it is a peer address (listen.peer), and that no firewall blocks it"
+                f"no node responds at {address}: check that it is a peer address (listen.peer), and that no firewall blocks it"
             ) from silence
         return replace(response, address=address)
 

@@ -62,7 +62,7 @@ def test_a_fresh_successor_needs_space_for_the_measured_shards() -> None:
     nodes[1].replica().space.state_bytes = 100 * MIB
     fresh = nodes.add()
     fresh.disk_free = nodes.settings.storage.disk_free_bytes_min + REPLICA_BYTES
-    with pytest.raises(PreconditionFailed, match="shard 1, which take 112 MiB"):
+    with pytest.raises(PreconditionFailed, match="shard 1, which use 112 MiB"):
         administer(nodes, nodes[1].administration.node_replace([C], fresh.address))
 
 
@@ -70,9 +70,9 @@ def test_a_decommission_needs_space_for_all_its_replicas() -> None:
     """Two nodes with space for one replica each are enough for a decommission, unless they share a disk."""
     free_bytes = {D: SPACE_FOR_ONE, E: SPACE_FOR_ONE}
     check(cluster(), DecommissionSpec((A,)), free_bytes)
-    with pytest.raises(PreconditionFailed, match="shard 2, which take 112 MiB"):
+    with pytest.raises(PreconditionFailed, match="shard 2, which use 112 MiB"):
         check(submit(cluster(), LabelSpec((D, E), {"host": "h"})), DecommissionSpec((A,)), free_bytes)
-    with pytest.raises(PreconditionFailed, match="shard 2, which take 112 MiB"):
+    with pytest.raises(PreconditionFailed, match="shard 2, which use 112 MiB"):
         check(cluster(), ReplaceSpec(A, D), free_bytes)
 
 

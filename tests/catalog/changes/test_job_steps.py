@@ -91,7 +91,7 @@ def test_a_job_with_a_key_is_submitted_once_even_after_it_was_undone() -> None:
         (MOVE, ReplicaChangeSpec(ONE, "move", B, E), "jobs cancel 1"),
         (DrainSpec((D,)), MOVE, "is drained"),
         (DecommissionSpec((D,)), MOVE, "is leaving"),
-        (LabelSpec((B, D), {"host": "h"}), MOVE, "host h has a replica"),
+        (LabelSpec((B, D), {"host": "h"}), MOVE, "host h already has a replica"),
         (DrainSpec((A, B)), DrainSpec((C,)), "no active node"),
         (DecommissionSpec((A,)), UndrainSpec((A,)), "jobs cancel 1"),
         (ReplaceSpec(A, D), DecommissionSpec((A, B)), "jobs cancel 1"),
@@ -188,7 +188,7 @@ def test_a_cancelled_decommission_keeps_what_has_moved() -> None:
 def test_what_cannot_be_taken_back_refuses_a_cancel() -> None:
     """Cancelling is refused for a removal that has begun, and for a job that has ended."""
     metadata = step(submit(cluster(), ReplicaChangeSpec(ONE, "remove", A)))
-    for late, why in ((metadata, "last step"), (carried_out(metadata), "ended already: done")):
+    for late, why in ((metadata, "last step"), (carried_out(metadata), "already ended: done")):
         with pytest.raises(PreconditionFailed, match=why):
             cancel_job(late, 1, 3)
 
@@ -268,7 +268,7 @@ def test_only_a_move_may_go_to_a_host_that_has_a_replica() -> None:
     """A host that has a replica of a shard may receive that replica by a move, but not a second one by an addition."""
     metadata = submit(cluster(), LabelSpec((A, D), {"host": "h"}))
     assert [D] == receivers(step(submit(metadata, MOVE)))
-    with pytest.raises(PreconditionFailed, match="host h has a replica"):
+    with pytest.raises(PreconditionFailed, match="host h already has a replica"):
         submit(metadata, ReplicaChangeSpec(ONE, "add", D))
 
 

@@ -39,7 +39,7 @@ def test_repeated_report_writes_nothing(begun: ClusterMetadata) -> None:
 
 def test_second_command_is_refused_until_the_first_has_paused(begun: ClusterMetadata) -> None:
     """A second command is refused until the first has paused, and then continues the same job."""
-    with pytest.raises(PreconditionFailed, match="another command drives"):
+    with pytest.raises(PreconditionFailed, match="another command is running"):
         record(begun, SECOND)
     [job] = record(record(begun, structs.replace(FIRST, paused=True)), SECOND).jobs.values()
     assert (structs.replace(SECOND, done=FIRST.done), 1, 3) == (job.spec, job.done, job.total)

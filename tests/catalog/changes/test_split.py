@@ -129,7 +129,7 @@ def test_node_takes_part_in_one_split_at_a_time() -> None:
     """A second split on the same nodes waits for the first, and the same shard cannot get a second job."""
     metadata = step(submit(submit(cluster(shards=2)), SplitSpec(ShardId(2), Slot(9000))))
     assert [JobState.RUNNING, JobState.QUEUED] == [job.state for job in metadata.open_jobs()]
-    with pytest.raises(PreconditionFailed, match="being split already"):
+    with pytest.raises(PreconditionFailed, match="already being split"):
         submit(metadata, SplitSpec(PARENT, Slot(101)))
     assert JobState.RUNNING is step(finish(metadata)).jobs[2].state
 
@@ -217,7 +217,7 @@ def test_closed_shard_needs_no_space_in_a_decommission() -> None:
 
 def test_move_of_a_closed_shard_is_referred_to_its_children() -> None:
     """The refusal names the new shards, and does not tell the operator to wait."""
-    with pytest.raises(PreconditionFailed, match=r"shards 2 and 3.*those instead"):
+    with pytest.raises(PreconditionFailed, match=r"shards 2 and 3.*the new shards instead"):
         submit(finish(step(submit(cluster(joined=1)))), ReplicaChangeSpec(PARENT, "move", NodeId(1), NodeId(4)))
 
 

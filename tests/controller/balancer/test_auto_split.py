@@ -26,7 +26,7 @@ def test_cluster_splits_by_itself_until_each_node_that_joined_holds_a_shard() ->
     nodes = cluster("balance.after 1s", "split on", spares=0)
     for node in [nodes.add() for _ in range(6)]:
         said = str(administer(nodes, nodes[1].administration.node_join(node.address)))
-        assert "a shard is split for it after 1s, unless one Redis database" in said
+        assert "a shard will be split for it after 1s, unless one Redis database" in said
     keys = [b"key-%d" % number for number in range(20)]
     for key in keys:
         nodes.put(nodes[1], key, key)

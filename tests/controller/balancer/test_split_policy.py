@@ -140,7 +140,7 @@ def test_load_does_not_add_shards_without_end() -> None:
     cluster.loads = {0: 9_000, 1: 9_000}
     cluster.nodes[cluster.metadata.shards[ShardId(1)].replicas[0].node] = {"cpu_percent": 90}
     assert None is cluster.next_split()
-    assert "8 shards for each node" in cluster.plan.notices[0]
+    assert "8 shards per node" in cluster.plan.notices[0]
 
 
 def test_large_shards_are_split_where_their_bytes_halve() -> None:

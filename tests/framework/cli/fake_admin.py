@@ -118,7 +118,7 @@ class FakeAdmin(admin_pb2_grpc.AdminServiceServicer):
 
     def JoinNode(self, request: Any, context: Any) -> Any:
         return self._answer(
-            request, context, lambda: admin_pb2.JoinNodeResponse(node=C, description="is a member already"), self.error
+            request, context, lambda: admin_pb2.JoinNodeResponse(node=C, description="is already a member"), self.error
         )
 
     def RemoveNode(self, request: Any, context: Any) -> Any:

@@ -307,7 +307,7 @@ def test_status_works_without_the_catalog_and_says_why_clients_are_refused(monke
             finding.severity,
             finding.node,
         )
-        assert f"{finding.text} to do: restore its connection" in " ".join(status_text(status).split())
+        assert f"{finding.text} to do: restore the node's connection" in " ".join(status_text(status).split())
         assert table == cluster.call("GetAuthStatus", monitor).nodes[0].table
     with pytest.raises(Unavailable, match="may be out of date"):
         cluster.call("ChangeSetting", ROOT, name="heal", value="off")

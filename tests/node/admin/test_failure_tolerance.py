@@ -70,7 +70,9 @@ def test_follower_whose_snapshots_fail_does_not_count(full: int, cause: str) -> 
         nodes.tick()
         info = status(nodes)
         assert (False, 0) == (info.healthy, info.failure_tolerance)
-        assert f"on node n3 is behind and waits for a snapshot; {cause} a snapshot of shard 1: " in info.problems[0]
+        assert (
+            f"on node n3 is behind and is waiting for a snapshot; {cause} a snapshot of shard 1: " in info.problems[0]
+        )
     nodes[full].disk.clear_faults()
     nodes.until(lambda: status(nodes).healthy and is_ready(nodes[3]), "the follower to catch up")
     assert (1, {}) == (status(nodes).failure_tolerance, nodes[full].engine.snapshots.failures())
@@ -133,7 +135,7 @@ def test_follower_that_answers_only_heartbeats_stops_counting() -> None:
     nodes.tick(2 * nodes.settings.raft.election_timeout_ticks)
     assert status(nodes).healthy
     nodes.until(lambda: status(nodes).failure_tolerance == 0, "the lag to be noticed")
-    assert "on node n3 is behind and does not keep up" in status(nodes).problems[0]
+    assert "on node n3 is behind and cannot keep up" in status(nodes).problems[0]
     network.send = send
     nodes.until(nodes.caught_up, "the follower to catch up")
     assert status(nodes).healthy

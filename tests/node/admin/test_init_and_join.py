@@ -209,7 +209,7 @@ def test_two_nodes_of_one_name_are_refused() -> None:
         assert node.server is not None
         node.server.entry = replace(node.server.entry, name="same")
     with pytest.raises(
-        InvalidRequest, match=r"7001 and .*7003 are both named same: start this one with another --name"
+        InvalidRequest, match=r"7001 and .*7003 are both named same: start this node with another --name"
     ):
         init(nodes, nodes[2])
 

@@ -27,11 +27,11 @@ def test_join_tells_new_nodes_from_members() -> None:
     nodes = cluster(spares=0)
     new, asked = nodes.add(), nodes[1].administration
     assert (
-        "node n4 (4) at 127.0.0.1:7004 has joined; it holds no replicas yet, and balance begins to move its share to it after 1m"
+        "node n4 (4) at 127.0.0.1:7004 has joined; it holds no replicas yet, and the balancer will start moving replicas to it after 1m"
     ) == joined(nodes, new)
-    assert "node n2 (2) at 127.0.0.1:7002 is a member already; it holds 2 replicas" == joined(nodes, nodes[2])
+    assert "node n2 (2) at 127.0.0.1:7002 is already a member; it holds 2 replicas" == joined(nodes, nodes[2])
     administer(nodes, asked.jobs.submit(DrainSpec((new.node,))))
-    assert joined(nodes, new).endswith("is a member already; it is still drained and gets no replicas")
+    assert joined(nodes, new).endswith("is already a member; it is still drained and gets no replicas")
     administer(nodes, asked.node_remove(new.node))
     assert " has joined again; " in joined(nodes, new)
 
@@ -39,14 +39,20 @@ def test_join_tells_new_nodes_from_members() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "reason",
-    ["it is off", "jobs.moves-max is 0", "its disk is full", "other nodes have a zone", "no node has more than one"],
+    [
+        "balancing is off",
+        "jobs.moves-max is 0",
+        "its disk is full",
+        "other nodes have a zone",
+        "no node has more than one",
+    ],
 )
 def test_join_says_why_a_node_gets_no_replicas(reason: str) -> None:
     """`node join` says why balancing will give the new node no replicas."""
     nodes = cluster(spares=3 if reason == "no node has more than one" else 0)
     new = nodes.add()
     match reason:
-        case "it is off":
+        case "balancing is off":
             configure(nodes, "balance off")
         case "jobs.moves-max is 0":
             configure(nodes, "jobs.moves-max 0")
@@ -59,7 +65,7 @@ def test_join_says_why_a_node_gets_no_replicas(reason: str) -> None:
             for old in (1, 2, 3):
                 change(nodes, nodes[1], "move", nodes[old], nodes[old + 3], SHARD)
                 nodes.until(lambda: settled(nodes, nodes[1]), "the move")
-    assert f"has joined; balance gives it no replicas, because {reason}" in joined(nodes, new)
+    assert f"has joined; the balancer will not move replicas to it, because {reason}" in joined(nodes, new)
 
 
 @pytest.mark.slow
@@ -97,7 +103,7 @@ def test_join_and_status_report_another_name_at_a_members_address() -> None:
     """
     nodes = cluster(spares=0)
     new = empty_node(nodes, name="other", at=nodes[3])
-    assert problems(nodes)[0].text.endswith(f"a node that is not this member answers at {new.address}")
+    assert problems(nodes)[0].text.endswith(f"a different node responds at {new.address}")
     assert f"`raftcache node replace n3 {new.address}`" in joined(nodes, new)
 
 
@@ -113,4 +119,4 @@ def test_status_follows_the_healing_of_a_dead_node() -> None:
     )
     configure(nodes, "jobs.moves-max 4")
     nodes.until(lambda: not nodes[1].engine.metadata.open_jobs(), "healing to end")
-    assert "its replicas were rebuilt on other nodes: `raftcache node remove n3`" in problems(nodes)[0].text
+    assert "its replicas were rebuilt on other nodes: run `raftcache node remove n3`" in problems(nodes)[0].text

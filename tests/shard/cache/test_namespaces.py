@@ -48,7 +48,7 @@ class Cluster:
         self._submit = KvService(Gateway(self, routes, self.node.clock, LimitsSection(), GatewaySettings())).attach(
             self._sink
         )
-        assert self.admin("create", NamespaceChange(**settings)).partition(",")[0] == "namespace ours is created"
+        assert self.admin("create", NamespaceChange(**settings)).partition(",")[0] == "namespace ours was created"
 
     def submit(self, requests: list[Request], sink: ReplySink) -> None:
         self.requests += requests
@@ -209,7 +209,7 @@ def test_a_limit_below_what_is_stored_loses_nothing_until_it_evicts() -> None:
     """Lowering a limit below the usage warns and refuses new keys, and removes none until eviction is switched on."""
     cluster = Cluster()
     cluster.fill(100)
-    assert "over its limit, and refuses" in cluster.admin("change", NamespaceChange(keys_max=50))
+    assert "over its limit, and rejects" in cluster.admin("change", NamespaceChange(keys_max=50))
     assert [""] * 100 + [FULL] == cluster.fill(101)
     assert {FULL} == set(cluster.fill(10, b"anywhere"))
     cluster.admin("change", NamespaceChange(eviction=Eviction.LRU))
@@ -273,7 +273,7 @@ def test_a_silent_shard_holds_up_no_other() -> None:
     nodes = cluster.nodes
     nodes.make_leader(cluster.node, CATALOG)
     nodes.lose_answers = lambda call: call.kind == NAMESPACE_USAGE.number
-    assert "namespace ours is changed" == cluster.admin("change", NamespaceChange(keys_max=0))
+    assert "namespace ours was changed" == cluster.admin("change", NamespaceChange(keys_max=0))
     nodes.lose_answers = lambda call: False
     assert all(share.keys_max > 30 for share in cluster.info().shares)
     nodes.tick(30)
@@ -408,7 +408,7 @@ def test_status_says_which_limit_a_pinned_namespace_nears(shards: int, monkeypat
                 cluster.call("Batch", operations=[{"put": {"key": b"%d" % each}} for each in range(30)], namespace=load)
             nodes.tick()
         found = administer(nodes, leader.administration.cluster()).findings
-        return [each.text.split("nears the ")[1].split()[0] for each in found if each.code == "pinned_near_limit"]
+        return [each.text.split(" the ")[1].split()[0] for each in found if each.code == "pinned_near_limit"]
 
     plenty, settings = leader.disk_free, leader.settings
     leader.memory_free = 2 * settings.memory_reserve_bytes

@@ -322,7 +322,7 @@ def test_change_whose_node_never_comes_is_cancelled_by_removing_it() -> None:
     nodes.tick(10)
     nodes[4].crash()
     nodes.tick(30)
-    with pytest.raises(PreconditionFailed, match="cancels"):
+    with pytest.raises(PreconditionFailed, match="cancel it"):
         change(nodes, nodes[1], "remove", nodes[3])
     said = change(nodes, nodes[1], "remove", nodes[4])
     assert "cancel" in said
@@ -425,7 +425,7 @@ def test_voter_that_the_group_does_not_have_is_replaced() -> None:
     nodes.until(lambda: bool(leader.engine.reconciler.disagreements), "the leader to notice")
     assert leader.server is not None
     info = administer(nodes, leader.administration.cluster())
-    assert any("other members than the cluster metadata lists" in problem for problem in info.problems), info.problems
+    assert any("members that differ from the cluster metadata" in problem for problem in info.problems), info.problems
     nodes.until(lambda: done(nodes) and {1, 2, 3} == voters(nodes.lead()), "the replacement")
     assert nodes[3].replica().replica_id > lost
     assert [] == administer(nodes, leader.administration.cluster()).problems
@@ -896,7 +896,7 @@ def test_status_counts_on_nobody_who_cannot_lead() -> None:
 
     tolerance, problems = status()
     assert tolerance < 1
-    assert 2 == sum("waits for a snapshot" in problem for problem in problems)
+    assert 2 == sum("is waiting for a snapshot" in problem for problem in problems)
     nodes.hold_snapshots = False
     for start in nodes.held_snapshots:
         start()
@@ -945,8 +945,8 @@ def test_status_names_a_member_that_is_not_let_in() -> None:
     responses = {node.node: node.server.status() for node in nodes}
     for response in responses.values():
         response.refused_peers = {NodeId(2): "an old copy", NodeId(99): "of another cluster"}
-    assert ["node n2 (2) is refused by the other nodes: an old copy"] == [
-        problem for problem in cluster_info(leader.engine.metadata, responses).problems if "refused" in problem
+    assert ["node n2 (2) is rejected by the other nodes: an old copy"] == [
+        problem for problem in cluster_info(leader.engine.metadata, responses).problems if "rejected" in problem
     ]
 
 
@@ -958,5 +958,5 @@ def test_status_says_how_to_forget_a_dead_node_without_replicas() -> None:
     metadata = replace(metadata, nodes={**metadata.nodes, empty.node: empty})
     assert [
         "node n3 (3) does not respond",
-        "node n4 (4) does not respond; it holds no replicas: `raftcache node remove n4` if it is gone for good",
+        "node n4 (4) does not respond; it holds no replicas: run `raftcache node remove n4` if it is permanently lost",
     ] == [problem for problem in cluster_info(metadata, {}).problems if "does not respond" in problem][2:]

@@ -179,7 +179,7 @@ def test_without_a_majority_nobody_is_replaced_until_there_is_one(monkeypatch: p
     nodes.until(lambda: bool(leader.engine.consistency_check.undecided), "the difference to be noticed", 2 * ROUND)
     assert leader.server is not None
     info = administer(nodes, leader.administration.cluster())
-    assert 1 == sum("have different states" in problem for problem in info.problems)
+    assert 1 == sum("contain different data" in problem for problem in info.problems)
     with monkeypatch.context() as patch:
         patch.setattr(PagedVerifier, "verify", lambda *arguments: pytest.fail("a replica verifies its state again"))
         nodes.tick(3 * ROUND)

@@ -143,7 +143,7 @@ def test_shard_waits_for_the_third_node_if_the_entries_in_between_are_compacted(
     found = findings(nodes)
     assert {"no_usable_state", "state_lost"} == set(found)
     assert all(
-        part in found["no_usable_state"] for part in ("lacks entries", "Start node n1", "raftcache debug recover")
+        part in found["no_usable_state"] for part in ("is missing entries", "Start node n1", "raftcache debug recover")
     )
     nodes[1].start()
     nodes.until(lambda: status(nodes).healthy and nodes.caught_up(), "the repair")
@@ -161,7 +161,7 @@ def test_shard_without_any_state_says_that_it_needs_recover(count: int) -> None:
     nodes.tick(40)
     found = findings(nodes)
     assert {"no_usable_state", "state_lost"} == set(found)
-    assert "no running replica has a state. See `raftcache debug recover" in found["no_usable_state"]
+    assert "no running replica has a usable database. See `raftcache debug recover" in found["no_usable_state"]
     assert "no replica can send it a snapshot" in found["state_lost"]
     (shard,) = (each for each in status(nodes).shards if each.shard == SHARD)
     assert ["voter"] * count == [replica.membership for replica in shard.replicas]

@@ -15,7 +15,7 @@ def test_neither_a_filling_nor_a_closed_shard_is_copied() -> None:
     nodes = SplitCluster()
     node, job = nodes[1], nodes.begin_split()
     nodes.until(lambda: LOWER in node.engine.metadata.shards, "the children")
-    with pytest.raises(Unavailable, match="does not serve yet"):
+    with pytest.raises(Unavailable, match="is not serving yet"):
         administer(nodes, node.administration.backups.make_backup_copy(1, LOWER, node.node))
     nodes.end_of(job)
     with pytest.raises(PreconditionFailed) as refusal:

@@ -37,7 +37,7 @@ def test_status_warns_while_the_copy_fits(
     def warning(room_bytes: int) -> str:
         node.disk_free = 2 * node.settings.storage.disk_free_bytes_min + SPARE_BYTES + room_bytes
         found = administer(nodes, node.administration.cluster()).findings
-        return "".join(each.text.split("room to ")[1].split(":")[0] for each in found if each.code == "disk_short")
+        return "".join(each.text.split("space to ")[1].split(":")[0] for each in found if each.code == "disk_short")
 
     assert ["", at_split_limit, at_compaction_limit] == [
         warning(each) for each in (2 * size, replica_bytes(size), size // 3)

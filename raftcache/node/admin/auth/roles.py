@@ -28,11 +28,13 @@ class RoleAdmin:
             if old is None:
                 return table.with_role(name, rights)
             if old.minus(rights) != Role() or rights.minus(old) != Role():
-                raise PreconditionFailed(f"role {name} exists with other rights: `raftcache auth role grant` adds some")
+                raise PreconditionFailed(
+                    f"role {name} already exists with different permissions: use `raftcache auth role grant` to add permissions"
+                )
             return table
 
         return await self._updater.update(
-            caller, change, done=f"role {name} is created", unchanged=f"role {name} exists already"
+            caller, change, done=f"role {name} was created", unchanged=f"role {name} already exists"
         )
 
     async def change(self, caller: AdminCaller, name: str, *, grant: Role, revoke: Role) -> AuthChange:
@@ -45,15 +47,15 @@ class RoleAdmin:
             changed = table.with_role(name, rest.plus(grant))
             if _includes_any(rest, revoke):
                 raise PreconditionFailed(
-                    f"role {name} would keep that right through a wider grant. Revoke the wider one, and grant what is to "
-                    f"remain; `raftcache auth role show {name}` lists its grants"
+                    f"role {name} would keep that permission through a wider grant. Revoke the wider grant, then "
+                    f"grant the permissions to keep; `raftcache auth role show {name}` lists its grants"
                 )
             return changed
 
         if revoke == Role():
-            done, unchanged = f"role {name} has more rights now", f"role {name} has these rights already"
+            done, unchanged = f"role {name} was granted the permissions", f"role {name} already has these permissions"
         else:
-            done, unchanged = f"role {name} has lost rights", f"role {name} has no grant that is exactly like this"
+            done, unchanged = f"role {name} has lost the permissions", f"role {name} has no grant that matches exactly"
         return await self._updater.update(caller, change, done=done, unchanged=unchanged)
 
     async def delete(self, caller: AdminCaller, name: str) -> AuthChange:
@@ -62,7 +64,7 @@ class RoleAdmin:
         return await self._updater.update(
             caller,
             lambda table: table.without_role(name),
-            done=f"role {name} is deleted, and no user has it any more",
+            done=f"role {name} was deleted and revoked from all users",
             unchanged=f"there is no role {name}",
         )
 

@@ -44,12 +44,13 @@ class AuthSwitch:
             caller,
             lambda table: table.with_enabled(True),
             done="access control is on",
-            unchanged="access control is on already",
+            unchanged="access control is already on",
         )
         if plain := [entry.name for entry, state in (await self.status())[1] if state and state.plain_peer_port]:
             change.warnings.append(
-                f"the peer ports of these nodes listen beyond loopback without TLS (tls.insecure): {', '.join(plain)}. "
-                "Whoever reaches one can read and change everything without credentials; set tls.cert"
+                "the peer ports of these nodes listen on non-loopback addresses without TLS (tls.insecure): "
+                f"{', '.join(plain)}. Anyone who can reach these ports can read and change everything without "
+                "credentials; set tls.cert"
             )
         return change
 
@@ -66,8 +67,8 @@ class AuthSwitch:
         return await self._updater.update(
             caller,
             lambda table: table.with_enabled(False),
-            done="access control is off: whoever can connect may do everything",
-            unchanged="access control is off already",
+            done="access control is off: anyone who can connect has full access",
+            unchanged="access control is already off",
         )
 
 

@@ -61,7 +61,9 @@ class AuthTableUpdater:
         user = caller.verified_user
         self._own_changes[user] = self._own_changes.get(user, 0) + 1
         if self._own_changes[user] > OWN_CHANGES_MAX:
-            raise Overloaded(f"a user may change its passwords and tokens {OWN_CHANGES_MAX} times a minute: wait")
+            raise Overloaded(
+                f"a user can change their passwords and tokens at most {OWN_CHANGES_MAX} times per minute: try again later"
+            )
 
     async def update(
         self,

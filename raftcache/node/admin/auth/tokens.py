@@ -46,7 +46,10 @@ class TokenAdmin:
         secret = secret or new_token()
         check_name("user", user)
         if not _TOKEN.fullmatch(secret):
-            raise InvalidRequest("a token is rct_, 12 hexadecimal digits, _ and 64 more", metadata={"field": "secret"})
+            raise InvalidRequest(
+                "a token must consist of rct_, 12 hexadecimal digits, _ and another 64 hexadecimal digits",
+                metadata={"field": "secret"},
+            )
         if lifetime_ms > LIFETIME_MS_MAX:
             raise InvalidRequest("a token is valid for at most ten years", metadata={"field": "lifetime_ms"})
         token_id, now_ms = token_id_of(secret), self._clock.wall_ms()
@@ -56,7 +59,7 @@ class TokenAdmin:
             if caller.has(Privilege.ADMIN) or user != caller.verified_user:
                 caller.require(Privilege.ADMIN)
             elif caller.sign_in_method == "token":
-                raise caller.deny("create a token with a token: sign in by password or certificate")
+                raise caller.deny("create a token with a token: log in with a password or certificate")
             elif lifetime_ms > LIFETIME_DEFAULT_MS:
                 raise caller.deny(f"create a token for more than {LIFETIME_DEFAULT_MS // DAY_MS} days")
 
@@ -77,7 +80,7 @@ class TokenAdmin:
         self._updater.admit_own_change(caller)
         name = f"token {token_id} of user {user}"
         outcome = await self._updater.update(
-            caller, change, done=f"{name} is created", unchanged=f"{name} exists already", authorize=authorize
+            caller, change, done=f"{name} was created", unchanged=f"{name} already exists", authorize=authorize
         )
         return outcome, token, secret
 
@@ -99,7 +102,7 @@ class TokenAdmin:
         return await self._updater.update(
             caller,
             change,
-            done=f"token {token_id} is revoked",
+            done=f"token {token_id} was revoked",
             unchanged=f"there is no token {token_id}",
             authorize=lambda: None,  # `change` has checked the caller.
         )

@@ -52,8 +52,8 @@ class UserAdmin:
             _check_hash_is_usable(hashed, known=known, current=_password_hashes(table, name))
             return table.with_new_user(name, roles=roles, password_hash=hashed, certificate_name=certificate_name)
 
-        done = f"user {name} is added, with {_describe_roles(roles)}"
-        return await self._updater.update(caller, change, done=done, unchanged=f"user {name} exists already")
+        done = f"user {name} was added with {_describe_roles(roles)}"
+        return await self._updater.update(caller, change, done=done, unchanged=f"user {name} already exists")
 
     async def change(
         self,
@@ -78,9 +78,9 @@ class UserAdmin:
         facts = [f"has {_describe_roles(grant)}"] if grant else []
         facts += [f"does not have {_describe_roles(revoke)}"] if revoke else []
         if certificate_name is not None:
-            facts.append("signs in with this certificate" if certificate_name else "signs in with no certificate")
+            facts.append("logs in with this certificate" if certificate_name else "has no certificate name")
         if not facts:
-            raise InvalidRequest("name roles to grant or revoke, or a certificate name")
+            raise InvalidRequest("specify roles to grant or revoke, or a certificate name")
         state = f"user {name} {' and '.join(facts)}"
         return await self._updater.update(caller, change, done=f"{state} now", unchanged=state)
 
@@ -90,7 +90,7 @@ class UserAdmin:
         return await self._updater.update(
             caller,
             lambda table: table.without_user(name),
-            done=f"user {name} is deleted, and so are its tokens",
+            done=f"user {name} and its tokens were deleted",
             unchanged=f"there is no user {name}",
         )
 
@@ -110,7 +110,9 @@ class UserAdmin:
         if action in (PasswordAction.SET, PasswordAction.ADD):
             check_new_password(password)
         elif password:
-            raise InvalidRequest("a request that removes passwords names none", metadata={"field": "password"})
+            raise InvalidRequest(
+                "a request that removes passwords must not contain a password", metadata={"field": "password"}
+            )
         proof = ""
         if not caller.has(Privilege.ADMIN):
             if name != caller.verified_user or action is PasswordAction.REMOVE_ALL:
@@ -160,7 +162,7 @@ def _check_hash_is_usable(hashed: str, *, known: tuple[str, ...], current: tuple
     password could then be stored twice. `known` and `current` are the user's hashes before and after that computation.
     """
     if hashed and hashed not in current and not set(current) <= set(known):
-        raise Unavailable("another call has changed this user's passwords meanwhile; try again")
+        raise Unavailable("another call changed this user's passwords in the meantime; try again")
 
 
 def _describe_roles(roles: tuple[str, ...]) -> str:

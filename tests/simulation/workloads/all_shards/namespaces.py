@@ -182,7 +182,7 @@ class NamespaceWorkload(SequentialWorkload):
     def _drop(self) -> Steps:
         self._deletions.append(span := Span(self.world.now_ns))
         response = yield from self._call(lambda node: NamespaceAdmin(node).drop(NAME))
-        span.end_ns, span.is_known_to_shards = self.world.now_ns, "do not know it yet" not in response
+        span.end_ns, span.is_known_to_shards = self.world.now_ns, "have not applied the change yet" not in response
         self.world.checker.count("namespaces dropped")
 
     def _convert(self) -> Steps:
