@@ -80,13 +80,13 @@ class BenchResult:
     "--size", type=size, metavar="SIZE", default="100B", show_default=True, help="Size of values: 100B, 4KiB, 1MiB."
 )
 @click.option("--keys", type=click.IntRange(1, KEYS_MAX), default=1_000, show_default=True, help="Number of keys.")
-@click.option("--read-ratio", type=click.FloatRange(0, 1), default=0.5, show_default=True, help="Share of reads.")
+@click.option("--read-ratio", type=click.FloatRange(0, 1), default=0.5, show_default=True, help="Fraction of reads.")
 @click.option(
     "--routing",
     type=click.Choice(["direct", "gateway"]),
     default="direct",
     show_default=True,
-    help="direct: ask the leaders; gateway: ask the endpoints, which forward.",
+    help="direct: send requests to the leaders; gateway: send them to the endpoints, which forward them.",
 )
 @click.option("--keep", is_flag=True, help="Do not remove the keys.")
 @yes_option
@@ -104,10 +104,11 @@ def bench(
     target: Target,
     output: str,
 ) -> None:
-    """Put load on a cluster and measure it.
+    """Measure the throughput and latency of a cluster.
 
-    Writes its own keys, reads and writes them at random, and removes them at the end. Reads are linearizable. Ctrl-C
-    ends it early, with a report. It asks first if its keys would evict others. Exit code 1: there were errors.
+    The benchmark creates its own keys, reads and writes them at random, and deletes them at the end. Reads are
+    linearizable. If the new keys would evict existing keys, the command asks for confirmation first. Press Ctrl-C to
+    stop early and see the report. The exit code is 1 if any request failed.
 
     \b
     raftcache debug bench
@@ -115,9 +116,9 @@ def bench(
     raftcache debug bench --size 1KiB --keys 100000 -o json | jq .operations_per_second
     """
     if seconds > SECONDS_MAX:
-        raise click.UsageError("--duration is at most 1h")
+        raise click.UsageError("--duration must be at most 1h")
     if size > SIZE_MAX:
-        raise click.UsageError("--size is at most 1MiB, because every client holds a value")
+        raise click.UsageError("--size must be at most 1MiB, because every client keeps a value in memory")
     prefix = f"raftcache-bench/{secrets.token_hex(4)}/".encode()
     load = BenchWorkload(clients, seconds, size, keys, read_ratio, prefix)
     require_cluster(target)
@@ -159,7 +160,7 @@ async def _remove_keys(client: AsyncClient, load: BenchWorkload) -> None:
         await _run_in_batches(client, load, [ops.delete(load.key(number)) for number in range(load.keys)])
     except RaftCacheError as error:
         # Do not let this error hide the results, or an earlier error.
-        note(f"some keys under {load.prefix.decode()} are left: {error.message}")
+        note(f"some keys under {load.prefix.decode()} could not be removed: {error.message}")
 
 
 async def _run_in_batches(client: AsyncClient, load: BenchWorkload, operations: list[Any]) -> None:

@@ -63,7 +63,7 @@ consistency_option = click.option(
     type=click.Choice(["linearizable", "stale"]),
     default="linearizable",
     show_default=True,
-    help="stale: read from any one replica, even without a majority; the value may be old.",
+    help="stale: read from any one replica, even without a majority; the value may be outdated.",
 )
 
 
@@ -83,7 +83,7 @@ def condition_options(function: Decorated) -> Decorated:
         *args: Any, if_absent: bool, if_exists: bool, if_version: int | None, if_revision: int | None, **options: Any
     ) -> Any:
         if if_absent and if_exists:
-            raise click.UsageError("--if-absent and --if-exists exclude each other")
+            raise click.UsageError("--if-absent and --if-exists cannot be combined")
         conditions = {
             "if_absent": if_absent,
             "if_exists": if_exists,
@@ -103,7 +103,10 @@ def condition_options(function: Decorated) -> Decorated:
         ),
         click.option("--if-revision", type=parse_uint64, metavar="N", help="Only if the key has this revision."),
         click.option(
-            "--if-version", type=parse_uint64, metavar="N", help="Only if the key has this version; 0: is absent."
+            "--if-version",
+            type=parse_uint64,
+            metavar="N",
+            help="Only if the key has this version; 0 means it does not exist.",
         ),
         click.option("--if-exists", is_flag=True, help="Only if the key exists."),
         click.option("--if-absent", is_flag=True, help="Only if the key does not exist."),
@@ -156,10 +159,10 @@ def get(
     target: Target,
     output: str,
 ) -> None:
-    """Read keys. Exit code 3: a key does not exist.
+    """Read keys.
 
-    A pipe or a file gets exactly the stored bytes, a terminal gets text. Several keys are shown like the output of `scan`, in JSON
-    as one document each.
+    A value is written unchanged to a pipe or a file, and as text to a terminal. Several keys are shown in the same
+    format as `scan`, or as one JSON document per key. The exit code is 3 if a key does not exist.
 
     \b
     raftcache get greeting
@@ -173,7 +176,7 @@ def get(
     if max_age is not None:
         consistency = "stale"
     if writes + (consistency == "stale") > 1:
-        raise click.UsageError("--set, --touch, --delete and a stale read exclude each other")
+        raise click.UsageError("--set, --touch, --delete and a stale read cannot be combined")
     missing = []
     with translate_errors(writes=bool(writes)), open_client(target, consistency) as client:
         for key in keys:
@@ -216,10 +219,10 @@ def keys_not_found(keys: list[bytes], hint: str = "") -> CliError:
 @key_option
 @click.option("--file", type=click.Path(path_type=Path), help="Read the value from this file; - is standard input.")
 @ttl_options(replaces=True)
-@click.option("--lease", type=parse_uint64, metavar="ID", help="Delete the key when this lease ends.")
+@click.option("--lease", type=parse_uint64, metavar="ID", help="Delete the key when this lease expires or is revoked.")
 @click.option("--append", is_flag=True, help="Add VALUE to the end of the key's value, and print the new length.")
 @click.option("--if-value", type=text_bytes, metavar="TEXT", help="Only if the key has this value (compare-and-swap).")
-@click.option("--if-value-file", type=click.Path(path_type=Path), help="The same, with the content of this file.")
+@click.option("--if-value-file", type=click.Path(path_type=Path), help="Like --if-value, but read from this file.")
 @condition_options
 @keys_options
 @output_option
@@ -236,10 +239,11 @@ def put(
     target: Target,
     output: str,
 ) -> None:
-    """Write one key. When it returns, a majority has the value on disk.
+    """Write one key.
 
-    Without VALUE and --file, the value is standard input. Put `--` before a VALUE that begins with a dash.
-    --append creates a key that is absent; only then does --ttl apply.
+    When the command succeeds, a majority of the replicas have the value on disk. If you specify neither VALUE nor
+    --file, the value is read from standard input. Put `--` before a VALUE that begins with a dash. --append creates the
+    key if it does not exist, and applies --ttl only in that case.
 
     \b
     raftcache put greeting hello
@@ -253,9 +257,11 @@ def put(
     raftcache put -- offset -5
     """
     if sum((append, if_value is not None, if_value_file is not None, _any_given(conditions))) > 1:
-        raise click.UsageError("--append, --if-value, --if-value-file and the other conditions exclude each other")
+        raise click.UsageError("--append, --if-value, --if-value-file and the other conditions cannot be combined")
     if append and (expiry.pop("keep_ttl") or lease is not None):
-        raise click.UsageError("--append keeps the key's TTL and lease, so it takes neither --keep-ttl nor --lease")
+        raise click.UsageError(
+            "--append keeps the key's TTL and lease, so it cannot be combined with --keep-ttl or --lease"
+        )
     left = list(words)
     key = take_key(left, key_b64)
     expected = if_value if if_value_file is None else read_file(if_value_file)
@@ -310,7 +316,9 @@ def take_value(left: list[str], file: Path | None) -> bytes:
         reject_extra_arguments(left)
         return value
     if sys.stdin is None or sys.stdin.isatty():
-        raise click.UsageError("Missing argument 'VALUE': write it, name a --file, or pipe it in.")
+        raise click.UsageError(
+            "Missing argument 'VALUE': specify a value or --file, or pipe the value to standard input."
+        )
     return read_file(Path("-"))
 
 
@@ -338,9 +346,9 @@ def _abbreviate(value: bytes) -> str:
 @click.argument("words", metavar="[KEY...]", nargs=-1, shell_complete=complete_key)
 @key_option
 @click.option("--ignore-missing", is_flag=True, help="Exit with 0 even if a key does not exist.")
-@click.option("--prefix", type=text_bytes, metavar="TEXT", help="Delete the keys that begin with this.")
-@click.option("--from", "start", type=text_bytes, metavar="KEY", help="Delete the keys from this one on.")
-@click.option("--to", "end", type=text_bytes, metavar="KEY", help="Delete the keys before this one.")
+@click.option("--prefix", type=text_bytes, metavar="TEXT", help="Delete the keys with this prefix.")
+@click.option("--from", "start", type=text_bytes, metavar="KEY", help="Delete a range that starts at this key.")
+@click.option("--to", "end", type=text_bytes, metavar="KEY", help="Delete a range that ends before this key.")
 @click.option("--all", "everything", is_flag=True, help="Delete every key of the namespace.")
 @yes_option
 @condition_options
@@ -359,12 +367,14 @@ def delete(
     target: Target,
     output: str,
 ) -> None:
-    """Delete keys, by name or by range. Exit code 3: a named key did not exist.
+    """Delete keys, by name or by range.
 
-    Several keys are deleted one after the other, until a condition does not hold.
+    Several keys are deleted one at a time, and the command stops at the first key for which a condition fails. The exit
+    code is 3 if a specified key does not exist.
 
-    For a range, the command first counts the keys and asks, unless --yes is given. It works in small steps and is not
-    atomic; keys that are created meanwhile stay. If it is interrupted, run it again.
+    For a range, the command first counts the keys and asks for confirmation, unless you use --yes. The range is deleted
+    in small steps rather than atomically, and keys that are created in the meantime are kept. If the command is
+    interrupted, run it again.
 
     \b
     raftcache del greeting
@@ -377,7 +387,9 @@ def delete(
     if yes or everything or (prefix, start, end) != (None, None, None):
         if words or key_b64 is not None or ignore_missing or _any_given(conditions):
             raise click.UsageError(
-                "--prefix, --from, --to, --all and --yes are for a range, which takes no KEY, condition or --ignore-missing"
+                "--prefix, --from, --to, --all and --yes apply to a range, and cannot be combined with KEY, "
+                "a condition "
+                "or --ignore-missing"
             )
         delete_range(target, output, prefix=prefix, start=start, end=end, everything=everything, yes=yes)
         return
@@ -412,8 +424,8 @@ def delete(
     show_default=True,
     help="The value to start from if the key does not exist.",
 )
-@click.option("--min", "minimum", type=parse_int64, metavar="N", help="Refuse a lower sum (exit code 6).")
-@click.option("--max", "maximum", type=parse_int64, metavar="N", help="Refuse a higher sum (exit code 6).")
+@click.option("--min", "minimum", type=parse_int64, metavar="N", help="Reject a result below N (exit code 6).")
+@click.option("--max", "maximum", type=parse_int64, metavar="N", help="Reject a result above N (exit code 6).")
 @ttl_options(replaces=False)
 @keys_options
 @output_option
@@ -429,14 +441,14 @@ def incr(
 ) -> None:
     """Add to a number.
 
-    Add BY (default 1) to the number at KEY, and print the sum. Numbers are signed, of 64 bits, and stored as decimal text. Retries never
-    add twice.
+    Adds BY (default 1) to the number stored at KEY, and prints the result. Numbers are signed 64-bit integers, stored
+    as decimal text. An automatic retry never applies the increment twice.
 
     \b
     raftcache incr visits
     raftcache incr stock -5
     raftcache incr stock 10 --initial 100
-    raftcache incr requests:ada --max 100 --ttl 1m     100 a minute
+    raftcache incr requests:ada --max 100 --ttl 1m     100 per minute
     """
     left = list(words)
     key = take_key(left, key_b64)

@@ -22,8 +22,8 @@ lease_argument = click.argument("number", metavar="LEASE", type=parse_uint64)
 def lease() -> None:
     """Grant, renew and revoke leases.
 
-    Keys that are put with a lease are deleted together when it ends. They must be in the lease's slot: give them a
-    common {tag}.
+    A lease is a timer that a client keeps renewing. When it expires or is revoked, all keys that were written with it
+    are deleted. The keys must be in the same slot as the lease, so give them the same {tag}.
 
     \b
     id=$(raftcache lease grant '{worker1}' --ttl 30s)
@@ -57,11 +57,13 @@ def grant(key: str, ttl: float, target: Target, output: str) -> None:
 
 @lease.command("keep-alive")
 @lease_argument
-@click.option("--once", is_flag=True, help="Renew it once, and end.")
+@click.option("--once", is_flag=True, help="Renew the lease once and exit.")
 @target_options
 @output_option
 def keep_alive(number: int, once: bool, target: Target, output: str) -> None:
-    """Renew a lease until interrupted. Exit code 3: it is gone.
+    """Renew a lease until interrupted.
+
+    The exit code is 3 if the lease does not exist.
 
     \b
     raftcache lease keep-alive 81925
@@ -81,7 +83,9 @@ def keep_alive(number: int, once: bool, target: Target, output: str) -> None:
 @target_options
 @output_option
 def show_(number: int, target: Target, output: str) -> None:
-    """Show a lease's remaining time and keys. Exit code 3: it is gone.
+    """Show a lease's remaining time and keys.
+
+    The exit code is 3 if the lease does not exist.
 
     \b
     raftcache lease show 81925
@@ -100,7 +104,9 @@ def show_(number: int, target: Target, output: str) -> None:
 @target_options
 @output_option
 def revoke(number: int, target: Target, output: str) -> None:
-    """End a lease, and delete its keys. Exit code 3: it was gone.
+    """Revoke a lease and delete its keys.
+
+    The exit code is 3 if the lease does not exist.
 
     \b
     raftcache lease revoke 81925

@@ -46,9 +46,9 @@ without the lock.
 @click.command(cls=TextCommand)
 @click.argument("name")
 @click.argument("command", metavar="[-- COMMAND...]", nargs=-1)
-@duration_option("--ttl", default="15s", help="How long the lock outlives a holder that has died.")
-@duration_option("--wait", help="Give up after this long. Default: wait for ever.")
-@click.option("--no-wait", is_flag=True, help="Give up at once if the lock is held.")
+@duration_option("--ttl", default="15s", help="How long the lock remains held after its holder crashes.")
+@duration_option("--wait", help="Give up after this long. Default: wait indefinitely.")
+@click.option("--no-wait", is_flag=True, help="Fail immediately if the lock is held.")
 @click.option("--pass-credentials", is_flag=True, help="Leave the password or token in the program's environment.")
 @keys_options
 @output_option
@@ -62,11 +62,14 @@ def lock(
     target: Target,
     output: str,
 ) -> None:
-    """Run a program under a lock. Without a program, show who holds it.
+    """Run a program under a lock. Without a program, show who holds the lock.
 
-    The program gets the fencing token as RAFTCACHE_LOCK_TOKEN, and RAFTCACHE_GUARD for `put --guard`. If the lock is lost it gets
-    SIGTERM, then SIGKILL. The exit code is the program's, or 6: the lock is held, or 7: it was lost. The program does not
-    inherit RAFTCACHE_PASSWORD or RAFTCACHE_TOKEN, unless --pass-credentials is given.
+    The program receives the fencing token in RAFTCACHE_LOCK_TOKEN, and the argument for `put --guard` in
+    RAFTCACHE_GUARD. It does not inherit RAFTCACHE_PASSWORD or RAFTCACHE_TOKEN unless you use --pass-credentials. If the
+    lock is lost, the program is sent SIGTERM and then SIGKILL.
+
+    The command exits with the program's exit code, with 6 if another client holds the lock, or with 7 if the lock was
+    lost.
 
     \b
     raftcache lock backup -- ./backup.sh
@@ -95,7 +98,7 @@ def lock(
                 code = _run_program(command, environ, name, held, ttl)
         except LockHeld as error:
             hint = _describe_holder(error.holder) if error.holder else ""
-            raise CliError(f"somebody else holds the lock {name}", code=ExitCode.PRECONDITION, hint=hint) from error
+            raise CliError(f"another client holds the lock {name}", code=ExitCode.PRECONDITION, hint=hint) from error
         except LockLost as error:
             raise CliError(
                 f"the lock {name} was lost; {command[0]} may not have finished", code=ExitCode.UNKNOWN

@@ -24,13 +24,15 @@ def delete_range(
     """Deletes the keys that the options select, after a confirmation unless `yes` is set, and prints how many."""
     # An unset variable of a script must not widen the range.
     if b"" in (prefix, start, end) or [bool(prefix), bool(start or end), everything].count(True) != 1:
-        raise click.UsageError("give either --prefix, or --from and --to, or --all; none of them may be empty")
+        raise click.UsageError(
+            "specify one of --prefix, --all, or a range with --from and --to; values must not be empty"
+        )
     with translate_errors(writes=True), open_client(target) as client:
         if not yes:
             try:
                 keys = plural(client.count(prefix=prefix, start=start, end=end), "key")
             except PermissionDenied:
-                keys = "keys that you may not count"
+                keys = "an unknown number of keys"
             confirm(f"this deletes {keys} from namespace {target.namespace or 'default'}", yes=False)
         try:
             deleted = client.delete_range(

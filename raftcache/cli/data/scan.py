@@ -29,12 +29,16 @@ LIMIT = 1_000
 @click.command()
 @click.argument("words", metavar="[PREFIX]", nargs=-1, shell_complete=complete_key)
 @click.option("--prefix", type=text_bytes, metavar="TEXT", help="Same as PREFIX.")
-@click.option("--from", "start", type=text_bytes, metavar="KEY", help="First key.")
+@click.option("--from", "start", type=text_bytes, metavar="KEY", help="Start at this key.")
 @click.option("--to", "end", type=text_bytes, metavar="KEY", help="End before this key.")
 @click.option(
-    "--limit", type=click.IntRange(0), default=LIMIT, show_default=True, help="Maximum number of keys; 0: all."
+    "--limit",
+    type=click.IntRange(0),
+    default=LIMIT,
+    show_default=True,
+    help="Maximum number of keys; 0 means no limit.",
 )
-@click.option("--keys-only", is_flag=True, help="Show no values.")
+@click.option("--keys-only", is_flag=True, help="Do not show values.")
 @click.option("--count", "only_count", is_flag=True, help="Show only the number of keys.")
 @click.option("--random", "only_random", is_flag=True, help="Show one random key; exit code 3 if there is none.")
 @consistency_option
@@ -55,8 +59,9 @@ def scan(
 ) -> None:
     """List keys and values, in key order.
 
-    There is no common snapshot of all shards: a concurrent write may appear in one part and not in another. The table escapes bytes
-    that are not text; JSON has them exactly. A Redis collection shows its type in place of a value.
+    A scan is not a consistent snapshot of all shards, so a concurrent write may appear in one part of the output but
+    not in another. The table escapes bytes that are not text, while JSON output preserves them exactly. For a Redis
+    collection, the type is shown instead of a value.
 
     \b
     raftcache scan
@@ -69,11 +74,11 @@ def scan(
     prefix = _one_prefix(words, prefix)
     if only_random:
         if (prefix, start, end) != (None, None, None) or only_count or limit != LIMIT or consistency == "stale":
-            raise click.UsageError("--random picks one of all keys; it takes no range, --count, --limit or stale read")
+            raise click.UsageError("--random cannot be combined with a range, --count, --limit or a stale read")
         _print_random_key(target, output)
         return
     if prefix is not None and (start is not None or end is not None):
-        raise click.UsageError("give either a prefix, or --from and --to")
+        raise click.UsageError("specify either a prefix or a range with --from and --to")
     with translate_errors(writes=False), open_client(target, consistency) as client:
         if only_count:
             found = client.count(prefix=prefix, start=start, end=end)
@@ -91,7 +96,7 @@ def scan(
 def _one_prefix(words: tuple[str, ...], prefix: bytes | None) -> bytes | None:
     """Returns the prefix from the argument or from `--prefix`, if any. Raises: `UsageError` if there are several."""
     if len(words) > 1 or (words and prefix is not None):
-        raise click.UsageError("give one prefix, as PREFIX or with --prefix")
+        raise click.UsageError("specify only one prefix, either as PREFIX or with --prefix")
     return text_bytes(words[0]) if words else prefix
 
 
@@ -127,7 +132,7 @@ def _print_entries(entries: Iterable[Entry], limit: int, keys_only: bool, output
     if output == JSON:
         click.echo(f'], "count": "{shown}", "more": {json.dumps(more)}}}')
     elif more:
-        note(f"there are more than {limit}; --limit 0 shows all")
+        note(f"there are more than {limit} keys; use --limit 0 to show all")
     elif not shown:
         note("no keys")
     return shown

@@ -70,8 +70,9 @@ PARAMETERS = {"by": "delta"}
 def txn(file: Path | None, target: Target, output: str) -> None:
     """Run a transaction: compare, then write, atomically.
 
-    Reads JSON from FILE or standard input. If all `conditions` hold, the operations of `then` run, else those of `otherwise` (exit
-    code 6). All keys must share a slot: give them a common part in braces, or use a pinned namespace.
+    The transaction is read as JSON from FILE or standard input. If all `conditions` are true, the operations in `then`
+    run. If not, the operations in `otherwise` run and the exit code is 6. All keys must be in the same slot, so give
+    them the same hash tag (a part in braces) or use a pinned namespace.
 
     \b
     {"conditions": [{"key": "{u7}.name", "value": "ann"},
@@ -86,9 +87,9 @@ def txn(file: Path | None, target: Target, output: str) -> None:
       "exists": true or false
       "value": TEXT               "version": N
       "revision": N               "create_revision": N
-    and may have "compare": "==" (not given), "!=", ">" or "<".
+    and may have "compare": "==" (default), "!=", ">" or "<".
     A key or value is TEXT, {"text": TEXT} or {"b64": BASE64}.
-    More operations: append, ttl, touch, persist. Writes take "ttl": "10m".
+    More operations: append, ttl, touch, persist. Writes accept "ttl": "10m".
 
     \b
     raftcache txn rename.json
@@ -96,7 +97,7 @@ def txn(file: Path | None, target: Target, output: str) -> None:
     """
 
     if file is None and (sys.stdin is None or sys.stdin.isatty()):
-        raise click.UsageError("Missing argument 'FILE': name one, or pipe the transaction in.")
+        raise click.UsageError("Missing argument 'FILE': specify a file, or pipe the transaction to standard input.")
     conditions, then, otherwise = parse(read_file(file or Path("-")))
     with translate_errors(writes=True), open_client(target) as client:
         result = client.txn(conditions, then=then, otherwise=otherwise)
@@ -155,7 +156,7 @@ def _parse_condition(item: Any, where: str) -> Condition:
     if name == "exists":
         operand = _parse_flag(fields[name], f"{where}.exists")
         if "compare" in fields:
-            _reject(f"{where}.compare", "has no meaning beside exists")
+            _reject(f"{where}.compare", "cannot be combined with exists")
     elif name == "value":
         operand = _parse_bytes(fields[name], f"{where}.value")
     else:
@@ -174,7 +175,8 @@ def _parse_operation(item: Any, where: str) -> Operation[Any]:
     if form is None:
         _reject(
             where,
-            f"is not an operation; there are {', '.join(OPERATION_SYNTAX)}{_suggestion(name, tuple(OPERATION_SYNTAX))}",
+            "is not an operation; the operations are "
+            f"{', '.join(OPERATION_SYNTAX)}{_suggestion(name, tuple(OPERATION_SYNTAX))}",
         )
     fields = _check_fields(body, where, required=form.required, optional=form.optional)
     readers = {
@@ -199,7 +201,9 @@ def _check_fields(item: Any, where: str, *, required: tuple[str, ...], optional:
     known = (*required, *optional)
     for name in item:
         if name not in known:
-            _reject(where, f"there is no {json.dumps(name)}; there are {', '.join(known)}{_suggestion(name, known)}")
+            _reject(
+                where, f"unknown field {json.dumps(name)}; the fields are {', '.join(known)}{_suggestion(name, known)}"
+            )
     for name in required:
         if name not in item:
             _reject(where, f'"{name}" is missing')
@@ -216,7 +220,7 @@ def _parse_key(value: Any, where: str) -> bytes:
     """Parses a key. Raises: `UsageError` if it is malformed or empty."""
     key = _parse_bytes(value, where)
     if not key:
-        _reject(where, "is empty; keys have at least one byte")
+        _reject(where, "is empty; a key must have at least one byte")
     return key
 
 
@@ -231,7 +235,7 @@ def _parse_bytes(value: Any, where: str) -> bytes:
                 _reject(where, "is not base64")
         value = text if form == "text" else value
     if not isinstance(value, str):
-        _reject(where, 'is not text, nor {"b64": ...}')
+        _reject(where, 'must be text or {"b64": ...}')
     try:
         return value.encode()
     except UnicodeEncodeError:
@@ -262,7 +266,7 @@ def _parse_number(value: Any, where: str, lo: int = INT64_MIN, hi: int = INT64_M
     if not isinstance(value, int) or isinstance(value, bool):
         _reject(where, "is not a whole number")
     if not lo <= value <= hi:
-        _reject(where, f"is out of range; allowed are {lo} to {hi}")
+        _reject(where, f"is out of range; it must be between {lo} and {hi}")
     return value
 
 

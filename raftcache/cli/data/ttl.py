@@ -34,10 +34,10 @@ def ttl(
     target: Target,
     output: str,
 ) -> None:
-    """Show or change how long a key has left to live.
+    """Show or change the time to live (TTL) of a key.
 
-    Prints seconds, or `never`, and does not renew a sliding TTL. With --set, the key's value and version stay. Exit
-    code 3: the key does not exist.
+    Prints the remaining seconds, or `never`, without renewing a sliding TTL. --set does not change the value or the
+    version of the key. The exit code is 3 if the key does not exist.
 
     \b
     raftcache ttl session:7
@@ -48,7 +48,7 @@ def ttl(
     left = list(words)
     key = take_key(left, key_b64)
     if left or (sliding and new is None):
-        raise click.UsageError("give one key; `raftcache ttl KEY --set TTL` changes its TTL")
+        raise click.UsageError("specify one key; to change its TTL, run `raftcache ttl KEY --set TTL`")
     if new is not None:
         _touch(key, new, target, output, sliding=sliding)
         return

@@ -17,8 +17,8 @@ from raftcache.errors import Compacted
 
 @click.command()
 @click.argument("key", type=text_bytes, required=False, shell_complete=complete_key)
-@click.option("--prefix", type=text_bytes, metavar="TEXT", help="All keys that begin with this.")
-@click.option("--from", "start", type=text_bytes, metavar="KEY", help="First key.")
+@click.option("--prefix", type=text_bytes, metavar="TEXT", help="Watch all keys with this prefix.")
+@click.option("--from", "start", type=text_bytes, metavar="KEY", help="Start at this key.")
 @click.option("--to", "end", type=text_bytes, metavar="KEY", help="End before this key.")
 @click.option("--position", metavar="TOKEN", help="Continue where an earlier watch ended.")
 @click.option("--previous", is_flag=True, help="Show the previous value too.")
@@ -29,7 +29,7 @@ from raftcache.errors import Compacted
     multiple=True,
     help="Show only this kind of event. May be repeated.",
 )
-@click.option("--events", type=click.IntRange(0), metavar="N", help="End after N events; 0 prints only the position.")
+@click.option("--events", type=click.IntRange(0), metavar="N", help="Exit after N events; 0 prints only the position.")
 @keys_options
 @output_option
 def watch(
@@ -44,10 +44,11 @@ def watch(
     target: Target,
     output: str,
 ) -> None:
-    """Show the changes of keys as they happen.
+    """Show changes to keys as they happen.
 
-    Watches KEY, a prefix, a range, or all keys. Each line has kind, key, value and, on request, the previous value, with tabs between
-    them. The watch resumes by itself when a node fails, and tells its position when it ends.
+    You can watch KEY, a prefix, a range, or all keys. Each line contains the kind of event, the key, the value and,
+    with --previous, the previous value, separated by tabs. The watch resumes automatically if a node fails. When the
+    command exits, it prints a position that you can pass to --position to continue.
 
     \b
     raftcache watch config/mode
@@ -55,7 +56,7 @@ def watch(
     raftcache watch --prefix config/ --events 1 -o json
     """
     if (key is not None) + (prefix is not None) + (start is not None or end is not None) > 1:
-        raise click.UsageError("give either KEY, or --prefix, or --from and --to")
+        raise click.UsageError("specify only one of KEY, --prefix, or a range with --from and --to")
     require_cluster(target)
     with (
         translate_errors(writes=False),
