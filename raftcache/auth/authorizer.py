@@ -48,17 +48,17 @@ NODE_ADMIN_NAME: Final = "(node admin)"
 """The user name shown for a client that signed in with a secret of the node itself. No real user can have it."""
 
 _NOT_SIGNED_IN: Final = (
-    "access control is on, and the request has no credentials: give a user and password, a token or a client "
+    "access control is on, and the request has no credentials: provide a user and password, a token or a client "
     "certificate"
 )
 _WRONG_PASSWORD: Final = "the user name or the password is wrong"
 _WRONG_TOKEN: Final = "the token is incomplete, unknown or revoked"
 _WRONG_NODE_TOKEN: Final = (
-    "this is an admin.token, which only the node that wrote it accepts, until it restarts: give that node's address as "
-    "the only endpoint"
+    "this is an admin.token, which is valid only on the node that wrote it and only until that node restarts: "
+    "use that node's address as the only endpoint"
 )
 _NO_CLUSTER: Final = (
-    "this node belongs to no cluster yet, so it knows no users; `raftcache init` signs in with the node's admin.token "
+    "this node is not in a cluster yet, so it has no users; run `raftcache init` with the node's admin.token "
     "or bootstrap token (--token-file)"
 )
 _NEVER: Final = 1 << 62
@@ -340,7 +340,7 @@ class Authorizer:
             self._reject(login, "token", f"the token {token_id} belongs to another user")
         elif self._clock.wall_ms() >= token.expires_ms:
             self._reject(
-                login, "token", f"the token {token_id} has expired: `raftcache auth token create` makes a new one"
+                login, "token", f"the token {token_id} has expired: create a new one with `raftcache auth token create`"
             )
         else:
             self._next_expiry_ms = min(self._next_expiry_ms, token.expires_ms)
@@ -431,7 +431,8 @@ class Authorizer:
             return self._table_unusable()
         if login.unverified:
             return NodeOverloaded(
-                "the password cannot be checked now, because too many from this address are waiting or memory is short; "
+                "the password cannot be checked now, "
+                "because too many attempts from this address are waiting or memory is low; "
                 "try again in a moment"
             )
         self.audit.record(
@@ -448,7 +449,9 @@ class Authorizer:
         if self.state is TableState.NO_CLUSTER:
             return NodeUnavailable(_NO_CLUSTER)
         if self.state is TableState.MISSING:
-            return NodeUnavailable("this node has lost its copy of the users and roles, and waits for another node's")
+            return NodeUnavailable(
+                "this node has lost its copy of the users and roles, and is waiting to get one from another node"
+            )
         return NodeUnavailable(
             "this node cannot reach the catalog (shard 0), so its copy of the users and roles may be out of date; "
             "try another node"

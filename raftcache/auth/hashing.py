@@ -32,11 +32,12 @@ def check_new_password(password: bytes) -> None:
     """
     if not PASSWORD_BYTES_MIN <= len(password) <= SECRET_BYTES_MAX:
         raise InvalidRequest(
-            f"a password has {PASSWORD_BYTES_MIN} to {SECRET_BYTES_MAX} bytes", metadata={"field": "password"}
+            f"a password must have {PASSWORD_BYTES_MIN} to {SECRET_BYTES_MAX} bytes", metadata={"field": "password"}
         )
     if password.startswith(TOKEN_PREFIX):
         raise InvalidRequest(
-            f"a password may not begin with {TOKEN_PREFIX.decode()}, as tokens do", metadata={"field": "password"}
+            f"a password must not begin with {TOKEN_PREFIX.decode()}, which is the prefix of tokens",
+            metadata={"field": "password"},
         )
 
 

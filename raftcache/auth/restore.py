@@ -19,7 +19,7 @@ from raftcache.model.ids import NODE_ADMIN, UserId
 
 NAMES_SHOWN_MAX = 10
 """The most names of users or roles that one message lists."""
-_ADVICE = "Nothing was changed; `--without-users` restores only the keys"
+_ADVICE = "Nothing was changed; use `--without-users` to restore only the keys"
 
 
 def decode_saved_table(data: bytes) -> AuthTable:
@@ -89,10 +89,13 @@ def merge_saved_table(own: AuthTable, saved: AuthTable, *, always_enabled: bool)
     messages = []
     if common_users:
         messages.append(
-            f"these users exist here already, and keep their present passwords and roles: {_listed(common_users)}"
+            "these users already exist in this cluster, and keep their current passwords and roles: "
+            f"{_listed(common_users)}"
         )
     if lost := {token.user for token in saved.tokens.values()} & changed:
-        messages.append(f"these users have other roles here, so their saved tokens are not restored: {_listed(lost)}")
+        messages.append(
+            f"these users have different roles in this cluster, so their saved tokens are not restored: {_listed(lost)}"
+        )
     return merged, messages
 
 
@@ -102,18 +105,18 @@ def _require_compatible(own: AuthTable, saved: AuthTable, *, trusts_own_users: b
     """
     if own.users and not trusts_own_users:
         raise PreconditionFailed(
-            f"the backup has access control on. Here it is off, so anybody may have added the users that exist: "
+            f"access control is on in the backup but off in this cluster, so anybody may have added these users: "
             f"{_listed(set(own.users))}. Nothing was changed; check them and run `raftcache auth enable`, or delete them"
         )
     if roles := {name for name, role in saved.roles.items() if not _can_replace(own.roles.get(name, role), saved=role)}:
         raise PreconditionFailed(
-            f"these roles have other rights here than in the backup, and must be deleted first: {_listed(roles)}. "
-            f"{_ADVICE}"
+            f"these roles have different permissions in this cluster than in the backup, and must be deleted first: "
+            f"{_listed(roles)}. {_ADVICE}"
         )
     certificates = {user.certificate_name for name, user in saved.users.items() if name not in own.users} - {""}
     if users := {name for name, user in own.users.items() if user.certificate_name in certificates}:
         raise PreconditionFailed(
-            f"the certificates of these users sign in as other users in the backup: {_listed(users)}. {_ADVICE}"
+            f"the certificates of these users belong to other users in the backup: {_listed(users)}. {_ADVICE}"
         )
 
 

@@ -121,26 +121,30 @@ class Role:
         backup.
         """
         if max(len(self.keys), len(self.channels)) > GRANTS_MAX:
-            raise InvalidRequest(f"a role has at most {GRANTS_MAX} grants on keys, and as many on channels: split it")
+            raise InvalidRequest(
+                f"a role can have at most {GRANTS_MAX} grants on keys and {GRANTS_MAX} on channels: split the role"
+            )
         if Privilege.ADMIN in self.privileges:
             raise InvalidRequest("only the built-in role admin has the privilege admin: give the user that role")
         new = self if existing is None else self.minus(existing)
         if any(len(grant.prefix) > PREFIX_BYTES_MAX for grant in new.keys + new.channels):
-            raise InvalidRequest(f"a prefix has at most {PREFIX_BYTES_MAX} bytes", metadata={"field": "prefix"})
+            raise InvalidRequest(f"a prefix can have at most {PREFIX_BYTES_MAX} bytes", metadata={"field": "prefix"})
         if any(grant.access in (Access.FLUSH, Access.ADMIN) for grant in self.channels):
             raise InvalidRequest("a channel can be subscribed to or published to, but not administered or flushed")
         for grant in new.keys:
             if (base := base_name(grant.namespace)) != grant.namespace:
-                raise InvalidRequest(f"a namespace with this suffix has the rights of {base}: grant them there")
+                raise InvalidRequest(
+                    f"a namespace with this suffix inherits the permissions of {base}: grant them on {base}"
+                )
         for grant in self.keys:
             if not _NAMESPACE_PATTERN.fullmatch(grant.namespace):
                 raise InvalidRequest(
-                    f"{grant.namespace[:80]!r} is not the name of a namespace, nor the beginning of one followed by *",
+                    f"{grant.namespace[:80]!r} is neither a namespace name nor a name prefix followed by *",
                     metadata={"field": "namespace"},
                 )
             if grant.access in (Access.FLUSH, Access.ADMIN) and grant.prefix:
                 raise InvalidRequest(
-                    f"{grant.access} is a right on a whole namespace: grant read and write on the prefix"
+                    f"{grant.access} can only be granted on a whole namespace: for a prefix, grant read and write"
                 )
 
 
@@ -148,7 +152,8 @@ def check_name(kind: str, name: str) -> None:
     """Raises `InvalidRequest` unless `name` is a valid name for a user or role. `kind` says which, for the message."""
     if len(name) > NAME_LENGTH_MAX or not _NAME.fullmatch(name):
         raise InvalidRequest(
-            f"the name of a {kind} has 1 to {NAME_LENGTH_MAX} of A-Z a-z 0-9 _ . @ + - and begins with a letter or digit",
+            f"the name of a {kind} must have 1 to {NAME_LENGTH_MAX} characters from A-Z a-z 0-9 _ . @ + - "
+            "and begin with a letter or digit",
             metadata={"field": "name"},
         )
 

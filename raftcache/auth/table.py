@@ -125,7 +125,7 @@ class AuthTable:
         """
         if enabled and not self.administrators():
             raise PreconditionFailed(
-                "nobody could manage the cluster afterwards: first run `raftcache auth user add NAME --role admin`"
+                "there is no administrator who could log in: first run `raftcache auth user add NAME --role admin`"
             )
         return self._changed(replace(self, enabled=enabled))
 
@@ -142,9 +142,7 @@ class AuthTable:
         user = User(UserId(self.next_user_id), tuple(dict.fromkeys(roles)), hashes, certificate_name)
         if name in self.users:
             if replace(self.users[name], id=user.id) != user:
-                raise PreconditionFailed(
-                    f"user {name} exists already: `raftcache auth user --help` says how to change it"
-                )
+                raise PreconditionFailed(f"user {name} already exists; to change it, see `raftcache auth user --help`")
             return self
         return replace(self, next_user_id=self.next_user_id + 1)._with_user(name, user)
 
@@ -159,7 +157,7 @@ class AuthTable:
     def _with_user(self, name: str, user: User) -> "AuthTable":
         """Validates `user`, and returns the table with it stored under `name`."""
         if len(user.roles) > ROLES_PER_USER_MAX:
-            raise InvalidRequest(f"a user has at most {ROLES_PER_USER_MAX} roles: merge some")
+            raise InvalidRequest(f"a user can have at most {ROLES_PER_USER_MAX} roles: merge some of them")
         for role in user.roles:
             self.role(role)
         if len(user.password_hashes) > PASSWORDS_MAX:
@@ -171,7 +169,7 @@ class AuthTable:
             _check_text("certificate_name", user.certificate_name)
             for other_name, other in self.users.items():
                 if other.certificate_name == user.certificate_name and other_name != name:
-                    raise PreconditionFailed(f"that certificate signs in as user {other_name} already")
+                    raise PreconditionFailed(f"that certificate name already belongs to user {other_name}")
         return self._changed(replace(self, users=self.users | {name: user}))
 
     def without_user(self, name: str) -> "AuthTable":
@@ -238,7 +236,8 @@ class AuthTable:
             )
         if len(new.encode()) > TABLE_BYTES_MAX:
             raise PreconditionFailed(
-                f"users, roles and tokens may take {TABLE_BYTES_MAX >> 20} MiB in all: delete some that are unused"
+                f"users, roles and tokens are limited to {TABLE_BYTES_MAX >> 20} MiB in total: "
+                "delete some that are unused"
             )
         return new
 
@@ -253,7 +252,7 @@ def _check_text(field_name: str, text: str) -> None:
     """Raises `InvalidRequest` unless `text`, the value of the request's field `field_name`, is one short line."""
     if len(text) > TEXT_LENGTH_MAX or not text.isprintable():
         raise InvalidRequest(
-            f"the {field_name.replace('_', ' ')} has at most {TEXT_LENGTH_MAX} printable characters",
+            f"the {field_name.replace('_', ' ')} must consist of at most {TEXT_LENGTH_MAX} printable characters",
             metadata={"field": field_name},
         )
 

@@ -239,7 +239,7 @@ def test_a_node_without_a_cluster_judges_only_its_own_tokens(bench: AuthBench) -
         Login(ADDRESS, secret=bench.tokens["ada"]),
         Login(ADDRESS, certificate_names=("ada",)),
     ):
-        with pytest.raises(Unavailable, match="no cluster") as raised:
+        with pytest.raises(Unavailable, match="not in a cluster") as raised:
             bench.authorizer.permissions(login, "test")
         assert isinstance(raised.value, NodeUnavailable)
 

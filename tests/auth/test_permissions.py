@@ -87,5 +87,5 @@ def test_rights_on_a_reserved_name_follow_from_its_base_name(stem: str, suffix: 
     assert ["shop", "sh*"] == [each for each in ("shop", "sh*", "shop.*", name) if allows(Access.ADMIN, each)]
     assert ("ing-" not in suffix) == allows(Access.WRITE, "shop")
     assert [False, True] == [allows(Access.READ, each, f"{name}x") for each in ("shop", "shop.*")]
-    with pytest.raises(InvalidRequest, match="rights of shop:"):
+    with pytest.raises(InvalidRequest, match="permissions of shop:"):
         Role((KeyGrant(Access.READ, name),)).check()

@@ -70,7 +70,7 @@ def test_an_open_backup_neither_opens_a_closed_cluster_nor_adds_users_to_it(save
     ("own", "reason"),
     [
         (closed_with("intruder").with_enabled(False), "anybody may have added .*intruder"),
-        (closed_with("boss").with_role("shop", prefix_role(b"")), "other rights .*shop"),
+        (closed_with("boss").with_role("shop", prefix_role(b"")), "different permissions .*shop"),
         (closed_with("boss").with_new_user("eve", certificate_name="ada.example"), "certificates .*eve"),
         (replace(closed_with("boss"), next_user_id=NODE_ADMIN), "too many"),
     ],
@@ -115,5 +115,5 @@ def test_an_old_role_keeps_the_right_to_flush_unless_the_cluster_defines_it_with
     restored = decode_saved_table(old.encode().replace(b',"rights_version":1', b""))
     assert (old, SAVED.roles | {"all": flushing}) == (decode_saved_table(old.encode()), restored.roles)
     assert old.roles == merged(AuthTable().with_role("all", prefix_role(b"")), restored).roles
-    with pytest.raises(PreconditionFailed, match="other rights"):
+    with pytest.raises(PreconditionFailed, match="different permissions"):
         merged(AuthTable().with_role("all", flushing), old)

@@ -48,14 +48,14 @@ def print_change(change: auth_pb2.AuthChange, output: str, *, secret: str = "", 
     warnings = list(change.warnings)
     if change.lagging_nodes:
         warnings.append(
-            f"these nodes have not confirmed it: {', '.join(change.lagging_nodes)}. One that runs and is cut off goes on "
-            "as before; `raftcache auth status` shows them"
+            f"these nodes have not confirmed the change: {', '.join(change.lagging_nodes)}. A node that is running but "
+            "unreachable still applies the old rules; check with `raftcache auth status`"
         )
     if output == JSON:
         write_json("auth-change", as_document(change) | (more or {}))
     elif secret:
         click.echo(secret)
-        note(f"{change.description}; the secret is shown only this once")
+        note(f"{change.description}; the secret will not be shown again")
     else:
         click.echo(change.description)
     for warning in warnings:

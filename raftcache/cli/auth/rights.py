@@ -21,7 +21,7 @@ def _key_prefix(text: str) -> bytes:
     if not text:
         raise click.BadParameter("the prefix is empty")
     if text.endswith("*"):
-        raise click.BadParameter("a prefix is not a pattern: leave out the *")
+        raise click.BadParameter("a prefix is not a pattern: omit the *")
     return text.encode()
 
 
@@ -38,22 +38,27 @@ def rights_options(function: Callable[..., None]) -> Callable[..., None]:
     """Adds the options that name rights to a command, which gets them together as its parameter `rights`."""
 
     @click.option("--read", is_flag=True, help="Read, scan and watch keys.")
-    @click.option("--write", is_flag=True, help="Set and delete keys. It includes neither reading nor flushing.")
-    @click.option("--flush", is_flag=True, help="With write: empty the namespace by FLUSHDB, SWAPDB or `del --all`.")
-    @click.option("--admin", is_flag=True, help="All of these, and create, change and drop the namespace.")
-    @_repeated("--namespace", "namespaces", metavar="NAME", help="In this namespace; 'NAME*' and '*' match many.")
+    @click.option("--write", is_flag=True, help="Set and delete keys. Does not include reading or flushing.")
+    @click.option("--flush", is_flag=True, help="Run FLUSHDB, SWAPDB and `del --all`. Also requires --write.")
+    @click.option("--admin", is_flag=True, help="All of the above, and create, change and drop the namespace.")
+    @_repeated("--namespace", "namespaces", metavar="NAME", help="In this namespace; 'NAME*' and '*' are wildcards.")
     @_repeated("--db", type=click.IntRange(0, 15), metavar="N", help="In this Redis database (the namespace redis-N).")
-    @_repeated("--prefix", type=_key_prefix, metavar="TEXT", help="Only the keys that begin with this.")
-    @_repeated("--prefix-b64", type=base64_bytes, metavar="BASE64", help="The same, for a prefix that is not text.")
-    @_repeated("--subscribe", type=_channel_prefix, metavar="PREFIX", help="Subscribe to these channels; '*' is all.")
-    @_repeated("--publish", type=_channel_prefix, metavar="PREFIX", help="Publish to these channels.")
-    @_repeated("--channels", type=_channel_prefix, metavar="PREFIX", help="Both subscribe and publish.")
-    @click.option("--scripts", is_flag=True, help="Run Lua scripts, on the keys and channels that the user may use.")
-    @click.option("--cache", is_flag=True, help="Cache readable keys in a gRPC client, which can delay their writers.")
+    @_repeated("--prefix", type=_key_prefix, metavar="TEXT", help="Only for keys with this prefix.")
+    @_repeated("--prefix-b64", type=base64_bytes, metavar="BASE64", help="Like --prefix, for a binary prefix.")
+    @_repeated(
+        "--subscribe",
+        type=_channel_prefix,
+        metavar="PREFIX",
+        help="Subscribe to channels with this prefix; '*' means all.",
+    )
+    @_repeated("--publish", type=_channel_prefix, metavar="PREFIX", help="Publish to channels with this prefix.")
+    @_repeated("--channels", type=_channel_prefix, metavar="PREFIX", help="Same as --subscribe and --publish together.")
+    @click.option("--scripts", is_flag=True, help="Run Lua scripts, limited to the user's keys and channels.")
+    @click.option("--cache", is_flag=True, help="Cache readable keys in a gRPC client. This can delay writes to them.")
     @_repeated(
         "--privilege",
         type=click.Choice(["monitor", "operate", "backup"]),
-        help="See the cluster's status, change the cluster, or copy all data into a backup.",
+        help="View the cluster's status (monitor), change the cluster (operate), or back up all data (backup).",
     )
     @functools.wraps(function)
     def run(**options: Any) -> None:
@@ -81,9 +86,11 @@ def _add_key_grants(
     keys. Raises: `UsageError` if the options are incomplete.
     """
     if (namespaces or prefixes) and not accesses:
-        raise click.UsageError("say what may be done with these keys: --read, --write, --flush or --admin")
+        raise click.UsageError("specify the type of access to these keys: --read, --write, --flush or --admin")
     if accesses and not namespaces:
-        raise click.UsageError("say where: --namespace default for gRPC clients, --db 0 for Redis clients, or another")
+        raise click.UsageError(
+            "specify a namespace, such as --namespace default for gRPC clients or --db 0 for Redis clients"
+        )
     if b"" in prefixes:
         raise click.UsageError("the prefix is empty")
     for namespace in namespaces:
@@ -112,7 +119,7 @@ def _prefix_cell(prefix: bytes) -> str:
 
 def rights_text(rights: auth_pb2.Rights) -> str:
     rows = rights_rows(rights)
-    return table(("MAY", "IN", "PREFIX"), rows) if rows else "no rights"
+    return table(("MAY", "IN", "PREFIX"), rows) if rows else "no permissions"
 
 
 def rights_document(rights: auth_pb2.Rights) -> Document:

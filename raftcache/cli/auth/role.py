@@ -20,8 +20,8 @@ from raftcache.errors import RaftCacheError
 def role() -> None:
     """Create, change, list and delete roles.
 
-    A role is a set of rights, and a user may do what any of its roles allows. Every cluster has the roles admin,
-    operator (changes the cluster, reads no data), monitor, backup, readwrite and readonly.
+    A role is a set of permissions, and a user has the permissions of all of its roles. The built-in roles are admin,
+    operator (can change the cluster but cannot read data), monitor, backup, readwrite and readonly.
 
     \b
     raftcache auth role create shop --read --write --db 0 --prefix shop:
@@ -37,7 +37,8 @@ def role() -> None:
 def create(name: str, rights: Rights, target: Target, output: str) -> None:
     """Create a role.
 
-    Options for namespaces, prefixes and channels may be repeated. The command may be repeated with the same options.
+    You can repeat the options for namespaces, prefixes and channels. It is safe to run the command again with the same
+    options.
 
     \b
     raftcache auth role create orders --read --write --namespace default --prefix order:
@@ -55,7 +56,7 @@ def create(name: str, rights: Rights, target: Target, output: str) -> None:
 @target_options
 @output_option
 def grant(name: str, rights: Rights, target: Target, output: str) -> None:
-    """Add rights to a role.
+    """Add permissions to a role.
 
     \b
     raftcache auth role grant shop --read --db 0 --prefix prices:
@@ -73,9 +74,10 @@ def grant(name: str, rights: Rights, target: Target, output: str) -> None:
 @target_options
 @output_option
 def revoke(name: str, rights: Rights, target: Target, output: str) -> None:
-    """Take rights from a role.
+    """Remove permissions from a role.
 
-    Name each right as it was granted, with the same namespace and prefix. Open connections lose it too.
+    Specify each permission as it was granted, with the same namespace and prefix. The change also applies to open
+    connections.
 
     \b
     raftcache auth role revoke shop --write --db 0 --prefix shop:
@@ -89,7 +91,7 @@ def revoke(name: str, rights: Rights, target: Target, output: str) -> None:
 @target_options
 @output_option
 def delete(name: str, target: Target, output: str) -> None:
-    """Delete a role, and take it from all its users.
+    """Delete a role, and remove it from all users.
 
     \b
     raftcache auth role delete shop
@@ -101,7 +103,7 @@ def delete(name: str, target: Target, output: str) -> None:
 @target_options
 @output_option
 def list_(target: Target, output: str) -> None:
-    """List the roles with their rights.
+    """List the roles and their permissions.
 
     \b
     raftcache auth role list
@@ -118,7 +120,7 @@ def list_(target: Target, output: str) -> None:
 @target_options
 @output_option
 def show_(name: str, target: Target, output: str) -> None:
-    """Show the rights of one role.
+    """Show the permissions of a role.
 
     \b
     raftcache auth role show operator
@@ -133,7 +135,9 @@ def show_(name: str, target: Target, output: str) -> None:
 def _require_some(rights: Rights) -> None:
     """Raises `UsageError` if the options name no right."""
     if not rights.ListFields():
-        raise click.UsageError("name a right, as in --read --namespace default, --channels PREFIX or --scripts")
+        raise click.UsageError(
+            "specify a permission, such as --read --namespace default, --channels PREFIX or --scripts"
+        )
 
 
 def _warnings_of_missing_namespaces(target: Target, rights: Rights) -> list[str]:
@@ -149,8 +153,8 @@ def _warnings_of_missing_namespaces(target: Target, rights: Rights) -> list[str]
     except (CliError, RaftCacheError):
         return []
     return [
-        f"there is no namespace {name!r}, so the right has no effect until one is created; "
-        + (f"for the Redis database write --db {name}" if name.isdecimal() else "see `raftcache namespace list`")
+        f"there is no namespace {name!r}, so the permission has no effect until it is created; "
+        + (f"for the Redis database, use --db {name}" if name.isdecimal() else "see `raftcache namespace list`")
         for name in sorted(names)
     ]
 

@@ -22,10 +22,10 @@ from raftcache.cli.toolkit.output import (
 
 @click.group()
 def auth() -> None:
-    """Sign in, and manage users, roles and tokens.
+    """Log in, and manage users, roles and tokens.
 
-    While access control is off, everybody may do everything, and any credentials are accepted. So add users and give clients their
-    passwords first, and then switch it on.
+    While access control is disabled, all requests are allowed and any credentials are accepted. To avoid errors, first
+    add the users and give the clients their passwords, and then enable access control.
 
     \b
     raftcache auth user add ada --role admin
@@ -35,14 +35,15 @@ def auth() -> None:
 
 
 @auth.command()
-@click.option("--force", is_flag=True, help="Proceed although your own credentials are not those of an admin.")
+@click.option("--force", is_flag=True, help="Proceed even if you are not authenticated as an administrator.")
 @target_options
 @output_option
 def enable(force: bool, target: Target, output: str) -> None:
-    """Make all clients sign in.
+    """Enable access control, so that clients must authenticate.
 
-    Open connections are checked by the credentials that they have given. Run the command as an admin, which proves that
-    you will still get in. It succeeds only if all nodes confirm that they check credentials.
+    Connections that are already open are checked against the credentials that they sent earlier. Run the command as an
+    administrator, which proves that you will not be locked out. The command succeeds only if every node confirms that
+    it checks credentials.
 
     \b
     raftcache auth enable --user ada
@@ -51,7 +52,7 @@ def enable(force: bool, target: Target, output: str) -> None:
     print_change(change, output)
     if change.lagging_nodes:
         raise CliError(
-            f"these nodes may still let everybody in: {', '.join(change.lagging_nodes)}",
+            f"these nodes may still accept unauthenticated clients: {', '.join(change.lagging_nodes)}",
             code=ExitCode.UNHEALTHY,
             hint="Reconnect them, or stop and remove them. Then run this command again.",
         )
@@ -61,9 +62,9 @@ def enable(force: bool, target: Target, output: str) -> None:
 @target_options
 @output_option
 def disable(target: Target, output: str) -> None:
-    """Let everybody do everything again.
+    """Disable access control, so that all requests are allowed.
 
-    Users, roles and tokens are kept. It is refused while a node has the setting auth.required.
+    Users, roles and tokens are kept. The command fails if any node has the setting auth.required.
 
     \b
     raftcache auth disable --user ada
@@ -75,10 +76,11 @@ def disable(target: Target, output: str) -> None:
 @target_options
 @output_option
 def status(target: Target, output: str) -> None:
-    """Show whether access control is on, and its state on each node.
+    """Show whether access control is enabled on each node.
 
-    TABLE is the node's copy of the users and roles: current, behind (it lacks a change), unconfirmed (it cannot reach
-    the catalog), expired (it refuses clients for that reason) or missing.
+    The TABLE column shows the state of the node's copy of the users and roles: current, behind (it has missed a
+    change), unconfirmed (the node cannot reach the catalog, shard 0, to check it), expired (it has been unconfirmed for
+    so long that the node rejects clients) or missing.
 
     \b
     raftcache auth status
@@ -116,7 +118,7 @@ def _node_document(node: NodeAuthStatus) -> Document:
 @target_options
 @output_option
 def whoami(target: Target, output: str) -> None:
-    """Show as whom you are signed in, and what you may do.
+    """Show your user name and your permissions.
 
     \b
     raftcache auth whoami
@@ -124,11 +126,11 @@ def whoami(target: Target, output: str) -> None:
     """
     me = fetch(target, auth_pb2.WhoAmIRequest())
     if not me.enabled:
-        text = "access control is off: credentials are not checked, and you may do everything"
+        text = "access control is off: credentials are not checked, and all requests are allowed"
     else:
         method = f"token {me.token.id}, until {format_timestamp(me.token.expires_ms)}" if me.token.id else me.method
         roles = f"; roles: {', '.join(me.roles)}" if me.roles else ""
-        text = f"{me.user}, signed in by {method}{roles}\n\n{rights_text(me.rights)}"
+        text = f"{me.user}, authenticated by {method}{roles}\n\n{rights_text(me.rights)}"
     token = token_document(me.token) if me.HasField("token") else None
     document = as_document(me, nullable=("user", "method"), rights=rights_document(me.rights), token=token)
     show(output, "whoami", document, text)

@@ -16,8 +16,9 @@ from raftcache.cli.toolkit.output import Document, as_document, format_timestamp
 def token() -> None:
     """Create, list and revoke API tokens.
 
-    A token signs in as its user, with all that user's rights, until it expires or is revoked. Redis clients give it as
-    their password. Admins manage all tokens, and other users their own.
+    A token authenticates a client as the token's user, with all of that user's permissions, until it expires or is
+    revoked. Redis clients send the token as their password. Administrators can manage all tokens, and other users can
+    manage their own.
 
     \b
     raftcache auth token create web --expires 30d > web.token
@@ -29,20 +30,21 @@ def _lifetime_ms(text: str) -> int:
     """Parses how long a token is valid into milliseconds. Raises: `BadParameter` unless it has a unit, and is above 0."""
     lifetime_ms = round(parse_seconds(text) * 1000)
     if not lifetime_ms:
-        raise click.BadParameter(f"{text!r} is not a duration; write 30m, 12h or 90d")
+        raise click.BadParameter(f"{text!r} is not a duration; use a value such as 30m, 12h or 90d")
     return lifetime_ms
 
 
 @token.command()
 @click.argument("user", default="")
-@click.option("--expires", type=_lifetime_ms, metavar="DURATION", help="How long it is valid.  [default: 90d]")
-@click.option("--description", default="", metavar="TEXT", help="What it is for.")
+@click.option("--expires", type=_lifetime_ms, metavar="DURATION", help="How long the token is valid.  [default: 90d]")
+@click.option("--description", default="", metavar="TEXT", help="What the token is used for.")
 @target_options
 @output_option
 def create(user: str, expires: int | None, description: str, target: Target, output: str) -> None:
-    """Create a token for a user, by default yourself, and print it once.
+    """Create a token and print it once.
 
-    Who is no admin must be signed in by password or certificate, and gets at most 90 days.
+    The token belongs to you unless you specify a user. If you are not an administrator, you must authenticate with a
+    password or a certificate, and the token can be valid for at most 90 days.
 
     \b
     raftcache auth token create web --description 'shop on web-1' > web.token
@@ -66,9 +68,10 @@ def create(user: str, expires: int | None, description: str, target: Target, out
 @target_options
 @output_option
 def revoke(token_id: str, target: Target, output: str) -> None:
-    """Revoke a token, also for open connections.
+    """Revoke a token.
 
-    ID is what `raftcache auth token list` shows. It is also the part of the token between the two underscores.
+    The change also applies to open connections. To find the ID, run `raftcache auth token list`, or take the part of
+    the token between the two underscores.
 
     \b
     raftcache auth token revoke 3f9a1c0b77de
@@ -82,7 +85,9 @@ def revoke(token_id: str, target: Target, output: str) -> None:
 @target_options
 @output_option
 def list_(user: str, target: Target, output: str) -> None:
-    """List the tokens of one user or of all, without their secrets.
+    """List the tokens of one user or of all users.
+
+    The secrets are not shown.
 
     \b
     raftcache auth token list

@@ -26,8 +26,8 @@ from raftcache.cli.toolkit.output import Document, as_document, output_option, s
 def user() -> None:
     """Add, change, list and delete users.
 
-    A user has roles, and signs in with a password, a token or a client certificate. A Redis client that gives only a
-    password is the user `default`.
+    A user has roles, and authenticates with a password, a token or a client certificate. A Redis client that sends only
+    a password authenticates as the user `default`.
 
     \b
     raftcache auth user add ada --role admin
@@ -39,9 +39,9 @@ def user() -> None:
 @click.argument("name")
 @click.option("--role", "roles", multiple=True, metavar="ROLE", help="A role of the user; may be repeated.")
 @new_password_options(may_generate=True)
-@click.option("--no-password", is_flag=True, help="The user signs in only with tokens or a certificate.")
+@click.option("--no-password", is_flag=True, help="Allow only tokens or a certificate for this user.")
 @click.option(
-    "--certificate", default="", metavar="NAME", help="A client certificate with this name signs in as the user."
+    "--certificate", default="", metavar="NAME", help="Authenticate a client certificate with this name as the user."
 )
 @target_options
 @output_option
@@ -56,8 +56,8 @@ def add(
 ) -> None:
     """Add a user.
 
-    It asks for the password, unless an option says otherwise or names a certificate. The command may be repeated with
-    the same roles and password.
+    The command prompts for a password unless you use one of the password options or --certificate. It is safe to run
+    the command again with the same roles and password.
 
     \b
     raftcache auth user add ada --role admin
@@ -66,7 +66,7 @@ def add(
     raftcache auth user add billing --role readwrite --certificate billing.example.com
     """
     if no_password and password_source.is_given:
-        raise click.UsageError("--no-password contradicts the option that names a password")
+        raise click.UsageError("--no-password cannot be combined with an option that sets a password")
     request = auth_pb2.AddUserRequest(name=name, roles=roles, certificate_name=certificate)
     if password_source.is_given or not (no_password or certificate):
         require_private_connection(target)
@@ -77,10 +77,12 @@ def add(
 @user.command()
 @click.argument("name", default="")
 @new_password_options(may_generate=True)
-@click.option("--add", "add_new", is_flag=True, help="Keep the present password too, while clients change over.")
+@click.option("--add", "add_new", is_flag=True, help="Also keep the current password while you update clients.")
 @click.option("--remove-old", is_flag=True, help="Keep only the password that was added last.")
-@click.option("--remove-all", is_flag=True, help="Leave the user without a password.")
-@click.option("--current-password-file", type=Path, metavar="FILE", help="Your present password, if you must give it.")
+@click.option("--remove-all", is_flag=True, help="Remove all passwords of the user.")
+@click.option(
+    "--current-password-file", type=Path, metavar="FILE", help="File with your current password, if required."
+)
 @target_options
 @output_option
 def password(
@@ -95,8 +97,9 @@ def password(
 ) -> None:
     """Change the password of a user, by default your own.
 
-    The old password stops working at once, also on open connections; tokens stay valid. To change it without errors, add
-    the new one, move all clients to it, and then remove the old one. Who is no admin must know the present password.
+    The old password stops working immediately, even on open connections. Tokens remain valid. To change a password
+    without causing errors, add the new password, update all clients, and then remove the old password. If you are not
+    an administrator, you must enter your current password.
 
     \b
     raftcache auth user password
@@ -105,12 +108,12 @@ def password(
     """
     removes = remove_old or remove_all
     if add_new + remove_old + remove_all > 1 or (removes and password_source.is_given):
-        raise click.UsageError("--remove-old and --remove-all go with no other change of the passwords")
+        raise click.UsageError("--remove-old and --remove-all cannot be combined with another password change")
     action = "ADD" if add_new else "REMOVE_OLD" if remove_old else "REMOVE_ALL" if remove_all else "SET"
     require_private_connection(target)
     me = fetch(target, auth_pb2.WhoAmIRequest())
     if not name and me.method not in ("password", "token", "certificate") and not me.roles:
-        raise click.UsageError("name the user: you are not signed in as one")
+        raise click.UsageError("specify a user, because you are not logged in as one")
     request = auth_pb2.ChangePasswordRequest(
         user=name or me.user, action=auth_pb2.PasswordAction.Value(f"PASSWORD_ACTION_{action}")
     )
@@ -134,18 +137,18 @@ def _send_password(target: Target, request: Any, source: PasswordSource, output:
 @user.command()
 @click.argument("name")
 @click.argument("roles", metavar="[ROLE]...", nargs=-1)
-@click.option("--certificate", metavar="NAME", help="Let a client certificate with this name sign in as the user.")
+@click.option("--certificate", metavar="NAME", help="Authenticate a client certificate with this name as the user.")
 @target_options
 @output_option
 def grant(name: str, roles: tuple[str, ...], certificate: str | None, target: Target, output: str) -> None:
-    """Give roles, or a certificate name, to a user.
+    """Grant roles to a user, or set its certificate name.
 
     \b
     raftcache auth user grant web shop readonly
     raftcache auth user grant web --certificate web.example.com
     """
     if certificate == "" or not (roles or certificate):
-        raise click.UsageError("name a role, or --certificate NAME")
+        raise click.UsageError("specify a role or --certificate NAME")
     request = auth_pb2.ChangeUserRequest(name=name, grant_roles=roles, certificate_name=certificate)
     print_change(send_change(target, request).change, output)
 
@@ -153,19 +156,19 @@ def grant(name: str, roles: tuple[str, ...], certificate: str | None, target: Ta
 @user.command()
 @click.argument("name")
 @click.argument("roles", metavar="[ROLE]...", nargs=-1)
-@click.option("--certificate", is_flag=True, help="Let no client certificate sign in as the user.")
+@click.option("--certificate", is_flag=True, help="Stop accepting a client certificate for the user.")
 @target_options
 @output_option
 def revoke(name: str, roles: tuple[str, ...], certificate: bool, target: Target, output: str) -> None:
-    """Take roles, or its certificate name, from a user.
+    """Remove roles or the certificate name from a user.
 
-    Open connections lose the rights too. The last admin keeps its role.
+    The change also applies to open connections. You cannot remove the role admin from the last administrator.
 
     \b
     raftcache auth user revoke web readonly
     """
     if not (roles or certificate):
-        raise click.UsageError("name a role, or --certificate")
+        raise click.UsageError("specify a role or --certificate")
     request = auth_pb2.ChangeUserRequest(name=name, revoke_roles=roles, certificate_name="" if certificate else None)
     print_change(send_change(target, request).change, output)
 
@@ -177,7 +180,8 @@ def revoke(name: str, roles: tuple[str, ...], certificate: bool, target: Target,
 def delete(name: str, target: Target, output: str) -> None:
     """Delete a user and its tokens.
 
-    Its open connections lose all rights, and its keys stay. The last admin cannot be deleted while access control is on.
+    The user's open connections lose all permissions. Keys that the user has written are kept. You cannot delete the
+    last administrator while access control is enabled.
 
     \b
     raftcache auth user delete web
@@ -194,15 +198,16 @@ def delete(name: str, target: Target, output: str) -> None:
 def unload(name: str, libraries: tuple[str, ...], deletes_all: bool, target: Target, output: str) -> None:
     """Delete a user's libraries of Lua functions.
 
-    This frees space for the libraries of other users. `raftcache auth user list` shows who uses the space, and `show`
-    names the libraries. The user can load them again unless you also revoke its privilege to run scripts.
+    This frees space for the libraries of other users. `raftcache auth user list` shows how much space each user
+    occupies, and `raftcache auth user show` lists a user's libraries. The user can load the libraries again unless you
+    also revoke its privilege to run scripts.
 
     \b
     raftcache auth user unload web reports
     raftcache auth user unload web --all
     """
     if deletes_all == bool(libraries):
-        raise click.UsageError("name either libraries or --all")
+        raise click.UsageError("specify either library names or --all")
     print_change(send_change(target, auth_pb2.DeleteLibrariesRequest(user=name, names=libraries)).change, output)
 
 
@@ -210,9 +215,9 @@ def unload(name: str, libraries: tuple[str, ...], deletes_all: bool, target: Tar
 @target_options
 @output_option
 def list_(target: Target, output: str) -> None:
-    """List the users with their roles.
+    """List the users and their roles.
 
-    If users have loaded libraries of Lua functions, it also shows how much space those take.
+    If users have loaded libraries of Lua functions, the list also shows how much space the libraries use.
 
     \b
     raftcache auth user list
@@ -227,7 +232,7 @@ def list_(target: Target, output: str) -> None:
 @target_options
 @output_option
 def show_(name: str, target: Target, output: str) -> None:
-    """Show one user, with its rights, tokens and libraries.
+    """Show a user's permissions, tokens and libraries.
 
     \b
     raftcache auth user show web

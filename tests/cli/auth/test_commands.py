@@ -83,7 +83,7 @@ def test_one_line_grants_keys_channels_and_scripts(command: Command, cluster: Au
         ("auth role create r --read --db 0 --prefix ''", "empty"),
         ("auth role create r --read --db 0 --prefix-b64 ''", "empty"),
         ("auth role create r --read --db 0 --prefix 'a:*'", "not a pattern"),
-        ("auth role grant r", "name a right"),
+        ("auth role grant r", "specify a permission"),
         ("auth user add ada", "--password-stdin"),
         ("auth user add ada --password-stdin", "8 to 1024 bytes"),
         ("auth user add ada --generate-password --endpoints 192.0.2.1:7400", "unencrypted"),
@@ -118,7 +118,7 @@ def test_failed_sign_in_names_the_way_back_in(command: Command, cluster: AuthClu
     """A wrong password leads to the node's admin token, and another node's admin token to the right node."""
     assert "admin.token" in command("auth user list", ExitCode.PERMISSION, env=as_user("root", "forgotten")).stderr
     elsewhere = {"RAFTCACHE_TOKEN": new_token("node").decode(), "RAFTCACHE_USER": None, "RAFTCACHE_PASSWORD": None}
-    assert "only the node that wrote it" in command("auth user list", ExitCode.PERMISSION, env=elsewhere).stderr
+    assert "only on the node that wrote it" in command("auth user list", ExitCode.PERMISSION, env=elsewhere).stderr
 
 
 def test_init_without_credentials_does_not_advise_to_log_in(command: Command, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -143,7 +143,7 @@ def test_generated_password_is_printed_alone_and_rotated(command: Command, clust
     """Standard output holds only the password, and the old one works until it is removed."""
     old = command("auth user add web --role readonly --generate-password").stdout
     new = json.loads(command("auth user password web --add --generate-password -o json").stdout)["password"]
-    assert "web, signed in by password; roles: readonly" in command("auth whoami", env=as_user("web", old)).stdout
+    assert "web, authenticated by password; roles: readonly" in command("auth whoami", env=as_user("web", old)).stdout
     command("auth user password web --remove-old")
     command("auth whoami", ExitCode.PERMISSION, env=as_user("web", old))
     command("auth user password --password-stdin", env=as_user("web", new), input="chosen by web\n")
@@ -214,7 +214,7 @@ def test_init_with_an_admin_can_be_repeated(command: Command, monkeypatch: pytes
     ada = as_user("ada", "ada's password")
     assert "; access control on" in command("status", env=ada).stdout
     cluster.nodes[3].stop()
-    assert "have not confirmed it: n3" in command("auth disable", env=ada).stderr
+    assert "have not confirmed the change: n3" in command("auth disable", env=ada).stderr
     assert [["n1", "off"], ["n2", "off"], ["n3", "-"]] == [
         row.split()[:2] for row in command("auth status").stdout.splitlines()[3:]
     ]
@@ -222,7 +222,7 @@ def test_init_with_an_admin_can_be_repeated(command: Command, monkeypatch: pytes
         node["enabled"] for node in json.loads(command("auth status -o json").stdout)["nodes"]
     ]
     assert "auth enable" in command(line, ExitCode.PRECONDITION, input="ada's password").stderr
-    assert "let everybody in: n3" in command("auth enable", ExitCode.UNHEALTHY, env=ada).stderr
+    assert "accept unauthenticated clients: n3" in command("auth enable", ExitCode.UNHEALTHY, env=ada).stderr
 
 
 def test_an_administrator_sees_and_frees_the_libraries_of_a_user(cluster: AuthCluster, command: Command) -> None:

@@ -62,7 +62,7 @@ def test_cluster_is_closed_from_its_init_and_carries_a_full_table(run: Run, tmp_
             for number in range(100):
                 auth.CreateRole(auth_pb2.CreateRoleRequest(name=f"r{number}", rights={"keys": keys}), **ada)
 
-        with pytest.raises(grpc.RpcError, match="MiB in all"):
+        with pytest.raises(grpc.RpcError, match="MiB in total"):
             fill()
         for number in range(100):
             change = auth.DeleteUser(auth_pb2.DeleteUserRequest(name=f"user-{number}"), **ada).change

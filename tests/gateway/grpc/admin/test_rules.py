@@ -194,7 +194,7 @@ def test_a_restored_role_with_a_long_prefix_stays_editable(monkeypatch: pytest.M
     assert old.keys == cluster.table.roles["old"].keys
     cluster.call("ChangeRole", name="old", revoke=long)
     assert Role((), old.channels, (Privilege.SCRIPTS,)) == cluster.table.roles["old"]
-    with pytest.raises(InvalidRequest, match="a prefix has at most"):
+    with pytest.raises(InvalidRequest, match="a prefix can have at most"):
         cluster.call("ChangeRole", name="old", grant=long)
 
 
