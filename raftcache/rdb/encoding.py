@@ -71,7 +71,7 @@ class RdbReader:
                 self._crc, rest = self.checksum(), self._data[self._at :]
                 self._data, self._at = rest + self._file.read(max(size - len(rest), _READ_AHEAD_BYTES)), 0
             if self._at + size > len(self._data):
-                raise TruncatedRdb("the data ends too early")
+                raise TruncatedRdb("the data is truncated")
         self._at += size
         return self._data[self._at - size : self._at]
 
@@ -129,7 +129,7 @@ class RdbReader:
 
     def _checked(self, size: int) -> int:
         if size > STRING_BYTES_MAX:
-            raise RdbError(f"a string has {size} bytes")
+            raise RdbError(f"a string is too long ({size} bytes)")
         self.charge(size)
         return size
 

@@ -82,7 +82,7 @@ def read_file(head: bytes, file: IO[bytes], on_library: Callable[[bytes], object
     while len(rest) <= _END_MARK_BYTES and not reader.is_at_end():
         rest += reader.take(1)
     if rest and not re.fullmatch(rb"[0-9a-f]{%d}" % _END_MARK_BYTES, rest):
-        raise RdbError("more data follows the end")
+        raise RdbError("there is data after the end marker")
 
 
 def _read_content(reader: RdbReader, rdb_type: int, key: bytes) -> bytes | Iterator[CollectionPart] | str:
@@ -120,7 +120,7 @@ def _skip_hint(reader: RdbReader, opcode: int) -> bool:
         reader.byte()
     elif opcode == _METADATA:
         if (reader.string(), reader.string()) in _APPEND_ONLY:
-            raise RdbError("it is the start of an append-only file, and lacks the later writes")
+            raise RdbError("it is only the first part of an append-only file, and does not contain the later writes")
     elif opcode == _MODULE_DATA:
         _skip_module(reader)
     else:

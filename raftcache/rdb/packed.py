@@ -72,7 +72,7 @@ def _read_items(outer: RdbReader, header_bytes: int, read_item: Callable[[RdbRea
             outer.charge(0)
             yield read_item(reader, first)
         if not reader.is_at_end():
-            raise RdbError("a packed collection goes on after its end")
+            raise RdbError("a packed collection has data after its end marker")
 
     return until_rejected(outer, items())
 
@@ -81,7 +81,7 @@ def _listpack_item(reader: RdbReader, first: int) -> bytes:
     if 0x80 <= first < 0xC0:  # Short strings are the most common items, so they take a single read.
         item = reader.take(first - 0x80 + 1)
         if item[-1] != len(item):
-            raise RdbError("an item of a listpack has a wrong size")
+            raise RdbError("a listpack item has the wrong size")
         return item[:-1]
     if first < 0x80:
         item, size = b"%d" % first, 1
@@ -93,14 +93,14 @@ def _listpack_item(reader: RdbReader, first: int) -> bytes:
         head, length = (2, (first - 0xE0) << 8 | reader.byte()) if first < 0xF0 else (5, _unsigned(reader, 4))
         item, size = reader.take(length), head + length
     else:
-        raise RdbError("an item of a listpack has an unknown encoding")
+        raise RdbError("a listpack item has an unknown encoding")
     stated = reader.byte()  # See `encode_listpack_item`: the length of this number cannot be computed.
     for _ in range(4):
         if stated >= size:
             break
         stated = stated << 7 | reader.byte() & 0x7F
     if stated != size:
-        raise RdbError("an item of a listpack has a wrong size")
+        raise RdbError("a listpack item has the wrong size")
     return item
 
 

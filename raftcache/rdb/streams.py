@@ -74,7 +74,7 @@ class StreamDecoder:
         for _ in range(self._reader.length()):
             node_id, items = self._reader.string(), read_listpack(self._reader)
             if len(node_id) != _ID.size:
-                self._reader.reject("a node of a stream has no id")
+                self._reader.reject("a stream node has no id")
                 continue
             for entry_id, fields in until_rejected(self._reader, _read_node(items, *_ID.unpack(node_id))):
                 if entry_id <= self._top_id or not fields:
@@ -163,7 +163,7 @@ def _read_node(items: Iterator[bytes], node_ms: int, node_sequence: int) -> Iter
     def take(count: int) -> list[bytes]:
         taken = [item for _, item in zip(range(count), items, strict=False)]
         if len(taken) != count:
-            raise RdbError("a node of a stream ends too early")
+            raise RdbError("a stream node is truncated")
         return taken
 
     take(2)

@@ -108,7 +108,7 @@ def _ziplist_nodes(reader: RdbReader) -> Iterator[bytes]:
 def _listpack_nodes(reader: RdbReader) -> Iterator[bytes]:
     for _ in range(reader.length()):
         if (container := reader.length()) not in (1, 2):
-            raise RdbError("a node of a list has an unknown container")
+            raise RdbError("a list node has an unknown container type")
         yield from [reader.string()] if container == 1 else read_listpack(reader)
 
 

@@ -256,4 +256,4 @@ def _check(replies: list[Any]) -> None:
 
 
 def _vanished_error() -> PreconditionFailed:
-    return PreconditionFailed("its temporary key was evicted, was deleted or has expired before it was complete")
+    return PreconditionFailed("its temporary key was evicted, deleted or expired before it was complete")

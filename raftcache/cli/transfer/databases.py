@@ -39,7 +39,7 @@ class DatabaseMapping:
     def namespace(self, database: int) -> str:
         """Returns the name of the namespace of `database`. Raises: `CliError` if there is none."""
         if not self.has_namespace(database):
-            hint = "name one database at a time in the URL, and give this one a namespace with --namespace"
+            hint = "specify one database at a time in the URL, and use --namespace to choose a namespace for this one"
             raise CliError(f"Redis has keys in database {database}, but raftcache has only 16 databases", hint=hint)
         return self.chosen_namespace or f"redis-{database}"
 
@@ -107,5 +107,8 @@ def _eviction_count(target: Target) -> int:
 def check_no_evictions(target: Target, count_before: int) -> None:
     """Raises `CliError` if the target's namespace has evicted keys since `prepare_namespace` returned `count_before`."""
     if _eviction_count(target) > count_before:
-        hint = f"to keep all, raise its limit or turn eviction off with `raftcache namespace set {target.namespace or 'default'}`, and import again"
-        raise CliError("the namespace is full, and has evicted keys meanwhile", hint=hint)
+        hint = (
+            "to keep all keys, raise the limit or disable eviction with "
+            f"`raftcache namespace set {target.namespace or 'default'}`, and import again"
+        )
+        raise CliError("the namespace is full, and has evicted keys during the import", hint=hint)

@@ -35,18 +35,20 @@ _GZIP = b"\x1f\x8b"
 
 @click.command()
 @click.argument("url", required=False)
-@click.option("--prefix", type=text_bytes, metavar="TEXT", help="Only keys that begin with it.")
+@click.option("--prefix", type=text_bytes, metavar="TEXT", help="Export only keys with this prefix.")
 @keys_options
 def export(url: str | None, prefix: bytes | None, target: Target) -> None:
     """Write keys as JSON lines or to Redis.
 
-    Exports one namespace, in key order. It is a scan, not a snapshot: `raftcache backup save` makes those. Keys with a lease are left
-    out, and a sliding TTL becomes a fixed one. Here --timeout is the time for each request.
+    The command exports one namespace, in key order. An export is a scan rather than a consistent snapshot; for a
+    snapshot, use `raftcache backup save`. Keys with a lease are skipped, and a sliding TTL becomes a fixed TTL.
+    --timeout applies to each request.
 
-    To redis[s]://[USER@]HOST[:PORT] it copies all Redis databases and function libraries, and overwrites keys that exist. With /N
-    it copies only the namespace redis-N, or --namespace, into database N. It signs in as `raftcache import` does.
+    Given a URL of the form redis[s]://[USER@]HOST[:PORT], the command copies all Redis databases and function libraries
+    to that server, and overwrites existing keys. If the URL ends in /N, it copies only the namespace redis-N, or the
+    one given by --namespace, into database N. Authentication works as for `raftcache import`.
 
-    Exit code 1: a key was refused or evicted, or a large collection changed while it was read.
+    The exit code is 1 if a key was rejected or evicted, or if a large collection changed while it was being read.
 
     \b
     raftcache export > keys.jsonl
@@ -55,7 +57,7 @@ def export(url: str | None, prefix: bytes | None, target: Target) -> None:
     """
     if url is not None:
         if not url.startswith(_SCHEMES):
-            raise click.UsageError("a URL begins with redis:// or rediss://; for a file, redirect the output")
+            raise click.UsageError("the URL must begin with redis:// or rediss://; for a file, redirect the output")
         from raftcache.cli.transfer.migration.redis_export import export_to_redis
 
         export_to_redis(url, prefix, target)
@@ -76,8 +78,8 @@ def export(url: str | None, prefix: bytes | None, target: Target) -> None:
 @click.argument("source", metavar="[FILE|URL]", default="-")
 @click.option("--database", type=click.IntRange(0), metavar="N", help="Only this database of an RDB file.")
 @click.option("--resume", default="", metavar="TOKEN", help="Continue an import from Redis that printed TOKEN.")
-@click.option("--follow", is_flag=True, help="Copy a Redis, and then apply its writes until Ctrl-C.")
-@click.option("--verify", is_flag=True, help="Change nothing, but compare a Redis with the cluster.")
+@click.option("--follow", is_flag=True, help="Copy a Redis server, and then apply its writes until Ctrl-C.")
+@click.option("--verify", is_flag=True, help="Compare a Redis server with the cluster, without importing.")
 @yes_option
 @keys_options
 @output_option
@@ -86,21 +88,25 @@ def import_keys(
 ) -> None:
     """Read keys from JSON lines, an RDB file or Redis.
 
-    It overwrites keys that exist, and skips those that have expired. It is not atomic, and may be repeated. It asks first if a
-    namespace may evict stored keys to make room. Here --timeout is the time for each request.
+    The import overwrites existing keys and skips expired keys. It is not atomic, but it is safe to repeat. If a
+    namespace may evict existing keys to free space, the command asks for confirmation first. --timeout applies to each
+    request.
 
-    JSON lines are what `raftcache export` writes. They name no namespace: for Redis clients, give --namespace redis-N.
+    JSON lines are the format that `raftcache export` writes. They do not specify a namespace, so use --namespace
+    redis-N if the keys are for Redis clients.
 
-    From an RDB file or redis[s]://[USER@]HOST[:PORT] it copies the function libraries, and each database N to the namespace redis-N,
-    which is created if it is missing. With /N or --database it copies only that database, and with --namespace by default only database 0.
-    It asks for the password of USER, unless that is in REDISCLI_AUTH. A URL needs the extra `redis`.
+    From an RDB file or a URL of the form redis[s]://[USER@]HOST[:PORT], the command copies the function libraries, and
+    copies each database N to the namespace redis-N, which it creates if necessary. To copy a single database, add /N to
+    the URL or use --database. With --namespace, only database 0 is copied by default. The command prompts for the
+    password of USER unless REDISCLI_AUTH is set. Importing from a URL requires the Python extra `redis`.
 
-    If a key cannot be copied, for example because it is malformed or belongs to a module, the import names it and continues.
-    The exit code is 0 only if nothing was left out or evicted.
+    If a key cannot be copied, for example because it is malformed or belongs to a module, the import reports it and
+    continues. The exit code is 0 only if nothing was left out or evicted.
 
-    With --follow, Redis' writers can keep running during the copy. The command connects as a replica, empties the
-    destination after asking, and prints its lag. To switch, wait for "in sync", stop the writers, and press Ctrl-C.
-    With --follow and with --verify, the exit code is 0 only if both sides have the same data, including TTLs.
+    With --follow, applications can keep writing to Redis during the copy. The command connects to Redis as a replica,
+    empties the destination after asking for confirmation, and prints its lag. To switch to raftcache, wait for "in
+    sync", stop the writers, and press Ctrl-C. With --follow or --verify, the exit code is 0 only if both sides have the
+    same data, including TTLs.
 
     \b
     raftcache import keys.jsonl --namespace redis-0
@@ -117,7 +123,7 @@ def import_keys(
         raise click.UsageError(f"{modes[0]} and {modes[1]} cannot be combined; run one after the other")
     if source.startswith(_SCHEMES):
         if database is not None:
-            raise click.UsageError("name the database at the end of the URL, as in redis://localhost/2")
+            raise click.UsageError("specify the database at the end of the URL, as in redis://localhost/2")
         from raftcache.cli.transfer.migration.follow.follower import follow_redis
         from raftcache.cli.transfer.migration.redis_import import import_redis
         from raftcache.cli.transfer.migration.verify import verify_redis
@@ -131,7 +137,7 @@ def import_keys(
         return
     if "://" in source:
         # The error for a missing file would quote the URL, with its password.
-        raise click.UsageError("a URL begins with redis:// or rediss://")
+        raise click.UsageError("the URL must begin with redis:// or rediss://")
     if modes:
         raise click.UsageError(f"{modes[0]} is for an import from a URL, such as redis://localhost:6379")
     _import_file(click.File("rb")(source, ctx=click.get_current_context()), database, target, output, yes=yes)
@@ -143,10 +149,10 @@ def _import_file(file: IO[bytes], database: int | None, target: Target, output: 
     if HEADER.match(first):
         import_rdb(first, file, database, target, output, yes=yes)
     elif _APPEND_ONLY_FILE.match(first):
-        hint = "load it into a Redis, and import from that, or let Redis write an RDB file with BGSAVE"
-        raise CliError("this is an append-only file, which raftcache cannot read; nothing is imported", hint=hint)
+        hint = "load it into a Redis server and import from there, or have Redis write an RDB file with BGSAVE"
+        raise CliError("this is an append-only file, which raftcache cannot read; nothing was imported", hint=hint)
     elif first.startswith(_GZIP):
-        raise CliError("the input is compressed; nothing is imported", hint="zcat FILE | raftcache import")
+        raise CliError("the input is compressed; nothing was imported", hint="zcat FILE | raftcache import")
     elif database is not None:
         raise click.UsageError("--database is for an RDB file")
     else:
@@ -182,7 +188,7 @@ def _parse_lines(lines: Iterable[bytes]) -> Iterator[KeyLine | Exception | None]
             yield None if line.isspace() else parse_line(line)
         except (ValueError, RecursionError) as error:
             if number == 1 and b'"key"' not in line:
-                hint = "nothing is imported; FILE must be uncompressed JSON lines, or an RDB file"
+                hint = "nothing was imported; FILE must be uncompressed JSON lines, or an RDB file"
                 raise CliError(f"line 1: {error}", hint=hint) from error
             yield error
 
@@ -202,7 +208,7 @@ class _RejectedLines:
     def raise_if_any(self) -> None:
         """Raises `CliError` with the exit code of the first rejection, if there was one."""
         if (first := self._first) is not None:
-            message = f"{plural(self._count, 'item')} could not be imported; all others are"
+            message = f"{plural(self._count, 'item')} could not be imported; everything else was imported"
             raise CliError(message, code=first.code, hint=first.hint)
 
 
@@ -224,6 +230,6 @@ class _ChangedCollections:
         """Raises `CliError` if any collection changed while it was exported."""
         if self._count:
             raise CliError(
-                f"{plural(self._count, 'collection')} may lack or repeat elements",
-                hint="all other keys are right; stop the writers and export again, or save a backup",
+                f"{plural(self._count, 'collection')} may have missing or duplicate elements",
+                hint="all other keys are correct; stop the writers and export again, or save a backup",
             )

@@ -50,7 +50,9 @@ class Exporter:
         """
         for group in groups:
             if unknown := [entry.key for entry, _ in group if entry.type == "unknown"]:
-                raise CliError(f"{printable(unknown[0][:80])} has a type of a newer release: upgrade this program")
+                raise CliError(
+                    f"{printable(unknown[0][:80])} has a type from a newer release: upgrade the `raftcache` command"
+                )
             small = read_small(self, {entry.key: entry.type for entry, _ in group if entry.type in COLLECTION_TYPES})
             for entry, at_ms in group:
                 if entry.lease:

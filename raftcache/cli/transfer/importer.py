@@ -23,7 +23,7 @@ from raftcache.statemachine.model.ttl import TtlKind, check_ttl
 
 PROBE_EXPIRY_MS = 4_102_444_800_000
 """The expiry time (the year 2100) of the temporary key from whose TTL an import learns the cluster's clock."""
-_PARTLY_IMPORTED = "the lines before it are imported, and perhaps some after it"
+_PARTLY_IMPORTED = "all earlier lines were imported, and possibly some later ones"
 
 
 class ClusterClock:

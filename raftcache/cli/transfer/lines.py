@@ -92,11 +92,11 @@ def parse_line(data: bytes) -> KeyLine:
     names = fields.keys() if isinstance(fields, dict) else set()
     if not ({"key", "value"} <= names <= _VALUE_FIELDS or {"key", "type", "elements"} <= names):
         raise ValueError(
-            'a line is an object with "key", with "value" or "type" and "elements", and perhaps "expire_at_ms"'
+            'a line must be an object with "key", either "value" or "type" and "elements", and optionally "expire_at_ms"'
         )
     key, at_ms = _parse_bytes(fields["key"]), fields.get("expire_at_ms")
     if at_ms is not None and not isinstance(at_ms, int):
-        raise ValueError('"expire_at_ms" is a whole number or null')
+        raise ValueError('"expire_at_ms" must be a whole number or null')
     content = _parse_part(key, fields) if "type" in fields else _parse_bytes(fields["value"])
     return KeyLine(key, content, at_ms, "expire_at_ms" not in fields)
 
@@ -105,14 +105,14 @@ def _parse_part(key: bytes, fields: dict[str, Any]) -> CollectionPart:
     """Parses the JSON object of a line that holds a part of a collection. Raises: `ValueError`."""
     name, elements, number = fields["type"], fields["elements"], fields.get("part", 0)
     if name not in _TYPES:
-        raise ValueError(f'"type" is one of {", ".join(_TYPES)}')
+        raise ValueError(f'"type" must be one of {", ".join(_TYPES)}')
     if unknown := fields.keys() - _PART_FIELDS - (_STREAM_FIELDS if name == "stream" else set()):
         raise ValueError(f'a {name} has no field "{min(unknown)}"')
     if not isinstance(elements, list) or not (elements or (name == "stream" and "last_id" in fields)):
-        raise ValueError('"elements" is a list, which is empty only in a stream with "last_id"')
+        raise ValueError('"elements" must be a list, which can be empty only in a stream with "last_id"')
     added, deleted = fields.get("entries_added"), fields.get("max_deleted_id")
     if not isinstance(number, int) or not isinstance(added, int | None):
-        raise ValueError('"part" and "entries_added" are whole numbers')
+        raise ValueError('"part" and "entries_added" must be whole numbers')
     parsed = [_parse_element(name, each) for each in elements]
     part = CollectionPart(key, name, parsed, number, bool(fields.get("more")), bool(fields.get("changed")))
     if "last_id" in fields:
@@ -122,7 +122,9 @@ def _parse_part(key: bytes, fields: dict[str, Any]) -> CollectionPart:
                 _parse_bytes(fields["last_id"]), added, deleted_id, list(map(_parse_group, groups))
             )
         except (TypeError, KeyError) as error:
-            raise ValueError(f'each of "groups" has {", ".join(GroupState._fields)}, as in an export') from error
+            raise ValueError(
+                f'each item of "groups" must have {", ".join(GroupState._fields)}, as in an export'
+            ) from error
     return part
 
 
@@ -131,7 +133,7 @@ def _parse_group(fields: dict[str, Any]) -> GroupState:
 
     def number(value: Any) -> int:
         if not isinstance(value, int) or not -1 <= value < 1 << 63:
-            raise ValueError("a count or a time of a consumer group is no whole number from -1 on")
+            raise ValueError("the counts and times of a consumer group must be whole numbers of at least -1")
         return value
 
     consumers = [ConsumerState(_parse_bytes(name), *map(number, times)) for name, *times in fields["consumers"]]
@@ -164,7 +166,7 @@ def _parse_element(type_name: str, field: object) -> Element:
             return [_parse_bytes(word) for word in entry]
         case _:
             raise ValueError(
-                "elements are [FIELD, VALUE] or [FIELD, VALUE, EXPIRE_AT_MS] in a hash, [MEMBER, SCORE] in a zset, "
+                "elements must be [FIELD, VALUE] or [FIELD, VALUE, EXPIRE_AT_MS] in a hash, [MEMBER, SCORE] in a zset, "
                 "[OFFSET, BYTES] in a bitmap, and [ID, FIELD, VALUE, ...] in a stream"
             )
 
@@ -177,4 +179,4 @@ def _parse_bytes(field: object) -> bytes:
         case {"b64": str(encoded)}:
             return base64.b64decode(encoded, validate=True)
         case _:
-            raise ValueError('keys and values are "...", {"text": "..."} or {"b64": "..."}')
+            raise ValueError('keys and values must be "...", {"text": "..."} or {"b64": "..."}')

@@ -262,7 +262,7 @@ def test_keys_that_the_user_may_not_read_are_named(both: Both) -> None:
     """SCAN lists them all the same. They fail the command, and stop no others."""
     both.old.mset({"app:1": 1, "secret": 2})
     said = both.run("import", url_of_user(both, "~app:*", "+@read", "+select"), code=ExitCode.FAILURE)
-    assert ("refused the key secret: Redis says: NOPERM" in said, [b"app:1"]) == (True, both.new.keys())
+    assert ("rejected the key secret: Redis says: NOPERM" in said, [b"app:1"]) == (True, both.new.keys())
 
 
 @pytest.mark.slow

@@ -19,7 +19,7 @@ def copy_library(code: bytes, run: RunCommands, report: MigrationReport) -> None
         reply = error
     if isinstance(reply, Exception):
         first_line = code[:80].partition(b"\n")[0]
-        report.lose("library", f"refused the function library {printable(first_line)}: {reply}")
+        report.lose("library", f"rejected the function library {printable(first_line)}: {reply}")
     else:
         report.libraries += 1
 

@@ -133,11 +133,15 @@ class DatabaseImport:
         for number, size in (others or {}).items():
             text = f"left out: database {number} with {plural(size, 'key')}"
             if self._mapping.includes(number):
-                report.lose("database", f"{text}; raftcache has 16, so import it alone, with --namespace")
+                report.lose(
+                    "database", f"{text}; raftcache has only 16 databases, so import it separately with --namespace"
+                )
             else:
-                note(f"{text}; to import all, name no database and no namespace")
+                note(f"{text}; to import all databases, do not specify a database or a namespace")
         if libraries and self.only is not None:
-            note(f"left out: the function libraries ({libraries:,}), which come with an import of all databases")
+            note(
+                f"left out: the function libraries ({libraries:,}), which are copied only when you import all databases"
+            )
         names = list(self._evictions_before)
         text = f"imported {report.summary(self.written())}"
         text += f" into namespace{'s' * (len(names) > 1)} {', '.join(names)}" if names else ""

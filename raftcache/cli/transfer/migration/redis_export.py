@@ -30,7 +30,7 @@ def export_to_redis(url: str, prefix: bytes | None, target: Target) -> None:
     with translate_errors(writes=False), open_remote(url, target.timeout) as remote, AdminClient(target) as admin:
         report, info = MigrationReport(), remote.info()
         if remote.is_cluster_node(info):
-            hint = "export to a single Redis, and move its keys on with `redis-cli --cluster import`"
+            hint = "export to a standalone Redis, and move the keys from there with `redis-cli --cluster import`"
             raise CliError("this is a node of a Redis Cluster", code=ExitCode.USAGE, hint=hint)
         takes_all = remote.database is None and not target.namespace
         if takes_all:
@@ -43,7 +43,10 @@ def export_to_redis(url: str, prefix: bytes | None, target: Target) -> None:
         sizes = remote.database_sizes(info) or {}
         for number, each in chosen.items():
             if size := sizes.get(number):
-                note(f"Redis already has {plural(size, 'key')} in database {number}; keys that are not exported stay")
+                note(
+                    f"Redis already has {plural(size, 'key')} in database {number}; "
+                    "keys that the export does not overwrite are kept"
+                )
             remote.select(number)
             try:
                 _copy_namespace(admin, replace(target, namespace=each.name), prefix, writer, report)
@@ -60,7 +63,7 @@ def export_to_redis(url: str, prefix: bytes | None, target: Target) -> None:
         click.echo(f"exported {report.summary(writer.written)}; skipped {plural(report.expired, 'expired key')}")
         if info.get("evicted_keys") != remote.info().get("evicted_keys"):
             raise CliError(
-                "Redis is full, and has evicted keys meanwhile", hint="raise its maxmemory, and export again"
+                "Redis is full, and has evicted keys during the export", hint="raise its maxmemory, and export again"
             )
         report.raise_if_lost()
 
@@ -69,7 +72,7 @@ def _list_databases(admin: AdminClient) -> dict[int, Namespace]:
     """Returns the namespaces that are Redis databases, by database number. It warns if others have keys."""
     listed = admin.namespaces("")
     if others := [each.name for each in listed if each.keys and not is_database(each.name)]:
-        note(f"left out: {join_names(others)}; to export a namespace that is no Redis database, give --namespace")
+        note(f"left out: {join_names(others)}; to export a namespace that is not a Redis database, use --namespace")
     return {int(each.name.removeprefix("redis-")): each for each in listed if is_database(each.name)}
 
 

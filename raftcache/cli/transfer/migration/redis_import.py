@@ -42,12 +42,15 @@ def import_redis(url: str, resume: str, target: Target, output: str, *, yes: boo
         prefix = format(zlib.crc32(f"{info.get('run_id')} {run.only} {target.namespace}".encode()), "08x")
         position = re.fullmatch(rf"{prefix}-([0-9]+)-([0-9]+)-([0-9]+)", resume or f"{prefix}-0-0-0")
         if position is None:
-            hint = "begin again, without --resume"
+            hint = "start again without --resume"
             raise CliError(
                 "the token belongs to another import, or Redis has restarted", code=ExitCode.PRECONDITION, hint=hint
             )
         if resume and "run_id" not in info:
-            note("without INFO a restart of Redis cannot be seen: if it has restarted, begin again without --resume")
+            note(
+                "a restart of Redis cannot be detected without INFO: if Redis has restarted, "
+                "start again without --resume"
+            )
         sizes = source.database_sizes(info)
         if source.is_cluster_node(info):
             sizes = sizes or {0: 0}
@@ -59,7 +62,7 @@ def import_redis(url: str, resume: str, target: Target, output: str, *, yes: boo
             )
         if sizes is None:
             run.report.losses += run.only is None
-            note("other databases may have keys: this user may call neither INFO, nor SELECT and DBSIZE")
+            note("other databases may have keys: checking requires permission to call INFO, or SELECT and DBSIZE")
         libraries = info.get("number_of_libraries")
         if run.only is None and libraries != "0":
             copy_libraries(source.try_call(*LIST_LIBRARIES), run.run_command, run.report)

@@ -33,7 +33,7 @@ _URL_FORM = "write the URL as redis[s]://[USER@]HOST[:PORT][/DATABASE]"
 _TLS_PARAMETERS = ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile")
 """The query parameters of a URL, named as in redis-py and Celery. By default Redis requires a client certificate."""
 _PASSWORD_HINT = (
-    "put Redis' password into REDISCLI_AUTH, or write redis://default@HOST to be asked for it on a terminal"
+    "put Redis' password into REDISCLI_AUTH, or write redis://default@HOST to be prompted for it on a terminal"
 )
 
 
@@ -59,7 +59,7 @@ def key_counts(info: dict[str, str]) -> dict[int, KeyspaceCounts]:
 def reject_raftcache(info: dict[str, str]) -> None:
     """Raises `CliError` if `info` is the INFO of raftcache, which would be compared with itself."""
     if "raftcache_version" in info:
-        hint = "the URL names your Redis, and --endpoints names raftcache"
+        hint = "the URL must point to Redis, and --endpoints to raftcache"
         raise CliError("this is the Redis port of raftcache", code=ExitCode.USAGE, hint=hint)
 
 
@@ -110,7 +110,9 @@ class RemoteRedis:
         reply = self.try_call(b"INFO", *sections)
         lines = reply.decode(errors="replace").splitlines() if isinstance(reply, bytes) else []
         if "redis_mode:sentinel" in lines or "server_mode:sentinel" in lines:
-            raise CliError("this is a sentinel, which has no keys", code=ExitCode.USAGE, hint="name its master")
+            raise CliError(
+                "this is a sentinel, which has no keys", code=ExitCode.USAGE, hint="use the address of its master"
+            )
         return dict(line.split(":", 1) for line in lines if ":" in line)
 
     def is_cluster_node(self, info: dict[str, str]) -> bool:
@@ -259,7 +261,7 @@ def open_remote(url: str, timeout: float) -> Iterator[RemoteRedis]:
         except RedisError as error:
             failure = _to_cli_error(error)
             if failure.code is ExitCode.UNAVAILABLE:
-                failure.hint = "check the host and the port; a port with TLS needs rediss://, and any other redis://"
+                failure.hint = "check the host and the port; use rediss:// for a port with TLS, and redis:// otherwise"
             raise failure from None
         return connection
 
@@ -275,7 +277,7 @@ def _tls_files(parts: SplitResult) -> dict[str, Any]:
         raise CliError(_URL_FORM, code=ExitCode.USAGE, hint=hint)
     for name, path in files.items():
         if not os.access(path, os.R_OK):
-            raise CliError(f"cannot read the file {path}, which the URL names as {name}", code=ExitCode.USAGE)
+            raise CliError(f"cannot read the file {path}, which the URL specifies as {name}", code=ExitCode.USAGE)
     return files
 
 
@@ -293,9 +295,9 @@ def _parse_url(url: str) -> SplitResult:
         raise CliError(_URL_FORM, code=ExitCode.USAGE)
     if parts.password:
         raise CliError(
-            "the URL holds a password, which other users of this machine can see in the process list",
+            "the URL contains a password, which other users of this machine can see in the process list",
             code=ExitCode.USAGE,
-            hint="put it into REDISCLI_AUTH, or write redis://default@HOST to be asked for it",
+            hint="put it into REDISCLI_AUTH, or write redis://default@HOST to be prompted for it",
         )
     return parts
 

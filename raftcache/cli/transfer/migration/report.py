@@ -59,7 +59,7 @@ class MigrationReport:
     def refuse(self, key: bytes, reason: object) -> None:
         """Counts a key that cannot be read or written."""
         self.refused += 1
-        self.lose("refused", f"refused the key {printable(key[:80])}: {reason}")
+        self.lose("refused", f"rejected the key {printable(key[:80])}: {reason}")
 
     def leave_out(self, key: bytes, type_name: str) -> None:
         """Counts a key of a type that raftcache lacks."""
@@ -81,4 +81,6 @@ class MigrationReport:
     def raise_if_lost(self) -> None:
         """Raises `CliError` if anything was left out or copied in part."""
         if self.losses:
-            raise CliError(f"{plural(self.losses, 'item')} could not be copied whole", hint="all others are copied")
+            raise CliError(
+                f"{plural(self.losses, 'item')} could not be copied completely", hint="everything else was copied"
+            )

@@ -97,7 +97,7 @@ def verify_redis(url: str, target: Target, output: str) -> None:
     document = {"keys": str(run.keys), "differing": _documents(differing), "changing": _documents(changing)}
     show(output, "import-verify", document, "\n".join(lines))
     if run.held_deadlines:
-        note("a follower is running, which gives the keys that expire soon their TTLs only when it ends")
+        note("an import with --follow is running; keys that expire soon get their real TTLs only when it finishes")
     if differing:
         more = " or more" * (len(differing) >= DIFFERENCES_MAX)
         raise CliError(f"found {plural(len(differing), 'difference')}{more}")
@@ -225,7 +225,7 @@ class Verification:
             self._source_lead_ms = int(info["server_time_usec"]) // 1000 - _clock.wall_ms()
         sizes = self._source.database_sizes(info)
         if sizes is None and self._mapping.only is None:
-            raise CliError("cannot list Redis' databases", hint="allow INFO, or name a database in the URL")
+            raise CliError("cannot list Redis' databases", hint="allow INFO, or specify a database in the URL")
         existing = self._mapping.existing(self._admin)
         if self._mapping.only is None:
             self._compare_libraries()
@@ -241,7 +241,9 @@ class Verification:
     def _compare_libraries(self) -> None:
         def code_by_name(listed: Any) -> dict[bytes, bytes]:
             if isinstance(listed, Exception) and not is_unknown_command(listed):
-                raise CliError(f"cannot list the function libraries: {listed}", hint="or name a database in the URL")
+                raise CliError(
+                    f"cannot list the function libraries: {listed}", hint="to skip them, specify a database in the URL"
+                )
             libraries = map(by_name, listed if isinstance(listed, list) else ())
             return {each[b"library_name"]: each[b"library_code"] for each in libraries}
 
@@ -249,7 +251,7 @@ class Verification:
         ours = code_by_name(*NamespaceCommands(self._admin, "").read([LIST_LIBRARIES]))
         for name in sorted(theirs.keys() | ours.keys()):
             if theirs.get(name) != ours.get(name):
-                reason = _MISSING if name not in ours else _EXTRA if name not in theirs else "has other code"
+                reason = _MISSING if name not in ours else _EXTRA if name not in theirs else "has different code"
                 self.differing.append(Difference(None, name, reason))
 
     def _compare_database(self, database: int, client: Client | None, *, is_empty: bool) -> None:
@@ -332,14 +334,14 @@ class Verification:
                 return _MISSING if found.type == "none" else _EXTRA
             return f"is a {expected.type} in Redis, but a {found.type} in raftcache"
         if not self._have_same_fields(expected.expiring_fields, found.expiring_fields, is_followed):
-            return "has a field with another TTL or value"
+            return "has a field with a different TTL or value"
         if expected.digest != found.digest:
-            return "has another value"
+            return "has a different value"
         if not self._is_same_deadline(expected.deadline_ms, found.deadline_ms, is_followed):
             return f"has {_describe_ttl(expected)} in Redis, but {_describe_ttl(found)} in raftcache"
         if expected.groups_digest != found.groups_digest:
-            return "has other consumer groups"
-        return "has other pending entries" if expected.pending_digest != found.pending_digest else ""
+            return "has different consumer groups"
+        return "has different pending entries" if expected.pending_digest != found.pending_digest else ""
 
     def _have_same_fields(
         self, expected: dict[int, int], found: dict[int, int], is_followed: Callable[[], bool]

@@ -131,7 +131,7 @@ def test_a_file_is_imported_from_a_pipe_and_losses_are_named(node: Node, monkeyp
     )
     node.run("import", "--database", 16, "--namespace", "redis-2", stdin=data)
     assert expected == held(node.port, 1) == held(node.port, 2)
-    incomplete = r"(?s)ends too early.*the file is incomplete: copy it again"
+    incomplete = r"(?s)is truncated.*the file is incomplete: copy it again"
     assert re.search(incomplete, node.run("import", stdin=data[:40], code=ExitCode.FAILURE))
     cut_list = b"REDIS0012\x01\x01k" + encode_length(3000) + b"\x01a" * 2999
     assert re.search(incomplete, node.run("import", stdin=cut_list, code=ExitCode.FAILURE))
@@ -175,7 +175,7 @@ def test_an_export_names_what_redis_refuses(node: Node, tmp_path: Path, monkeypa
         call(port, 0, "ACL", "SETUSER", "app", "on", ">secret", "~*", "+@all", "-hpexpireat", "-xsetid")
         monkeypatch.setenv("REDISCLI_AUTH", "secret")
         said = node.run("export", f"redis://app@127.0.0.1:{port}/0", code=ExitCode.FAILURE)
-        refused = {key.encode() for key in re.findall(r"refused the key (.*?): ", said)}
+        refused = {key.encode() for key in re.findall(r"rejected the key (.*?): ", said)}
         assert {b"5:timed", b"5:stream", b"5:log", b"5:empty", b"5:unused"} == refused
         assert {key: value for key, value in expected.items() if key not in refused} == held(port, 0)
         call(port, 0, "CONFIG", "SET", "maxmemory", 1)

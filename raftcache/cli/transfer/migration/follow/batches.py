@@ -74,7 +74,7 @@ class BatchWriter:
         # Of two followers that start together, at least one sees the other's marker.
         if other := [entry.key for entry in client.scan(limit=2, keys_only=True) if entry.key != self._marker]:
             client.delete(self._marker)
-            hint = "another follower or a program is writing to it; stop that, and start again"
+            hint = "another import or an application is writing to it; stop that writer, and start again"
             raise CliError(f"the destination is no longer empty: it has the key {printable(other[0][:80])}", hint=hint)
 
     def delete_marker(self) -> None:
@@ -126,7 +126,7 @@ class BatchWriter:
                 raise rejection_error(batch[0].command if batch else swap[0], reason) from error
         if ttl_ms < 0:
             hint = "nothing else may write to the destination; start again"
-            raise CliError("somebody has flushed the destination, or another follower has taken it over", hint=hint)
+            raise CliError("the destination was flushed, or another import has taken it over", hint=hint)
         self._marker = marker
         for queued, reply in zip(batch, replies, strict=False):
             if queued.on_reply is not None:

@@ -136,8 +136,10 @@ class DeadlineIndex:
         if self._now_ms() + SAFETY_MS >= self._earliest_ms:
             raise CliError(
                 "keys may have expired in raftcache although Redis has renewed them",
-                hint=f"the follower could not keep them alive, because it made no progress for about {HOLD_MS // 1000} s or more\n"
-                "the cause is an outage of the cluster, a pause of this program, or one very large command such as ZUNIONSTORE; "
+                hint="the import could not extend their TTLs, "
+                f"because it stalled for about {HOLD_MS // 1000} s or more\n"
+                "the cause is an outage of the cluster, a pause of this process, "
+                "or one very large command such as ZUNIONSTORE; "
                 "start again",
             )
 

@@ -199,7 +199,7 @@ class Destination:
         )
         self._retry(partial(self._admin.call_with_retries, request))
         if (replaced := self._find(request.old_name)) is None:
-            raise CliError(f"somebody has dropped the namespace {request.old_name}", hint="start again")
+            raise CliError(f"the namespace {request.old_name} was dropped", hint="start again")
         return replaced
 
     def _drop(self, namespace: admin_pb2.Namespace) -> None:
@@ -228,7 +228,7 @@ def _check_settings(namespace: admin_pb2.Namespace) -> None:
     """Raises `CliError` unless `namespace` runs every command as Redis has, and keeps what it is given."""
     name, settings = namespace.name, namespace.settings
     if not namespace.HasField("pinned_slot"):
-        problem = "is sharded, so it rejects commands whose keys lie in several slots"
+        problem = "is sharded, so it rejects commands whose keys are in different slots"
         hint = f"run `raftcache namespace convert {name} --pinned`; you can convert it back after the switch"
     elif settings.eviction not in (admin_pb2.EVICTION_NONE, admin_pb2.EVICTION_UNSPECIFIED):
         problem = "has an eviction policy, so it may lose keys that Redis has"

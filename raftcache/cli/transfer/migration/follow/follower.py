@@ -74,7 +74,7 @@ def follow_redis(url: str, target: Target, output: str, *, yes: bool) -> None:
             note_if_possible(
                 f"warning: these clients are still connected to Redis, and must not write again: {join_names(clients)}"
             )
-    text = f"raftcache has the same data as Redis: {plural(keys, 'key')}; you can start the writers with its address"
+    text = f"raftcache has the same data as Redis: {plural(keys, 'key')}; you can now point the writers at raftcache"
     show(output, "import-follow", {"keys": str(keys), "writes": str(follower.progress.writes)}, text)
 
 
@@ -102,7 +102,7 @@ class Follower:
     def run(self, source_clock: ServerTime, *, yes: bool) -> int:
         """Copies and follows Redis, and returns the number of keys in the end. Raises: `CliError`, `RaftCacheError`."""
         to_replace = self._destination.confirm_emptying(yes=yes)
-        note_if_possible("waiting for Redis' snapshot; the destination stays as it is until that has arrived")
+        note_if_possible("waiting for Redis' snapshot; the destination is not changed until it has arrived")
         stop_signals = signals.signal_handlers((signal.SIGINT, signal.SIGTERM, signal.SIGHUP), self._on_signal)
         with tempfile.TemporaryFile() as snapshot, stop_signals:
             self._link.start(snapshot)
@@ -148,7 +148,10 @@ class Follower:
             for saved in read_file(b"", snapshot, lambda code: replayer.replay([b"FUNCTION", b"LOAD", code])):
                 self.progress.keys += replayer.load(saved)
         except RdbError as error:
-            hint = "this Redis has data or a format that raftcache does not know; without --follow the import skips such keys"
+            hint = (
+                "this Redis has data or a format that raftcache does not support; "
+                "without --follow the import skips such keys"
+            )
             raise CliError(f"Redis' snapshot cannot be read: {error}", hint=hint) from error
         snapshot.truncate(0)
         note_if_possible(
@@ -163,7 +166,8 @@ class Follower:
             self._advance()
         if self._stop_ns:
             note_if_possible(
-                "finishing as soon as Redis' writers have stopped and all is applied; another Ctrl-C aborts"
+                "finishing as soon as Redis' writers have stopped and all writes are applied; "
+                "press Ctrl-C again to abort"
             )
         while not (error := self._stream_error() or self._stop_error()) and not self._is_finished():
             self._advance()
@@ -186,7 +190,8 @@ class Follower:
         if write := self._replayer.client_write:
             if self._stop_ns and self._last_write[0] <= self._stop_ns + QUIET_NS < position.clock.answered_ns:
                 note_if_possible(
-                    f"Redis is still receiving writes, such as `{describe(write)}`; stop the program that sends them"
+                    f"Redis is still receiving writes, such as `{describe(write)}`; "
+                    "stop the application that sends them"
                 )
             self._last_write, self._replayer.client_write = (position.clock.answered_ns, write), None
         self.progress.applied, self._link.committed_offset = position, position.offset
@@ -206,7 +211,9 @@ class Follower:
         """Returns an error if the follower has waited too long after Ctrl-C."""
         write_ns, command = self._last_write
         if write_ns > self._stop_ns + STOP_WAIT_NS:
-            hint = "stop all programs that write to Redis, including workers and schedulers, before you press Ctrl-C"
+            hint = (
+                "stop all applications that write to Redis, including workers and schedulers, before you press Ctrl-C"
+            )
             return CliError(f"Redis is still receiving writes, such as `{describe(command)}`", hint=hint)
         assert self.progress.applied is not None
         heard_ns = max(self._stop_ns, self.progress.applied.clock.answered_ns)
@@ -224,14 +231,16 @@ class Follower:
     def _check_copy(self, position: SourcePosition) -> int:
         """Returns the number of keys in the cluster. Raises: `CliError` if it is not an exact copy of Redis."""
         self._check_clocks(check_source(self._source))
-        hint = "nothing else may write to the destination; `raftcache import URL --verify` names all differences"
+        hint = "nothing else may write to the destination; `raftcache import URL --verify` lists all differences"
         for attempts_left in reversed(range(10)):  # The statistics may miss the last writes for a moment.
             counts = self._destination.count_keys()
             wrong = [each for each, count in counts.items() if not _is_plausible(count, position.key_counts.get(each))]
             if not wrong:
                 break
             if not attempts_left:
-                raise CliError(f"database {wrong[0]} has another number of keys in raftcache than in Redis", hint=hint)
+                raise CliError(
+                    f"database {wrong[0]} has a different number of keys in raftcache than in Redis", hint=hint
+                )
             signals.sleep(POLL_SECONDS)
         self._verification.run(SPOT_CHECK_SECONDS)
         if self._verification.differing or self._verification.changing:

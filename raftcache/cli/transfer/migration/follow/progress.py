@@ -76,7 +76,7 @@ class FollowProgress:
             note_if_possible(
                 f"raftcache is too slow for this load, because the lag has grown for a minute: {_rates(old, new)}"
             )
-            note_if_possible("the follower goes on while its disk has room, and catches up if the load drops")
+            note_if_possible("the import continues while there is free disk space, and catches up if the load drops")
             self._samples.clear()
 
 

@@ -35,7 +35,7 @@ SILENCE_SECONDS_MAX = 60
 OUTAGE_NS_MAX = 300 * NS_PER_SECOND
 """How long the follower waits for Redis or for the cluster to come back."""
 RECEIVE_BYTES = 1 << 20
-PLAIN_IMPORT_HINT = "without --follow the import only scans Redis, but you must stop the writers during all of it"
+PLAIN_IMPORT_HINT = "without --follow the import only scans Redis, but you must stop the writers for the entire import"
 _END_MARK_BYTES = 40
 
 _now_ns = SystemClock().monotonic_ns
@@ -61,7 +61,7 @@ def check_source(source: RemoteRedis) -> ServerTime:
     elif "master_repl_offset" not in info:
         problem, hint = "this Redis does not let you call INFO", f"allow it with +info\n{PLAIN_IMPORT_HINT}"
     elif info["role"] != "master":
-        problem, hint = "this Redis is a replica", f"name its primary, {_primary_of(info)}"
+        problem, hint = "this Redis is a replica", f"use the address of its primary, {_primary_of(info)}"
     elif int(info["redis_version"].partition(".")[0]) < 7:
         problem = f"Redis {info['redis_version']} replicates TTLs as durations, which cannot be replayed exactly"
         hint = f"upgrade it to 7.0 or later\n{PLAIN_IMPORT_HINT}"
@@ -132,7 +132,9 @@ class ReplicationLink:
             self.source_offset = self._received_offset = self._read_offset = int(started[2])
             self._download(snapshot)
         except OSError as error:
-            hint = "if Redis' log names an output buffer, raise `client-output-buffer-limit replica`; then start again"
+            hint = (
+                "if Redis' log mentions an output buffer, raise `client-output-buffer-limit replica`; then start again"
+            )
             raise CliError(f"the snapshot did not arrive: {error}", code=ExitCode.UNAVAILABLE, hint=hint) from error
         self._thread.start()
 
@@ -245,7 +247,7 @@ class ReplicationLink:
         try:
             while (reason := self._receive_until_broken()) and not self._stopped.is_set():
                 self.is_connected = False
-                note_if_possible(f"lost the connection to Redis, and trying to continue: {reason}")
+                note_if_possible(f"lost the connection to Redis, reconnecting: {reason}")
                 self._reconnect()
         except CliError as error:
             self.failure = error
@@ -320,8 +322,8 @@ class ReplicationLink:
                 return
             if reply.startswith(b"+FULLRESYNC"):
                 raise CliError(
-                    "Redis cannot continue the replication stream, so the copy lacks its latest writes",
-                    hint="it has restarted or failed over, or it received more writes than its `repl-backlog-size`\n"
+                    "Redis cannot continue the replication stream, so the copy is missing the latest writes",
+                    hint="Redis has restarted or failed over, or received more writes than fit in `repl-backlog-size`\n"
                     "raise that setting if necessary, and start again",
                 )
             if _now_ns() > give_up_ns:

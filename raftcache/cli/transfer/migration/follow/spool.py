@@ -15,7 +15,7 @@ from raftcache.cli.toolkit.output import format_bytes
 RESERVE_BYTES_MAX = 256 << 20
 """The follower stops when its disk has less than this left, or less than a tenth if it is a small one."""
 SPACE_HINT = (
-    "set TMPDIR to a directory with room for Redis' snapshot and for the writes that wait, and start again\n"
+    "set TMPDIR to a directory with enough space for Redis' snapshot and the pending writes, and start again\n"
     "if the lag was growing, raftcache is too slow for this load"
 )
 

@@ -106,6 +106,6 @@ def test_a_flush_by_somebody_else_ends_the_writing(node: DestinationCluster, wri
     """The batch is not applied to the empty database."""
     node.call("FLUSHDB")
     writer.write(INCR)
-    with pytest.raises(CliError, match="somebody has flushed"):
+    with pytest.raises(CliError, match="the destination was flushed"):
         writer.flush()
     assert [] == node.call("KEYS", "*")

@@ -330,7 +330,7 @@ def test_raftcache_is_not_compared_with_itself(node: DestinationCluster, option:
 
 @pytest.mark.parametrize(
     ("command", "message"),
-    [(("SET", "foreign", 1), "another number of keys"), (("SET", "k", 2), "the copy differs from Redis")],
+    [(("SET", "foreign", 1), "a different number of keys"), (("SET", "k", 2), "the copy differs from Redis")],
 )
 def test_another_writer_in_the_destination_is_noticed(
     node: DestinationCluster, source: Source, command: tuple[object, ...], message: str
@@ -349,7 +349,7 @@ def test_the_copy_of_a_killed_follower_is_not_mistaken_for_a_good_one(node: Dest
     source.call("SET", "session", 1, "EX", 3600)
     with following(source.url, node.endpoints, patches=["deadlines.HOLD_MS = 10**7"]) as follower:
         follower.wait_in_sync()
-        assert "a follower is running" in node.run("import", source.url, "--verify")
+        assert "an import with --follow is running" in node.run("import", source.url, "--verify")
     assert "the key session has a TTL" in node.run("import", source.url, "--verify", code=ExitCode.FAILURE)
     node.call("FUNCTION", "LOAD", LIBRARY % ("own", "own"))
     refusal = node.run("import", source.url, "--follow", code=ExitCode.PRECONDITION)
@@ -366,7 +366,7 @@ def test_the_copy_of_a_killed_follower_is_not_mistaken_for_a_good_one(node: Dest
         (("ACL", "SETUSER", "default", "-psync"), ExitCode.PERMISSION, "does not allow PSYNC"),
         (("ACL", "SETUSER", "default", "-replconf"), ExitCode.PERMISSION, "+psync +replconf"),
         (("ACL", "SETUSER", "default", "-info"), ExitCode.PRECONDITION, "+info"),
-        (("REPLICAOF", "127.0.0.1", 1), ExitCode.PRECONDITION, "name its primary, 127.0.0.1:1"),
+        (("REPLICAOF", "127.0.0.1", 1), ExitCode.PRECONDITION, "use the address of its primary, 127.0.0.1:1"),
     ],
 )
 def test_a_source_that_cannot_be_followed_costs_no_data(
