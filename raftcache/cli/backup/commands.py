@@ -37,8 +37,8 @@ _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,127}")
 _KEEP_OPTIONS = {
     "--keep": "Keep the newest N backups.",
     "--keep-hourly": "Keep the last backup of each of the last N hours.",
-    "--keep-daily": "The same for days, in UTC.",
-    "--keep-weekly": "The same for weeks, which begin on Monday.",
+    "--keep-daily": "Keep the last backup of each of the last N days (UTC).",
+    "--keep-weekly": "Keep the last backup of each of the last N weeks, which begin on Monday.",
 }
 
 
@@ -46,8 +46,8 @@ _KEEP_OPTIONS = {
 def backup() -> None:
     """Save, list, verify and restore backups.
 
-    LOCATION holds any number of backups. It is a directory on this machine, or a URL of an object store that fsspec knows. Here
-    --timeout is the time for each request, not for the command.
+    LOCATION is a directory on this machine, or the URL of an object store that fsspec supports. It can hold any number
+    of backups. For these commands, --timeout applies to each request rather than to the whole command.
 
     \b
     raftcache backup save ./backups
@@ -65,7 +65,7 @@ def _location_and_name_arguments(function: Decorated) -> Decorated:
 
 def _rate_option(default: str | None) -> Callable[[Decorated], Decorated]:
     """Returns the option `--rate`, in uncompressed bytes per second."""
-    about = "Uncompressed bytes per second, such as 20MiB; 0: no limit."
+    about = "Uncompressed bytes per second, such as 20MiB; 0 means no limit."
     about += "" if default else "  [default: 6MiB for each node]"
     return click.option("--rate", type=size, metavar="SIZE", default=default, show_default=True, help=about)
 
@@ -74,7 +74,7 @@ def _interval_ms(text: str) -> int:
     """Parses the time between two backups, such as `6h`, into milliseconds. Raises: `BadParameter`."""
     interval_ms = round(parse_seconds(text) * 1000)
     if not INTERVAL_MS_MIN <= interval_ms <= YEAR_MS:
-        raise click.BadParameter(f"{text!r} is not an interval; write 30m, 24h or 7d (1s to 365d)")
+        raise click.BadParameter(f"{text!r} is not an interval; use a value such as 30m, 24h or 7d (1s to 365d)")
     return interval_ms
 
 
@@ -84,7 +84,7 @@ def _past_time(text: str) -> tuple[int, bool]:
     Raises: `BadParameter`.
     """
     now_ms = SystemClock().wall_ms()
-    advice = "write 2027-01-31T14:05:00Z, 2027-01-31T15:05+01:00, or 20m for 20 minutes ago"
+    advice = "use a value such as 2027-01-31T14:05:00Z, 2027-01-31T15:05+01:00, or 20m for 20 minutes ago"
     try:
         moment = datetime.fromisoformat(text)
     except ValueError:
@@ -135,15 +135,17 @@ def save(
     target: Target,
     output: str,
 ) -> None:
-    """Save a running cluster.
+    """Back up a running cluster.
 
-    The backup has every write that was acknowledged before it began. Each shard is saved as it was at one moment. NAME defaults to the
-    time in UTC.
+    The backup contains every write that was acknowledged before it began. Each shard is saved as of a single point in
+    time. NAME defaults to the current time in UTC.
 
-    It also has the users, roles and tokens, with the hashes of their secrets. The role `backup` is enough to save it.
+    The backup also contains the users, roles and tokens, including the hashes of their secrets. The role `backup` is
+    sufficient to run this command.
 
-    With a --keep option, it verifies the backup, and then deletes those that were saved without a NAME and that no such option keeps.
-    It asks before it deletes several.
+    With a --keep option, the command verifies the new backup and then deletes the older backups that no --keep option
+    retains. Backups that were saved with a NAME are never deleted. The command asks for confirmation before it deletes
+    several backups.
 
     \b
     raftcache backup save ./backups
@@ -158,9 +160,11 @@ def save(
     from raftcache.storage.backup.archive import ArchiveError, BackupArchive
 
     if name is not None and not _NAME.fullmatch(name):
-        raise click.UsageError("NAME has 1 to 128 of A-Z a-z 0-9 _ . - and begins with a letter or digit")
+        raise click.UsageError(
+            "NAME must have 1 to 128 characters from A-Z a-z 0-9 _ . - and begin with a letter or digit"
+        )
     if name is not None and retention is not None:
-        raise click.UsageError("--keep applies only to backups that are named by their time: leave NAME out")
+        raise click.UsageError("--keep applies only to backups that are named automatically: omit NAME")
     series = BackupSeries(location, key_file=key_file)
     with _translate_archive_errors():
         if resume:
@@ -193,7 +197,8 @@ def save(
             report_undeleted(target, undeleted)
         if undeleted:
             raise CliError(
-                "the backup is complete, but old ones are left", hint="check the right to delete in the store"
+                "the backup is complete, but old backups could not be deleted",
+                hint="check that you have permission to delete files in the backup location",
             )
 
 
@@ -228,14 +233,18 @@ def schedule(
     target: Target,
     output: str,
 ) -> None:
-    """Save regularly and delete old backups, until SIGTERM.
+    """Save backups on a schedule, and delete old ones.
 
-    Run it as a service, once for each cluster. It saves at once if the last due backup is missing, and retries after a
-    failure. Each backup is read back and verified before an old one is deleted. Only scheduled backups of the same cluster
-    and interval are ever deleted. A backup stays if any --keep option keeps it; the default is --keep 7 --keep-daily 7. If that
-    would delete several at the start, it keeps as many as it found, unless you add --yes.
+    Run one instance of this command per cluster, as a service. It runs until it receives SIGTERM. It saves a backup
+    immediately if the most recent scheduled backup is missing, and it retries after a failure.
 
-    From then on the cluster expects backups: `raftcache status` and an alert say when one is overdue.
+    Each new backup is read back and verified before an old one is deleted. Only scheduled backups of the same cluster
+    and interval are ever deleted. A backup is retained if any --keep option applies to it, and the default is --keep 7
+    --keep-daily 7. If the options would delete several backups at startup, the command retains as many backups as it
+    found, unless you add --yes.
+
+    The command also tells the cluster how often to expect a backup, so that `raftcache status` and an alert report when
+    a backup is overdue.
 
     \b
     raftcache backup schedule s3://bucket/cache --every 24h --at 03:00 --keep 7
@@ -265,8 +274,9 @@ def schedule(
 def expect(interval: int, target: Target, output: str) -> None:
     """Tell the cluster how often to expect a backup.
 
-    `raftcache status` and an alert then say when one is overdue. `raftcache backup schedule` does this by itself. Use it if
-    your own scheduler runs `raftcache backup save`, or with `never` after you have ended a schedule.
+    `raftcache status` and an alert then report when a backup is overdue. `raftcache backup schedule` sets the interval
+    automatically. Use this command if your own scheduler runs `raftcache backup save`, or use it with `never` after you
+    stop a schedule.
 
     \b
     raftcache backup expect 24h
@@ -282,9 +292,9 @@ def expect(interval: int, target: Target, output: str) -> None:
 @key_file_options
 @output_option
 def list_backups(location: str, key_file: "BackupKeyFile | None", output: str) -> None:
-    """List the backups in a location, with their numbers of keys.
+    """List the backups in a location, with their key counts.
 
-    Reads only their manifests, and needs no cluster.
+    The command reads only the manifests of the backups, and does not need a running cluster.
 
     \b
     raftcache backup list ./backups
@@ -292,7 +302,7 @@ def list_backups(location: str, key_file: "BackupKeyFile | None", output: str) -
     from raftcache.storage.backup.archive import BackupArchive, BackupKeyMismatch, read_manifests
 
     if "://" not in location and not os.path.exists(os.path.expanduser(location)):
-        raise CliError(f"the directory {location} does not exist, or is out of reach", code=ExitCode.NOT_FOUND)
+        raise CliError(f"the directory {location} does not exist, or is not accessible", code=ExitCode.NOT_FOUND)
     with _translate_archive_errors():
         found, errors = read_manifests(BackupArchive.all_in(location, key_file))
     documents = [_backup_document(*each) for each in found]
@@ -343,8 +353,8 @@ def _backup_table(documents: list[Document]) -> str:
 def verify(location: str, name: str | None, key_file: "BackupKeyFile | None", output: str) -> None:
     """Check that a backup is complete and undamaged.
 
-    Checks every file and every record, and each shard against the hash that it had in the cluster. Needs no cluster. NAME defaults
-    to the newest complete backup.
+    The command checks every file and every record, and compares each shard with the hash that it had in the cluster. It
+    does not need a running cluster. NAME defaults to the newest complete backup.
 
     \b
     raftcache backup verify ./backups
@@ -371,15 +381,13 @@ def verify(location: str, name: str | None, key_file: "BackupKeyFile | None", ou
     "--before",
     type=_past_time,
     metavar="TIME",
-    help="Take the last backup from before this time: 2027-01-31T14:05:00Z, or 20m for 20 minutes ago.",
+    help="Use the last backup from before this time: 2027-01-31T14:05:00Z, or 20m for 20 minutes ago.",
 )
 @click.option("--into", metavar="NAME", help="Restore the namespace under this name instead.")
-@click.option("--quick", is_flag=True, help="Verify only the files that those namespaces need, while they are read.")
-@click.option("--force", is_flag=True, help="Restore even if the nodes seem to lack disk space.")
-@click.option("--without-users", is_flag=True, help="Restore no users, roles or tokens, even with access control on.")
-@click.option(
-    "--allow-empty", is_flag=True, help="Restore a whole backup that has no keys, for its users and settings."
-)
+@click.option("--quick", is_flag=True, help="Verify only the files of the selected namespaces, while reading them.")
+@click.option("--force", is_flag=True, help="Restore even if the nodes seem to have too little disk space.")
+@click.option("--without-users", is_flag=True, help="Skip users, roles and tokens, even if access control was enabled.")
+@click.option("--allow-empty", is_flag=True, help="Restore the users and settings of a backup that has no keys.")
 @key_file_options
 @_rate_option("0")
 @yes_option
@@ -404,17 +412,20 @@ def restore(
 ) -> None:
     """Restore namespaces in place, or everything into a new cluster.
 
-    NAME defaults to the newest complete backup. Leases and their keys, locks, sessions and keys that have expired since are not restored.
-    An interrupted restore can be continued, and the command says how. With access control, it needs the role admin.
+    NAME defaults to the newest complete backup. Leases and their keys, locks, sessions, and keys that have expired
+    since the backup are not restored. If a restore is interrupted, the command prints how to continue it. If access
+    control is enabled, you need the role admin.
 
-    With --namespace, it undoes a FLUSHALL or a wrong delete while clients stay connected. Each namespace changes to its saved keys in
-    one step. The command asks before it replaces keys, and keeps those under another name.
+    Use --namespace to undo a FLUSHALL or an accidental deletion while clients stay connected. Each namespace switches
+    to its restored keys atomically. The command asks for confirmation before it replaces existing keys, and keeps the
+    replaced keys in a namespace with another name.
 
-    For a whole backup, create the cluster first, with a shard for each 2 GiB of data. It must hold no keys, which `init --for-restore` ensures. It
-    refuses clients until the restore is complete.
+    To restore a whole backup, first create a cluster with one shard per 2 GiB of data. The cluster must be empty, which
+    `init --for-restore` ensures. It rejects client requests until the restore is complete.
 
-    Users, roles and tokens then come back as they were saved, also those that were revoked since. If access control was on, it is on
-    before the first key is written. Create the cluster with `init --admin NAME` and restore as that user, who stays as it is.
+    Restoring a whole backup also restores its users, roles and tokens, including any that were revoked after the backup
+    was saved. If access control was enabled in the backup, it is enabled before the first key is written. Create the
+    cluster with `init --admin NAME` and run the restore as that user, which the restore does not change.
 
     \b
     raftcache backup restore ./backups --namespace 'redis-*' --before 20m
@@ -429,9 +440,11 @@ def restore(
     if name is not None and before is not None:
         raise click.UsageError("give either NAME or --before")
     if patterns and allow_empty:
-        raise click.UsageError("--allow-empty is for a whole backup; `raftcache del --all` empties a namespace")
+        raise click.UsageError(
+            "--allow-empty applies only to a whole backup; to empty a namespace, use `raftcache del --all`"
+        )
     if not patterns and (into is not None or quick):
-        raise click.UsageError("--into and --quick need --namespace, which says what to restore")
+        raise click.UsageError("--into and --quick require --namespace")
     with interrupt_on_termination(), _translate_archive_errors():
         cluster = 0
         if patterns:
@@ -455,7 +468,10 @@ def restore(
 def _require_keys(archive: "BackupArchive", *, allow_empty: bool) -> None:
     manifest = archive.manifest()
     if manifest.complete and not manifest.key_count and not allow_empty:
-        hint = f"`raftcache backup list {archive.location}` shows the others; --allow-empty restores its users and settings"
+        hint = (
+            f"`raftcache backup list {archive.location}` shows the other backups; "
+            "use --allow-empty to restore the users and settings of this one"
+        )
         raise CliError(f"{archive.url} has no keys; nothing was changed", code=ExitCode.NOT_FOUND, hint=hint)
 
 
@@ -480,11 +496,13 @@ def _print_restored(archive: "BackupArchive", outcomes: Iterator["RestoredNamesp
     restored = []
     for each in outcomes:
         outcome = (
-            f"is restored, with {plural(each.keys, 'key')}" if each.keys else "is unchanged, for lack of saved keys"
+            f"is restored, with {plural(each.keys, 'key')}"
+            if each.keys
+            else "is unchanged, because there were no keys to restore"
         )
         note(f"{each.namespace} {outcome}; {each.expired:,} had expired")
         if old := each.replaced_namespace:
-            note(f"its replaced keys are in {old}; once all is well: raftcache namespace drop {old}")
+            note(f"the replaced keys are in {old}; when you no longer need them: raftcache namespace drop {old}")
         restored.append(each)
     if not (keys := sum(each.keys for each in restored)):
         raise CliError(f"{archive.url} has no key to restore; nothing was changed", code=ExitCode.NOT_FOUND)
@@ -504,7 +522,7 @@ def _translate_archive_errors() -> Iterator[None]:
         hint = WRONG_KEY_HINT if error.key_id else PLAIN_BACKUP_HINT
         raise CliError(str(error), code=ExitCode.PERMISSION, hint=hint) from error
     except ArchiveError as error:
-        raise CliError(str(error), hint="`raftcache help backup` says what a location needs") from error
+        raise CliError(str(error), hint="see `raftcache help backup` for the requirements of a location") from error
     except Corruption as error:
         raise CliError(f"the backup is damaged: {error.message}", hint="use another backup") from error
 

@@ -56,8 +56,10 @@ def convert_namespace(
             return f"namespace {name} is {'pinned' if pinned else 'sharded'} already: nothing to do"
         existing = [each.name for each in admin.namespaces("")]
         if old in existing:
-            hint = f"if you need none of its keys: raftcache namespace drop {old} --yes"
-            raise CliError(f"namespace {old} is left from another conversion", code=ExitCode.PRECONDITION, hint=hint)
+            hint = f"if you no longer need its keys: raftcache namespace drop {old} --yes"
+            raise CliError(
+                f"namespace {old} is left over from an earlier conversion", code=ExitCode.PRECONDITION, hint=hint
+            )
         _check_space(original)
         cluster = check_may_load(admin, "a conversion")
         if check_space:
@@ -80,11 +82,11 @@ def convert_namespace(
         except (CliError, RaftCacheError, OSError, KeyboardInterrupt):
             kept = "all its keys"
             if original.settings.eviction != admin_pb2.EVICTION_NONE:
-                kept += ", unless it has evicted some to make room for the copy"
-            note(f"namespace {name} has {kept}; `raftcache namespace list` shows its kind")
+                kept += ", except any that were evicted to free space for the copy"
+            note(f"namespace {name} has {kept}; `raftcache namespace list` shows whether it is pinned or sharded")
             drop_temporary_namespace(admin, temporary.name)
             raise
-    return f"{done}; once all is well: raftcache namespace drop {old} --yes"
+    return f"{done}; when you no longer need the old keys: raftcache namespace drop {old} --yes"
 
 
 def _replace_when_safe(admin: AdminClient, request: admin_pb2.ReplaceNamespaceRequest) -> str:
@@ -138,10 +140,12 @@ def _copy_keys(
         try:
             copy.read(cluster)
         except OSError as error:
-            raise CliError(f"a temporary file cannot be written: {error}", hint="TMPDIR names its directory") from error
+            raise CliError(
+                f"a temporary file cannot be written: {error}", hint="set TMPDIR to use another directory"
+            ) from error
         if copy.leased_keys:
             message = f"{plural(copy.leased_keys, 'key')} of {source.name} cannot be copied, because of a lease"
-            hint = "stop the clients, and wait until their leases end"
+            hint = "stop the clients, and wait until their leases expire"
             raise CliError(message, code=ExitCode.PRECONDITION, hint=hint)
         loader = RecordLoader(
             target=target,
@@ -158,7 +162,10 @@ def _check_space(namespace: admin_pb2.Namespace) -> None:
     """Raises `CliError` if the namespace nears a space limit, where its copy would make it evict."""
     if namespace.limited_by:
         message = (
-            f"a copy of {namespace.name} would evict its keys, for lack of space: {', '.join(namespace.limited_by)}"
+            f"copying {namespace.name} would evict its keys, because space is low: {', '.join(namespace.limited_by)}"
         )
-        hint = f"add space, or shrink it to under half with `raftcache namespace set {namespace.name} --max-bytes SIZE`"
+        hint = (
+            "add space, or shrink the namespace to less than half its size with "
+            f"`raftcache namespace set {namespace.name} --max-bytes SIZE`"
+        )
         raise CliError(message, code=ExitCode.PRECONDITION, hint=hint)

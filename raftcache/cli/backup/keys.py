@@ -15,9 +15,11 @@ from raftcache.clock import SystemClock
 
 KEY_FILE_VARIABLE = "RAFTCACHE_BACKUP_KEY_FILE"
 WRONG_KEY_HINT = (
-    f"--key-file or {KEY_FILE_VARIABLE} names the key file, and `raftcache backup list` shows each backup's key"
+    f"specify the key file with --key-file or {KEY_FILE_VARIABLE}; `raftcache backup list` shows each backup's key"
 )
-PLAIN_BACKUP_HINT = "--no-key reads a plain backup: use it only for one that you know was saved without a key"
+PLAIN_BACKUP_HINT = (
+    "--no-key reads an unencrypted backup: use it only if you know that the backup was saved without a key"
+)
 
 
 def key_file_options(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -27,9 +29,10 @@ def key_file_options(function: Callable[..., Any]) -> Callable[..., Any]:
         "--key-file",
         type=click.Path(dir_okay=False),
         envvar=KEY_FILE_VARIABLE,
-        help=f"Encrypt with the first key in this file, and read only backups of its keys.  [env: {KEY_FILE_VARIABLE}]",
+        help="Encrypt with the first key in this file, and read only backups that use one of its keys. "
+        f" [env: {KEY_FILE_VARIABLE}]",
     )
-    @click.option("--no-key", is_flag=True, help="Ignore that variable, and work with plain backups.")
+    @click.option("--no-key", is_flag=True, help="Ignore that variable, and use unencrypted backups.")
     @functools.wraps(function)
     def run(*args: Any, key_file: str | None, no_key: bool, **options: Any) -> Any:
         from raftcache.storage.backup.keys import BackupKeyFile
@@ -50,13 +53,14 @@ def key_file_options(function: Callable[..., Any]) -> Callable[..., Any]:
 
 @click.command()
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
-@click.option("--rotate", is_flag=True, help="Add the key to an existing FILE, whose old keys still read old backups.")
+@click.option("--rotate", is_flag=True, help="Add a new key to FILE, and keep the old keys for older backups.")
 @output_option
 def keygen(file: Path, rotate: bool, output: str) -> None:
-    """Make a key that encrypts and authenticates backups.
+    """Generate a key that encrypts and authenticates backups.
 
-    Give FILE to the other backup commands with --key-file. Keep a copy apart from the cluster and its backups: nobody can
-    restore them without it. FILE is an identity file of the program age. With - as FILE, the key goes to standard output.
+    Pass FILE to the other backup commands with --key-file. Store a copy separately from the cluster and its backups,
+    because the backups cannot be restored without it. FILE is an identity file for the encryption tool age. If FILE is
+    -, the key is written to standard output.
 
     \b
     raftcache backup keygen backup.key
@@ -79,4 +83,4 @@ def keygen(file: Path, rotate: bool, output: str) -> None:
         raise CliError(f"{file} cannot be written: {error.strerror}") from error
     text = f"wrote the key {new} to {file}" + (f"; it keeps {', '.join(older)} for older backups" if older else "")
     show(output, "backup-key", {"key_id": new, "older_key_ids": older}, text)
-    note("keep a copy of this file apart from the cluster and its backups: nobody can restore them without it")
+    note("store a copy of this file separately from the cluster and its backups: they cannot be restored without it")

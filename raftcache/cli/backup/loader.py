@@ -160,7 +160,7 @@ def check_may_load(admin: AdminClient, action: str) -> admin_pb2.GetClusterRespo
         admin.call_with_retries(LoadRequest())  # An empty request loads nothing, but needs the same rights.
     except PermissionDenied as error:
         message = f"{action} needs the role admin, because it writes stored records"
-        raise CliError(message, code=ExitCode.PERMISSION, hint="name an administrator with --user") from error
+        raise CliError(message, code=ExitCode.PERMISSION, hint="specify an administrator with --user") from error
     return cluster
 
 
@@ -210,7 +210,7 @@ def _temporary_file_errors() -> Iterator[None]:
         yield
     except sqlite3.OperationalError as error:
         raise OSError(
-            f"a temporary file cannot be written: {error}; set TMPDIR to a directory with more room"
+            f"a temporary file cannot be written: {error}; set TMPDIR to a directory with more free space"
         ) from error
 
 

@@ -107,13 +107,18 @@ class NamespaceRestorer:
             if not any(matches([pattern], each.name) for each in with_keys):
                 message = f"{self._archive.url} has no keys in a namespace {pattern}; nothing was changed"
                 others = ", ".join(each.name for each in with_keys) or "no keys at all"
-                hint = f"it has {others}; `raftcache backup list {self._archive.location}` shows the other backups"
+                hint = (
+                    f"the backup contains {others}; `raftcache backup list {self._archive.location}` shows "
+                    "the other backups"
+                )
                 raise CliError(message, code=ExitCode.NOT_FOUND, hint=hint)
         wanted = [each for each in with_keys if matches(patterns, each.name)]
         if into is not None:
             check_name(into)
             if len(wanted) > 1:
-                raise CliError(f"--into takes one namespace, and {len(wanted)} are selected", code=ExitCode.USAGE)
+                raise CliError(
+                    f"--into requires exactly one namespace, but {len(wanted)} are selected", code=ExitCode.USAGE
+                )
         return {into or each.name: each for each in wanted}
 
     def _report_plan(
@@ -123,15 +128,15 @@ class NamespaceRestorer:
         counts = self.manifest.key_counts()
         named = {name for name in (*existing, *(counts or ())) if any(fnmatchcase(name, each) for each in patterns)}
         if skipped := sorted(filterfalse(is_temporary, named - {each.name for each in planned.values()})):
-            note(f"skipping {', '.join(skipped)}: without saved keys, or left by a restore or a conversion")
+            note(f"skipping {', '.join(skipped)}: no keys in the backup, or left over from a restore or a conversion")
         for name, saved in planned.items():
             if counts is not None:
-                note(f"it has {plural(counts[saved.name], 'key')} for {name}")
+                note(f"the backup has {plural(counts[saved.name], 'key')} for {name}")
             if name in existing and (settings := saved_settings(saved)) != existing[name].settings:
                 kind = "pinned" if is_pinned(saved.number) else "sharded"
                 fields = as_document(settings, kind=kind, eviction=saved.eviction.name.lower().replace("_", "-"))
                 described = ", ".join(f"{field} {value}" for field, value in fields.items() if value)
-                note(f"{name} keeps its present settings; the backup has {described}")
+                note(f"{name} keeps its current settings; the backup has {described}")
 
     def _destination(self, saved: Namespace, name: str, existing: dict[str, admin_pb2.Namespace]) -> RestoreDestination:
         """Places a pinned namespace where its lost keys were, because only that shard can reuse their space."""
@@ -178,8 +183,8 @@ class NamespaceRestorer:
         backup, and would replace what clients have written to the finished namespaces.
         """
         left = " ".join(f"--namespace {name}" for name in self._planned[self._planned.index(saved.name) :])
-        note(f"to continue this restore, name the backup {self._archive.name} after the location, and give only {left}")
-        note(f"to give it up: raftcache namespace drop {temporary} --yes")
+        note(f"to continue this restore, specify the backup {self._archive.name} after the location, with only {left}")
+        note(f"to abandon the restore: raftcache namespace drop {temporary} --yes")
 
     def _open_temporary(
         self, admin: AdminClient, saved: Namespace, name: str, existing: dict[str, admin_pb2.Namespace]

@@ -37,10 +37,10 @@ SHOWN_MAX = 20
 @click.command()
 @click.argument("directories", nargs=-1, required=True, metavar="DIR...", type=click.Path(exists=True, file_okay=False))
 @click.option("--dry-run", is_flag=True, help="Only report what the directories hold, and what may be missing.")
-@click.option("--to", "location", metavar="LOCATION", help="Directory or URL that gets the backup.")
+@click.option("--to", "location", metavar="LOCATION", help="Directory or URL to write the backup to.")
 @key_file_options
 @yes_option
-@click.option("--without-users", is_flag=True, help="Write a backup with access control on, and no users.")
+@click.option("--without-users", is_flag=True, help="Write a backup with access control enabled and no users.")
 @output_option
 def recover(
     directories: tuple[str, ...],
@@ -52,13 +52,14 @@ def recover(
     without_users: bool,
     output: str,
 ) -> None:
-    """Rescue the data of a cluster that has lost a majority for good.
+    """Recover data after the permanent loss of a majority.
 
-    It also helps if a shard's state, or the same entry of its log, is damaged on all replicas. Stop all nodes, and copy
-    their data directories to one machine. The command only reads them. It says what may be missing, asks for
-    confirmation, and writes a backup, which you restore into a new cluster. TMPDIR needs space for the largest shard.
+    You can also use this command if a shard's database, or the same entry of its log, is corrupted on all replicas.
+    Stop all nodes and copy their data directories to one machine. The command reads the directories without changing
+    them, reports what may be missing, and asks for confirmation. It then writes a backup, which you restore into a new
+    cluster. TMPDIR needs enough free space for the largest shard.
 
-    The backup gets the newest users, roles and tokens that the directories hold. Later revocations are undone.
+    The backup contains the newest users, roles and tokens found in the directories. Any later revocations are lost.
 
     \b
     raftcache debug recover ./n1 ./n4 --dry-run
@@ -81,11 +82,11 @@ def recover(
             click.echo(_report_text(recovery, findings), err=output == JSON)
             if location is not None and not dry_run:
                 auth = _auth_to_save(recovery, without_users=without_users)
-                confirm("where writes are missing, the backup has older values, and deleted keys are back", yes=yes)
-                note("writing the backup, for which each shard is read again")
+                confirm("if writes are missing, the backup contains older values, and deleted keys reappear", yes=yes)
+                note("writing the backup, which requires reading each shard again")
                 name = _save_backup(recovery, findings, auth, location, key_file)
     except OSError as error:
-        raise CliError(str(error), hint="the data directories are unchanged; the command may be repeated") from error
+        raise CliError(str(error), hint="the data directories are unchanged; you can run the command again") from error
     if output == JSON:
         shards = [_shard_document(recovery, finding) for finding in findings]
         found = {
@@ -115,7 +116,8 @@ def _auth_to_save(recovery: "UnsafeRecovery", *, without_users: bool) -> "AuthTa
         raise CliError(
             "the users and roles are lost, and access control may have been on: nothing was written",
             code=ExitCode.PRECONDITION,
-            hint="Name more data directories, or add --without-users. That backup has access control on and no users:\n"
+            hint="Specify more data directories, or add --without-users. "
+            "That backup has access control on and no users:\n"
             "restore it into a cluster from `raftcache init --admin NAME`, and then add users or run `raftcache auth disable`.",
         )
     return recovery.auth
@@ -155,7 +157,9 @@ def _loss_text(recovery: "UnsafeRecovery", finding: "RecoveredShard") -> str:
         return f"after {after}" if after else f"before {before}" if before else "anywhere among its keys"
 
     if finding.refused:
-        lines += [f"its only usable state was refused by its node, so values may be wrong: {finding.refused}"]
+        lines += [
+            f"the only usable copy of its database was rejected by its node, so values may be wrong: {finding.refused}"
+        ]
     if lost.count:  # A lost page is not counted here, because its collection is among `lost.keys`.
         slots = format_slots(ranges_of(lost.slots))
         gaps = [gap(name(after), name(before)) for after, before in lost.gaps]

@@ -72,10 +72,11 @@ def complete_manifest(archive: BackupArchive) -> BackupManifest:
         raise CliError(f"{archive.url} is unfinished", code=ExitCode.PRECONDITION, hint=hint)
     manifest.check_slots(path=archive.url)
     if manifest.missing_slots:
-        note(f"{archive.name} lacks the keys of {manifest.missing_slots} of the {SLOT_COUNT} slots")
+        note(f"{archive.name} is missing the keys of {manifest.missing_slots} of the {SLOT_COUNT} slots")
     if renamed := sorted({name for names in manifest.copied_before_rename().values() for name in names}):
         note(
-            f"{archive.name} was made while {', '.join(renamed)} got these names, and may lack some of their keys. "
+            f"{archive.name} was saved while {', '.join(renamed)} were being renamed, "
+            "and may be missing some of their keys. "
             "After `namespace convert NAME`, all keys are in NAME.old"
         )
     return manifest
@@ -122,10 +123,11 @@ def restore_backup(
             note(message)
         if auth.enabled and auth.users:
             note(
-                "users, passwords and tokens come back as they were in the backup: revoke again what was revoked since"
+                "users, passwords and tokens are restored as they were saved: "
+                "revoke again any that were revoked since then"
             )
         if begun.loaded:
-            note("an earlier run has written all keys; none is written again")
+            note("an earlier run has already written all keys, so they are not written again")
         else:
             loader = RecordLoader(
                 target=target,
@@ -138,7 +140,9 @@ def restore_backup(
             try:
                 loader.load(shards, f"restoring {archive.name}", bytes_per_second=bytes_per_second)
             except (CliError, RaftCacheError, OSError, KeyboardInterrupt):
-                note("the cluster refuses clients until the restore is complete; the same command continues it")
+                note(
+                    "the cluster rejects clients until the restore is complete; run the same command again to continue"
+                )
                 raise
             _restore_settings(admin, manifest)
         admin.call_with_retries(admin_pb2.FinishRestoreRequest(backup=manifest.id))
@@ -170,7 +174,7 @@ def _warn_of_few_shards(manifest: BackupManifest, shards: int) -> None:
     if len(manifest.shards) > shards and sum(part.plain_bytes for part in manifest.parts) > shards * limit:
         note(
             "this cluster has too few shards for the backup, and splitting them later takes time and disk space; "
-            f"`raftcache init --for-restore --shards {len(manifest.shards)}` makes one that has enough"
+            f"`raftcache init --for-restore --shards {len(manifest.shards)}` creates a cluster with enough shards"
         )
 
 
@@ -181,9 +185,9 @@ def _explain_refusals() -> Iterator[None]:
         yield
     except (Unauthenticated, PermissionDenied) as error:
         hint = (
-            "A restore needs the role admin, and puts the backup's users in force before it writes a key. Run it again\n"
+            "A restore needs the role admin, and activates the backup's users before it writes any key. Run it again\n"
             "as an administrator of this cluster or of the backup, or on a node's machine with that node as the only\n"
-            "endpoint and `--token-file DATA_DIR/admin.token`. A restore that has begun continues."
+            "endpoint and `--token-file DATA_DIR/admin.token`. An interrupted restore then continues."
         )
         raise CliError(error.message, code=ExitCode.PERMISSION, hint=hint) from error
 
@@ -220,7 +224,9 @@ def _restore_settings(admin: AdminClient, manifest: BackupManifest) -> None:
     for namespace in manifest.namespaces:
         change_namespace(admin, namespace.name, saved_settings(namespace))
         if namespace.eviction is not Eviction.NONE and not namespace.is_limited():
-            note(f"{namespace.name} has an eviction policy and no limit, so it evicts when a node runs short of space")
+            note(
+                f"{namespace.name} has an eviction policy and no limit, so it evicts keys when a node runs low on space"
+            )
     for name, value in manifest.settings.items():
         request = admin_pb2.ChangeSettingRequest(name=RENAMED_SETTINGS.get(name, name), value=value)
         admin.call_with_retries(request)

@@ -98,5 +98,6 @@ def check_room(
                 f"the keys need about {format_bytes(needed)} on {node.name}, which has room for "
                 f"{format_bytes(room)}; nothing was changed",
                 code=ExitCode.PRECONDITION,
-                hint="add disk space, or drop what you do not need; --force tries it, and may evict caches",
+                hint="add disk space, or drop namespaces that you do not need; --force tries anyway, "
+                "and may evict keys",
             )

@@ -94,7 +94,7 @@ class BackupSeries:
         archives = BackupArchive.all_in(self.location, self.key_file)
         found, errors = read_manifests([each for each in archives if own_name.fullmatch(each.name)])
         if errors:
-            note(f"{errors[max(errors)]}; neither counted nor deleted: {plural(len(errors), 'unreadable backup')}")
+            note(f"{errors[max(errors)]}; the --keep options ignore {plural(len(errors), 'unreadable backup')}")
         return [each for each in found if each.manifest.cluster == cluster]
 
     def up_to(self, verified: BackupManifest) -> list[Backup]:

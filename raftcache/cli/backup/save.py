@@ -147,7 +147,7 @@ def _discard_outdated_shards(archive: BackupArchive, manifest: BackupManifest, r
     if renames > RENAMES_MAX:
         hint = "`--resume` continues the backup"
         raise CliError("namespaces keep being converted or renamed", code=ExitCode.UNAVAILABLE, hint=hint)
-    note("a namespace was converted or renamed meanwhile, so some shards are saved again")
+    note("a namespace was converted or renamed during the backup, so some shards are saved again")
     archive.discard_shards(manifest, manifest.copied_before_rename())
 
 
@@ -166,7 +166,7 @@ def cluster_after_splits(target: Target, cluster_id: int, split: set[int]) -> ad
             return cluster
         if clock.monotonic_ns() > give_up_ns:
             hint = "`raftcache status` shows what is wrong"
-            raise CliError(f"the split of shard {unrecorded[0]} does not end", code=ExitCode.UNAVAILABLE, hint=hint)
+            raise CliError(f"the split of shard {unrecorded[0]} is not finishing", code=ExitCode.UNAVAILABLE, hint=hint)
         time.sleep(BACKUP_COPY_POLL_SECONDS)
 
 
@@ -175,7 +175,7 @@ def _read_users_and_libraries(admin: AdminClient) -> tuple[AuthTable, str]:
     request = admin_pb2.CopyAuthTableRequest()
     response = admin.call_with_retries(request)
     if crc32c(response.auth_table + response.libraries) != response.crc32c:
-        raise Corruption("the users and roles were damaged in transit")
+        raise Corruption("the users and roles were corrupted in transit")
     return decode_saved_table(response.auth_table), response.libraries.decode()
 
 
@@ -296,7 +296,7 @@ def _read_blocks(
             response = admin.call_with_retries(request)
             data = response.data
             if crc32c(data) != response.crc32c:
-                raise Corruption(f"the bytes at {request.offset} were damaged in transit")
+                raise Corruption(f"the bytes at {request.offset} were corrupted in transit")
             if response.slows_writes and may_lift_limit:
                 progress.lift_limit()
             if not data:

@@ -76,7 +76,7 @@ class BackupScheduler:
             try:
                 archive, manifest = self.back_up()
             except (CliError, RaftCacheError, ArchiveError) as error:
-                note(f"the backup has failed, and is tried again in {retry_seconds:.0f} s: {error}")
+                note(f"the backup failed and will be retried in {retry_seconds:.0f} s: {error}")
                 sleep(retry_seconds)
                 retry_seconds = min(2 * retry_seconds, RETRY_SECONDS_MAX)
                 continue

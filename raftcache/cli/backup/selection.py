@@ -45,10 +45,10 @@ class BackupSelector:
         """
         newest, *older = self._candidates(cluster)
         if loss := _describe_loss(newest, older, is_wanted):
-            hint = "name a backup after the location, or give --before the time that `raftcache events` shows"
+            hint = "specify a backup after the location, or use --before with the time that `raftcache events` shows"
             if strict:
                 raise CliError(f"{loss}; nothing was changed", code=ExitCode.PRECONDITION, hint=hint)
-            note(f"{loss}; to restore that one, name it after the location")
+            note(f"{loss}; to restore the older backup, specify its name after the location")
         origin = " of ANOTHER cluster" if cluster not in (0, newest.manifest.cluster) else ""
         note(
             f"using the backup {newest.archive.name}{origin}, as of {format_timestamp(newest.manifest.started_ms, 'seconds')}"
@@ -73,9 +73,13 @@ class BackupSelector:
             when = "" if self.before_ms is None else f" from before {format_timestamp(self.before_ms)}"
             raise CliError(f"{shown} holds no {what}{when}", code=ExitCode.NOT_FOUND, hint=hint)
         if not _is_one_history(found):
-            raise CliError(f"{shown} holds backups of several clusters: name one", code=ExitCode.USAGE, hint=hint)
+            raise CliError(
+                f"{shown} holds backups of several clusters: specify a backup", code=ExitCode.USAGE, hint=hint
+            )
         if len(found) > 1 and found[0].manifest.started_ms > SystemClock().wall_ms() + CLOCK_SKEW_MS_MAX:
-            message = f"{found[0].archive.url} is dated in the future, so it may not be the newest backup: name one"
+            message = (
+                f"{found[0].archive.url} is dated in the future, so it may not be the newest backup: specify a backup"
+            )
             raise CliError(message, code=ExitCode.USAGE, hint=hint)
         return [each for each in found if each.manifest.cluster == found[0].manifest.cluster]
 
@@ -91,11 +95,15 @@ class BackupSelector:
             lacks_key = self.key_file is None and isinstance(error, BackupKeyMismatch)
             if lacks_key or time_ms is None or (time_ms >= newest_ms and self._is_early(time_ms)):
                 if newest_ms and not lacks_key:
-                    note(f"{name} may be the backup to take; to take another, name it after the location")
+                    note(
+                        f"{name} may be the right backup but cannot be read; to use another, "
+                        "specify it after the location"
+                    )
                 raise error
         if errors:
             note(
-                f"skipped {plural(len(errors), 'unreadable backup')} of other times; `raftcache backup list` has details"
+                f"skipped {plural(len(errors), 'unreadable backup')} from other times; "
+                "`raftcache backup list` has details"
             )
 
     def _is_early(self, time_ms: int) -> bool:

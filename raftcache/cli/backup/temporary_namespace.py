@@ -20,7 +20,10 @@ def create_temporary_namespace(
 def report_leftovers(names: list[str], mark: str) -> None:
     """Prints a note for each of `names` that contains `mark`, because an interrupted command may have left it behind."""
     for other in (each for each in names if mark in each):
-        note(f"{other} belongs to another command; if that has ended: raftcache namespace drop {other} --yes")
+        note(
+            f"{other} belongs to another command; if that command is no longer running: "
+            f"raftcache namespace drop {other} --yes"
+        )
 
 
 def describe_filled(admin: AdminClient, name: str) -> admin_pb2.Namespace:

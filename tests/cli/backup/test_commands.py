@@ -42,7 +42,7 @@ def test_backups_of_two_clusters_need_a_name(run: Run, tmp_path: Path) -> None:
     """Among backups of two clusters the user must name one, since a timer may have saved the new, empty cluster."""
     saved(tmp_path, "full")
     saved(tmp_path, "empty", cluster=2)
-    assert "name one" in run("backup", "verify", str(tmp_path)).stderr
+    assert "specify a backup" in run("backup", "verify", str(tmp_path)).stderr
 
 
 @pytest.mark.parametrize("action", ["list", "verify"])
@@ -83,7 +83,7 @@ def test_verify_finds_a_missing_file_of_users(run: Run, tmp_path: Path) -> None:
 def test_the_password_of_a_url_is_never_printed(run: Run, command: str) -> None:
     """Each of these commands ends with a message about its URL."""
     output = run(*command.split()).output
-    assert re.search(r"ada:\*\*\*@host|a URL begins|no user or password", output)
+    assert re.search(r"ada:\*\*\*@host|the URL must begin|no user or password", output)
     assert "hunter2" not in output
 
 
@@ -116,7 +116,7 @@ def test_verify_warns_of_a_conversion_between_the_copies_of_two_shards(
     states = [shard.records for shard in shards]
     BackupArchive(str(tmp_path), "one").save_states(states, cluster=1, settings={}, auth=USERS, now_ms=0)
     verified = run("backup", "verify", str(tmp_path))
-    assert (0, named) == (verified.exit_code, re.findall("made while (.*) got these names", verified.stderr))
+    assert (0, named) == (verified.exit_code, re.findall("saved while (.*) were being renamed", verified.stderr))
 
 
 def test_the_newest_list_of_namespaces_counts(tmp_path: Path) -> None:

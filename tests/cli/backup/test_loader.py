@@ -237,7 +237,7 @@ def test_dropping_an_unfinished_restore_frees_its_pages(run: Run, backup: str, m
     """The command has named the namespace to drop."""
     new, loads = RedisServers(1, limits=SMALL), []
     serve_admin_calls(new, monkeypatch, recording(loads, interrupt=lambda: len(loads) == 12))
-    advice = run("backup", "restore", backup, *NAMESPACE).stderr.partition("to give it up: raftcache ")[2]
+    advice = run("backup", "restore", backup, *NAMESPACE).stderr.partition("to abandon the restore: raftcache ")[2]
     (machine,) = machines(new)
     assert machine.keys_in(PAGES)
     assert 0 == run(*advice.split()[:4]).exit_code

@@ -143,7 +143,7 @@ def test_a_refused_or_failed_restore_leaves_nothing(cluster: Cluster, tmp_path: 
     """A wrong hash of a shard is noticed only after its keys are read."""
     before = namespaces(cluster)
     assert "add --yes" in restore(cluster, "hot", "queue", ExitCode.PRECONDITION)
-    assert "it has default, " in restore(cluster, "cold", "other", ExitCode.NOT_FOUND)
+    assert "the backup contains default, " in restore(cluster, "cold", "other", ExitCode.NOT_FOUND)
     assert "a-z" in restore(cluster, "hot", "Other", ExitCode.USAGE)
     damaged = changed_backup(cluster, tmp_path / "b", "state_hash", 1)
     assert "damaged" in restore(cluster, "hot", "x" * 64, ExitCode.FAILURE, damaged)
@@ -217,7 +217,7 @@ def test_an_interrupted_restore_names_its_backup_and_the_unfinished_namespaces(
     words = ("backup", "restore", cluster.root / "backups", "--namespace=*", "--yes")
     said = " ".join(command(cluster, *words, code=ExitCode.INTERRUPTED).output.split())
     command(cluster, "namespace", "drop", *re.findall(r"namespace drop (\S+)", said), "--yes")
-    assert "name the backup one after the location, and give only --namespace queue --namespace hot" in said
+    assert "specify the backup one after the location, with only --namespace queue --namespace hot" in said
 
 
 @pytest.mark.slow
