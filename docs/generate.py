@@ -89,12 +89,17 @@ def python_reference() -> str:
     alike = (raftcache.AsyncClient, raftcache.Pipeline, raftcache.AsyncPipeline, raftcache.AsyncWatch)
     modules = {"ops": raftcache.ops, "when": raftcache.when}
     parts = [
-        "# Python reference\n\nEverything that `import raftcache` offers. How to use it: [Python](../tutorials/python.md).\n",
+        "# Python reference\n\nThis page describes the classes, functions and errors of the `raftcache` package. For an "
+        "introduction with examples, see [Get started with Python](../tutorials/python.md). Terms such as *shard*, "
+        "*hash slot* and *revision* are explained in [Data model](data-model.md).\n",
         f"## Clients\n\n{_text(raftcache.Client)}\n",
         *(_function("Client", each) for each in _methods(raftcache.Client)),
         *(f"### {each.__name__}\n\n{_text(each)}\n" for each in alike),
     ]
-    parts.append("## Leases, locks and elections\n")
+    parts.append(
+        "## Leases, locks and elections\n\nYou get the following objects from `Client.lease`, `Client.lock` and "
+        "`Client.election`. For examples, see [Leases, locks and elections](../how-to/applications/locks.md).\n"
+    )
     contexts = (raftcache.LeaseContext, raftcache.AsyncLeaseContext)
     held = (raftcache.Lease, raftcache.Lock, *contexts, raftcache.AsyncElection, raftcache.Election)
     parts += [f"### {each.__name__}\n\n{_text(each)}\n" for each in held]
@@ -104,11 +109,16 @@ def python_reference() -> str:
         parts += [_function(name, getattr(module, each)) for each in module.__all__]
     parts += ["## Caching\n", _function("raftcache", vars(raftcache)["cached"])]
     parts += [f"## codecs\n\n{_text(raftcache.codecs)}\n", _function("codecs", vars(raftcache.codecs)["signed_pickle"])]
-    parts.append("## Results and parameters\n")
+    parts.append(
+        "## Results and parameters\n\nThe client returns the following dataclasses or accepts them as arguments.\n"
+    )
     parts += [f"### {each.__name__}\n\n{_text(each)}\n\n{_fields(each)}" for each in records]
-    parts.append("## Errors\n\nAll are kinds of `RaftCacheError`. *Definite*: the request certainly had no effect.\n")
+    parts.append(
+        "## Errors\n\nAll of the following exceptions derive from `RaftCacheError`. An error is *definite* if the request "
+        "had no effect and never will. After an error that is not definite, a write may have been applied.\n"
+    )
     meanings = [(f"`{each.__name__}`", "yes" if each.definite else "**no**", _text(each)) for each in errors]
-    parts.append(table(("error", "definite", "meaning"), meanings))
+    parts.append(table(("Error", "Definite", "Meaning"), meanings))
     return "\n".join(parts)
 
 
@@ -153,7 +163,7 @@ def _fields(cls: type) -> str:
         if isinstance(field, ast.AnnAssign):
             said = after.value.value if isinstance(after, ast.Expr) and isinstance(after.value, ast.Constant) else ""
             rows.append((f"`{ast.unparse(field.target)}`", f"`{ast.unparse(field.annotation)}`", str(said)))
-    return table(("field", "type", "meaning"), rows)
+    return table(("Field", "Type", "Meaning"), rows)
 
 
 # --- gRPC -------------------------------------------------------------------------------------------------------------
