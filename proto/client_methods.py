@@ -4,8 +4,9 @@
     python proto/client_methods.py --check    fail if it is not what its sources say
 
 Each public function of `ops.py` returns an `Operation[T]`, and becomes a method of all four classes. Each one of `calls.py` takes the
-client's `core` and returns a `Flow[T]`, and becomes a method of both clients. Signature and docstring are copied; `T` is what the method
-returns, or awaits, or has a future of. Only the clients' `get` is written by hand, for the sake of its shortcut to the cache.
+client's `core` and returns a `Flow[T]`, and becomes a method of both clients. The signature and the docstring are copied, and the
+docstring is extended by the `NOTES` that apply. The method returns `T`, or a future of `T` in a pipeline. Only the clients' `get` is
+written by hand, because it has a shortcut to the client cache.
 """
 
 import ast
@@ -40,6 +41,15 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 '''
+
+NOTES = {
+    "consistency": '`consistency="stale"` lets any replica respond, possibly with outdated data. It defaults to the client\'s setting.',
+    "timeout": "`timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.",
+}
+"""The documentation of the parameters that many methods share. A docstring that mentions the parameter gets no note."""
+PIPELINE_NOTE = (
+    "In a pipeline, this method queues the operation and returns a future, which receives the result or error."
+)
 
 CLASSES = {
     "SyncMethods": '''
@@ -173,12 +183,22 @@ def _made(function: ast.FunctionDef) -> str:
 
 def _method(function: ast.FunctionDef, awaits: str, parameters: str, returns: str, body: str) -> str:
     """Returns the source of a method with the name and docstring of `function`. An overload gets no body."""
-    docstring = ast.get_docstring(function) or ""
+    docstring = _docstring(function, parameters, returns)
     end = "\n" if "\n" in docstring else ""
     body = "..." if function.decorator_list else f'"""{docstring}{end}"""\n{body}'
     head = f"{'async ' if awaits else ''}def {function.name}(self, {parameters}) -> {returns}:"
     overload = "@overload\n" if function.decorator_list else ""
     return textwrap.indent(f"{overload}{head}\n{textwrap.indent(body, '    ')}\n", "    ")
+
+
+def _docstring(function: ast.FunctionDef, parameters: str, returns: str) -> str:
+    """Returns the docstring of `function`, with the notes for the generated method inserted before its errors."""
+    text, raises, errors = (ast.get_docstring(function) or "").partition("\n\nRaises:")
+    notes = [note for name, note in NOTES.items() if f"{name}:" in parameters and f"`{name}`" not in text]
+    if "Future[" in returns:
+        notes.append(PIPELINE_NOTE)
+    paragraphs = [text, textwrap.fill(" ".join(notes), 112)]
+    return "\n\n".join(filter(None, paragraphs)) + raises + errors
 
 
 def _tidied(text: str) -> str:

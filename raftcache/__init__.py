@@ -1,10 +1,16 @@
 """raftcache: a sharded, strongly consistent key-value cache, replicated with Raft.
 
-This module exports the client's API: `raftcache.Client`, `raftcache.AsyncClient`, the results, the errors,
-`raftcache.ops` and `raftcache.when`. Each name is imported on first use, so that a node or the command line does not
-pay for the client's imports. Type checkers read `__init__.pyi`.
+To use a cluster from Python, create a `Client`, or an `AsyncClient` for asyncio:
 
-The packages, from the top layer down. Imports point only down this list.
+    with raftcache.Client("n1:7400,n2:7400,n3:7400") as rc:
+        rc.put("user:42", b"ada", ttl=60)
+        print(rc.get("user:42").value)
+
+This module also exports the client's result and error classes, the `cached` decorator with its `codecs`, and the
+modules `ops` and `when`, which build batches and transactions. Each name is imported on first use, so that the server
+and the command line do not have to load the client. Type checkers read the names from `__init__.pyi`.
+
+The subpackages are internal. They are listed here from the top layer down, and each imports only those below it.
 
 - `cli`: the `raftcache` command.
 - `server`: the server process, which assembles and runs a node.
@@ -19,7 +25,7 @@ The packages, from the top layer down. Imports point only down this list.
 - `transport`: connections and RPCs between nodes.
 - `rdb`: Redis' format of DUMP and RDB files, and the parts in which collections are copied.
 - `statemachine`: the deterministic key-value state machine.
-- `auth`: users, roles and tokens, and the decision who may do what.
+- `auth`: users, roles and tokens, and permission checks.
 - `raft`: the Raft algorithm, without I/O.
 - `config`: the settings of a node.
 - `telemetry`: logs, metrics and traces.
@@ -29,7 +35,7 @@ The packages, from the top layer down. Imports point only down this list.
 - `model`: ids, key ranges and labels.
 - `v1`, `admin`: the generated protobuf code of the data API and the admin API.
 
-The modules that belong to no layer:
+The following modules do not belong to a layer:
 
 - `errors`: the error classes.
 - `clock`: the clocks.

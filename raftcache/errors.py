@@ -18,18 +18,23 @@ BUG: Final = "this node hit a bug (see its log); the request may or may not have
 
 
 class RaftCacheError(Exception):
-    """The base class of all errors. Each has a stable `reason`, `metadata`, and the flag `definite`, which is true if
-    the request certainly had no effect.
+    """The base class of all raftcache errors.
 
-    This class itself is raised for a bug on the server, and for an unknown error of a newer release.
+    The attribute `reason` is a stable name for the error, and `metadata` is a dict of details. `definite` is True if
+    the request had no effect and never will. Do not rely on the message, which may change between releases.
+
+    This class itself is raised only for a bug in the server, or for an error from a newer release that the client does
+    not know.
     """
 
     reason: ClassVar[str] = "INTERNAL"
     """The stable, machine-readable name of the error."""
     case: ClassVar[str] = ""
-    """The name of a class that shares its base's `reason`. It travels as `metadata["case"]`, and may change."""
+    """Distinguishes error classes that have the same `reason`. It is sent as `metadata["case"]`, and may change between
+    releases.
+    """
     definite: ClassVar[bool] = False
-    """Whether the failed request certainly had no effect, and never will."""
+    """True if the failed request had no effect and never will. If False, a write may have been applied."""
     retryable: ClassVar[bool] = False
     """Whether the same request may succeed if it is sent again later."""
 
@@ -39,11 +44,11 @@ class RaftCacheError(Exception):
     node: str = ""
     """The address of the node that the request was last sent to. Empty if it was never sent."""
     sent_by_node: bool = False
-    """Whether a node responded with this error. Otherwise it stems from the connection, a proxy or the client."""
+    """True if a node responded with this error, and False if it came from the connection, a proxy or the client."""
     attempts: int = 0
     """The number of times that the client sent the request."""
     elapsed: float = 0.0
-    """The seconds from the start of the client's call to this error."""
+    """The time in seconds from the start of the call until it failed."""
 
     def __init__(self, message: str, *, metadata: dict[str, str] | None = None) -> None:
         super().__init__(message)
@@ -70,7 +75,7 @@ def _unpickle(cls: type[RaftCacheError], args: tuple[object, ...]) -> RaftCacheE
 
 
 class InvalidRequest(RaftCacheError):
-    """The request is invalid and can never succeed. The message says what to change."""
+    """The request is invalid, so repeating it cannot succeed. The message explains what to change."""
 
     reason = "INVALID_REQUEST"
     definite = True
@@ -91,50 +96,56 @@ class TooLarge(InvalidRequest):
 
 
 class KeyTooLong(TooLarge):
-    """The key to write is longer than 64 KiB."""
+    """The key is longer than the limit of 64 KiB, so it cannot be written."""
 
     reason = "KEY_TOO_LONG"
 
 
 class ValueTooLarge(TooLarge):
-    """The value is larger than `limits.value_bytes_max`."""
+    """The value is larger than the server setting `limits.value_bytes_max` allows."""
 
     reason = "VALUE_TOO_LARGE"
 
 
 class BatchTooLarge(TooLarge):
-    """The batch or transaction has too many operations or bytes."""
+    """The batch or transaction exceeds a limit on its number of operations or its size. Split it into smaller
+    requests.
+    """
 
     reason = "BATCH_TOO_LARGE"
 
 
 class IdempotencyKeyReused(InvalidRequest):
-    """The call's idempotency key was used for another request."""
+    """The idempotency key was already used for a different request. Generate a new key for each write."""
 
     reason = "IDEMPOTENCY_KEY_REUSED"
 
 
 class CrossSlot(InvalidRequest):
-    """The keys of a transaction are in different slots. Give them a common hash tag, as in `{user1}.name`."""
+    """The keys of a transaction are in different hash slots. Give them a common hash tag, as in `{user1}.name` and
+    `{user1}.email`.
+    """
 
     reason = "CROSS_SLOT"
 
 
 class WrongType(InvalidRequest):
-    """The operation needs a plain value, and its key holds a collection such as a Redis hash or list."""
+    """The operation requires a plain value, but the key holds a Redis collection such as a hash or list."""
 
     reason = "WRONG_TYPE"
 
 
 class UnsupportedVersion(RaftCacheError):
-    """A file, message or command comes from a release that this one cannot read. The message names both versions."""
+    """A file, message or command was written by a release whose format this release cannot read. The message shows both
+    versions.
+    """
 
     reason = "UNSUPPORTED_VERSION"
     definite = True
 
 
 class ConfigError(RaftCacheError):
-    """A setting or parameter is unknown or out of range. The message names it."""
+    """A setting or parameter is unknown or has an invalid value. The message identifies the setting."""
 
     reason = "CONFIG"
     definite = True
@@ -144,8 +155,10 @@ class ConfigError(RaftCacheError):
 
 
 class NotLeader(RaftCacheError):
-    """The replica is not the leader of its shard, and proposed nothing. `metadata["leader_address"]` names the leader,
-    if it is known.
+    """The request was sent to a node that is not the shard's leader, and had no effect.
+
+    The client normally handles this error by retrying. If the leader is known, `metadata["leader_address"]` contains
+    its address.
     """
 
     reason = "NOT_LEADER"
@@ -164,7 +177,9 @@ class WrongShard(RaftCacheError):
 
 
 class Unavailable(RaftCacheError):
-    """The shard has no leader at the moment, or the node is stopping. The request had no effect."""
+    """The request cannot be served at the moment, for example because the shard has no leader or the node is shutting
+    down. It had no effect, and you can retry it later.
+    """
 
     reason = "UNAVAILABLE"
     definite = True
@@ -172,7 +187,9 @@ class Unavailable(RaftCacheError):
 
 
 class Overloaded(RaftCacheError):
-    """The node has reached a limit on its load, which the message names. The request had no effect."""
+    """The node rejected the request because it has reached a limit on its load, which the message identifies. The
+    request had no effect. Lower your request rate and retry.
+    """
 
     reason = "OVERLOADED"
     definite = True
@@ -218,8 +235,9 @@ class SessionWindow(RaftCacheError):
 
 
 class Compacted(RaftCacheError):
-    """The changes after a watcher's position are no longer kept. List the keys again, then watch from this error's
-    `position`.
+    """A watch has fallen so far behind that the changes after its position are no longer available.
+
+    Scan the keys again, and then start a new watch from the `position` attribute of this error.
     """
 
     reason = "COMPACTED"
@@ -230,15 +248,17 @@ class Compacted(RaftCacheError):
 
 
 class LeaseExpired(RaftCacheError):
-    """The lease has expired, was revoked, or was never granted. Its keys are gone."""
+    """The lease has expired, was revoked or never existed. Keys that are attached to a lease are deleted when it ends,
+    so create a new lease and write them again.
+    """
 
     reason = "LEASE_EXPIRED"
     definite = True
 
 
 class Fenced(RaftCacheError):
-    """The write's fencing token (`guard`) is outdated: the slot has seen a higher token of the same lock, so another
-    client has taken the lock since. Nothing was changed.
+    """The request was rejected because the fencing token in its `guard` is outdated: another client has acquired the
+    lock since you did. Nothing was changed. Stop the work that the lock protects.
     """
 
     reason = "FENCED"
@@ -246,8 +266,8 @@ class Fenced(RaftCacheError):
 
 
 class PreconditionFailed(RaftCacheError):
-    """A safety check refused an administrative request. The message says why, and how many failures the cluster
-    tolerates.
+    """An administrative request was rejected by a safety check. The message explains why, and how many failures the
+    cluster tolerates.
     """
 
     reason = "PRECONDITION_FAILED"
@@ -262,8 +282,10 @@ class NamespaceNotFound(RaftCacheError):
 
 
 class NamespaceChanged(NamespaceNotFound):
-    """The namespace was flushed, dropped or renamed after the node had looked up its name. Nothing was applied. For a
-    write in a session, that also holds for all other attempts with the same sequence number.
+    """The namespace was flushed, dropped or renamed while the request was in progress. The request had no effect and
+    can be retried.
+
+    For a write in a session, no other attempt with the same sequence number had any effect either.
     """
 
     reason = "NAMESPACE_CHANGED"
@@ -271,8 +293,8 @@ class NamespaceChanged(NamespaceNotFound):
 
 
 class QuotaExceeded(RaftCacheError):
-    """The write would exceed the quota of its namespace, and had no effect. The message names the namespace and the
-    limit.
+    """The write would exceed the quota of its namespace, and had no effect. Delete keys, raise the quota or enable
+    eviction. The message identifies the namespace and the limit.
     """
 
     reason = "QUOTA_EXCEEDED"
@@ -280,8 +302,8 @@ class QuotaExceeded(RaftCacheError):
 
 
 class Unauthenticated(RaftCacheError):
-    """Authentication failed: the client's password, token or certificate is missing, wrong or revoked, or the client does
-    not trust the node's certificate.
+    """Authentication failed. Either the client's password, token or certificate is missing, wrong or revoked, or the
+    client does not trust the node's certificate.
     """
 
     reason = "UNAUTHENTICATED"
@@ -289,7 +311,9 @@ class Unauthenticated(RaftCacheError):
 
 
 class PermissionDenied(RaftCacheError):
-    """The user is signed in, but none of its roles allows the request. The message names the missing right."""
+    """The user is authenticated, but none of the user's roles allows the request. The message identifies the missing
+    permission.
+    """
 
     reason = "PERMISSION_DENIED"
     definite = True
@@ -309,7 +333,7 @@ class OutcomeUnknown(RaftCacheError):
 
 
 class ResultDropped(RaftCacheError):
-    """An earlier attempt with this idempotency key was carried out, but its result was too large to keep."""
+    """An earlier attempt with this idempotency key was executed, but its result was too large to store."""
 
     reason = "RESULT_DROPPED"
     definite = False
@@ -319,7 +343,9 @@ class ResultDropped(RaftCacheError):
 
 
 class Corruption(RaftCacheError):
-    """Data on disk differs from what was written. The message names the file and the offset, and says what to do."""
+    """A node found corrupted data on its disk. If the request was a write, it may have been applied. The message
+    identifies the file and the offset, and explains what to do.
+    """
 
     reason = "CORRUPTION"
     definite = False
@@ -337,14 +363,18 @@ class RecordDamaged(Corruption):
 
 
 class KeyLost(Corruption):
-    """The request needs a damaged record of which no reachable replica has an intact copy. It had no effect."""
+    """The request needs a record that is corrupted, and no reachable replica has an intact copy. The request had no
+    effect.
+    """
 
     reason = "KEY_LOST"
     definite = True
 
 
 class StorageFull(RaftCacheError):
-    """The disk, the memory or the shard is full. The request had no effect."""
+    """The request was rejected because the disk, the memory or the shard is full. It had no effect, and can succeed
+    once space has been freed.
+    """
 
     reason = "STORAGE_FULL"
     definite = True
@@ -352,8 +382,8 @@ class StorageFull(RaftCacheError):
 
 
 class IdentityMismatch(RaftCacheError):
-    """A data directory, peer or message belongs to another cluster, node or incarnation than expected. The message
-    names both.
+    """A node, data directory or message does not have the expected identity. In a client, this usually means that an
+    endpoint now belongs to a different cluster. The message shows both identities.
     """
 
     reason = "IDENTITY_MISMATCH"
@@ -361,8 +391,8 @@ class IdentityMismatch(RaftCacheError):
 
 
 class ProtocolError(RaftCacheError):
-    """A peer sent damaged bytes, or speaks another protocol. The connection is closed, and the message says what was
-    wrong.
+    """A peer sent corrupted data or uses a different protocol, so the connection was closed. The message describes the
+    problem.
     """
 
     reason = "PROTOCOL"

@@ -1,7 +1,8 @@
-"""A pytest plugin. Its fixture `raftcache_cluster` gives a real cluster to the tests of programs that use raftcache.
+"""A pytest plugin that provides the fixture `raftcache_cluster`, a real local cluster for testing your application.
 
-pytest loads this module wherever raftcache is installed, so it imports the client only when a test uses the fixture.
-`raftcache dev` runs the cluster, with a separate state directory so that the user's own commands never find it.
+pytest loads this plugin wherever raftcache is installed, so the client is imported only when a test uses the fixture.
+The cluster is run by `raftcache dev` with its own state directory, so it does not interfere with a development cluster
+that you have started yourself.
 """
 
 import json
@@ -16,35 +17,37 @@ import pytest
 import raftcache
 
 TIMEOUT_SECONDS = 60.0
-"""The timeout of the fixture's client. It is long, because machines that run tests are busy."""
+"""The timeout of the fixture's client. It is generous because test machines are often heavily loaded."""
 _DEV = (sys.executable, "-m", "raftcache.cli", "dev")
 _READY = b'{"schema": "raftcache.dev-ready/'
 
 
 class LocalCluster:
-    """A test cluster whose nodes are processes on free ports of this machine. Nodes are numbered from 1."""
+    """The cluster that the `raftcache_cluster` fixture provides. Its nodes are local processes that listen on free
+    ports.
+
+    Use `client` directly, or pass `endpoints` to your application. To test a failure, call `kill` and `restart`.
+    """
 
     def __init__(self, endpoints: str, environment: dict[str, str], password: str | None = None) -> None:
         self.endpoints = endpoints
-        """The nodes' client addresses, separated by commas, as `Client`, `AsyncClient` and RAFTCACHE_ENDPOINTS take
-        them.
-        """
+        """The comma-separated addresses of the nodes, for `Client`, `AsyncClient` or `RAFTCACHE_ENDPOINTS`."""
         self.user = "admin" if password else None
-        """The name of the cluster's administrator if the pytest setting `raftcache_auth` is true, and otherwise None."""
+        """The administrator's user name if the pytest setting `raftcache_auth` is true, and None otherwise."""
         self.password = password
-        """That administrator's password, or None."""
+        """The administrator's password if the pytest setting `raftcache_auth` is true, and None otherwise."""
         self.client = raftcache.Client(endpoints, timeout=TIMEOUT_SECONDS, user=self.user, password=password)
-        """A client of the test cluster, which may do everything and stays open until the test ends."""
+        """A `Client` with full permissions and a timeout of 60 seconds. It is closed when the test ends."""
         self._environment = environment
         self._killed: set[int] = set()
 
     def kill(self, node: int) -> None:
-        """Ends a node as `kill -9` does."""
+        """Kills a node with SIGKILL to simulate a crash. Nodes are numbered from 1."""
         subprocess.run([*_DEV, "kill", str(node)], env=self._environment, check=True)
         self._killed.add(node)
 
     def restart(self) -> None:
-        """Starts the killed nodes again, with their data."""
+        """Restarts all nodes that `kill` has stopped. The nodes keep the data that they had."""
         if self._killed:
             subprocess.run([*_DEV, "start", *map(str, sorted(self._killed))], env=self._environment, check=True)
             self._killed.clear()
@@ -52,14 +55,21 @@ class LocalCluster:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     """Registers the pytest settings for the number of nodes and shards of the test cluster, and its access control."""
-    parser.addini("raftcache_nodes", "Nodes of the raftcache_cluster fixture.", default="1")
-    parser.addini("raftcache_shards", "Shards of the raftcache_cluster fixture.", default="2")
-    parser.addini("raftcache_auth", "Whether the raftcache_cluster fixture has access control on.", "bool", False)
+    parser.addini("raftcache_nodes", "Number of nodes in the raftcache_cluster fixture.", default="1")
+    parser.addini("raftcache_shards", "Number of shards in the raftcache_cluster fixture.", default="2")
+    parser.addini("raftcache_auth", "Enable access control in the raftcache_cluster fixture.", "bool", False)
 
 
 @pytest.fixture
 def raftcache_cluster(_raftcache_nodes: tuple[str, dict[str, str], str | None]) -> Iterator[LocalCluster]:
-    """A running raftcache cluster whose default namespace is empty. Its processes are shared by the tests of a session."""
+    """Provides a running raftcache cluster as a `LocalCluster`.
+
+    The cluster starts once per test session. Before each test, all keys in the default namespace are deleted, but other
+    namespaces, leases and locks remain. After each test, killed nodes are restarted.
+
+    You can configure the cluster with the pytest settings `raftcache_nodes` (default 1), `raftcache_shards` (default 2)
+    and `raftcache_auth` (default false), which enables access control.
+    """
     cluster = LocalCluster(*_raftcache_nodes)
     with cluster.client:
         cluster.client.delete_range(start=b"\0")

@@ -29,14 +29,14 @@ Collecting one closes its connections, which would need the ended loop or touch 
 
 
 class AsyncClient(AsyncMethods, ConfiguredClient):
-    """A client of a raftcache cluster for asyncio. It has the methods of `Client`, to be awaited, and serves one event
-    loop at a time.
+    """An asyncio client for a raftcache cluster. It has the same parameters, methods and errors as `Client`.
 
         async with raftcache.AsyncClient("n1:7400,n2:7400,n3:7400") as rc:
             await rc.put("user:42", b"ada")
             print((await rc.get("user:42")).value)
 
-    It is safe with many tasks and after a fork. A write whose task is cancelled may have been applied.
+    Any number of tasks can share the client, but it can be used on only one event loop at a time. It remains usable in
+    both processes after a fork. If you cancel a task during a write, the write may or may not be applied.
     """
 
     _driver: AsyncDriver | None = None
@@ -50,10 +50,19 @@ class AsyncClient(AsyncMethods, ConfiguredClient):
         consistency: Consistency | None = None,
         timeout: float | None = None,  # noqa: ASYNC109 - as in all methods of the client
     ) -> Entry | None:
-        """Reads a key. The result is its entry, or None if the key does not exist.
+        """Reads a key and returns its `Entry`, or None if the key does not exist.
 
-        With `max_age`, the nearest replica serves the read if it is at most that many seconds behind. Otherwise the leader
-        does. A client with a `Cache` answers reads of hot keys from its own memory.
+        If a slightly outdated value is acceptable, set `max_age` to a number of seconds or a `timedelta`. The nearest
+        replica then serves the read, provided that it is no further behind than `max_age`. If it is further behind, the
+        leader serves the read.
+
+        If the client has a `Cache`, it serves frequently read keys from its own memory.
+
+        `consistency="stale"` lets any replica respond, possibly with outdated data. It defaults to the client's
+        setting. `timeout` limits the call, including retries, to that many seconds. It defaults to the client's
+        timeout.
+
+        Raises: `WrongType` if the key holds a Redis collection, such as a hash or list.
         """
         cache = (self._driver or self._current_driver()).core.cache
         # This is a shortcut: the general path below also uses the cache, once it has checked the arguments.
@@ -64,8 +73,9 @@ class AsyncClient(AsyncMethods, ConfiguredClient):
         return await self._current_driver().run_operation(ops.get(key, max_age=max_age), timeout, consistency)
 
     def cache_stats(self) -> CacheStats:
-        """Returns the hits, the misses by reason and the size of the client's `Cache` in this process. All counts are 0
-        if it has none.
+        """Returns the hit and miss counts and the current size of the client's `Cache` in this process.
+
+        All numbers are 0 if the client was created without a cache. This method does not send a request.
         """
         driver = self._driver
         if driver is None or driver.core.cache is None or driver.process_id != os.getpid():
@@ -84,11 +94,19 @@ class AsyncClient(AsyncMethods, ConfiguredClient):
         kinds: Iterable[EventKind] = (),
         timeout: float | None = None,
     ) -> "AsyncWatch":
-        """Returns an `AsyncWatch` of the changes of a key, a prefix or the range `[start, end)`, for an `async with`
-        block.
+        """Returns an `AsyncWatch` that reports changes to keys. Use it in an `async with` block, and iterate over it
+        with `async for` to receive events.
 
-        It begins now, or after the `position` of an earlier watch. `previous` adds the previous entry to each event,
-        and `kinds` selects types of events. `timeout` limits each search for a node that serves the watch.
+        Select the keys with `key`, with `prefix`, or with `start` (inclusive) and `end` (exclusive). Without these
+        arguments, the watch covers the whole namespace.
+
+        - `position`: the `position` of an earlier watch, from which this watch resumes. By default, the watch reports
+          the changes that happen after you enter the block.
+        - `previous`: if True, each event also contains the key's entry from before the change.
+        - `kinds`: the kinds of events to report, out of `"put"`, `"delete"`, `"expired"` and `"evicted"`. By default,
+          all kinds are reported.
+        - `timeout`: how many seconds to keep looking for a node that can serve the watch, both at the start and after a
+          failure. It does not limit the wait for events, and defaults to the client's timeout.
         """
         from raftcache.client.watch import AsyncWatch, watch_request
 
@@ -96,8 +114,13 @@ class AsyncClient(AsyncMethods, ConfiguredClient):
         return AsyncWatch(self._current_driver(), create, self._options.resolve_timeout(timeout))
 
     def pipeline(self, *, window: int = DEFAULT_WINDOW, timeout: float | None = None) -> "AsyncPipeline":
-        """Returns an `AsyncPipeline`, which keeps up to `window` operations in flight, for an `async with` block.
-        `timeout` applies to each operation, and begins when its turn comes.
+        """Returns an `AsyncPipeline`, which sends operations without waiting for each response. Use it with
+        `async with`.
+
+        - `window`: the maximum number of operations that may be waiting for a response, 1,000 by default. When it is
+          reached, adding another operation waits until an earlier one has completed.
+        - `timeout`: the number of seconds allowed for each operation, not counting the time that it spends queued in
+          the client. It defaults to the client's timeout.
         """
         from raftcache.client.pipelines import AsyncPipeline
 
@@ -108,8 +131,15 @@ class AsyncClient(AsyncMethods, ConfiguredClient):
     def lease(
         self, key: str | bytes, *, ttl: Duration = DEFAULT_LEASE_TTL
     ) -> "AsyncLeaseContext[Lease[asyncio.Event]]":
-        """Returns a context manager for `async with` that grants a lease in the slot of `key`, keeps it alive, and
-        revokes it at the end. See `Client.lease`.
+        """Returns a context manager that holds a lease for the duration of an `async with` block.
+
+        Entering the block creates a `Lease`, which the client renews in the background and revokes when the block ends.
+        Keys that you write with `lease=lease` are deleted when the lease ends.
+
+        - `key`: selects the hash slot of the lease. Only keys in the same slot can be attached, so give them a common
+          hash tag such as `{worker1}`.
+        - `ttl`: how long the lease lasts without a renewal, for example after your process has died. It is a number of
+          seconds or a `timedelta`, and defaults to 15 seconds.
         """
         from raftcache.client import lock_contexts
         from raftcache.client.flows import leases
@@ -124,8 +154,22 @@ class AsyncClient(AsyncMethods, ConfiguredClient):
         wait: float | None = None,
         value: str | bytes = b"",
     ) -> "AsyncLeaseContext[Lock[asyncio.Event]]":
-        """Returns a context manager and decorator that holds a distributed lock during an `async with` block or a
-        coroutine. See `Client.lock`.
+        """Returns a context manager that holds a distributed lock during an `async with` block. It can also decorate an
+        `async def` function.
+
+        Entering the block waits for the lock and gives you a `Lock`, which the client renews in the background and
+        releases when the block ends. Waiting clients acquire the lock in the order of their arrival. Locks are not
+        reentrant.
+
+        - `name`: the name of the lock. Lock names are separate from keys.
+        - `ttl`: how long the lock stays held without a renewal, for example after your process has died. It is a number
+          of seconds or a `timedelta`, and defaults to 15 seconds.
+        - `wait`: the maximum number of seconds to wait for the lock. With 0, the client does not wait. By default, it
+          waits indefinitely.
+        - `value`: a description of the holder, which other clients can read with `lock_holder`.
+
+        Raises: `LockHeld` on entering the block, if the lock is not acquired within `wait` or this task already holds
+        it; `LockLost` on leaving the block, if the lock was lost while the block was running.
         """
         from raftcache.client import lock_contexts
         from raftcache.client.flows import leases
@@ -135,14 +179,17 @@ class AsyncClient(AsyncMethods, ConfiguredClient):
         )
 
     def election(self, name: str | bytes) -> "AsyncElection":
-        """Returns the leader election of this name, to campaign in or to observe. See `Election`."""
+        """Returns the `AsyncElection` with the given name, which you can use to become its leader or to find the
+        current leader.
+        """
         from raftcache.client.lock_contexts import AsyncElection
 
         return AsyncElection(self._current_driver, name)
 
     async def close(self) -> None:
-        """Ends the calls in flight and closes the connections. It may be called again; all other methods then raise
-        `ClientClosed`.
+        """Closes the client's connections and aborts any calls that are in progress.
+
+        Later requests raise `ClientClosed`. It is safe to close a client more than once.
         """
         self._closed = True
         driver = self._driver

@@ -60,11 +60,15 @@ class _MisuseGuard:
 
 
 class LeaseContext(_MisuseGuard, Generic[Held]):
-    """The context manager and decorator that `Client.lease`, `Client.lock` and `Election.campaign` return.
+    """A context manager and decorator that holds a lease or lock while your code runs.
 
-    Each `with` block, and each call of a decorated function, acquires a lease or lock of its own. Threads may share the
-    object. A decorated function cannot see `lost`, so its call raises `LockLost` or `LeaseExpired` at the end if it
-    lost what it held.
+    `Client.lease`, `Client.lock` and `Election.campaign` return this object. It does not hold anything itself. Each
+    `with` block and each call of a decorated function acquires the lease or lock separately, so you can reuse the
+    object and share it between threads.
+
+    A `with` block gives you the `Lease` or `Lock`, whose `lost` event you can check. A decorated function has no access
+    to that event. If the lock or lease is lost while the function runs, the call raises `LockLost` or `LeaseExpired`
+    after the function has returned.
     """
 
     def __init__(
@@ -93,13 +97,14 @@ class LeaseContext(_MisuseGuard, Generic[Held]):
     ) -> None:
         """Releases the lease or lock that this `with` block acquired.
 
-        Raises: `LockLost` if the block of a `Client.lock` ends normally but has lost its lock meanwhile.
+        Raises: `LockLost` if a `Client.lock` block ends without an exception, but lost its lock while it was running.
         """
         self._blocks.take(sys._getframe(1), threading.get_ident()).__exit__(kind, error, traceback)
 
     def __call__(self, function: Callable[P, T]) -> Callable[P, T]:
-        """Wraps `function` so that each call holds the lease or lock. Raises: `TypeError` for a generator or coroutine
-        function.
+        """Decorates `function` so that each call holds the lease or lock while it runs.
+
+        Raises: `TypeError` if `function` is a generator or an `async def` function.
         """
         _check_decorated(function, is_async=False)
 
@@ -142,7 +147,12 @@ class LeaseContext(_MisuseGuard, Generic[Held]):
 
 
 class AsyncLeaseContext(_MisuseGuard, Generic[Held]):
-    """The `LeaseContext` of an `AsyncClient`, for `async with` and for decorating an `async def`. Tasks may share the object."""
+    """An asynchronous context manager and decorator that holds a lease or lock while your code runs.
+
+    `AsyncClient.lease`, `AsyncClient.lock` and `AsyncElection.campaign` return this object. Use it with `async with`,
+    or to decorate an `async def` function. You can reuse it and share it between tasks. In all other respects, it
+    behaves like `LeaseContext`.
+    """
 
     _STATEMENT = "async with"
 
@@ -172,13 +182,15 @@ class AsyncLeaseContext(_MisuseGuard, Generic[Held]):
     ) -> None:
         """Releases the lease or lock that this `async with` block acquired.
 
-        Raises: `LockLost` if the block of an `AsyncClient.lock` ends normally but has lost its lock meanwhile.
+        Raises: `LockLost` if an `AsyncClient.lock` block ends without an exception, but lost its lock while it was
+        running.
         """
         await self._blocks.take(sys._getframe(1), asyncio.current_task()).__aexit__(kind, error, traceback)
 
     def __call__(self, function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T]]:
-        """Wraps a coroutine function so that each call holds the lease or lock. Raises: `TypeError` for any other
-        function.
+        """Decorates an `async def` function so that each call holds the lease or lock while it runs.
+
+        Raises: `TypeError` if `function` is a generator or is not an `async def` function.
         """
         _check_decorated(function, is_async=True)
 
@@ -280,8 +292,9 @@ def _check_decorated(function: Callable[..., Any], *, is_async: bool) -> None:
 
 
 class Election:
-    """A leader election among clients, as `Client.election` returns it. The leader is the holder of the lock of the
-    same name.
+    """An election in which clients compete to become the single leader. Create it with `Client.election`.
+
+    An election is built on the lock with the same name, and the leader is the client that holds this lock.
     """
 
     def __init__(self, get_driver: Callable[[], SyncDriver], name: str | bytes) -> None:
@@ -291,21 +304,31 @@ class Election:
     def campaign(
         self, value: str | bytes, *, ttl: Duration = DEFAULT_LEASE_TTL, wait: float | None = None
     ) -> LeaseContext[Lock[threading.Event]]:
-        """Returns a context manager that waits until the caller is elected, and resigns at the end of the `with` block.
-        Leadership ends earlier if `lost` is set. Observers see `value`.
+        """Returns a context manager that makes you the leader for the duration of a `with` block.
 
-        Raises: `LockHeld` after `wait` seconds, or at once if this thread leads already.
+        Entering the block waits until you are elected, and leaving it resigns. The block gives you a `Lock`. You can
+        lose the leadership before the block ends, so stop acting as the leader when the lock's `lost` event is set.
+
+        - `value`: identifies you to other clients, which see it as `Holder.value`.
+        - `ttl`: how long the leadership lasts without a renewal, for example after your process has died. It is a
+          number of seconds or a `timedelta`, and defaults to 15 seconds.
+        - `wait`: the maximum number of seconds to wait. By default, the client waits indefinitely.
+
+        Raises: `LockHeld` on entering the block, if you are not elected within `wait` or this thread is already the
+        leader.
         """
         return LeaseContext(self._get_driver, lock_factory(self._name, ttl, wait, value))
 
     def leader(self) -> Holder | None:
-        """Returns the current leader, or None if there is none."""
+        """Returns the current leader as a `Holder`, or None if there is no leader."""
         driver = self._get_driver()
         return driver.run(lock_holder(driver.core, self._name))
 
     def observe(self) -> Iterator[Holder | None]:
-        """Yields the current leader, and then the new one after each change; None means no leader. A leader that comes
-        and goes between two polls is left out.
+        """Yields the current leader as a `Holder`, and then yields again each time the leader changes.
+
+        None means that there is no leader. The client polls for changes, so it can miss a leader that is elected and
+        resigns between two polls.
 
         Raises: `DeadlineExceeded` if the cluster does not respond within the client's timeout.
         """
@@ -316,7 +339,9 @@ class Election:
 
 
 class AsyncElection:
-    """A leader election among clients, for asyncio. It has the methods of `Election`, for `async with`, `await` and
+    """An election in which clients compete to become the single leader. Create it with `AsyncClient.election`.
+
+    It has the same methods as `Election`. Use `campaign` with `async with`, `leader` with `await`, and `observe` with
     `async for`.
     """
 
@@ -327,19 +352,33 @@ class AsyncElection:
     def campaign(
         self, value: str | bytes, *, ttl: Duration = DEFAULT_LEASE_TTL, wait: float | None = None
     ) -> AsyncLeaseContext[Lock[asyncio.Event]]:
-        """Returns a context manager for `async with` that waits until the caller is elected, and resigns at the end.
-        See `Election.campaign`.
+        """Returns a context manager that makes you the leader for the duration of an `async with` block.
+
+        Entering the block waits until you are elected, and leaving it resigns. The block gives you a `Lock`. You can
+        lose the leadership before the block ends, so stop acting as the leader when the lock's `lost` event is set.
+
+        - `value`: identifies you to other clients, which see it as `Holder.value`.
+        - `ttl`: how long the leadership lasts without a renewal, for example after your process has died. It is a
+          number of seconds or a `timedelta`, and defaults to 15 seconds.
+        - `wait`: the maximum number of seconds to wait. By default, the client waits indefinitely.
+
+        Raises: `LockHeld` on entering the block, if you are not elected within `wait` or this task is already the
+        leader.
         """
         return AsyncLeaseContext(self._get_driver, lock_factory(self._name, ttl, wait, value))
 
     async def leader(self) -> Holder | None:
-        """Returns the current leader, or None if there is none."""
+        """Returns the current leader as a `Holder`, or None if there is no leader."""
         driver = self._get_driver()
         return await driver.run(lock_holder(driver.core, self._name))
 
     async def observe(self) -> AsyncIterator[Holder | None]:
-        """Yields the current leader, and then the new one after each change; None means no leader. See
-        `Election.observe`.
+        """Yields the current leader as a `Holder`, and then yields again each time the leader changes.
+
+        None means that there is no leader. The client polls for changes, so it can miss a leader that is elected and
+        resigns between two polls.
+
+        Raises: `DeadlineExceeded` if the cluster does not respond within the client's timeout.
         """
         driver, leader = self._get_driver(), await self.leader()
         while True:

@@ -69,14 +69,25 @@ class SyncMethods:
         guard: Guard | None = None,
         timeout: float | None = None,
     ) -> PutResult:
-        """Writes a key if all conditions hold. `if_revision` is compared with `Entry.revision`; 0 means that the key is
-        absent.
+        """Stores a value under a key, replacing any existing value, and returns a `PutResult`.
 
-        The key expires after `ttl` seconds, or at that `datetime`. With `sliding`, each read restarts the TTL. Without
-        `ttl` the key loses its previous TTL, unless `keep_ttl` is set. The same holds for its `lease`. `guard` is the
-        fencing token of a lock.
+        - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. `math.inf`
+          means never. By default, the key gets the namespace's default TTL, or no TTL if the namespace has no default.
+        - `sliding`: if True, reading the key restarts its TTL. `ttl` must then be a duration.
+        - `keep_ttl`: if True, the key keeps its current TTL and lease. It cannot be combined with `ttl` or `sliding`.
+        - `if_absent`, `if_exists`: write only if the key does not exist, or only if it exists.
+        - `if_version`, `if_revision`: write only if the key's `Entry.version` or `Entry.revision` equals this number. Both
+          are 0 for a key that does not exist.
+        - `return_previous`: if True, `PutResult.previous` contains the entry that was replaced.
+        - `lease`: a `Lease` or a lease id. The key is deleted when that lease ends. By default, the key is detached from
+          any lease that it had.
+        - `guard`: the `guard` of a lock that you hold. It makes the write fail if a later holder of the lock has already
+          used its own guard in the key's hash slot.
 
-        Raises: `ConditionFailed` with the stored entry; `LeaseExpired`; `Fenced`; `AmbiguousResult`.
+        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+
+        Raises: `ConditionFailed`, which contains the current entry, if an `if_` condition is false; `LeaseExpired` if
+        `lease` has ended; `Fenced` if `guard` is outdated; `AmbiguousResult` if the outcome of the write is unknown.
         """
         return self._current_driver().run_operation(
             ops.put(
@@ -108,9 +119,18 @@ class SyncMethods:
         guard: Guard | None = None,
         timeout: float | None = None,
     ) -> DeleteResult:
-        """Deletes a key if all conditions hold. Deleting an absent key is not an error; the result says whether it existed.
+        """Deletes a key and returns a `DeleteResult`, which is true if the key existed. A missing key is not an error.
 
-        Raises: `ConditionFailed` with the stored entry; `AmbiguousResult`.
+        - `if_absent`, `if_exists`: require that the key does not exist, or that it exists.
+        - `if_version`, `if_revision`: delete only if the key's `Entry.version` or `Entry.revision` equals this number.
+        - `return_previous`: if True, `DeleteResult.previous` contains the entry that was deleted.
+        - `guard`: the `guard` of a lock that you hold. It makes the write fail if a later holder of the lock has already
+          used its own guard in the key's hash slot.
+
+        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+
+        Raises: `ConditionFailed`, which contains the current entry, if an `if_` condition is false; `Fenced` if `guard` is
+        outdated; `AmbiguousResult` if the outcome of the write is unknown.
         """
         return self._current_driver().run_operation(
             ops.delete(
@@ -137,10 +157,20 @@ class SyncMethods:
         lease: SupportsIndex | None = None,
         timeout: float | None = None,
     ) -> CasResult:
-        """Compare-and-swap: writes a key if its value is `expected`, or if it is absent and `expected` is None. The TTL
-        arguments are those of `put`.
+        """Atomically sets a key to `value` if its current value equals `expected` (compare-and-swap).
 
-        Raises: `AmbiguousResult`.
+        Pass None as `expected` to write only if the key does not exist. A mismatch is not an error: the returned
+        `CasResult` is then false and contains the current entry.
+
+        - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. `math.inf`
+          means never. By default, the key gets the namespace's default TTL, or no TTL if the namespace has no default.
+        - `sliding`: if True, reading the key restarts its TTL. `ttl` must then be a duration.
+        - `keep_ttl`: if True, the key keeps its current TTL and lease. It cannot be combined with `ttl` or `sliding`.
+        - `lease`: a `Lease` or a lease id. The key is deleted when that lease ends.
+
+        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+
+        Raises: `LeaseExpired` if `lease` has ended; `AmbiguousResult` if the outcome of the write is unknown.
         """
         return self._current_driver().run_operation(
             ops.cas(key, expected, value, ttl=ttl, sliding=sliding, keep_ttl=keep_ttl, lease=lease), timeout=timeout
@@ -158,13 +188,22 @@ class SyncMethods:
         sliding: bool = False,
         timeout: float | None = None,
     ) -> int:
-        """Adds `delta` to the integer that a key stores as decimal digits, and returns the sum. An absent key counts as
-        `initial`.
+        """Atomically adds `delta` to a counter and returns the new value.
 
-        `ttl` applies only if this creates the key. So `incr(key, maximum=100, ttl=60)` limits a rate to 100 a minute.
+        A counter is a signed 64-bit integer that is stored as decimal text, such as `b"42"`. `delta` may be negative. For
+        example, `incr(key, maximum=100, ttl=60)` implements a rate limit of 100 calls per minute.
 
-        Raises: `ConditionFailed`, with the stored entry and its TTL, if the sum would pass `minimum` or `maximum`;
-        `InvalidRequest` if the value is not an integer or the sum overflows 64 bits; `AmbiguousResult`.
+        - `initial`: the value to which `delta` is added if the key does not exist.
+        - `minimum`, `maximum`: inclusive bounds for the new value. They are not supported in a transaction.
+        - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. It applies
+          only if this operation creates the key.
+        - `sliding`: if True, reading the key restarts its TTL. `ttl` must then be a duration.
+
+        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+
+        Raises: `ConditionFailed`, which contains the current entry and its TTL, if the new value would be out of bounds;
+        `InvalidRequest` if the stored value is not an integer or the sum would overflow; `AmbiguousResult` if the outcome
+        of the write is unknown.
         """
         return self._current_driver().run_operation(
             ops.incr(key, delta, initial=initial, minimum=minimum, maximum=maximum, ttl=ttl, sliding=sliding),
@@ -180,28 +219,51 @@ class SyncMethods:
         sliding: bool = False,
         timeout: float | None = None,
     ) -> int:
-        """Appends bytes to the value of a key, and returns the new length. An absent key is created, with `ttl`.
+        """Appends bytes to the value of a key and returns the new length of the value in bytes.
 
-        Raises: `ValueTooLarge` if the new value would exceed the limit; `AmbiguousResult`.
+        If the key does not exist, it is created. `ttl` and `sliding` apply only in that case. `ttl` is a number of seconds,
+        a `timedelta` or a `datetime` with a time zone. With `sliding=True`, `ttl` must be a duration, and reading the key
+        restarts the TTL.
+
+        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+
+        Raises: `ValueTooLarge` if the new value would exceed the size limit; `AmbiguousResult` if the outcome of the write
+        is unknown.
         """
         return self._current_driver().run_operation(ops.append(key, value, ttl=ttl, sliding=sliding), timeout=timeout)
 
     def touch(self, key: str | bytes, ttl: Ttl, *, sliding: bool = False, timeout: float | None = None) -> bool:
-        """Sets the TTL of a key, in any form that `put` takes. Returns False if the key does not exist.
+        """Sets a new time to live (TTL) on a key. Returns True if the key exists, and False otherwise.
 
-        The key's version and revision do not change. Raises: `AmbiguousResult`.
+        `ttl` is a number of seconds, a `timedelta` or a `datetime` with a time zone. With `sliding=True`, `ttl` must be a
+        duration, and reading the key restarts the TTL. The key's value, version and revision do not change.
+
+        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+
+        Raises: `AmbiguousResult` if the outcome of the write is unknown.
         """
         return self._current_driver().run_operation(ops.touch(key, ttl, sliding=sliding), timeout=timeout)
 
     def persist(self, key: str | bytes, *, timeout: float | None = None) -> bool:
-        """Removes the TTL of a key. Returns False if the key does not exist. Raises: `AmbiguousResult`."""
+        """Removes the time to live (TTL) of a key. Returns True if the key exists, and False otherwise.
+
+        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+
+        Raises: `AmbiguousResult` if the outcome of the write is unknown.
+        """
         return self._current_driver().run_operation(ops.persist(key), timeout=timeout)
 
     def ttl(
         self, key: str | bytes, *, consistency: Consistency | None = None, timeout: float | None = None
     ) -> float | None:
-        """Returns the seconds until a key expires: `math.inf` if it has no TTL, and None if it does not exist. This does
-        not renew a sliding TTL.
+        """Returns the remaining time to live (TTL) of a key in seconds.
+
+        The result is `math.inf` if the key has no TTL, and None if the key does not exist. Checking a sliding TTL does not
+        restart it.
+
+        `consistency="stale"` lets any replica respond, possibly with outdated data. It defaults to the client's
+        setting. `timeout` limits the call, including retries, to that many seconds. It defaults to the client's
+        timeout.
         """
         return self._current_driver().run_operation(ops.ttl(key), consistency=consistency, timeout=timeout)
 
@@ -215,21 +277,47 @@ class SyncMethods:
         keep_ttl: bool = False,
         timeout: float | None = None,
     ) -> Entry | None:
-        """Writes a key as `put` does, and returns its previous entry, or None. Raises: `AmbiguousResult`."""
+        """Atomically stores a value under a key and returns the previous `Entry`, or None if the key did not exist.
+
+        - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. `math.inf`
+          means never. By default, the key gets the namespace's default TTL, or no TTL if the namespace has no default.
+        - `sliding`: if True, reading the key restarts its TTL. `ttl` must then be a duration.
+        - `keep_ttl`: if True, the key keeps its current TTL and lease. It cannot be combined with `ttl` or `sliding`.
+
+        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+
+        Raises: `WrongType` if the key holds a Redis collection, such as a hash or list; `AmbiguousResult` if the outcome of
+        the write is unknown.
+        """
         return self._current_driver().run_operation(
             ops.get_and_set(key, value, ttl=ttl, sliding=sliding, keep_ttl=keep_ttl), timeout=timeout
         )
 
     def get_and_delete(self, key: str | bytes, *, timeout: float | None = None) -> Entry | None:
-        """Deletes a key, and returns its previous entry, or None. Among concurrent callers only one gets the entry. Raises:
-        `AmbiguousResult`.
+        """Atomically deletes a key and returns its last `Entry`, or None if the key did not exist.
+
+        If several clients call this for the same key at the same time, only one of them receives the entry.
+
+        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+
+        Raises: `WrongType` if the key holds a Redis collection, such as a hash or list; `AmbiguousResult` if the outcome of
+        the write is unknown.
         """
         return self._current_driver().run_operation(ops.get_and_delete(key), timeout=timeout)
 
     def get_and_touch(
         self, key: str | bytes, ttl: Ttl, *, sliding: bool = False, timeout: float | None = None
     ) -> Entry | None:
-        """Sets the TTL of a key, and returns its entry with the previous TTL, or None. Raises: `AmbiguousResult`."""
+        """Atomically reads a key and sets a new time to live (TTL). Returns the `Entry`, or None if the key does not exist.
+
+        `ttl` is a number of seconds, a `timedelta` or a `datetime` with a time zone. With `sliding=True`, `ttl` must be a
+        duration, and reading the key restarts the TTL. The returned entry shows the TTL that the key had before the change.
+
+        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+
+        Raises: `WrongType` if the key holds a Redis collection, such as a hash or list; `AmbiguousResult` if the outcome of
+        the write is unknown.
+        """
         return self._current_driver().run_operation(ops.get_and_touch(key, ttl, sliding=sliding), timeout=timeout)
 
     @overload
@@ -263,13 +351,19 @@ class SyncMethods:
         guard: Guard | None = None,
         timeout: float | None = None,
     ) -> TxnResult[Any]:
-        """Runs `then` if all conditions hold, and `otherwise` if not, as one atomic transaction. All keys must be in one
-        slot: give them a common `{tag}`, or use a pinned namespace.
+        """Runs an atomic transaction and returns a `TxnResult`, which is true if all conditions held.
 
-        `guard` is the fencing token of a held lock (`lock.guard`).
+        If all `conditions` hold, the operations in `then` run. If any condition is false, the operations in `otherwise` run
+        instead. Build conditions with `raftcache.when` and operations with `raftcache.ops`. All keys must be in the same
+        hash slot, so give them a common hash tag, as in `{cart:7}.items` and `{cart:7}.owner`, or use a pinned namespace.
 
-        Raises: `Fenced` if that token is outdated, in which case neither branch runs; `CrossSlot`; `InvalidRequest`;
-        `AmbiguousResult`.
+        To protect the transaction with a lock that you hold, pass `guard=lock.guard`. If a later holder of the lock has
+        already used its own guard in this slot, neither branch runs.
+
+        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+
+        Raises: `CrossSlot` if the keys are in different slots; `Fenced` if `guard` is outdated; `InvalidRequest` if the
+        transaction is empty or contains another transaction; `AmbiguousResult` if its outcome is unknown.
         """
         return self._current_driver().run_operation(ops.txn(conditions, then, otherwise, guard=guard), timeout=timeout)
 
@@ -298,10 +392,17 @@ class SyncMethods:
         consistency: Consistency | None = None,
         timeout: float | None = None,
     ) -> list[Any]:
-        """Runs many independent operations, and returns a result or an error for each, in their order.
+        """Runs a list of operations from `raftcache.ops` and returns their results in the same order.
 
-        The batch is not atomic. The writes of a slot take effect in the order given, and so do all operations on one key,
-        also if some are retried.
+        A batch is not atomic. Each operation succeeds or fails independently, and a failed operation has a `RaftCacheError`
+        in place of its result, so check the list for errors. The keys may belong to any shards.
+
+        Operations on the same key take effect in the order of the list, even if some have to be retried. The same is true
+        of writes to different keys in the same hash slot. Other operations may run concurrently.
+
+        `consistency="stale"` lets any replica respond, possibly with outdated data. It defaults to the client's
+        setting. `timeout` limits the call, including retries, to that many seconds. It defaults to the client's
+        timeout.
         """
         from raftcache.client.flows import calls
 
@@ -316,10 +417,17 @@ class SyncMethods:
         consistency: Consistency | None = None,
         timeout: float | None = None,
     ) -> list[Entry | None]:
-        """Reads many keys of any shards, with one request for each leader. Returns the entry of each key, or None. The reads
-        are not one snapshot.
+        """Reads several keys and returns a list with the `Entry` of each key, or None for a key that does not exist.
 
-        Raises the error of the first key that could not be read. `batch` returns errors one by one instead.
+        The results are in the order of `keys`. The keys may belong to any shards, and are not read at a single point in
+        time. With `max_age`, a number of seconds or a `timedelta`, the entries may be out of date by up to that much.
+
+        `consistency="stale"` lets any replica respond, possibly with outdated data. It defaults to the client's
+        setting. `timeout` limits the call, including retries, to that many seconds. It defaults to the client's
+        timeout.
+
+        Raises: the error of the first key that could not be read. To get a separate result or error for each key, use
+        `batch`.
         """
         from raftcache.client.flows import calls
 
@@ -337,9 +445,20 @@ class SyncMethods:
         consistency: Consistency | None = None,
         timeout: float | None = None,
     ) -> Iterator[Entry]:
-        """Yields the entries with a prefix, or in `[start, end)`, in key order. It fetches them page by page.
+        """Iterates over the entries in a range of keys, in key order.
 
-        Neither pages nor shards are read from one snapshot. `timeout` applies to each page.
+        Select the keys either with `prefix`, or with `start` (inclusive) and `end` (exclusive). Without these arguments,
+        the scan covers the whole namespace. `limit` is the maximum number of entries to return. With `keys_only=True`, the
+        entries have empty values.
+
+        A scan is not a snapshot. A key that exists throughout the scan is returned exactly once, but a key that is created
+        or deleted during the scan may or may not be returned.
+
+        Entries are fetched in pages of up to 1,000 as you iterate. `timeout` is the number of seconds allowed for each
+        page, and defaults to the client's timeout.
+
+        `consistency="stale"` lets any replica respond, possibly with outdated data. It defaults to the client's
+        setting.
         """
         from raftcache.client.flows import calls
 
@@ -366,8 +485,16 @@ class SyncMethods:
         consistency: Consistency | None = None,
         timeout: float | None = None,
     ) -> int:
-        """Returns the number of keys with a prefix, or in `[start, end)`. Like `scan`, it reads page by page and not from
-        one snapshot.
+        """Returns the number of keys in a range.
+
+        Select the keys either with `prefix`, or with `start` (inclusive) and `end` (exclusive). Without these arguments,
+        all keys in the namespace are counted. A key that is created or deleted during the call may or may not be counted.
+
+        The keys are counted in pages. `timeout` is the number of seconds allowed for each page, and defaults to the
+        client's timeout.
+
+        `consistency="stale"` lets any replica respond, possibly with outdated data. It defaults to the client's
+        setting.
         """
         from raftcache.client.flows import calls
 
@@ -385,14 +512,19 @@ class SyncMethods:
         progress: Callable[[int], object] | None = None,
         timeout: float | None = None,
     ) -> int:
-        """Deletes the keys with a prefix, or in `[start, end)`, and returns their number. Keys that are created meanwhile
-        stay.
+        """Deletes all keys in a range and returns the number of deleted keys.
 
-        It is not atomic. It works in small steps, each with the whole `timeout`, and calls `progress` with the number so
-        far. The number lacks the keys of steps whose response was lost. A range needs a bound: `start=bytes(1)` means every
-        key.
+        Select the keys either with `prefix`, or with `start` (inclusive) and `end` (exclusive). To prevent accidents, a
+        range without any bound is rejected. Pass `start=bytes(1)` if you do want to delete every key.
 
-        Raises: `AmbiguousResult` if it stops halfway; another call deletes the rest.
+        The deletion is not atomic. It runs in small steps, and does not delete keys that are created after it began.
+        `timeout` is the number of seconds allowed for each step, and defaults to the client's timeout.
+
+        If you pass a function as `progress`, it is called after each step that deleted keys, with the total so far. This
+        total and the return value can be too low, because they omit any step whose response was lost.
+
+        Raises: `InvalidRequest` if the range has no bound; `AmbiguousResult` if the deletion stops partway. In that case,
+        call the method again to delete the remaining keys.
         """
         from raftcache.client.flows import calls
 
@@ -402,43 +534,77 @@ class SyncMethods:
         )
 
     def random_key(self, *, timeout: float | None = None) -> bytes | None:
-        """Returns a random key, each about equally likely, or None if there are no keys. It queries every shard."""
+        """Returns a random key of the namespace, or None if the namespace is empty.
+
+        All keys are about equally likely to be chosen. The call queries every shard.
+
+        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+        """
         from raftcache.client.flows import calls
 
         driver = self._current_driver()
         return driver.run(calls.random_key(driver.core, timeout=timeout))
 
     def invalidate_tag(self, tag: str, *, timeout: float | None = None) -> None:
-        """Invalidates all results of `cached` functions with this tag, also those being computed. Raises: `AmbiguousResult`."""
+        """Invalidates all results of `@cached` functions that have the given tag, including results that are still being
+        computed.
+
+        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+
+        Raises: `AmbiguousResult` if it is unknown whether the invalidation took effect. It is safe to repeat the call.
+        """
         from raftcache.client.flows import calls
 
         driver = self._current_driver()
         return driver.run(calls.invalidate_tag(driver.core, tag, timeout=timeout))
 
     def shard_map(self, *, timeout: float | None = None) -> ShardMap:
-        """Fetches the cluster's current routing table from any node."""
+        """Fetches the cluster's routing table from one of the nodes, and returns it as a `ShardMap`.
+
+        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+        """
         from raftcache.client.flows import calls
 
         driver = self._current_driver()
         return driver.run(calls.shard_map(driver.core, timeout=timeout))
 
     def grant_lease(self, key: str | bytes, ttl: Duration, *, timeout: float | None = None) -> int:
-        """Grants a lease for keys in the slot of `key`, and returns its id. Unlike `lease`, nothing keeps it alive."""
+        """Creates a lease that expires after `ttl`, a number of seconds or a `timedelta`, and returns the lease's id.
+
+        Keys that you write with `lease=` set to this id are deleted when the lease ends. They must be in the same hash slot
+        as `key`. You have to renew the lease yourself with `keep_alive`. For a lease that is renewed automatically, use the
+        `lease` method instead.
+
+        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+
+        Raises: `AmbiguousResult` if it is unknown whether the lease was created.
+        """
         from raftcache.client.flows import calls
 
         driver = self._current_driver()
         return driver.run(calls.grant_lease(driver.core, key, ttl, timeout=timeout))
 
     def keep_alive(self, lease: int, *, timeout: float | None = None) -> float:
-        """Renews a lease, and returns its TTL in seconds. Raises: `LeaseExpired`, `AmbiguousResult`."""
+        """Renews the lease with the given id once, and returns its new time to live (TTL) in seconds.
+
+        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+
+        Raises: `LeaseExpired` if the lease has already ended; `AmbiguousResult` if it is unknown whether the lease was
+        renewed.
+        """
         from raftcache.client.flows import calls
 
         driver = self._current_driver()
         return driver.run(calls.keep_alive(driver.core, lease, timeout=timeout))
 
     def revoke_lease(self, lease: int, *, timeout: float | None = None) -> bool:
-        """Ends a lease and deletes its keys, at one revision. Returns False if the lease had already ended. Raises:
-        `AmbiguousResult`.
+        """Ends the lease with the given id and atomically deletes all keys that are attached to it.
+
+        Returns True if the lease was revoked, and False if it had already ended.
+
+        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+
+        Raises: `AmbiguousResult` if it is unknown whether the lease was revoked.
         """
         from raftcache.client.flows import calls
 
@@ -446,21 +612,31 @@ class SyncMethods:
         return driver.run(calls.revoke_lease(driver.core, lease, timeout=timeout))
 
     def lease_info(self, lease: int, *, timeout: float | None = None) -> LeaseInfo | None:
-        """Returns the remaining time and the keys of a lease, or None if it has ended."""
+        """Returns a `LeaseInfo` with the remaining time and the attached keys of a lease, or None if the lease has
+        ended.
+
+        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+        """
         from raftcache.client.flows import calls
 
         driver = self._current_driver()
         return driver.run(calls.lease_info(driver.core, lease, timeout=timeout))
 
     def lock_holder(self, name: str | bytes, *, timeout: float | None = None) -> Holder | None:
-        """Returns the current holder of a lock, or None if it is free."""
+        """Returns the current `Holder` of the lock with the given name, or None if the lock is free.
+
+        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+        """
         from raftcache.client.flows import calls
 
         driver = self._current_driver()
         return driver.run(calls.lock_holder(driver.core, name, timeout=timeout))
 
     def ping(self, *, timeout: float | None = None) -> Pong:
-        """Sends a request to any node, and returns which node responded and how long that took."""
+        """Checks that the cluster is reachable, and returns a `Pong` with the responding node and the response time.
+
+        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+        """
         from raftcache.client.flows import calls
 
         driver = self._current_driver()
@@ -497,14 +673,25 @@ class AsyncMethods:
         guard: Guard | None = None,
         timeout: float | None = None,
     ) -> PutResult:
-        """Writes a key if all conditions hold. `if_revision` is compared with `Entry.revision`; 0 means that the key is
-        absent.
+        """Stores a value under a key, replacing any existing value, and returns a `PutResult`.
 
-        The key expires after `ttl` seconds, or at that `datetime`. With `sliding`, each read restarts the TTL. Without
-        `ttl` the key loses its previous TTL, unless `keep_ttl` is set. The same holds for its `lease`. `guard` is the
-        fencing token of a lock.
+        - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. `math.inf`
+          means never. By default, the key gets the namespace's default TTL, or no TTL if the namespace has no default.
+        - `sliding`: if True, reading the key restarts its TTL. `ttl` must then be a duration.
+        - `keep_ttl`: if True, the key keeps its current TTL and lease. It cannot be combined with `ttl` or `sliding`.
+        - `if_absent`, `if_exists`: write only if the key does not exist, or only if it exists.
+        - `if_version`, `if_revision`: write only if the key's `Entry.version` or `Entry.revision` equals this number. Both
+          are 0 for a key that does not exist.
+        - `return_previous`: if True, `PutResult.previous` contains the entry that was replaced.
+        - `lease`: a `Lease` or a lease id. The key is deleted when that lease ends. By default, the key is detached from
+          any lease that it had.
+        - `guard`: the `guard` of a lock that you hold. It makes the write fail if a later holder of the lock has already
+          used its own guard in the key's hash slot.
 
-        Raises: `ConditionFailed` with the stored entry; `LeaseExpired`; `Fenced`; `AmbiguousResult`.
+        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+
+        Raises: `ConditionFailed`, which contains the current entry, if an `if_` condition is false; `LeaseExpired` if
+        `lease` has ended; `Fenced` if `guard` is outdated; `AmbiguousResult` if the outcome of the write is unknown.
         """
         return await self._current_driver().run_operation(
             ops.put(
@@ -536,9 +723,18 @@ class AsyncMethods:
         guard: Guard | None = None,
         timeout: float | None = None,
     ) -> DeleteResult:
-        """Deletes a key if all conditions hold. Deleting an absent key is not an error; the result says whether it existed.
+        """Deletes a key and returns a `DeleteResult`, which is true if the key existed. A missing key is not an error.
 
-        Raises: `ConditionFailed` with the stored entry; `AmbiguousResult`.
+        - `if_absent`, `if_exists`: require that the key does not exist, or that it exists.
+        - `if_version`, `if_revision`: delete only if the key's `Entry.version` or `Entry.revision` equals this number.
+        - `return_previous`: if True, `DeleteResult.previous` contains the entry that was deleted.
+        - `guard`: the `guard` of a lock that you hold. It makes the write fail if a later holder of the lock has already
+          used its own guard in the key's hash slot.
+
+        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+
+        Raises: `ConditionFailed`, which contains the current entry, if an `if_` condition is false; `Fenced` if `guard` is
+        outdated; `AmbiguousResult` if the outcome of the write is unknown.
         """
         return await self._current_driver().run_operation(
             ops.delete(
@@ -565,10 +761,20 @@ class AsyncMethods:
         lease: SupportsIndex | None = None,
         timeout: float | None = None,
     ) -> CasResult:
-        """Compare-and-swap: writes a key if its value is `expected`, or if it is absent and `expected` is None. The TTL
-        arguments are those of `put`.
+        """Atomically sets a key to `value` if its current value equals `expected` (compare-and-swap).
 
-        Raises: `AmbiguousResult`.
+        Pass None as `expected` to write only if the key does not exist. A mismatch is not an error: the returned
+        `CasResult` is then false and contains the current entry.
+
+        - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. `math.inf`
+          means never. By default, the key gets the namespace's default TTL, or no TTL if the namespace has no default.
+        - `sliding`: if True, reading the key restarts its TTL. `ttl` must then be a duration.
+        - `keep_ttl`: if True, the key keeps its current TTL and lease. It cannot be combined with `ttl` or `sliding`.
+        - `lease`: a `Lease` or a lease id. The key is deleted when that lease ends.
+
+        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+
+        Raises: `LeaseExpired` if `lease` has ended; `AmbiguousResult` if the outcome of the write is unknown.
         """
         return await self._current_driver().run_operation(
             ops.cas(key, expected, value, ttl=ttl, sliding=sliding, keep_ttl=keep_ttl, lease=lease), timeout=timeout
@@ -586,13 +792,22 @@ class AsyncMethods:
         sliding: bool = False,
         timeout: float | None = None,
     ) -> int:
-        """Adds `delta` to the integer that a key stores as decimal digits, and returns the sum. An absent key counts as
-        `initial`.
+        """Atomically adds `delta` to a counter and returns the new value.
 
-        `ttl` applies only if this creates the key. So `incr(key, maximum=100, ttl=60)` limits a rate to 100 a minute.
+        A counter is a signed 64-bit integer that is stored as decimal text, such as `b"42"`. `delta` may be negative. For
+        example, `incr(key, maximum=100, ttl=60)` implements a rate limit of 100 calls per minute.
 
-        Raises: `ConditionFailed`, with the stored entry and its TTL, if the sum would pass `minimum` or `maximum`;
-        `InvalidRequest` if the value is not an integer or the sum overflows 64 bits; `AmbiguousResult`.
+        - `initial`: the value to which `delta` is added if the key does not exist.
+        - `minimum`, `maximum`: inclusive bounds for the new value. They are not supported in a transaction.
+        - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. It applies
+          only if this operation creates the key.
+        - `sliding`: if True, reading the key restarts its TTL. `ttl` must then be a duration.
+
+        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+
+        Raises: `ConditionFailed`, which contains the current entry and its TTL, if the new value would be out of bounds;
+        `InvalidRequest` if the stored value is not an integer or the sum would overflow; `AmbiguousResult` if the outcome
+        of the write is unknown.
         """
         return await self._current_driver().run_operation(
             ops.incr(key, delta, initial=initial, minimum=minimum, maximum=maximum, ttl=ttl, sliding=sliding),
@@ -608,30 +823,53 @@ class AsyncMethods:
         sliding: bool = False,
         timeout: float | None = None,
     ) -> int:
-        """Appends bytes to the value of a key, and returns the new length. An absent key is created, with `ttl`.
+        """Appends bytes to the value of a key and returns the new length of the value in bytes.
 
-        Raises: `ValueTooLarge` if the new value would exceed the limit; `AmbiguousResult`.
+        If the key does not exist, it is created. `ttl` and `sliding` apply only in that case. `ttl` is a number of seconds,
+        a `timedelta` or a `datetime` with a time zone. With `sliding=True`, `ttl` must be a duration, and reading the key
+        restarts the TTL.
+
+        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+
+        Raises: `ValueTooLarge` if the new value would exceed the size limit; `AmbiguousResult` if the outcome of the write
+        is unknown.
         """
         return await self._current_driver().run_operation(
             ops.append(key, value, ttl=ttl, sliding=sliding), timeout=timeout
         )
 
     async def touch(self, key: str | bytes, ttl: Ttl, *, sliding: bool = False, timeout: float | None = None) -> bool:
-        """Sets the TTL of a key, in any form that `put` takes. Returns False if the key does not exist.
+        """Sets a new time to live (TTL) on a key. Returns True if the key exists, and False otherwise.
 
-        The key's version and revision do not change. Raises: `AmbiguousResult`.
+        `ttl` is a number of seconds, a `timedelta` or a `datetime` with a time zone. With `sliding=True`, `ttl` must be a
+        duration, and reading the key restarts the TTL. The key's value, version and revision do not change.
+
+        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+
+        Raises: `AmbiguousResult` if the outcome of the write is unknown.
         """
         return await self._current_driver().run_operation(ops.touch(key, ttl, sliding=sliding), timeout=timeout)
 
     async def persist(self, key: str | bytes, *, timeout: float | None = None) -> bool:
-        """Removes the TTL of a key. Returns False if the key does not exist. Raises: `AmbiguousResult`."""
+        """Removes the time to live (TTL) of a key. Returns True if the key exists, and False otherwise.
+
+        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+
+        Raises: `AmbiguousResult` if the outcome of the write is unknown.
+        """
         return await self._current_driver().run_operation(ops.persist(key), timeout=timeout)
 
     async def ttl(
         self, key: str | bytes, *, consistency: Consistency | None = None, timeout: float | None = None
     ) -> float | None:
-        """Returns the seconds until a key expires: `math.inf` if it has no TTL, and None if it does not exist. This does
-        not renew a sliding TTL.
+        """Returns the remaining time to live (TTL) of a key in seconds.
+
+        The result is `math.inf` if the key has no TTL, and None if the key does not exist. Checking a sliding TTL does not
+        restart it.
+
+        `consistency="stale"` lets any replica respond, possibly with outdated data. It defaults to the client's
+        setting. `timeout` limits the call, including retries, to that many seconds. It defaults to the client's
+        timeout.
         """
         return await self._current_driver().run_operation(ops.ttl(key), consistency=consistency, timeout=timeout)
 
@@ -645,21 +883,47 @@ class AsyncMethods:
         keep_ttl: bool = False,
         timeout: float | None = None,
     ) -> Entry | None:
-        """Writes a key as `put` does, and returns its previous entry, or None. Raises: `AmbiguousResult`."""
+        """Atomically stores a value under a key and returns the previous `Entry`, or None if the key did not exist.
+
+        - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. `math.inf`
+          means never. By default, the key gets the namespace's default TTL, or no TTL if the namespace has no default.
+        - `sliding`: if True, reading the key restarts its TTL. `ttl` must then be a duration.
+        - `keep_ttl`: if True, the key keeps its current TTL and lease. It cannot be combined with `ttl` or `sliding`.
+
+        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+
+        Raises: `WrongType` if the key holds a Redis collection, such as a hash or list; `AmbiguousResult` if the outcome of
+        the write is unknown.
+        """
         return await self._current_driver().run_operation(
             ops.get_and_set(key, value, ttl=ttl, sliding=sliding, keep_ttl=keep_ttl), timeout=timeout
         )
 
     async def get_and_delete(self, key: str | bytes, *, timeout: float | None = None) -> Entry | None:
-        """Deletes a key, and returns its previous entry, or None. Among concurrent callers only one gets the entry. Raises:
-        `AmbiguousResult`.
+        """Atomically deletes a key and returns its last `Entry`, or None if the key did not exist.
+
+        If several clients call this for the same key at the same time, only one of them receives the entry.
+
+        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+
+        Raises: `WrongType` if the key holds a Redis collection, such as a hash or list; `AmbiguousResult` if the outcome of
+        the write is unknown.
         """
         return await self._current_driver().run_operation(ops.get_and_delete(key), timeout=timeout)
 
     async def get_and_touch(
         self, key: str | bytes, ttl: Ttl, *, sliding: bool = False, timeout: float | None = None
     ) -> Entry | None:
-        """Sets the TTL of a key, and returns its entry with the previous TTL, or None. Raises: `AmbiguousResult`."""
+        """Atomically reads a key and sets a new time to live (TTL). Returns the `Entry`, or None if the key does not exist.
+
+        `ttl` is a number of seconds, a `timedelta` or a `datetime` with a time zone. With `sliding=True`, `ttl` must be a
+        duration, and reading the key restarts the TTL. The returned entry shows the TTL that the key had before the change.
+
+        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+
+        Raises: `WrongType` if the key holds a Redis collection, such as a hash or list; `AmbiguousResult` if the outcome of
+        the write is unknown.
+        """
         return await self._current_driver().run_operation(ops.get_and_touch(key, ttl, sliding=sliding), timeout=timeout)
 
     @overload
@@ -693,13 +957,19 @@ class AsyncMethods:
         guard: Guard | None = None,
         timeout: float | None = None,
     ) -> TxnResult[Any]:
-        """Runs `then` if all conditions hold, and `otherwise` if not, as one atomic transaction. All keys must be in one
-        slot: give them a common `{tag}`, or use a pinned namespace.
+        """Runs an atomic transaction and returns a `TxnResult`, which is true if all conditions held.
 
-        `guard` is the fencing token of a held lock (`lock.guard`).
+        If all `conditions` hold, the operations in `then` run. If any condition is false, the operations in `otherwise` run
+        instead. Build conditions with `raftcache.when` and operations with `raftcache.ops`. All keys must be in the same
+        hash slot, so give them a common hash tag, as in `{cart:7}.items` and `{cart:7}.owner`, or use a pinned namespace.
 
-        Raises: `Fenced` if that token is outdated, in which case neither branch runs; `CrossSlot`; `InvalidRequest`;
-        `AmbiguousResult`.
+        To protect the transaction with a lock that you hold, pass `guard=lock.guard`. If a later holder of the lock has
+        already used its own guard in this slot, neither branch runs.
+
+        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+
+        Raises: `CrossSlot` if the keys are in different slots; `Fenced` if `guard` is outdated; `InvalidRequest` if the
+        transaction is empty or contains another transaction; `AmbiguousResult` if its outcome is unknown.
         """
         return await self._current_driver().run_operation(
             ops.txn(conditions, then, otherwise, guard=guard), timeout=timeout
@@ -730,10 +1000,17 @@ class AsyncMethods:
         consistency: Consistency | None = None,
         timeout: float | None = None,
     ) -> list[Any]:
-        """Runs many independent operations, and returns a result or an error for each, in their order.
+        """Runs a list of operations from `raftcache.ops` and returns their results in the same order.
 
-        The batch is not atomic. The writes of a slot take effect in the order given, and so do all operations on one key,
-        also if some are retried.
+        A batch is not atomic. Each operation succeeds or fails independently, and a failed operation has a `RaftCacheError`
+        in place of its result, so check the list for errors. The keys may belong to any shards.
+
+        Operations on the same key take effect in the order of the list, even if some have to be retried. The same is true
+        of writes to different keys in the same hash slot. Other operations may run concurrently.
+
+        `consistency="stale"` lets any replica respond, possibly with outdated data. It defaults to the client's
+        setting. `timeout` limits the call, including retries, to that many seconds. It defaults to the client's
+        timeout.
         """
         from raftcache.client.flows import calls
 
@@ -748,10 +1025,17 @@ class AsyncMethods:
         consistency: Consistency | None = None,
         timeout: float | None = None,
     ) -> list[Entry | None]:
-        """Reads many keys of any shards, with one request for each leader. Returns the entry of each key, or None. The reads
-        are not one snapshot.
+        """Reads several keys and returns a list with the `Entry` of each key, or None for a key that does not exist.
 
-        Raises the error of the first key that could not be read. `batch` returns errors one by one instead.
+        The results are in the order of `keys`. The keys may belong to any shards, and are not read at a single point in
+        time. With `max_age`, a number of seconds or a `timedelta`, the entries may be out of date by up to that much.
+
+        `consistency="stale"` lets any replica respond, possibly with outdated data. It defaults to the client's
+        setting. `timeout` limits the call, including retries, to that many seconds. It defaults to the client's
+        timeout.
+
+        Raises: the error of the first key that could not be read. To get a separate result or error for each key, use
+        `batch`.
         """
         from raftcache.client.flows import calls
 
@@ -771,9 +1055,20 @@ class AsyncMethods:
         consistency: Consistency | None = None,
         timeout: float | None = None,
     ) -> AsyncIterator[Entry]:
-        """Yields the entries with a prefix, or in `[start, end)`, in key order. It fetches them page by page.
+        """Iterates over the entries in a range of keys, in key order.
 
-        Neither pages nor shards are read from one snapshot. `timeout` applies to each page.
+        Select the keys either with `prefix`, or with `start` (inclusive) and `end` (exclusive). Without these arguments,
+        the scan covers the whole namespace. `limit` is the maximum number of entries to return. With `keys_only=True`, the
+        entries have empty values.
+
+        A scan is not a snapshot. A key that exists throughout the scan is returned exactly once, but a key that is created
+        or deleted during the scan may or may not be returned.
+
+        Entries are fetched in pages of up to 1,000 as you iterate. `timeout` is the number of seconds allowed for each
+        page, and defaults to the client's timeout.
+
+        `consistency="stale"` lets any replica respond, possibly with outdated data. It defaults to the client's
+        setting.
         """
         from raftcache.client.flows import calls
 
@@ -800,8 +1095,16 @@ class AsyncMethods:
         consistency: Consistency | None = None,
         timeout: float | None = None,
     ) -> int:
-        """Returns the number of keys with a prefix, or in `[start, end)`. Like `scan`, it reads page by page and not from
-        one snapshot.
+        """Returns the number of keys in a range.
+
+        Select the keys either with `prefix`, or with `start` (inclusive) and `end` (exclusive). Without these arguments,
+        all keys in the namespace are counted. A key that is created or deleted during the call may or may not be counted.
+
+        The keys are counted in pages. `timeout` is the number of seconds allowed for each page, and defaults to the
+        client's timeout.
+
+        `consistency="stale"` lets any replica respond, possibly with outdated data. It defaults to the client's
+        setting.
         """
         from raftcache.client.flows import calls
 
@@ -819,14 +1122,19 @@ class AsyncMethods:
         progress: Callable[[int], object] | None = None,
         timeout: float | None = None,
     ) -> int:
-        """Deletes the keys with a prefix, or in `[start, end)`, and returns their number. Keys that are created meanwhile
-        stay.
+        """Deletes all keys in a range and returns the number of deleted keys.
 
-        It is not atomic. It works in small steps, each with the whole `timeout`, and calls `progress` with the number so
-        far. The number lacks the keys of steps whose response was lost. A range needs a bound: `start=bytes(1)` means every
-        key.
+        Select the keys either with `prefix`, or with `start` (inclusive) and `end` (exclusive). To prevent accidents, a
+        range without any bound is rejected. Pass `start=bytes(1)` if you do want to delete every key.
 
-        Raises: `AmbiguousResult` if it stops halfway; another call deletes the rest.
+        The deletion is not atomic. It runs in small steps, and does not delete keys that are created after it began.
+        `timeout` is the number of seconds allowed for each step, and defaults to the client's timeout.
+
+        If you pass a function as `progress`, it is called after each step that deleted keys, with the total so far. This
+        total and the return value can be too low, because they omit any step whose response was lost.
+
+        Raises: `InvalidRequest` if the range has no bound; `AmbiguousResult` if the deletion stops partway. In that case,
+        call the method again to delete the remaining keys.
         """
         from raftcache.client.flows import calls
 
@@ -836,43 +1144,77 @@ class AsyncMethods:
         )
 
     async def random_key(self, *, timeout: float | None = None) -> bytes | None:
-        """Returns a random key, each about equally likely, or None if there are no keys. It queries every shard."""
+        """Returns a random key of the namespace, or None if the namespace is empty.
+
+        All keys are about equally likely to be chosen. The call queries every shard.
+
+        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+        """
         from raftcache.client.flows import calls
 
         driver = self._current_driver()
         return await driver.run(calls.random_key(driver.core, timeout=timeout))
 
     async def invalidate_tag(self, tag: str, *, timeout: float | None = None) -> None:
-        """Invalidates all results of `cached` functions with this tag, also those being computed. Raises: `AmbiguousResult`."""
+        """Invalidates all results of `@cached` functions that have the given tag, including results that are still being
+        computed.
+
+        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+
+        Raises: `AmbiguousResult` if it is unknown whether the invalidation took effect. It is safe to repeat the call.
+        """
         from raftcache.client.flows import calls
 
         driver = self._current_driver()
         return await driver.run(calls.invalidate_tag(driver.core, tag, timeout=timeout))
 
     async def shard_map(self, *, timeout: float | None = None) -> ShardMap:
-        """Fetches the cluster's current routing table from any node."""
+        """Fetches the cluster's routing table from one of the nodes, and returns it as a `ShardMap`.
+
+        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+        """
         from raftcache.client.flows import calls
 
         driver = self._current_driver()
         return await driver.run(calls.shard_map(driver.core, timeout=timeout))
 
     async def grant_lease(self, key: str | bytes, ttl: Duration, *, timeout: float | None = None) -> int:
-        """Grants a lease for keys in the slot of `key`, and returns its id. Unlike `lease`, nothing keeps it alive."""
+        """Creates a lease that expires after `ttl`, a number of seconds or a `timedelta`, and returns the lease's id.
+
+        Keys that you write with `lease=` set to this id are deleted when the lease ends. They must be in the same hash slot
+        as `key`. You have to renew the lease yourself with `keep_alive`. For a lease that is renewed automatically, use the
+        `lease` method instead.
+
+        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+
+        Raises: `AmbiguousResult` if it is unknown whether the lease was created.
+        """
         from raftcache.client.flows import calls
 
         driver = self._current_driver()
         return await driver.run(calls.grant_lease(driver.core, key, ttl, timeout=timeout))
 
     async def keep_alive(self, lease: int, *, timeout: float | None = None) -> float:
-        """Renews a lease, and returns its TTL in seconds. Raises: `LeaseExpired`, `AmbiguousResult`."""
+        """Renews the lease with the given id once, and returns its new time to live (TTL) in seconds.
+
+        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+
+        Raises: `LeaseExpired` if the lease has already ended; `AmbiguousResult` if it is unknown whether the lease was
+        renewed.
+        """
         from raftcache.client.flows import calls
 
         driver = self._current_driver()
         return await driver.run(calls.keep_alive(driver.core, lease, timeout=timeout))
 
     async def revoke_lease(self, lease: int, *, timeout: float | None = None) -> bool:
-        """Ends a lease and deletes its keys, at one revision. Returns False if the lease had already ended. Raises:
-        `AmbiguousResult`.
+        """Ends the lease with the given id and atomically deletes all keys that are attached to it.
+
+        Returns True if the lease was revoked, and False if it had already ended.
+
+        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+
+        Raises: `AmbiguousResult` if it is unknown whether the lease was revoked.
         """
         from raftcache.client.flows import calls
 
@@ -880,21 +1222,31 @@ class AsyncMethods:
         return await driver.run(calls.revoke_lease(driver.core, lease, timeout=timeout))
 
     async def lease_info(self, lease: int, *, timeout: float | None = None) -> LeaseInfo | None:
-        """Returns the remaining time and the keys of a lease, or None if it has ended."""
+        """Returns a `LeaseInfo` with the remaining time and the attached keys of a lease, or None if the lease has
+        ended.
+
+        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+        """
         from raftcache.client.flows import calls
 
         driver = self._current_driver()
         return await driver.run(calls.lease_info(driver.core, lease, timeout=timeout))
 
     async def lock_holder(self, name: str | bytes, *, timeout: float | None = None) -> Holder | None:
-        """Returns the current holder of a lock, or None if it is free."""
+        """Returns the current `Holder` of the lock with the given name, or None if the lock is free.
+
+        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+        """
         from raftcache.client.flows import calls
 
         driver = self._current_driver()
         return await driver.run(calls.lock_holder(driver.core, name, timeout=timeout))
 
     async def ping(self, *, timeout: float | None = None) -> Pong:
-        """Sends a request to any node, and returns which node responded and how long that took."""
+        """Checks that the cluster is reachable, and returns a `Pong` with the responding node and the response time.
+
+        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+        """
         from raftcache.client.flows import calls
 
         driver = self._current_driver()
@@ -909,10 +1261,15 @@ class PipelineMethods:
         raise NotImplementedError
 
     def get(self, key: str | bytes, *, max_age: Duration | None = None) -> "Future[Entry | None]":
-        """Reads a key. The result is its entry, or None if the key does not exist.
+        """Reads a key and returns its `Entry`, or None if the key does not exist.
 
-        With `max_age`, the nearest replica serves the read if it is at most that many seconds behind. Otherwise the leader
-        does.
+        If a slightly outdated value is acceptable, set `max_age` to a number of seconds or a `timedelta`. The nearest
+        replica then serves the read, provided that it is no further behind than `max_age`. If it is further behind, the
+        leader serves the read.
+
+        In a pipeline, this method queues the operation and returns a future, which receives the result or error.
+
+        Raises: `WrongType` if the key holds a Redis collection, such as a hash or list.
         """
         return self._enqueue(ops.get(key, max_age=max_age))
 
@@ -932,14 +1289,25 @@ class PipelineMethods:
         lease: SupportsIndex | None = None,
         guard: Guard | None = None,
     ) -> "Future[PutResult]":
-        """Writes a key if all conditions hold. `if_revision` is compared with `Entry.revision`; 0 means that the key is
-        absent.
+        """Stores a value under a key, replacing any existing value, and returns a `PutResult`.
 
-        The key expires after `ttl` seconds, or at that `datetime`. With `sliding`, each read restarts the TTL. Without
-        `ttl` the key loses its previous TTL, unless `keep_ttl` is set. The same holds for its `lease`. `guard` is the
-        fencing token of a lock.
+        - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. `math.inf`
+          means never. By default, the key gets the namespace's default TTL, or no TTL if the namespace has no default.
+        - `sliding`: if True, reading the key restarts its TTL. `ttl` must then be a duration.
+        - `keep_ttl`: if True, the key keeps its current TTL and lease. It cannot be combined with `ttl` or `sliding`.
+        - `if_absent`, `if_exists`: write only if the key does not exist, or only if it exists.
+        - `if_version`, `if_revision`: write only if the key's `Entry.version` or `Entry.revision` equals this number. Both
+          are 0 for a key that does not exist.
+        - `return_previous`: if True, `PutResult.previous` contains the entry that was replaced.
+        - `lease`: a `Lease` or a lease id. The key is deleted when that lease ends. By default, the key is detached from
+          any lease that it had.
+        - `guard`: the `guard` of a lock that you hold. It makes the write fail if a later holder of the lock has already
+          used its own guard in the key's hash slot.
 
-        Raises: `ConditionFailed` with the stored entry; `LeaseExpired`; `Fenced`; `AmbiguousResult`.
+        In a pipeline, this method queues the operation and returns a future, which receives the result or error.
+
+        Raises: `ConditionFailed`, which contains the current entry, if an `if_` condition is false; `LeaseExpired` if
+        `lease` has ended; `Fenced` if `guard` is outdated; `AmbiguousResult` if the outcome of the write is unknown.
         """
         return self._enqueue(
             ops.put(
@@ -969,9 +1337,18 @@ class PipelineMethods:
         return_previous: bool = False,
         guard: Guard | None = None,
     ) -> "Future[DeleteResult]":
-        """Deletes a key if all conditions hold. Deleting an absent key is not an error; the result says whether it existed.
+        """Deletes a key and returns a `DeleteResult`, which is true if the key existed. A missing key is not an error.
 
-        Raises: `ConditionFailed` with the stored entry; `AmbiguousResult`.
+        - `if_absent`, `if_exists`: require that the key does not exist, or that it exists.
+        - `if_version`, `if_revision`: delete only if the key's `Entry.version` or `Entry.revision` equals this number.
+        - `return_previous`: if True, `DeleteResult.previous` contains the entry that was deleted.
+        - `guard`: the `guard` of a lock that you hold. It makes the write fail if a later holder of the lock has already
+          used its own guard in the key's hash slot.
+
+        In a pipeline, this method queues the operation and returns a future, which receives the result or error.
+
+        Raises: `ConditionFailed`, which contains the current entry, if an `if_` condition is false; `Fenced` if `guard` is
+        outdated; `AmbiguousResult` if the outcome of the write is unknown.
         """
         return self._enqueue(
             ops.delete(
@@ -996,10 +1373,20 @@ class PipelineMethods:
         keep_ttl: bool = False,
         lease: SupportsIndex | None = None,
     ) -> "Future[CasResult]":
-        """Compare-and-swap: writes a key if its value is `expected`, or if it is absent and `expected` is None. The TTL
-        arguments are those of `put`.
+        """Atomically sets a key to `value` if its current value equals `expected` (compare-and-swap).
 
-        Raises: `AmbiguousResult`.
+        Pass None as `expected` to write only if the key does not exist. A mismatch is not an error: the returned
+        `CasResult` is then false and contains the current entry.
+
+        - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. `math.inf`
+          means never. By default, the key gets the namespace's default TTL, or no TTL if the namespace has no default.
+        - `sliding`: if True, reading the key restarts its TTL. `ttl` must then be a duration.
+        - `keep_ttl`: if True, the key keeps its current TTL and lease. It cannot be combined with `ttl` or `sliding`.
+        - `lease`: a `Lease` or a lease id. The key is deleted when that lease ends.
+
+        In a pipeline, this method queues the operation and returns a future, which receives the result or error.
+
+        Raises: `LeaseExpired` if `lease` has ended; `AmbiguousResult` if the outcome of the write is unknown.
         """
         return self._enqueue(ops.cas(key, expected, value, ttl=ttl, sliding=sliding, keep_ttl=keep_ttl, lease=lease))
 
@@ -1014,56 +1401,112 @@ class PipelineMethods:
         ttl: Ttl | None = None,
         sliding: bool = False,
     ) -> "Future[int]":
-        """Adds `delta` to the integer that a key stores as decimal digits, and returns the sum. An absent key counts as
-        `initial`.
+        """Atomically adds `delta` to a counter and returns the new value.
 
-        `ttl` applies only if this creates the key. So `incr(key, maximum=100, ttl=60)` limits a rate to 100 a minute.
+        A counter is a signed 64-bit integer that is stored as decimal text, such as `b"42"`. `delta` may be negative. For
+        example, `incr(key, maximum=100, ttl=60)` implements a rate limit of 100 calls per minute.
 
-        Raises: `ConditionFailed`, with the stored entry and its TTL, if the sum would pass `minimum` or `maximum`;
-        `InvalidRequest` if the value is not an integer or the sum overflows 64 bits; `AmbiguousResult`.
+        - `initial`: the value to which `delta` is added if the key does not exist.
+        - `minimum`, `maximum`: inclusive bounds for the new value. They are not supported in a transaction.
+        - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. It applies
+          only if this operation creates the key.
+        - `sliding`: if True, reading the key restarts its TTL. `ttl` must then be a duration.
+
+        In a pipeline, this method queues the operation and returns a future, which receives the result or error.
+
+        Raises: `ConditionFailed`, which contains the current entry and its TTL, if the new value would be out of bounds;
+        `InvalidRequest` if the stored value is not an integer or the sum would overflow; `AmbiguousResult` if the outcome
+        of the write is unknown.
         """
         return self._enqueue(
             ops.incr(key, delta, initial=initial, minimum=minimum, maximum=maximum, ttl=ttl, sliding=sliding)
         )
 
     def append(self, key: str | bytes, value: bytes, *, ttl: Ttl | None = None, sliding: bool = False) -> "Future[int]":
-        """Appends bytes to the value of a key, and returns the new length. An absent key is created, with `ttl`.
+        """Appends bytes to the value of a key and returns the new length of the value in bytes.
 
-        Raises: `ValueTooLarge` if the new value would exceed the limit; `AmbiguousResult`.
+        If the key does not exist, it is created. `ttl` and `sliding` apply only in that case. `ttl` is a number of seconds,
+        a `timedelta` or a `datetime` with a time zone. With `sliding=True`, `ttl` must be a duration, and reading the key
+        restarts the TTL.
+
+        In a pipeline, this method queues the operation and returns a future, which receives the result or error.
+
+        Raises: `ValueTooLarge` if the new value would exceed the size limit; `AmbiguousResult` if the outcome of the write
+        is unknown.
         """
         return self._enqueue(ops.append(key, value, ttl=ttl, sliding=sliding))
 
     def touch(self, key: str | bytes, ttl: Ttl, *, sliding: bool = False) -> "Future[bool]":
-        """Sets the TTL of a key, in any form that `put` takes. Returns False if the key does not exist.
+        """Sets a new time to live (TTL) on a key. Returns True if the key exists, and False otherwise.
 
-        The key's version and revision do not change. Raises: `AmbiguousResult`.
+        `ttl` is a number of seconds, a `timedelta` or a `datetime` with a time zone. With `sliding=True`, `ttl` must be a
+        duration, and reading the key restarts the TTL. The key's value, version and revision do not change.
+
+        In a pipeline, this method queues the operation and returns a future, which receives the result or error.
+
+        Raises: `AmbiguousResult` if the outcome of the write is unknown.
         """
         return self._enqueue(ops.touch(key, ttl, sliding=sliding))
 
     def persist(self, key: str | bytes) -> "Future[bool]":
-        """Removes the TTL of a key. Returns False if the key does not exist. Raises: `AmbiguousResult`."""
+        """Removes the time to live (TTL) of a key. Returns True if the key exists, and False otherwise.
+
+        In a pipeline, this method queues the operation and returns a future, which receives the result or error.
+
+        Raises: `AmbiguousResult` if the outcome of the write is unknown.
+        """
         return self._enqueue(ops.persist(key))
 
     def ttl(self, key: str | bytes) -> "Future[float | None]":
-        """Returns the seconds until a key expires: `math.inf` if it has no TTL, and None if it does not exist. This does
-        not renew a sliding TTL.
+        """Returns the remaining time to live (TTL) of a key in seconds.
+
+        The result is `math.inf` if the key has no TTL, and None if the key does not exist. Checking a sliding TTL does not
+        restart it.
+
+        In a pipeline, this method queues the operation and returns a future, which receives the result or error.
         """
         return self._enqueue(ops.ttl(key))
 
     def get_and_set(
         self, key: str | bytes, value: bytes, *, ttl: Ttl | None = None, sliding: bool = False, keep_ttl: bool = False
     ) -> "Future[Entry | None]":
-        """Writes a key as `put` does, and returns its previous entry, or None. Raises: `AmbiguousResult`."""
+        """Atomically stores a value under a key and returns the previous `Entry`, or None if the key did not exist.
+
+        - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. `math.inf`
+          means never. By default, the key gets the namespace's default TTL, or no TTL if the namespace has no default.
+        - `sliding`: if True, reading the key restarts its TTL. `ttl` must then be a duration.
+        - `keep_ttl`: if True, the key keeps its current TTL and lease. It cannot be combined with `ttl` or `sliding`.
+
+        In a pipeline, this method queues the operation and returns a future, which receives the result or error.
+
+        Raises: `WrongType` if the key holds a Redis collection, such as a hash or list; `AmbiguousResult` if the outcome of
+        the write is unknown.
+        """
         return self._enqueue(ops.get_and_set(key, value, ttl=ttl, sliding=sliding, keep_ttl=keep_ttl))
 
     def get_and_delete(self, key: str | bytes) -> "Future[Entry | None]":
-        """Deletes a key, and returns its previous entry, or None. Among concurrent callers only one gets the entry. Raises:
-        `AmbiguousResult`.
+        """Atomically deletes a key and returns its last `Entry`, or None if the key did not exist.
+
+        If several clients call this for the same key at the same time, only one of them receives the entry.
+
+        In a pipeline, this method queues the operation and returns a future, which receives the result or error.
+
+        Raises: `WrongType` if the key holds a Redis collection, such as a hash or list; `AmbiguousResult` if the outcome of
+        the write is unknown.
         """
         return self._enqueue(ops.get_and_delete(key))
 
     def get_and_touch(self, key: str | bytes, ttl: Ttl, *, sliding: bool = False) -> "Future[Entry | None]":
-        """Sets the TTL of a key, and returns its entry with the previous TTL, or None. Raises: `AmbiguousResult`."""
+        """Atomically reads a key and sets a new time to live (TTL). Returns the `Entry`, or None if the key does not exist.
+
+        `ttl` is a number of seconds, a `timedelta` or a `datetime` with a time zone. With `sliding=True`, `ttl` must be a
+        duration, and reading the key restarts the TTL. The returned entry shows the TTL that the key had before the change.
+
+        In a pipeline, this method queues the operation and returns a future, which receives the result or error.
+
+        Raises: `WrongType` if the key holds a Redis collection, such as a hash or list; `AmbiguousResult` if the outcome of
+        the write is unknown.
+        """
         return self._enqueue(ops.get_and_touch(key, ttl, sliding=sliding))
 
     @overload
@@ -1094,13 +1537,19 @@ class PipelineMethods:
         *,
         guard: Guard | None = None,
     ) -> "Future[TxnResult[Any]]":
-        """Runs `then` if all conditions hold, and `otherwise` if not, as one atomic transaction. All keys must be in one
-        slot: give them a common `{tag}`, or use a pinned namespace.
+        """Runs an atomic transaction and returns a `TxnResult`, which is true if all conditions held.
 
-        `guard` is the fencing token of a held lock (`lock.guard`).
+        If all `conditions` hold, the operations in `then` run. If any condition is false, the operations in `otherwise` run
+        instead. Build conditions with `raftcache.when` and operations with `raftcache.ops`. All keys must be in the same
+        hash slot, so give them a common hash tag, as in `{cart:7}.items` and `{cart:7}.owner`, or use a pinned namespace.
 
-        Raises: `Fenced` if that token is outdated, in which case neither branch runs; `CrossSlot`; `InvalidRequest`;
-        `AmbiguousResult`.
+        To protect the transaction with a lock that you hold, pass `guard=lock.guard`. If a later holder of the lock has
+        already used its own guard in this slot, neither branch runs.
+
+        In a pipeline, this method queues the operation and returns a future, which receives the result or error.
+
+        Raises: `CrossSlot` if the keys are in different slots; `Fenced` if `guard` is outdated; `InvalidRequest` if the
+        transaction is empty or contains another transaction; `AmbiguousResult` if its outcome is unknown.
         """
         return self._enqueue(ops.txn(conditions, then, otherwise, guard=guard))
 
@@ -1113,10 +1562,15 @@ class AsyncPipelineMethods:
         raise NotImplementedError
 
     async def get(self, key: str | bytes, *, max_age: Duration | None = None) -> "asyncio.Future[Entry | None]":
-        """Reads a key. The result is its entry, or None if the key does not exist.
+        """Reads a key and returns its `Entry`, or None if the key does not exist.
 
-        With `max_age`, the nearest replica serves the read if it is at most that many seconds behind. Otherwise the leader
-        does.
+        If a slightly outdated value is acceptable, set `max_age` to a number of seconds or a `timedelta`. The nearest
+        replica then serves the read, provided that it is no further behind than `max_age`. If it is further behind, the
+        leader serves the read.
+
+        In a pipeline, this method queues the operation and returns a future, which receives the result or error.
+
+        Raises: `WrongType` if the key holds a Redis collection, such as a hash or list.
         """
         return await self._enqueue(ops.get(key, max_age=max_age))
 
@@ -1136,14 +1590,25 @@ class AsyncPipelineMethods:
         lease: SupportsIndex | None = None,
         guard: Guard | None = None,
     ) -> "asyncio.Future[PutResult]":
-        """Writes a key if all conditions hold. `if_revision` is compared with `Entry.revision`; 0 means that the key is
-        absent.
+        """Stores a value under a key, replacing any existing value, and returns a `PutResult`.
 
-        The key expires after `ttl` seconds, or at that `datetime`. With `sliding`, each read restarts the TTL. Without
-        `ttl` the key loses its previous TTL, unless `keep_ttl` is set. The same holds for its `lease`. `guard` is the
-        fencing token of a lock.
+        - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. `math.inf`
+          means never. By default, the key gets the namespace's default TTL, or no TTL if the namespace has no default.
+        - `sliding`: if True, reading the key restarts its TTL. `ttl` must then be a duration.
+        - `keep_ttl`: if True, the key keeps its current TTL and lease. It cannot be combined with `ttl` or `sliding`.
+        - `if_absent`, `if_exists`: write only if the key does not exist, or only if it exists.
+        - `if_version`, `if_revision`: write only if the key's `Entry.version` or `Entry.revision` equals this number. Both
+          are 0 for a key that does not exist.
+        - `return_previous`: if True, `PutResult.previous` contains the entry that was replaced.
+        - `lease`: a `Lease` or a lease id. The key is deleted when that lease ends. By default, the key is detached from
+          any lease that it had.
+        - `guard`: the `guard` of a lock that you hold. It makes the write fail if a later holder of the lock has already
+          used its own guard in the key's hash slot.
 
-        Raises: `ConditionFailed` with the stored entry; `LeaseExpired`; `Fenced`; `AmbiguousResult`.
+        In a pipeline, this method queues the operation and returns a future, which receives the result or error.
+
+        Raises: `ConditionFailed`, which contains the current entry, if an `if_` condition is false; `LeaseExpired` if
+        `lease` has ended; `Fenced` if `guard` is outdated; `AmbiguousResult` if the outcome of the write is unknown.
         """
         return await self._enqueue(
             ops.put(
@@ -1173,9 +1638,18 @@ class AsyncPipelineMethods:
         return_previous: bool = False,
         guard: Guard | None = None,
     ) -> "asyncio.Future[DeleteResult]":
-        """Deletes a key if all conditions hold. Deleting an absent key is not an error; the result says whether it existed.
+        """Deletes a key and returns a `DeleteResult`, which is true if the key existed. A missing key is not an error.
 
-        Raises: `ConditionFailed` with the stored entry; `AmbiguousResult`.
+        - `if_absent`, `if_exists`: require that the key does not exist, or that it exists.
+        - `if_version`, `if_revision`: delete only if the key's `Entry.version` or `Entry.revision` equals this number.
+        - `return_previous`: if True, `DeleteResult.previous` contains the entry that was deleted.
+        - `guard`: the `guard` of a lock that you hold. It makes the write fail if a later holder of the lock has already
+          used its own guard in the key's hash slot.
+
+        In a pipeline, this method queues the operation and returns a future, which receives the result or error.
+
+        Raises: `ConditionFailed`, which contains the current entry, if an `if_` condition is false; `Fenced` if `guard` is
+        outdated; `AmbiguousResult` if the outcome of the write is unknown.
         """
         return await self._enqueue(
             ops.delete(
@@ -1200,10 +1674,20 @@ class AsyncPipelineMethods:
         keep_ttl: bool = False,
         lease: SupportsIndex | None = None,
     ) -> "asyncio.Future[CasResult]":
-        """Compare-and-swap: writes a key if its value is `expected`, or if it is absent and `expected` is None. The TTL
-        arguments are those of `put`.
+        """Atomically sets a key to `value` if its current value equals `expected` (compare-and-swap).
 
-        Raises: `AmbiguousResult`.
+        Pass None as `expected` to write only if the key does not exist. A mismatch is not an error: the returned
+        `CasResult` is then false and contains the current entry.
+
+        - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. `math.inf`
+          means never. By default, the key gets the namespace's default TTL, or no TTL if the namespace has no default.
+        - `sliding`: if True, reading the key restarts its TTL. `ttl` must then be a duration.
+        - `keep_ttl`: if True, the key keeps its current TTL and lease. It cannot be combined with `ttl` or `sliding`.
+        - `lease`: a `Lease` or a lease id. The key is deleted when that lease ends.
+
+        In a pipeline, this method queues the operation and returns a future, which receives the result or error.
+
+        Raises: `LeaseExpired` if `lease` has ended; `AmbiguousResult` if the outcome of the write is unknown.
         """
         return await self._enqueue(
             ops.cas(key, expected, value, ttl=ttl, sliding=sliding, keep_ttl=keep_ttl, lease=lease)
@@ -1220,13 +1704,22 @@ class AsyncPipelineMethods:
         ttl: Ttl | None = None,
         sliding: bool = False,
     ) -> "asyncio.Future[int]":
-        """Adds `delta` to the integer that a key stores as decimal digits, and returns the sum. An absent key counts as
-        `initial`.
+        """Atomically adds `delta` to a counter and returns the new value.
 
-        `ttl` applies only if this creates the key. So `incr(key, maximum=100, ttl=60)` limits a rate to 100 a minute.
+        A counter is a signed 64-bit integer that is stored as decimal text, such as `b"42"`. `delta` may be negative. For
+        example, `incr(key, maximum=100, ttl=60)` implements a rate limit of 100 calls per minute.
 
-        Raises: `ConditionFailed`, with the stored entry and its TTL, if the sum would pass `minimum` or `maximum`;
-        `InvalidRequest` if the value is not an integer or the sum overflows 64 bits; `AmbiguousResult`.
+        - `initial`: the value to which `delta` is added if the key does not exist.
+        - `minimum`, `maximum`: inclusive bounds for the new value. They are not supported in a transaction.
+        - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. It applies
+          only if this operation creates the key.
+        - `sliding`: if True, reading the key restarts its TTL. `ttl` must then be a duration.
+
+        In a pipeline, this method queues the operation and returns a future, which receives the result or error.
+
+        Raises: `ConditionFailed`, which contains the current entry and its TTL, if the new value would be out of bounds;
+        `InvalidRequest` if the stored value is not an integer or the sum would overflow; `AmbiguousResult` if the outcome
+        of the write is unknown.
         """
         return await self._enqueue(
             ops.incr(key, delta, initial=initial, minimum=minimum, maximum=maximum, ttl=ttl, sliding=sliding)
@@ -1235,45 +1728,92 @@ class AsyncPipelineMethods:
     async def append(
         self, key: str | bytes, value: bytes, *, ttl: Ttl | None = None, sliding: bool = False
     ) -> "asyncio.Future[int]":
-        """Appends bytes to the value of a key, and returns the new length. An absent key is created, with `ttl`.
+        """Appends bytes to the value of a key and returns the new length of the value in bytes.
 
-        Raises: `ValueTooLarge` if the new value would exceed the limit; `AmbiguousResult`.
+        If the key does not exist, it is created. `ttl` and `sliding` apply only in that case. `ttl` is a number of seconds,
+        a `timedelta` or a `datetime` with a time zone. With `sliding=True`, `ttl` must be a duration, and reading the key
+        restarts the TTL.
+
+        In a pipeline, this method queues the operation and returns a future, which receives the result or error.
+
+        Raises: `ValueTooLarge` if the new value would exceed the size limit; `AmbiguousResult` if the outcome of the write
+        is unknown.
         """
         return await self._enqueue(ops.append(key, value, ttl=ttl, sliding=sliding))
 
     async def touch(self, key: str | bytes, ttl: Ttl, *, sliding: bool = False) -> "asyncio.Future[bool]":
-        """Sets the TTL of a key, in any form that `put` takes. Returns False if the key does not exist.
+        """Sets a new time to live (TTL) on a key. Returns True if the key exists, and False otherwise.
 
-        The key's version and revision do not change. Raises: `AmbiguousResult`.
+        `ttl` is a number of seconds, a `timedelta` or a `datetime` with a time zone. With `sliding=True`, `ttl` must be a
+        duration, and reading the key restarts the TTL. The key's value, version and revision do not change.
+
+        In a pipeline, this method queues the operation and returns a future, which receives the result or error.
+
+        Raises: `AmbiguousResult` if the outcome of the write is unknown.
         """
         return await self._enqueue(ops.touch(key, ttl, sliding=sliding))
 
     async def persist(self, key: str | bytes) -> "asyncio.Future[bool]":
-        """Removes the TTL of a key. Returns False if the key does not exist. Raises: `AmbiguousResult`."""
+        """Removes the time to live (TTL) of a key. Returns True if the key exists, and False otherwise.
+
+        In a pipeline, this method queues the operation and returns a future, which receives the result or error.
+
+        Raises: `AmbiguousResult` if the outcome of the write is unknown.
+        """
         return await self._enqueue(ops.persist(key))
 
     async def ttl(self, key: str | bytes) -> "asyncio.Future[float | None]":
-        """Returns the seconds until a key expires: `math.inf` if it has no TTL, and None if it does not exist. This does
-        not renew a sliding TTL.
+        """Returns the remaining time to live (TTL) of a key in seconds.
+
+        The result is `math.inf` if the key has no TTL, and None if the key does not exist. Checking a sliding TTL does not
+        restart it.
+
+        In a pipeline, this method queues the operation and returns a future, which receives the result or error.
         """
         return await self._enqueue(ops.ttl(key))
 
     async def get_and_set(
         self, key: str | bytes, value: bytes, *, ttl: Ttl | None = None, sliding: bool = False, keep_ttl: bool = False
     ) -> "asyncio.Future[Entry | None]":
-        """Writes a key as `put` does, and returns its previous entry, or None. Raises: `AmbiguousResult`."""
+        """Atomically stores a value under a key and returns the previous `Entry`, or None if the key did not exist.
+
+        - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. `math.inf`
+          means never. By default, the key gets the namespace's default TTL, or no TTL if the namespace has no default.
+        - `sliding`: if True, reading the key restarts its TTL. `ttl` must then be a duration.
+        - `keep_ttl`: if True, the key keeps its current TTL and lease. It cannot be combined with `ttl` or `sliding`.
+
+        In a pipeline, this method queues the operation and returns a future, which receives the result or error.
+
+        Raises: `WrongType` if the key holds a Redis collection, such as a hash or list; `AmbiguousResult` if the outcome of
+        the write is unknown.
+        """
         return await self._enqueue(ops.get_and_set(key, value, ttl=ttl, sliding=sliding, keep_ttl=keep_ttl))
 
     async def get_and_delete(self, key: str | bytes) -> "asyncio.Future[Entry | None]":
-        """Deletes a key, and returns its previous entry, or None. Among concurrent callers only one gets the entry. Raises:
-        `AmbiguousResult`.
+        """Atomically deletes a key and returns its last `Entry`, or None if the key did not exist.
+
+        If several clients call this for the same key at the same time, only one of them receives the entry.
+
+        In a pipeline, this method queues the operation and returns a future, which receives the result or error.
+
+        Raises: `WrongType` if the key holds a Redis collection, such as a hash or list; `AmbiguousResult` if the outcome of
+        the write is unknown.
         """
         return await self._enqueue(ops.get_and_delete(key))
 
     async def get_and_touch(
         self, key: str | bytes, ttl: Ttl, *, sliding: bool = False
     ) -> "asyncio.Future[Entry | None]":
-        """Sets the TTL of a key, and returns its entry with the previous TTL, or None. Raises: `AmbiguousResult`."""
+        """Atomically reads a key and sets a new time to live (TTL). Returns the `Entry`, or None if the key does not exist.
+
+        `ttl` is a number of seconds, a `timedelta` or a `datetime` with a time zone. With `sliding=True`, `ttl` must be a
+        duration, and reading the key restarts the TTL. The returned entry shows the TTL that the key had before the change.
+
+        In a pipeline, this method queues the operation and returns a future, which receives the result or error.
+
+        Raises: `WrongType` if the key holds a Redis collection, such as a hash or list; `AmbiguousResult` if the outcome of
+        the write is unknown.
+        """
         return await self._enqueue(ops.get_and_touch(key, ttl, sliding=sliding))
 
     @overload
@@ -1304,12 +1844,18 @@ class AsyncPipelineMethods:
         *,
         guard: Guard | None = None,
     ) -> "asyncio.Future[TxnResult[Any]]":
-        """Runs `then` if all conditions hold, and `otherwise` if not, as one atomic transaction. All keys must be in one
-        slot: give them a common `{tag}`, or use a pinned namespace.
+        """Runs an atomic transaction and returns a `TxnResult`, which is true if all conditions held.
 
-        `guard` is the fencing token of a held lock (`lock.guard`).
+        If all `conditions` hold, the operations in `then` run. If any condition is false, the operations in `otherwise` run
+        instead. Build conditions with `raftcache.when` and operations with `raftcache.ops`. All keys must be in the same
+        hash slot, so give them a common hash tag, as in `{cart:7}.items` and `{cart:7}.owner`, or use a pinned namespace.
 
-        Raises: `Fenced` if that token is outdated, in which case neither branch runs; `CrossSlot`; `InvalidRequest`;
-        `AmbiguousResult`.
+        To protect the transaction with a lock that you hold, pass `guard=lock.guard`. If a later holder of the lock has
+        already used its own guard in this slot, neither branch runs.
+
+        In a pipeline, this method queues the operation and returns a future, which receives the result or error.
+
+        Raises: `CrossSlot` if the keys are in different slots; `Fenced` if `guard` is outdated; `InvalidRequest` if the
+        transaction is empty or contains another transaction; `AmbiguousResult` if its outcome is unknown.
         """
         return await self._enqueue(ops.txn(conditions, then, otherwise, guard=guard))

@@ -22,22 +22,29 @@ _ALREADY_OPEN = "the pipeline is already open: share it inside one block, or cal
 
 
 class Pipeline(PipelineMethods):
-    """Sends operations in batches, in the background. `Client.pipeline` creates it.
+    """Sends a stream of operations in the background, without waiting for each response. Create it with
+    `Client.pipeline`.
 
         with rc.pipeline() as p:
             put, get = p.put("a", b"1"), p.get("a")
         print(get.result())
 
-    Each method enqueues an operation, and returns a future of what the client's method of that name would return or
-    raise. It blocks while `window` operations await their response. The writes of a slot take effect in the order in
-    which they were enqueued, and so do all operations on one key, also if some are retried.
+    A pipeline has a method for each function in `raftcache.ops`. The method queues the operation and returns a
+    `concurrent.futures.Future`, which receives the operation's result or error. If `window` operations are already
+    waiting for a response, the method blocks until one of them completes. Futures cannot be canceled.
 
-    A future cannot be cancelled. Its callbacks may enqueue operations, which never blocks, but they must not wait for
-    another future of the pipeline: one thread completes them all.
+    A pipeline is not atomic. Operations on the same key take effect in the order in which you queue them, even if some
+    have to be retried. The same is true of writes to different keys in the same hash slot.
 
-    Leaving the block waits for all responses, also to what callbacks enqueue meanwhile. If an exception ends it, writes
-    that may have been sent fail with `AmbiguousResult`, and the other operations with `ClientClosed`. A pipeline is
-    thread-safe. Entering it while it is open raises `RuntimeError`.
+    A callback on a future may queue further operations, which never blocks. However, it must not wait for another
+    future of the same pipeline, because a single thread completes all futures and would deadlock.
+
+    Leaving the `with` block waits for all operations, including those that callbacks add. If the block ends with an
+    exception, it does not wait. Unfinished writes that may have been sent then fail with `AmbiguousResult`, and all
+    other unfinished operations fail with `ClientClosed`.
+
+    Several threads can use a pipeline inside one `with` block. Entering a pipeline that is already open raises
+    `RuntimeError`.
     """
 
     def __init__(self, driver: SyncDriver, timeout: float, window: int) -> None:
@@ -51,7 +58,9 @@ class Pipeline(PipelineMethods):
         """A lock that is held throughout a `with` block, to detect a second `with` on the open pipeline."""
 
     def __enter__(self) -> Self:
-        """Checks that a node responds, and returns the pipeline. Raises: `RuntimeError` if it is open already."""
+        """Checks that the cluster is reachable, and opens the pipeline. Raises: `RuntimeError` if it is already
+        open.
+        """
         if not self._in_block.acquire(blocking=False):
             raise RuntimeError(_ALREADY_OPEN)
         driver = self._driver
@@ -121,14 +130,18 @@ class Pipeline(PipelineMethods):
 
 
 class AsyncPipeline(AsyncPipelineMethods):
-    """Sends operations in batches, in the background, for asyncio. `AsyncClient.pipeline` creates it.
+    """Sends a stream of operations in the background, without waiting for each response. Create it with
+    `AsyncClient.pipeline`.
 
         async with rc.pipeline() as p:
             put, get = await p.put("a", b"1"), await p.get("a")
         print(await get)
 
-    It works as `Pipeline` does. Awaiting a method waits for space in the window, and gives a future of the result.
-    Cancelling that future discards the result, and does not stop the operation.
+    Each operation is awaited twice. Awaiting the method queues the operation and returns an `asyncio.Future`, and
+    awaiting that future returns the result. The method waits only if `window` operations are already waiting for a
+    response. Canceling a future discards the result, but does not stop the operation.
+
+    The order of operations and the behavior at the end of the block are the same as for `Pipeline`.
     """
 
     def __init__(self, driver: AsyncDriver, timeout: float, window: int) -> None:
@@ -140,7 +153,9 @@ class AsyncPipeline(AsyncPipelineMethods):
         self._in_block = False
 
     async def __aenter__(self) -> Self:
-        """Checks that a node responds, and returns the pipeline. Raises: `RuntimeError` if it is open already."""
+        """Checks that the cluster is reachable, and opens the pipeline. Raises: `RuntimeError` if it is already
+        open.
+        """
         if self._in_block:
             raise RuntimeError(_ALREADY_OPEN)
         driver, self._in_block = self._driver, True

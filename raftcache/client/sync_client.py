@@ -31,15 +31,20 @@ connections that the parent process still uses.
 
 
 class Client(SyncMethods, ConfiguredClient):
-    """A client of a raftcache cluster. It is safe with threads, with gevent and after a fork, so one is enough for a
-    program.
+    """A synchronous client for a raftcache cluster.
 
         with raftcache.Client("n1:7400,n2:7400,n3:7400") as rc:
             rc.put("user:42", b"ada")
             print(rc.get("user:42").value)
 
-    Times are in seconds. `timeout` limits a whole call, including its retries. Every error is a `RaftCacheError`. A
-    write raises `AmbiguousResult` if its outcome is unknown, and any other error only if it certainly had no effect.
+    Create one client and share it across your application. It is thread-safe, works with gevent, and remains usable in
+    both processes after a fork. For asyncio, use `AsyncClient`.
+
+    Keys are `bytes`, or a `str` that is encoded as UTF-8. Values are always `bytes`. Durations are in seconds.
+
+    The client retries temporary failures until the call's `timeout` has passed, which is 5 seconds by default. A failed
+    request raises a subclass of `RaftCacheError`. If a write raises `AmbiguousResult`, it may or may not have been
+    applied. After any other error, the write had no effect.
     """
 
     def get(
@@ -50,10 +55,19 @@ class Client(SyncMethods, ConfiguredClient):
         consistency: Consistency | None = None,
         timeout: float | None = None,
     ) -> Entry | None:
-        """Reads a key. The result is its entry, or None if the key does not exist.
+        """Reads a key and returns its `Entry`, or None if the key does not exist.
 
-        With `max_age`, the nearest replica serves the read if it is at most that many seconds behind. Otherwise the leader
-        does. A client with a `Cache` answers reads of hot keys from its own memory.
+        If a slightly outdated value is acceptable, set `max_age` to a number of seconds or a `timedelta`. The nearest
+        replica then serves the read, provided that it is no further behind than `max_age`. If it is further behind, the
+        leader serves the read.
+
+        If the client has a `Cache`, it serves frequently read keys from its own memory.
+
+        `consistency="stale"` lets any replica respond, possibly with outdated data. It defaults to the client's
+        setting. `timeout` limits the call, including retries, to that many seconds. It defaults to the client's
+        timeout.
+
+        Raises: `WrongType` if the key holds a Redis collection, such as a hash or list.
         """
         cache = self._driver.core.cache
         # This is a shortcut: the general path below also uses the cache, once it has checked the arguments.
@@ -64,8 +78,9 @@ class Client(SyncMethods, ConfiguredClient):
         return self._current_driver().run_operation(ops.get(key, max_age=max_age), timeout, consistency)
 
     def cache_stats(self) -> CacheStats:
-        """Returns the hits, the misses by reason and the size of the client's `Cache` in this process. All counts are 0
-        if it has none.
+        """Returns the hit and miss counts and the current size of the client's `Cache` in this process.
+
+        All numbers are 0 if the client was created without a cache. This method does not send a request.
         """
         driver = self._driver
         if driver.core.cache is None or driver.process_id != os.getpid():
@@ -84,10 +99,19 @@ class Client(SyncMethods, ConfiguredClient):
         kinds: Iterable[EventKind] = (),
         timeout: float | None = None,
     ) -> "Watch":
-        """Returns a `Watch` of the changes of a key, a prefix or the range `[start, end)`, for a `with` block.
+        """Returns a `Watch` that reports changes to keys. Use it in a `with` block, and iterate over it to receive
+        events.
 
-        It begins now, or after the `position` of an earlier watch. `previous` adds the previous entry to each event,
-        and `kinds` selects types of events. `timeout` limits each search for a node that serves the watch.
+        Select the keys with `key`, with `prefix`, or with `start` (inclusive) and `end` (exclusive). Without these
+        arguments, the watch covers the whole namespace.
+
+        - `position`: the `position` of an earlier watch, from which this watch resumes. By default, the watch reports
+          the changes that happen after you enter the block.
+        - `previous`: if True, each event also contains the key's entry from before the change.
+        - `kinds`: the kinds of events to report, out of `"put"`, `"delete"`, `"expired"` and `"evicted"`. By default,
+          all kinds are reported.
+        - `timeout`: how many seconds to keep looking for a node that can serve the watch, both at the start and after a
+          failure. It does not limit the wait for events, and defaults to the client's timeout.
         """
         from raftcache.client.watch import Watch, watch_request
 
@@ -95,8 +119,12 @@ class Client(SyncMethods, ConfiguredClient):
         return Watch(self._current_driver(), create, self._options.resolve_timeout(timeout))
 
     def pipeline(self, *, window: int = DEFAULT_WINDOW, timeout: float | None = None) -> "Pipeline":
-        """Returns a `Pipeline`, which keeps up to `window` operations in flight, for a `with` block. `timeout` applies
-        to each operation, and begins when its turn comes.
+        """Returns a `Pipeline`, which sends operations without waiting for each response. Use it in a `with` block.
+
+        - `window`: the maximum number of operations that may be waiting for a response, 1,000 by default. When it is
+          reached, adding another operation waits until an earlier one has completed.
+        - `timeout`: the number of seconds allowed for each operation, not counting the time that it spends queued in
+          the client. It defaults to the client's timeout.
         """
         from raftcache.client.pipelines import Pipeline
 
@@ -105,8 +133,15 @@ class Client(SyncMethods, ConfiguredClient):
         )
 
     def lease(self, key: str | bytes, *, ttl: Duration = DEFAULT_LEASE_TTL) -> "LeaseContext[Lease[threading.Event]]":
-        """Returns a context manager that grants a lease for keys in the slot of `key`, keeps it alive during the `with`
-        block, and revokes it at the end. See `Lease`.
+        """Returns a context manager that holds a lease for the duration of a `with` block.
+
+        Entering the block creates a `Lease`, which the client renews in the background and revokes when the block ends.
+        Keys that you write with `lease=lease` are deleted when the lease ends.
+
+        - `key`: selects the hash slot of the lease. Only keys in the same slot can be attached, so give them a common
+          hash tag such as `{worker1}`.
+        - `ttl`: how long the lease lasts without a renewal, for example after your process has died. It is a number of
+          seconds or a `timedelta`, and defaults to 15 seconds.
         """
         from raftcache.client import lock_contexts
         from raftcache.client.flows import leases
@@ -121,14 +156,22 @@ class Client(SyncMethods, ConfiguredClient):
         wait: float | None = None,
         value: str | bytes = b"",
     ) -> "LeaseContext[Lock[threading.Event]]":
-        """Returns a context manager and decorator that holds a distributed lock during a `with` block or a call. See
-        `Lock` and `LeaseContext`.
+        """Returns a context manager that holds a distributed lock during a `with` block. It can also decorate a
+        function.
 
-        Waiters get the lock in the order of their arrival. It passes on `ttl` seconds after its holder has died. Others
-        see `value` in `lock_holder`.
+        Entering the block waits for the lock and gives you a `Lock`, which the client renews in the background and
+        releases when the block ends. Waiting clients acquire the lock in the order of their arrival. Locks are not
+        reentrant.
 
-        Raises: `LockHeld` after `wait` seconds (0: at once; None: never), and at once if this thread holds the lock
-        already; `LockLost` at the end of a block that lost it.
+        - `name`: the name of the lock. Lock names are separate from keys.
+        - `ttl`: how long the lock stays held without a renewal, for example after your process has died. It is a number
+          of seconds or a `timedelta`, and defaults to 15 seconds.
+        - `wait`: the maximum number of seconds to wait for the lock. With 0, the client does not wait. By default, it
+          waits indefinitely.
+        - `value`: a description of the holder, which other clients can read with `lock_holder`.
+
+        Raises: `LockHeld` on entering the block, if the lock is not acquired within `wait` or this thread already holds
+        it; `LockLost` on leaving the block, if the lock was lost while the block was running.
         """
         from raftcache.client import lock_contexts
         from raftcache.client.flows import leases
@@ -138,14 +181,17 @@ class Client(SyncMethods, ConfiguredClient):
         )
 
     def election(self, name: str | bytes) -> "Election":
-        """Returns the leader election of this name, to campaign in or to observe. See `Election`."""
+        """Returns the `Election` with the given name, which you can use to become its leader or to find the current
+        leader.
+        """
         from raftcache.client.lock_contexts import Election
 
         return Election(self._current_driver, name)
 
     def close(self) -> None:
-        """Ends the calls in flight and closes the connections. It may be called again; all other methods then raise
-        `ClientClosed`.
+        """Closes the client's connections and aborts any calls that are in progress.
+
+        Later requests raise `ClientClosed`. It is safe to close a client more than once.
         """
         with self._lock:
             self._closed = True

@@ -35,22 +35,24 @@ _KINDS: Final[dict[watch_pb2.EventKind.ValueType, EventKind]] = {
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """One change of one key, as a watch reports it."""
+    """A change to one key, as reported by a watch."""
 
     kind: EventKind
-    """The type of the change: `put`, `delete`, `expired` or `evicted`."""
+    """The kind of change: `put`, `delete`, `expired` or `evicted`."""
     key: bytes
+    """The key that changed."""
     revision: int
-    """The shard's revision of the change. The changes of a transaction share one."""
+    """The shard's revision at which the change happened. All changes of a transaction have the same revision."""
     shard: int
+    """The id of the shard that contains the key."""
     entry: Entry | None
-    """The new entry after a put, and otherwise None. Events do not report a key's `ttl`."""
+    """The new entry if `kind` is `put`, and None otherwise. Its `ttl` is not filled in."""
     previous: Entry | None
-    """The entry before the change, if the watch has `previous=True` and the key existed."""
+    """The entry before the change. None unless the watch was created with `previous=True` and the key existed."""
 
     @property
     def value(self) -> bytes | None:
-        """The new value; None if the key is gone or holds a collection, which `entry.type` names."""
+        """The key's new value, or None if the key was removed or holds a Redis collection (see `entry.type`)."""
         return None if self.entry is None or self.entry.type != "string" else self.entry.value
 
 
@@ -133,14 +135,20 @@ class _EventBuffer:
 
 
 class Watch(_EventBuffer):
-    """An iterator over the changes of some keys. `Client.watch` creates it.
+    """An iterator that yields an `Event` for each change to the watched keys. Create it with `Client.watch`.
 
         with rc.watch(prefix="config/") as watch:
             for event in watch:
                 print(event.kind, event.key, event.value)
 
-    The watch has begun once the block is entered, so a scan inside the block misses nothing. After a failure it resumes
-    on any node, without a gap or a duplicate. One thread reads it; any thread may close it.
+    The watch is active as soon as you enter the block. If you scan the keys inside the block, every write therefore
+    appears in the scan, in the events, or in both. To wait for an event with a time limit, call `get(timeout)`. To
+    resume later in a new watch, save `position`.
+
+    If a node fails, the watch resumes on another node without missing or repeating events. Reading raises `Unavailable`
+    if no node can serve the watch within its timeout, and `Compacted` if the watch has fallen too far behind.
+
+    Only one thread may read from a watch, but any thread may call `close()`.
     """
 
     def __init__(self, driver: SyncDriver, create: watch_pb2.WatchCreate, timeout: float) -> None:
@@ -150,16 +158,20 @@ class Watch(_EventBuffer):
 
     @property
     def position(self) -> str:
-        """The position from which a new watch resumes after the events taken so far. If only some events of a revision
-        were taken, all of them come again.
+        """A token that records how far the watch has been read. Pass it as `position=` to a new watch to resume there.
+
+        Several events can share a revision, for example those of a transaction. If you have read only some of them, the
+        new watch repeats all events of that revision.
         """
         return self._position()
 
     def get(self, timeout: float | None = None) -> Event | None:
-        """Returns the next event, or None if there is none within `timeout` seconds.
+        """Waits up to `timeout` seconds for the next event, and returns None if none arrives. By default, it waits
+        indefinitely.
 
-        Raises: `Compacted`; `Unavailable` if no node has served the watch within the watch's own timeout. Call it again
-        to keep trying.
+        Raises: `Compacted` if the watch has fallen so far behind that events are no longer available; `Unavailable` if
+        no node has served the watch within the timeout that it was created with. After `Unavailable`, you can call this
+        method again to keep trying.
         """
         until = math.inf if timeout is None else self._driver.core.clock.monotonic_ns() / NS_PER_SECOND + timeout
         with suppress(TimeoutError):
@@ -169,13 +181,14 @@ class Watch(_EventBuffer):
         return None
 
     def close(self) -> None:
-        """Ends the watch, and any loop that iterates over it."""
+        """Stops the watch. A loop that is iterating over the watch ends without an error."""
         self._closed = True
         self._stream.close()
 
     def __enter__(self) -> Self:
-        """Starts the watch, and returns it once a node has confirmed it, so that no later change is missed. Raises:
-        `RuntimeError` if it was entered before.
+        """Starts the watch and waits until a node has confirmed it, so that no later change is missed.
+
+        Raises: `RuntimeError` if the watch has been entered before.
         """
         self._enter_once()
         try:
@@ -214,13 +227,15 @@ class Watch(_EventBuffer):
 
 
 class AsyncWatch(_EventBuffer):
-    """An asynchronous iterator over the changes of some keys. `AsyncClient.watch` creates it.
+    """An asynchronous iterator that yields an `Event` for each change to the watched keys. Create it with
+    `AsyncClient.watch`.
 
         async with rc.watch(prefix="config/") as watch:
             async for event in watch:
                 print(event.kind, event.key, event.value)
 
-    It works as `Watch` does. A task that is cancelled while it waits loses no event.
+    It has the same methods, guarantees and errors as `Watch`. If a task is canceled while it waits for an event, no
+    event is lost.
     """
 
     def __init__(self, driver: AsyncDriver, create: watch_pb2.WatchCreate, timeout: float) -> None:
@@ -230,11 +245,21 @@ class AsyncWatch(_EventBuffer):
 
     @property
     def position(self) -> str:
-        """The position from which a new watch resumes after the events taken so far. See `Watch.position`."""
+        """A token that records how far the watch has been read. Pass it as `position=` to a new watch to resume there.
+
+        Several events can share a revision, for example those of a transaction. If you have read only some of them, the
+        new watch repeats all events of that revision.
+        """
         return self._position()
 
     async def get(self, timeout: float | None = None) -> Event | None:  # noqa: ASYNC109 - as in `Watch`
-        """Returns the next event, or None if there is none within `timeout` seconds. It raises as `Watch.get` does."""
+        """Waits up to `timeout` seconds for the next event, and returns None if none arrives. By default, it waits
+        indefinitely.
+
+        Raises: `Compacted` if the watch has fallen so far behind that events are no longer available; `Unavailable` if
+        no node has served the watch within the timeout that it was created with. After `Unavailable`, you can call this
+        method again to keep trying.
+        """
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout):
                 while self._is_empty():
@@ -243,13 +268,14 @@ class AsyncWatch(_EventBuffer):
         return None
 
     async def close(self) -> None:
-        """Ends the watch, and any loop that iterates over it."""
+        """Stops the watch. A loop that is iterating over the watch ends without an error."""
         self._closed = True
         self._stream.close()
 
     async def __aenter__(self) -> Self:
-        """Starts the watch, and returns it once a node has confirmed it, so that no later change is missed. Raises:
-        `RuntimeError` if it was entered before.
+        """Starts the watch and waits until a node has confirmed it, so that no later change is missed.
+
+        Raises: `RuntimeError` if the watch has been entered before.
         """
         self._enter_once()
         try:

@@ -53,33 +53,43 @@ FAILURES_REMEMBERED_MAX = 4096
 
 @dataclass(slots=True)
 class CacheInfo:
-    """The statistics of one `@cached` function in this process, as its `cache_info()` returns them."""
+    """The statistics of one `@cached` function in this process. The function's `cache_info()` method returns them."""
 
     hits: int = 0
-    """The calls that got a cached result, including those that waited for another caller to compute it."""
+    """The number of calls that returned a cached result, including calls that waited for another caller to compute
+    it.
+    """
     misses: int = 0
-    """The calls that ran the function themselves."""
+    """The number of calls that had to run the function."""
     stale_hits: int = 0
-    """The hits whose result was past its `ttl`."""
+    """The number of hits that returned a result older than its `ttl`."""
     refreshes: int = 0
-    """The runs of the function that were started in the background."""
+    """The number of times that the function was started in the background to refresh a result."""
     refreshes_failed: int = 0
-    """The background refreshes that ended with an error of the function, the codec or the cluster."""
+    """The number of background refreshes that failed with an error from the function, the codec or the cluster."""
     refreshes_dropped: int = 0
-    """The background refreshes that were refused, because the client's queue was full or the client was closing."""
+    """The number of background refreshes that were skipped because the client's queue was full or the client was
+    closing.
+    """
 
 
 class CachedFunction(Protocol[P, T_co]):
-    """The type of a function that `cached` has decorated: it is called as before, and has two more methods."""
+    """A function decorated with `@cached`. Call it like the original function. It also has the methods `invalidate` and
+    `cache_info`.
+    """
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T_co:
         """Returns the cached result for these arguments, or calls the original function and caches its result."""
 
     def invalidate(self, *args: P.args, **kwargs: P.kwargs) -> Any:
-        """Deletes the cached result for these arguments. Await it if the function is a coroutine function."""
+        """Invalidates the cached result for these arguments, so that the next call computes it again.
+
+        For an `async def` function, you must await this method. If the cluster fails, it raises a `RaftCacheError` even
+        with `fail_open=True`, and you must repeat the invalidation.
+        """
 
     def cache_info(self) -> CacheInfo:
-        """Returns a copy of this function's counts of hits, misses and refreshes in this process. It sends no request."""
+        """Returns the function's counts of hits, misses and refreshes in this process, without sending a request."""
 
     def __get__(self, instance: object, owner: type | None = None) -> "CachedFunction[..., T_co]":
         """Tells type checkers that a cached function can be used as a method, which binds `self` as any function
@@ -101,32 +111,48 @@ def cached(
     compute_timeout: Duration = 30.0,
     fail_open: bool = True,
 ) -> Callable[[Callable[P, T]], CachedFunction[P, T]]:
-    """Returns a decorator that keeps the results of a function in the cluster. One caller of all processes computes a
-    result, and the others wait for it.
+    """Returns a decorator that caches the results of a function in the cluster.
 
-    A function needs a `Client`, a coroutine function an `AsyncClient`. Exceptions are not cached.
-    `function.cache_info()` returns the counts of hits and misses as a `CacheInfo`.
+        @cached(rc, ttl=300)
+        def user_name(user_id):
+            return database.get(user_id)
 
-    - `ttl`: how long a result is fresh. `negative_ttl` is the same for None. `jitter` shortens each by up to this
-      fraction.
-    - `stale_ttl`: for this much longer, callers get the old result while another caller computes the new one.
-    - `refresh`: who recomputes an old result. With `"caller"`, the first caller that finds it stale does, and waits.
-      With `"background"`, that caller gets the old result, and a thread or task of the client calls the function.
-      Without `stale_ttl`, a hit in the last quarter of the TTL starts that. Errors of such a refresh are only logged.
-    - `key`, `tags`: templates such as `"user:{user_id}"`, or functions of the same arguments. The default key is the
-      function's name with all arguments. `function.invalidate(...)` deletes one result, `client.invalidate_tag` all
-      with a tag.
-    - `codec`: how results are stored. By default, a result is stored as plain JSON if possible. Otherwise it is stored
-      with its types, which works for pydantic models, dataclasses, tuples, `datetime`, `Decimal` and more. A call raises
-      `TypeError` if its result would not come back equal. If the return annotation already shows that, decorating the
-      function issues a `RuntimeWarning`.
-    - `compute_timeout`: if a computation takes longer than this, another caller computes too. Nobody waits longer than
-      twice this. If the computing process dies, another caller takes over within five seconds, whatever the timeout.
-    - `fail_open`: if the cluster fails, log a warning and call the function. Invalidations always raise. After a
-      timeout, calls do not wait for the cluster until a probe succeeds: they call the function, or raise
-      `DeadlineExceeded`, at once.
+    If several callers miss the same result, only one of them runs the function, even if they are in different
+    processes. The other callers wait for its result. Exceptions are not cached.
 
-    Raises: `TypeError` for a function or an argument that cannot be told apart from others. Give `key` then.
+    The decorated function has two additional methods. `invalidate(...)` discards the result for the given arguments,
+    and `cache_info()` returns statistics as a `CacheInfo`.
+
+    All durations are a number of seconds or a `timedelta`.
+
+    - `client`: a `Client` for a `def` function, or an `AsyncClient` for an `async def` function.
+    - `ttl`: how long a result is used before it is computed again.
+    - `key`: the cache key, either as a template such as `"user:{user_id}"` or as a function that receives the call's
+      arguments and returns a string. By default, the key consists of the function's module, name and arguments.
+    - `tags`: a list of templates, or a function that receives the call's arguments and returns a list of strings.
+      `client.invalidate_tag(tag)` invalidates all results with that tag.
+    - `negative_ttl`: the TTL for a result of None. It defaults to `ttl`.
+    - `stale_ttl`: how long after its TTL an old result may still be returned while a new one is being computed. By
+      default, old results are not returned.
+    - `refresh`: who computes the new result. With `"caller"`, the first caller that finds an old result runs the
+      function and waits for it. With `"background"`, that caller gets the old result, and the client runs the function
+      in a background thread or task, whose errors are logged but not raised. If `stale_ttl` is not set, a hit in the
+      last 25% of the TTL starts the background refresh.
+    - `jitter`: each TTL is shortened by a random fraction of up to this much, so that results that were computed
+      together do not expire together. It must be at least 0 and less than 1.
+    - `codec`: the `Codec` that converts results to bytes. The default uses plain JSON where possible, and also supports
+      pydantic models, dataclasses, tuples, `datetime`, `Decimal` and similar types.
+    - `compute_timeout`: how long other callers wait for a running computation before one of them also runs the
+      function. No caller waits for more than twice this time. If the computing process dies, another caller takes over
+      within 5 seconds regardless of this setting.
+    - `fail_open`: what happens if the cluster fails. If True, the call logs a warning and runs the function without the
+      cache. If False, the call raises the error. Once a request has timed out, calls stop waiting for the cluster until
+      it responds again, and immediately run the function or raise `DeadlineExceeded`. A failed invalidation always
+      raises its error.
+
+    Raises: `TypeError` if no unambiguous key can be derived from the function or from one of its arguments, in which
+    case you must pass `key`. A call also raises `TypeError` if the codec cannot restore an equal copy of the result. If
+    the return annotation reveals this problem in advance, the decorator issues a `RuntimeWarning`.
     """
     if not 0 <= jitter < 1:
         raise InvalidRequest(f"jitter must be at least 0 and below 1, not {jitter!r}", metadata={"field": "jitter"})

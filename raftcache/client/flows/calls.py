@@ -50,7 +50,9 @@ def batch(
     consistency: Consistency | None = None,
     timeout: float | None = None,
 ) -> Flow[list[Value | RaftCacheError]]:
-    """Runs many independent operations, not atomically, and returns a result or an error for each, in their order.
+    """Runs a list of operations from `raftcache.ops` and returns their results in the same order.
+
+    A batch is not atomic. A failed operation has a `RaftCacheError` in place of its result.
 
     This overload is for operations that all have the same type of result.
     """
@@ -64,7 +66,9 @@ def batch(
     consistency: Consistency | None = None,
     timeout: float | None = None,
 ) -> Flow[list[Outcome]]:
-    """Runs many independent operations, not atomically, and returns a result or an error for each, in their order.
+    """Runs a list of operations from `raftcache.ops` and returns their results in the same order.
+
+    A batch is not atomic. A failed operation has a `RaftCacheError` in place of its result.
 
     This overload is for operations with different types of results.
     """
@@ -77,10 +81,13 @@ def batch(
     consistency: Consistency | None = None,
     timeout: float | None = None,
 ) -> Flow[list[Any]]:
-    """Runs many independent operations, and returns a result or an error for each, in their order.
+    """Runs a list of operations from `raftcache.ops` and returns their results in the same order.
 
-    The batch is not atomic. The writes of a slot take effect in the order given, and so do all operations on one key,
-    also if some are retried.
+    A batch is not atomic. Each operation succeeds or fails independently, and a failed operation has a `RaftCacheError`
+    in place of its result, so check the list for errors. The keys may belong to any shards.
+
+    Operations on the same key take effect in the order of the list, even if some have to be retried. The same is true
+    of writes to different keys in the same hash slot. Other operations may run concurrently.
     """
     return run_batch(core, operations, timeout, consistency)
 
@@ -93,10 +100,13 @@ def get_many(
     consistency: Consistency | None = None,
     timeout: float | None = None,
 ) -> Flow[list[Entry | None]]:
-    """Reads many keys of any shards, with one request for each leader. Returns the entry of each key, or None. The reads
-    are not one snapshot.
+    """Reads several keys and returns a list with the `Entry` of each key, or None for a key that does not exist.
 
-    Raises the error of the first key that could not be read. `batch` returns errors one by one instead.
+    The results are in the order of `keys`. The keys may belong to any shards, and are not read at a single point in
+    time. With `max_age`, a number of seconds or a `timedelta`, the entries may be out of date by up to that much.
+
+    Raises: the error of the first key that could not be read. To get a separate result or error for each key, use
+    `batch`.
     """
     if isinstance(keys, str | bytes):
         raise TypeError(f"keys must be a list of keys, not the single key {keys!r}")
@@ -125,9 +135,17 @@ def scan(
     consistency: Consistency | None = None,
     timeout: float | None = None,
 ) -> Iterator[Flow[list[Entry]]]:
-    """Yields the entries with a prefix, or in `[start, end)`, in key order. It fetches them page by page.
+    """Iterates over the entries in a range of keys, in key order.
 
-    Neither pages nor shards are read from one snapshot. `timeout` applies to each page.
+    Select the keys either with `prefix`, or with `start` (inclusive) and `end` (exclusive). Without these arguments,
+    the scan covers the whole namespace. `limit` is the maximum number of entries to return. With `keys_only=True`, the
+    entries have empty values.
+
+    A scan is not a snapshot. A key that exists throughout the scan is returned exactly once, but a key that is created
+    or deleted during the scan may or may not be returned.
+
+    Entries are fetched in pages of up to 1,000 as you iterate. `timeout` is the number of seconds allowed for each
+    page, and defaults to the client's timeout.
     """
     lo, hi = range_bounds(prefix, start, end)
     request = kv_pb2.ScanRequest(lo=lo, hi=hi, keys_only=keys_only)
@@ -144,8 +162,13 @@ def count(
     consistency: Consistency | None = None,
     timeout: float | None = None,
 ) -> Flow[int]:
-    """Returns the number of keys with a prefix, or in `[start, end)`. Like `scan`, it reads page by page and not from
-    one snapshot.
+    """Returns the number of keys in a range.
+
+    Select the keys either with `prefix`, or with `start` (inclusive) and `end` (exclusive). Without these arguments,
+    all keys in the namespace are counted. A key that is created or deleted during the call may or may not be counted.
+
+    The keys are counted in pages. `timeout` is the number of seconds allowed for each page, and defaults to the
+    client's timeout.
     """
     lo, hi = range_bounds(prefix, start, end)
     request, stale = kv_pb2.ScanRequest(lo=lo, hi=hi, count_only=True), allows_stale(core, consistency)
@@ -173,14 +196,19 @@ def delete_range(
     progress: Callable[[int], object] | None = None,
     timeout: float | None = None,
 ) -> Flow[int]:
-    """Deletes the keys with a prefix, or in `[start, end)`, and returns their number. Keys that are created meanwhile
-    stay.
+    """Deletes all keys in a range and returns the number of deleted keys.
 
-    It is not atomic. It works in small steps, each with the whole `timeout`, and calls `progress` with the number so
-    far. The number lacks the keys of steps whose response was lost. A range needs a bound: `start=bytes(1)` means every
-    key.
+    Select the keys either with `prefix`, or with `start` (inclusive) and `end` (exclusive). To prevent accidents, a
+    range without any bound is rejected. Pass `start=bytes(1)` if you do want to delete every key.
 
-    Raises: `AmbiguousResult` if it stops halfway; another call deletes the rest.
+    The deletion is not atomic. It runs in small steps, and does not delete keys that are created after it began.
+    `timeout` is the number of seconds allowed for each step, and defaults to the client's timeout.
+
+    If you pass a function as `progress`, it is called after each step that deleted keys, with the total so far. This
+    total and the return value can be too low, because they omit any step whose response was lost.
+
+    Raises: `InvalidRequest` if the range has no bound; `AmbiguousResult` if the deletion stops partway. In that case,
+    call the method again to delete the remaining keys.
     """
     lo, hi = range_bounds(prefix, start, end)
     request, deleted = kv_pb2.DeleteRangeRequest(lo=lo, hi=hi), 0
@@ -207,7 +235,10 @@ def delete_range(
 
 
 def random_key(core: ClientCore, *, timeout: float | None = None) -> Flow[bytes | None]:
-    """Returns a random key, each about equally likely, or None if there are no keys. It queries every shard."""
+    """Returns a random key of the namespace, or None if the namespace is empty.
+
+    All keys are about equally likely to be chosen. The call queries every shard.
+    """
     request = kv_pb2.RandomKeyRequest()
     response = yield from send_with_retries(
         core, RetryState(core, timeout), RANDOM_KEY, request, NO_SLOT, writes=False, stale=False
@@ -216,24 +247,39 @@ def random_key(core: ClientCore, *, timeout: float | None = None) -> Flow[bytes 
 
 
 def invalidate_tag(core: ClientCore, tag: str, *, timeout: float | None = None) -> Flow[None]:
-    """Invalidates all results of `cached` functions with this tag, also those being computed. Raises: `AmbiguousResult`."""
+    """Invalidates all results of `@cached` functions that have the given tag, including results that are still being
+    computed.
+
+    Raises: `AmbiguousResult` if it is unknown whether the invalidation took effect. It is safe to repeat the call.
+    """
     yield from run_operation(core, delete(tag_key(tag, core.options.cache_prefix)), timeout)
 
 
 def shard_map(core: ClientCore, *, timeout: float | None = None) -> Flow[ShardMap]:
-    """Fetches the cluster's current routing table from any node."""
+    """Fetches the cluster's routing table from one of the nodes, and returns it as a `ShardMap`."""
     response = yield from _fetch_shard_map(core, RetryState(core, timeout))
     return parse_shard_map(response)
 
 
 def grant_lease(core: ClientCore, key: str | bytes, ttl: Duration, *, timeout: float | None = None) -> Flow[int]:
-    """Grants a lease for keys in the slot of `key`, and returns its id. Unlike `lease`, nothing keeps it alive."""
+    """Creates a lease that expires after `ttl`, a number of seconds or a `timedelta`, and returns the lease's id.
+
+    Keys that you write with `lease=` set to this id are deleted when the lease ends. They must be in the same hash slot
+    as `key`. You have to renew the lease yourself with `keep_alive`. For a lease that is renewed automatically, use the
+    `lease` method instead.
+
+    Raises: `AmbiguousResult` if it is unknown whether the lease was created.
+    """
     request = lease_pb2.GrantLeaseRequest(key=encode_key(key), ttl_ms=to_milliseconds("ttl", ttl))
     return int((yield from send_lease_request(core, request, slot_of(request.key), timeout, exactly_once=True)).lease)
 
 
 def keep_alive(core: ClientCore, lease: int, *, timeout: float | None = None) -> Flow[float]:
-    """Renews a lease, and returns its TTL in seconds. Raises: `LeaseExpired`, `AmbiguousResult`."""
+    """Renews the lease with the given id once, and returns its new time to live (TTL) in seconds.
+
+    Raises: `LeaseExpired` if the lease has already ended; `AmbiguousResult` if it is unknown whether the lease was
+    renewed.
+    """
     try:
         # A repeated renewal is harmless, and one without a session need not wait for a large call.
         response = yield from send_for_lease(core, lease_pb2.KeepAliveRequest, lease, timeout)
@@ -243,8 +289,11 @@ def keep_alive(core: ClientCore, lease: int, *, timeout: float | None = None) ->
 
 
 def revoke_lease(core: ClientCore, lease: int, *, timeout: float | None = None) -> Flow[bool]:
-    """Ends a lease and deletes its keys, at one revision. Returns False if the lease had already ended. Raises:
-    `AmbiguousResult`.
+    """Ends the lease with the given id and atomically deletes all keys that are attached to it.
+
+    Returns True if the lease was revoked, and False if it had already ended.
+
+    Raises: `AmbiguousResult` if it is unknown whether the lease was revoked.
     """
     return bool(
         (yield from send_for_lease(core, lease_pb2.RevokeLeaseRequest, lease, timeout, exactly_once=True)).found
@@ -252,19 +301,21 @@ def revoke_lease(core: ClientCore, lease: int, *, timeout: float | None = None) 
 
 
 def lease_info(core: ClientCore, lease: int, *, timeout: float | None = None) -> Flow[LeaseInfo | None]:
-    """Returns the remaining time and the keys of a lease, or None if it has ended."""
+    """Returns a `LeaseInfo` with the remaining time and the attached keys of a lease, or None if the lease has
+    ended.
+    """
     found = yield from send_for_lease(core, lease_pb2.GetLeaseRequest, lease, timeout)
     return LeaseInfo(found.ttl_ms / 1000, found.granted_ttl_ms / 1000, tuple(found.keys)) if found.ttl_ms else None
 
 
 def lock_holder(core: ClientCore, name: str | bytes, *, timeout: float | None = None) -> Flow[Holder | None]:
-    """Returns the current holder of a lock, or None if it is free."""
+    """Returns the current `Holder` of the lock with the given name, or None if the lock is free."""
     request = lease_pb2.ObserveLockRequest(name=encode_key(name))
     return parse_holder((yield from send_lease_request(core, request, slot_of(request.name), timeout)))
 
 
 def ping(core: ClientCore, *, timeout: float | None = None) -> Flow[Pong]:
-    """Sends a request to any node, and returns which node responded and how long that took."""
+    """Checks that the cluster is reachable, and returns a `Pong` with the responding node and the response time."""
     started_ns = core.clock.monotonic_ns()
     retry = RetryState(core, timeout)
     response = yield from _fetch_shard_map(core, retry)

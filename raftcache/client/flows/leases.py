@@ -97,15 +97,19 @@ def lock_factory(
 
 
 class Lease(Generic[Signal]):
-    """A lease that the client keeps alive during the `with` block of `Client.lease`. Pass it as `lease=`; `id` is its
-    number.
+    """A lease that the client renews in the background. You get it from `with rc.lease(key) as lease`.
 
-    `lost` is a `threading.Event`, or an `asyncio.Event`. It is set before the lease can expire, and at the end of the
-    block. From then on `ensure()` raises `LeaseExpired`.
+    To attach a key to the lease, write the key with `lease=lease`. Attached keys are deleted when the lease ends.
+
+    - `id`: the lease's numeric id.
+    - `lost`: a `threading.Event`, or an `asyncio.Event` with `AsyncClient`. If renewals fail, it is set before the
+      lease can expire in the cluster. It is also set when the `with` block ends.
+    - `ensure()`: raises `LeaseExpired` if `lost` is set.
     """
 
     def __init__(self, core: ClientCore, lost: Signal, key: bytes, ttl_ms: int) -> None:
         self.id = 0
+        """The lease's numeric id, for methods such as `Client.lease_info`."""
         self._core = core
         self._lost = lost
         self._key = key
@@ -124,15 +128,18 @@ class Lease(Generic[Signal]):
 
     @property
     def lost(self) -> Signal:
-        """The event that is set when the lease can no longer be relied on. Reading this property checks the clock, so
-        it is right after a pause of the process even before any timer has fired.
+        """An event that is set when you can no longer rely on the lease or lock.
+
+        The event is set when 90% of the TTL has passed without a successful renewal, when a renewal is rejected, or
+        when the `with` block ends. Each access to this property also checks the clock, so the event is up to date even
+        immediately after the process was paused.
         """
         if self._seconds_left() <= 0:
             self._lost.set()
         return self._lost
 
     def ensure(self) -> None:
-        """Raises `LeaseExpired` if the lease is lost. It checks locally, without a request."""
+        """Raises `LeaseExpired` if the lease has been lost. This check is local and does not send a request."""
         if self.lost.is_set():
             why = f": {self._refusal.message}" if self._refusal else ""
             raise LeaseExpired(f"lease {self.id} was not renewed in time, or has ended{why}") from self._refusal
@@ -223,16 +230,23 @@ class Lease(Generic[Signal]):
 
 
 class Lock(Lease[Signal]):
-    """A held lock, as the `with` block of `Client.lock` or `Election.campaign` gives it. It is a `Lease` in the slot of
-    the lock's name.
+    """A distributed lock that you hold. You get it from the `with` block of `Client.lock` or `Election.campaign`.
 
-    `token` is the fencing token, which is higher than that of every earlier holder. Pass `guard` as `guard=` to writes.
-    `lost` is set before the lock can expire and pass to another client; from then on `ensure()` raises `LockLost`.
+    The client does not interrupt your code if the lock is lost, so check `lost` or call `ensure()` between the steps of
+    your work. A lock is also a `Lease`, to which you can attach keys from the same hash slot as the lock's name.
+
+    - `token`: the fencing token, a number that is higher than the token of every previous holder.
+    - `guard`: the lock's name and token. Pass it as `guard=` to a write, so that the write cannot overwrite the guarded
+      writes of a later holder.
+    - `lost`: a `threading.Event`, or an `asyncio.Event` with `AsyncClient`. If renewals fail, it is set before the lock
+      can pass to another client. It is also set when the `with` block ends.
+    - `ensure()`: raises `LockLost` if `lost` is set.
     """
 
     def __init__(self, core: ClientCore, lost: Signal, name: bytes, ttl_ms: int, wait: float, value: bytes) -> None:
         super().__init__(core, lost, name, ttl_ms)
         self.token = 0
+        """The fencing token, a number that is higher than the token of every previous holder of the lock."""
         self._wait = wait
         self._value = value
         self._holder: Holder | None = None
@@ -240,13 +254,15 @@ class Lock(Lease[Signal]):
 
     @property
     def guard(self) -> Guard:
-        """The lock's name and fencing token. A write with `guard=lock.guard` is refused once its slot has seen a later
-        holder's token.
+        """The lock's name and fencing token, to pass as `guard=` to `put`, `delete` or `txn`.
+
+        The write then raises `Fenced` if a later holder of the lock has already used its own guard in the same hash
+        slot.
         """
         return Guard(self._key, self.token)
 
     def ensure(self) -> None:
-        """Raises `LockLost` if the lock is lost. It checks locally, without a request."""
+        """Raises `LockLost` if the lock has been lost. This check is local and does not send a request."""
         if self.lost.is_set():
             why = self._refusal.message if self._refusal else "somebody else may hold it"
             raise LockLost(f"the lock {self._key!r} with token {self.token} is lost: {why}") from self._refusal

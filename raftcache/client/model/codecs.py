@@ -1,12 +1,17 @@
-"""Codecs convert Python objects to the bytes of a value, and back:
+"""Codecs convert Python objects to bytes and back. Pass one as `codec=` to `@cached`, or use it directly:
 
     from raftcache import codecs
 
     rc.put("user:42", codecs.JSON.encode({"name": "Ada"}))
 
-`BYTES` leaves bytes as they are. `JSON` and `MSGPACK` accept what their formats can hold; `MSGPACK` needs the package
-msgpack. There is no codec for plain pickle, because anybody who can write a key could then run code in every program
-that reads it.
+- `BYTES` stores bytes unchanged.
+- `JSON` stores numbers, strings, booleans, None, lists, and dicts with string keys.
+- `MSGPACK` also stores bytes and dicts with numeric keys. It requires the `msgpack` package.
+- `signed_pickle(secret)` returns a codec that stores most Python objects.
+- `Codec(name, encode, decode)` defines your own format.
+
+There is no codec for unsigned pickles, because anyone who can write a key could then run code in every application that
+reads it.
 """
 
 import hmac
@@ -37,16 +42,20 @@ UNSTORABLE_ADVICE = "convert the result, or choose another codec; `codecs.signed
 
 @dataclass(frozen=True, slots=True)
 class Codec:
-    """A named pair of functions that convert objects to bytes and back. Make your own for another format."""
+    """A named pair of functions that convert objects to bytes and back. Create an instance to define your own
+    format.
+    """
 
     name: str
-    """The name of the format. `cached` treats a result that was stored under another codec name as a miss."""
+    """The name of the format. `@cached` treats a result that was stored by a codec with a different name as a miss."""
     encode: Callable[[Any], bytes]
     """Converts an object to bytes."""
     decode: Callable[[bytes], Any]
-    """Converts bytes to an object. It must raise `ValueError` for bytes that it cannot read."""
+    """Converts bytes back to an object. It must raise `ValueError` if the bytes are invalid."""
     trusted: bool = False
-    """Whether `cached` skips its check that a result comes back equal. Set it for objects that `==` cannot compare."""
+    """If True, `@cached` does not check that a decoded result equals the original. Set this if your objects cannot be
+    compared with `==`.
+    """
 
 
 def round_trip(codec: Codec, value: Any) -> tuple[bytes, Any]:
@@ -84,13 +93,17 @@ def _check_equal(value: Any, decoded: Any) -> None:
 
 
 def signed_pickle(secret: bytes, *older: bytes) -> Codec:
-    """Returns a codec that pickles values and signs them with HMAC-SHA256. The signature is checked before anything is
-    unpickled.
+    """Returns a codec that pickles values and signs them with HMAC-SHA256. It unpickles a value only if the signature
+    is valid.
 
-    It signs with `secret`, and also accepts values signed with the `older` secrets. Values are not encrypted, and
-    anybody who can write keys can copy a signed value from one key to another.
+    New values are signed with `secret`. To rotate the secret, pass the previous secrets as `older`, so that values
+    signed with them remain readable. Each secret must be at least 32 bytes long, such as the result of
+    `secrets.token_bytes()`.
 
-    Raises: `ConfigError` for a secret of less than 32 bytes.
+    Values are not encrypted. The signature does not cover the key, so anyone who can write keys can copy a signed value
+    from one key to another.
+
+    Raises: `ConfigError` if a secret is not `bytes` or is too short.
     """
     secrets = (secret, *older)
     if not all(type(each) is bytes and len(each) >= SECRET_BYTES_MIN for each in secrets):

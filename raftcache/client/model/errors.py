@@ -9,10 +9,12 @@ from raftcache.errors import RaftCacheError
 
 
 class AmbiguousResult(RaftCacheError):
-    """The write may have been applied, or may be applied later: no response came in time.
+    """The outcome of a write is unknown. The write may have been applied, may still be applied later, or may never be
+    applied.
 
-    Read the key to find out, or write again if that does no harm. With sessions (the default) this is rare, because the
-    client retries until the deadline and the cluster applies the write once. `__cause__` is the last error seen.
+    Read the key to find out, or repeat the write if applying it twice would do no harm. With the default
+    `sessions=True`, this error is rare, because the client safely retries a write until its timeout. `__cause__` is the
+    last error that the client encountered.
     """
 
     reason = "AMBIGUOUS_RESULT"
@@ -20,9 +22,10 @@ class AmbiguousResult(RaftCacheError):
 
 
 class DeadlineExceeded(RaftCacheError):
-    """The call's timeout passed, and the call certainly had no effect. `__cause__` is the last error seen.
+    """The call did not succeed within its timeout. It had no effect, so it is safe to repeat.
 
-    A write that may have been applied raises `AmbiguousResult` instead.
+    If a write times out and may have been applied, the client raises `AmbiguousResult` instead. `__cause__` is the last
+    error that the client encountered.
     """
 
     reason = "DEADLINE_EXCEEDED"
@@ -30,8 +33,10 @@ class DeadlineExceeded(RaftCacheError):
 
 
 class ConditionFailed(RaftCacheError):
-    """A condition of a put or a delete, or a bound of an increment, does not hold. Nothing was changed. `current` is
-    the stored entry, or None.
+    """A condition of `put` or `delete` was false, or `incr` would have gone beyond its minimum or maximum. Nothing was
+    changed.
+
+    The attribute `current` contains the key's current entry, or None if the key does not exist.
     """
 
     reason = "CONDITION_FAILED"
@@ -43,8 +48,10 @@ class ConditionFailed(RaftCacheError):
 
 
 class LockHeld(RaftCacheError):
-    """The lock was not acquired: somebody else held it for all of `wait`, or the caller holds it already. `holder` is
-    its last known holder.
+    """The lock was not acquired, either because another client held it for the whole `wait` time, or because the
+    calling thread or task already holds it.
+
+    The attribute `holder` contains the last known `Holder` of the lock, or None.
     """
 
     reason = "LOCK_HELD"
@@ -56,8 +63,10 @@ class LockHeld(RaftCacheError):
 
 
 class LockLost(RaftCacheError):
-    """The lock was not renewed in time, or was revoked. Work that was not fenced by its token may have overlapped with
-    that of the next holder.
+    """You no longer hold the lock, because it could not be renewed in time or was revoked.
+
+    Another client may have acquired the lock while your code was still running. Only writes that used the lock's
+    fencing token were protected from this overlap.
     """
 
     reason = "LOCK_LOST"
@@ -65,7 +74,7 @@ class LockLost(RaftCacheError):
 
 
 class ClientClosed(RaftCacheError):
-    """The client or the pipeline was closed before the call was sent."""
+    """The client, pipeline or watch is closed or has not been opened. The request was not sent."""
 
     reason = "CLIENT_CLOSED"
     definite = True

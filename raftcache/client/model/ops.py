@@ -1,11 +1,12 @@
-"""Operations as values, for `batch` and `txn`:
+"""Functions that build operations for `Client.batch` and `Client.txn`.
 
     from raftcache import ops
 
     rc.batch([ops.put("a", b"1"), ops.get("b"), ops.incr("hits")])
 
-Each function here is also a method of both clients and both pipelines. Sending an operation does not change it, so it
-may be used many times.
+These functions do not send anything. Each returns an `Operation`, and its documentation describes what happens when
+that operation runs. You can run the same operation any number of times. To run a single operation directly, call the
+client or pipeline method with the same name.
 """
 
 # `make proto` generates `methods.py` from the signatures and docstrings of these functions. A new operation needs its
@@ -90,8 +91,10 @@ class OperationKind(NamedTuple):
 
 
 class Operation(Generic[T_co]):
-    """A request such as a get or a put that is ready to be sent, alone or in a batch or transaction. The functions of
-    `raftcache.ops` create it.
+    """A request, such as a get or a put, that has been built but not sent.
+
+    Create operations with the functions in `raftcache.ops`, and pass them to `Client.batch` or `Client.txn`. The type
+    parameter is the type of the operation's result.
     """
 
     __slots__ = ("keys", "kind", "message", "size", "slot")
@@ -120,10 +123,13 @@ class Operation(Generic[T_co]):
 
 
 def get(key: str | bytes, *, max_age: Duration | None = None) -> Operation[Entry | None]:
-    """Reads a key. The result is its entry, or None if the key does not exist.
+    """Reads a key and returns its `Entry`, or None if the key does not exist.
 
-    With `max_age`, the nearest replica serves the read if it is at most that many seconds behind. Otherwise the leader
-    does.
+    If a slightly outdated value is acceptable, set `max_age` to a number of seconds or a `timedelta`. The nearest
+    replica then serves the read, provided that it is no further behind than `max_age`. If it is further behind, the
+    leader serves the read.
+
+    Raises: `WrongType` if the key holds a Redis collection, such as a hash or list.
     """
     data = encode_key(key, may_be_empty=True)
     message = kv_pb2.GetRequest(key=data)
@@ -161,14 +167,23 @@ def put(
     lease: SupportsIndex | None = None,
     guard: Guard | None = None,
 ) -> Operation[PutResult]:
-    """Writes a key if all conditions hold. `if_revision` is compared with `Entry.revision`; 0 means that the key is
-    absent.
+    """Stores a value under a key, replacing any existing value, and returns a `PutResult`.
 
-    The key expires after `ttl` seconds, or at that `datetime`. With `sliding`, each read restarts the TTL. Without
-    `ttl` the key loses its previous TTL, unless `keep_ttl` is set. The same holds for its `lease`. `guard` is the
-    fencing token of a lock.
+    - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. `math.inf`
+      means never. By default, the key gets the namespace's default TTL, or no TTL if the namespace has no default.
+    - `sliding`: if True, reading the key restarts its TTL. `ttl` must then be a duration.
+    - `keep_ttl`: if True, the key keeps its current TTL and lease. It cannot be combined with `ttl` or `sliding`.
+    - `if_absent`, `if_exists`: write only if the key does not exist, or only if it exists.
+    - `if_version`, `if_revision`: write only if the key's `Entry.version` or `Entry.revision` equals this number. Both
+      are 0 for a key that does not exist.
+    - `return_previous`: if True, `PutResult.previous` contains the entry that was replaced.
+    - `lease`: a `Lease` or a lease id. The key is deleted when that lease ends. By default, the key is detached from
+      any lease that it had.
+    - `guard`: the `guard` of a lock that you hold. It makes the write fail if a later holder of the lock has already
+      used its own guard in the key's hash slot.
 
-    Raises: `ConditionFailed` with the stored entry; `LeaseExpired`; `Fenced`; `AmbiguousResult`.
+    Raises: `ConditionFailed`, which contains the current entry, if an `if_` condition is false; `LeaseExpired` if
+    `lease` has ended; `Fenced` if `guard` is outdated; `AmbiguousResult` if the outcome of the write is unknown.
     """
     data, content = encode_key(key), encode_value(value)
     message = kv_pb2.PutRequest(key=data, value=content)
@@ -207,9 +222,16 @@ def delete(
     return_previous: bool = False,
     guard: Guard | None = None,
 ) -> Operation[DeleteResult]:
-    """Deletes a key if all conditions hold. Deleting an absent key is not an error; the result says whether it existed.
+    """Deletes a key and returns a `DeleteResult`, which is true if the key existed. A missing key is not an error.
 
-    Raises: `ConditionFailed` with the stored entry; `AmbiguousResult`.
+    - `if_absent`, `if_exists`: require that the key does not exist, or that it exists.
+    - `if_version`, `if_revision`: delete only if the key's `Entry.version` or `Entry.revision` equals this number.
+    - `return_previous`: if True, `DeleteResult.previous` contains the entry that was deleted.
+    - `guard`: the `guard` of a lock that you hold. It makes the write fail if a later holder of the lock has already
+      used its own guard in the key's hash slot.
+
+    Raises: `ConditionFailed`, which contains the current entry, if an `if_` condition is false; `Fenced` if `guard` is
+    outdated; `AmbiguousResult` if the outcome of the write is unknown.
     """
     data = encode_key(key, may_be_empty=True)
     message = kv_pb2.DeleteRequest(key=data)
@@ -289,10 +311,18 @@ def cas(
     keep_ttl: bool = False,
     lease: SupportsIndex | None = None,
 ) -> Operation[CasResult]:
-    """Compare-and-swap: writes a key if its value is `expected`, or if it is absent and `expected` is None. The TTL
-    arguments are those of `put`.
+    """Atomically sets a key to `value` if its current value equals `expected` (compare-and-swap).
 
-    Raises: `AmbiguousResult`.
+    Pass None as `expected` to write only if the key does not exist. A mismatch is not an error: the returned
+    `CasResult` is then false and contains the current entry.
+
+    - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. `math.inf`
+      means never. By default, the key gets the namespace's default TTL, or no TTL if the namespace has no default.
+    - `sliding`: if True, reading the key restarts its TTL. `ttl` must then be a duration.
+    - `keep_ttl`: if True, the key keeps its current TTL and lease. It cannot be combined with `ttl` or `sliding`.
+    - `lease`: a `Lease` or a lease id. The key is deleted when that lease ends.
+
+    Raises: `LeaseExpired` if `lease` has ended; `AmbiguousResult` if the outcome of the write is unknown.
     """
     data, content = encode_key(key), encode_value(value)
     message = kv_pb2.CompareAndSwapRequest(key=data, value=content)
@@ -332,13 +362,20 @@ def incr(
     ttl: Ttl | None = None,
     sliding: bool = False,
 ) -> Operation[int]:
-    """Adds `delta` to the integer that a key stores as decimal digits, and returns the sum. An absent key counts as
-    `initial`.
+    """Atomically adds `delta` to a counter and returns the new value.
 
-    `ttl` applies only if this creates the key. So `incr(key, maximum=100, ttl=60)` limits a rate to 100 a minute.
+    A counter is a signed 64-bit integer that is stored as decimal text, such as `b"42"`. `delta` may be negative. For
+    example, `incr(key, maximum=100, ttl=60)` implements a rate limit of 100 calls per minute.
 
-    Raises: `ConditionFailed`, with the stored entry and its TTL, if the sum would pass `minimum` or `maximum`;
-    `InvalidRequest` if the value is not an integer or the sum overflows 64 bits; `AmbiguousResult`.
+    - `initial`: the value to which `delta` is added if the key does not exist.
+    - `minimum`, `maximum`: inclusive bounds for the new value. They are not supported in a transaction.
+    - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. It applies
+      only if this operation creates the key.
+    - `sliding`: if True, reading the key restarts its TTL. `ttl` must then be a duration.
+
+    Raises: `ConditionFailed`, which contains the current entry and its TTL, if the new value would be out of bounds;
+    `InvalidRequest` if the stored value is not an integer or the sum would overflow; `AmbiguousResult` if the outcome
+    of the write is unknown.
     """
     data = encode_key(key)
     message = kv_pb2.IncrementRequest(
@@ -370,9 +407,14 @@ INCR = OperationKind(
 
 
 def append(key: str | bytes, value: bytes, *, ttl: Ttl | None = None, sliding: bool = False) -> Operation[int]:
-    """Appends bytes to the value of a key, and returns the new length. An absent key is created, with `ttl`.
+    """Appends bytes to the value of a key and returns the new length of the value in bytes.
 
-    Raises: `ValueTooLarge` if the new value would exceed the limit; `AmbiguousResult`.
+    If the key does not exist, it is created. `ttl` and `sliding` apply only in that case. `ttl` is a number of seconds,
+    a `timedelta` or a `datetime` with a time zone. With `sliding=True`, `ttl` must be a duration, and reading the key
+    restarts the TTL.
+
+    Raises: `ValueTooLarge` if the new value would exceed the size limit; `AmbiguousResult` if the outcome of the write
+    is unknown.
     """
     data, content = encode_key(key), encode_value(value)
     message = kv_pb2.AppendRequest(key=data, value=content)
@@ -392,9 +434,12 @@ APPEND = OperationKind(
 
 
 def touch(key: str | bytes, ttl: Ttl, *, sliding: bool = False) -> Operation[bool]:
-    """Sets the TTL of a key, in any form that `put` takes. Returns False if the key does not exist.
+    """Sets a new time to live (TTL) on a key. Returns True if the key exists, and False otherwise.
 
-    The key's version and revision do not change. Raises: `AmbiguousResult`.
+    `ttl` is a number of seconds, a `timedelta` or a `datetime` with a time zone. With `sliding=True`, `ttl` must be a
+    duration, and reading the key restarts the TTL. The key's value, version and revision do not change.
+
+    Raises: `AmbiguousResult` if the outcome of the write is unknown.
     """
     data = encode_key(key, may_be_empty=True)
     message = kv_pb2.TouchRequest(key=data)
@@ -403,7 +448,10 @@ def touch(key: str | bytes, ttl: Ttl, *, sliding: bool = False) -> Operation[boo
 
 
 def persist(key: str | bytes) -> Operation[bool]:
-    """Removes the TTL of a key. Returns False if the key does not exist. Raises: `AmbiguousResult`."""
+    """Removes the time to live (TTL) of a key. Returns True if the key exists, and False otherwise.
+
+    Raises: `AmbiguousResult` if the outcome of the write is unknown.
+    """
     return touch(key, math.inf)
 
 
@@ -413,8 +461,10 @@ TOUCH = PERSIST = OperationKind(
 
 
 def ttl(key: str | bytes) -> Operation[float | None]:
-    """Returns the seconds until a key expires: `math.inf` if it has no TTL, and None if it does not exist. This does
-    not renew a sliding TTL.
+    """Returns the remaining time to live (TTL) of a key in seconds.
+
+    The result is `math.inf` if the key has no TTL, and None if the key does not exist. Checking a sliding TTL does not
+    restart it.
     """
     data = encode_key(key, may_be_empty=True)
     return Operation(TTL, kv_pb2.TimeToLiveRequest(key=data), (data,), len(data))
@@ -436,19 +486,39 @@ TTL = OperationKind(
 def get_and_set(
     key: str | bytes, value: bytes, *, ttl: Ttl | None = None, sliding: bool = False, keep_ttl: bool = False
 ) -> Operation[Entry | None]:
-    """Writes a key as `put` does, and returns its previous entry, or None. Raises: `AmbiguousResult`."""
+    """Atomically stores a value under a key and returns the previous `Entry`, or None if the key did not exist.
+
+    - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. `math.inf`
+      means never. By default, the key gets the namespace's default TTL, or no TTL if the namespace has no default.
+    - `sliding`: if True, reading the key restarts its TTL. `ttl` must then be a duration.
+    - `keep_ttl`: if True, the key keeps its current TTL and lease. It cannot be combined with `ttl` or `sliding`.
+
+    Raises: `WrongType` if the key holds a Redis collection, such as a hash or list; `AmbiguousResult` if the outcome of
+    the write is unknown.
+    """
     return _return_previous(GET_AND_SET, put(key, value, ttl=ttl, sliding=sliding, keep_ttl=keep_ttl))
 
 
 def get_and_delete(key: str | bytes) -> Operation[Entry | None]:
-    """Deletes a key, and returns its previous entry, or None. Among concurrent callers only one gets the entry. Raises:
-    `AmbiguousResult`.
+    """Atomically deletes a key and returns its last `Entry`, or None if the key did not exist.
+
+    If several clients call this for the same key at the same time, only one of them receives the entry.
+
+    Raises: `WrongType` if the key holds a Redis collection, such as a hash or list; `AmbiguousResult` if the outcome of
+    the write is unknown.
     """
     return _return_previous(GET_AND_DELETE, delete(key))
 
 
 def get_and_touch(key: str | bytes, ttl: Ttl, *, sliding: bool = False) -> Operation[Entry | None]:
-    """Sets the TTL of a key, and returns its entry with the previous TTL, or None. Raises: `AmbiguousResult`."""
+    """Atomically reads a key and sets a new time to live (TTL). Returns the `Entry`, or None if the key does not exist.
+
+    `ttl` is a number of seconds, a `timedelta` or a `datetime` with a time zone. With `sliding=True`, `ttl` must be a
+    duration, and reading the key restarts the TTL. The returned entry shows the TTL that the key had before the change.
+
+    Raises: `WrongType` if the key holds a Redis collection, such as a hash or list; `AmbiguousResult` if the outcome of
+    the write is unknown.
+    """
     return _return_previous(GET_AND_TOUCH, touch(key, ttl, sliding=sliding))
 
 
@@ -479,7 +549,9 @@ def txn(
     *,
     guard: Guard | None = None,
 ) -> Operation[TxnResult[Value]]:
-    """Runs `then` if all conditions hold, and `otherwise` if not, as one atomic transaction on keys of one slot.
+    """Atomically runs the operations in `then` if all `conditions` hold, and those in `otherwise` if not.
+
+    All keys must be in the same hash slot. The returned `TxnResult` is true if the conditions held.
 
     This overload is for operations that all have the same type of result.
     """
@@ -493,7 +565,9 @@ def txn(
     *,
     guard: Guard | None = None,
 ) -> Operation[TxnResult]:
-    """Runs `then` if all conditions hold, and `otherwise` if not, as one atomic transaction on keys of one slot.
+    """Atomically runs the operations in `then` if all `conditions` hold, and those in `otherwise` if not.
+
+    All keys must be in the same hash slot. The returned `TxnResult` is true if the conditions held.
 
     This overload is for operations with different types of results.
     """
@@ -506,13 +580,17 @@ def txn(
     *,
     guard: Guard | None = None,
 ) -> Operation[TxnResult[Any]]:
-    """Runs `then` if all conditions hold, and `otherwise` if not, as one atomic transaction. All keys must be in one
-    slot: give them a common `{tag}`, or use a pinned namespace.
+    """Runs an atomic transaction and returns a `TxnResult`, which is true if all conditions held.
 
-    `guard` is the fencing token of a held lock (`lock.guard`).
+    If all `conditions` hold, the operations in `then` run. If any condition is false, the operations in `otherwise` run
+    instead. Build conditions with `raftcache.when` and operations with `raftcache.ops`. All keys must be in the same
+    hash slot, so give them a common hash tag, as in `{cart:7}.items` and `{cart:7}.owner`, or use a pinned namespace.
 
-    Raises: `Fenced` if that token is outdated, in which case neither branch runs; `CrossSlot`; `InvalidRequest`;
-    `AmbiguousResult`.
+    To protect the transaction with a lock that you hold, pass `guard=lock.guard`. If a later holder of the lock has
+    already used its own guard in this slot, neither branch runs.
+
+    Raises: `CrossSlot` if the keys are in different slots; `Fenced` if `guard` is outdated; `InvalidRequest` if the
+    transaction is empty or contains another transaction; `AmbiguousResult` if its outcome is unknown.
     """
     message = kv_pb2.TransactionRequest()
     keys: dict[bytes, None] = {}

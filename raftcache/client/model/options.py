@@ -20,14 +20,14 @@ from raftcache.net.addresses import is_loopback
 from raftcache.net.http2.grpc_wire import CLUSTER_FIELD, REPLY_BYTES_FIELD
 
 Routing = Literal["direct", "gateway"]
-"""How a client chooses the node for a request. `direct` sends it to the leader of its shard, or to any node if the
-leader is unknown. `gateway` sends all requests to one of the endpoints, which forwards them; it is for clients that can
-reach only a load balancer.
+"""How a client chooses the node for a request. With `direct`, it sends the request to the leader of the key's shard, or
+to any node if the leader is unknown. With `gateway`, it sends every request to one of its endpoints, which forwards the
+request. Use `gateway` if the client can reach the cluster only through a load balancer.
 """
 
 Consistency = Literal["linearizable", "stale"]
-"""The consistency of a read. A `linearizable` read sees every write that was acknowledged before it. Any replica may
-serve a `stale` read from its own data; `Entry.age` says how old that may be.
+"""The consistency of a read. A `linearizable` read sees every write that was acknowledged before the read began. A
+`stale` read can be served by any replica and may return outdated data, whose age is reported in `Entry.age`.
 """
 
 DEFAULT_PORT = 7400
@@ -59,12 +59,18 @@ into an error.
 
 @dataclass(frozen=True, slots=True, repr=False)
 class Tls:
-    """The TLS settings of a client, as paths of PEM files. The files are read when the first connection is made."""
+    """The TLS settings of a client, as in `Client(endpoints, tls=Tls(ca="ca.pem"))`.
+
+    Each field is the path of a PEM file. The files are not read until the client connects. `cert` and `key` must be
+    specified together.
+    """
 
     ca: str | None = None
-    """The certificate of the authority that signed the nodes' certificates. None means the system's authorities."""
+    """The certificate of the certificate authority (CA) that signed the nodes' certificates. By default, the client
+    trusts the system's CAs.
+    """
     cert: str | None = None
-    """The client's certificate, if the cluster asks for one (mutual TLS)."""
+    """The client's certificate. It is needed only if the cluster requires client certificates (mutual TLS)."""
     key: str | None = None
     """The private key of the client's certificate."""
 
@@ -80,15 +86,17 @@ class Tls:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Cache:
-    """The settings of a cache in the client's own memory, as in `Client(..., cache=Cache(max_bytes=64 << 20))`.
+    """Enables a cache in the client's own memory, as in `Client(endpoints, cache=Cache(max_bytes=64 << 20))`.
 
-    `get`, `get_many` and `@cached` then answer reads of hot keys without a request, and still return the newest value.
-    In return, a write of such a key waits until this client has dropped its copy: for one round trip, or for up to two
-    seconds if the client has died. Each client and each forked process has a cache of its own.
+    With a cache, `get`, `get_many` and `@cached` functions serve frequently read keys without sending a request. They
+    still always return the latest value, because a write to a cached key waits until the client has discarded its copy.
+    This delays the write by one round trip, or by up to two seconds if the caching client has crashed.
+
+    Each client has its own cache, which is not shared with forked processes.
     """
 
     max_bytes: int = 64 << 20
-    """The limit on the memory of the cache. With 0, nothing is cached."""
+    """The maximum size of the cache in bytes. The default is 64 MiB, and 0 disables caching."""
 
     def __post_init__(self) -> None:
         """Raises `ConfigError` unless `max_bytes` is an integer of at least 0."""
@@ -308,22 +316,31 @@ class ConfiguredClient:
         cache_prefix: str = "",
         cache: Cache | None = None,
     ) -> None:
-        """Creates a client of the cluster at `endpoints`. It checks the parameters, and connects at its first call.
+        """Creates a client. It does not connect to the cluster until the first call.
 
-        - `endpoints`: `"host:port,host:port"`, a list, or a URL such as
-          `"raftcache://ada:secret@n1,n2/namespace?tls=true"`. The other arguments override the parts of a URL
-        - `namespace`: the namespace of the client's keys; without it, the default namespace
-        - `routing`: `"direct"` sends to the leader of each shard; `"gateway"` sends to the endpoints, which forward
-        - `timeout`: the seconds that a call may take, including retries
-        - `consistency`: the default of reads; any replica may serve a `"stale"` read
-        - `sessions`: lets the client retry writes, which are then applied once
-        - `user` and `password`, or `token`: the credentials. A secret may be a function that returns the current one.
-          By default they come from RAFTCACHE_USER and RAFTCACHE_PASSWORD, or RAFTCACHE_TOKEN; `token=""` sends none
-        - `allow_plaintext`: lets the client send its secret to other machines without TLS
-        - `cache_prefix`: what the keys of `cached` begin with, for a user who may use only keys with that prefix
-        - `cache`: a `Cache` lets the client answer reads of hot keys from its own memory, and they stay linearizable
+        - `endpoints`: the addresses of one or more nodes, as `"host:port,host:port"`, as a list, or as a URL such as
+          `"raftcache://ada:secret@n1,n2/namespace?tls=true"`. The default port is 7400. The other arguments take
+          precedence over the corresponding parts of a URL.
+        - `namespace`: the namespace that contains the client's keys. If it is empty, the default namespace is used.
+        - `routing`: with `"direct"`, the client sends each request to the leader of the key's shard. With `"gateway"`,
+          it connects only to `endpoints`, which forward the requests. Use `"gateway"` behind a load balancer.
+        - `timeout`: the default time limit for each call in seconds, including retries.
+        - `consistency`: the default for reads. A `"linearizable"` read sees every write that was acknowledged before it
+          began. A `"stale"` read can be served by any replica and may return outdated data.
+        - `sessions`: if True, the client numbers its writes so that it can retry them without applying any of them
+          twice. If False, a write whose response is lost is not retried and raises `AmbiguousResult`.
+        - `tls`: a `Tls` object, which enables TLS. By default, connections are not encrypted.
+        - `user` and `password`, or `token`: the credentials. To rotate a password or token without a restart, pass a
+          function that returns the current secret. By default, the client uses the environment variables
+          `RAFTCACHE_USER` and `RAFTCACHE_PASSWORD`, or `RAFTCACHE_TOKEN`. Pass `token=""` to ignore these variables.
+        - `allow_plaintext`: if True, the client may send its password or token to other machines without TLS. It
+          defaults to the value of `RAFTCACHE_ALLOW_PLAINTEXT`, or to False if that is not set.
+        - `cache_prefix`: a prefix for the keys that `@cached` creates. Set it if your user may only access keys with a
+          certain prefix.
+        - `cache`: a `Cache` object, which lets the client serve frequently read keys from its own memory. These reads
+          are still linearizable. By default, the client has no cache.
 
-        Raises: `ConfigError`.
+        Raises: `ConfigError` if an argument is invalid.
         """
         addresses, url = parse_endpoints_and_url(endpoints)
         credentials = Credentials(user or "", password or "", token or "").or_else(url.credentials)
@@ -351,9 +368,21 @@ class ConfiguredClient:
 
     @classmethod
     def from_env(cls, environ: Mapping[str, str] | None = None, *, cache: Cache | None = None) -> Self:
-        """Creates a client from the environment variables RAFTCACHE_ENDPOINTS, which may be a URL, and _TIMEOUT,
-        _NAMESPACE, _CACHE_PREFIX, _CA, _CERT, _KEY, _USER, _PASSWORD, _PASSWORD_FILE, _TOKEN, _TOKEN_FILE
-        and _ALLOW_PLAINTEXT. `cache` is passed to the constructor. Raises: `ConfigError`.
+        """Creates a client that is configured by environment variables. Only `RAFTCACHE_ENDPOINTS` is required.
+
+        - `RAFTCACHE_ENDPOINTS`: the addresses of the nodes, as `host:port,host:port` or as a `raftcache://` URL.
+        - `RAFTCACHE_TIMEOUT`: the time limit for each call, such as `500ms` or `5s`. The default is 5 seconds.
+        - `RAFTCACHE_NAMESPACE`: the namespace that contains the client's keys.
+        - `RAFTCACHE_CACHE_PREFIX`: a prefix for the keys that `@cached` creates.
+        - `RAFTCACHE_CA`, `RAFTCACHE_CERT`, `RAFTCACHE_KEY`: the paths of the PEM files for TLS.
+        - `RAFTCACHE_USER` and `RAFTCACHE_PASSWORD`, or `RAFTCACHE_TOKEN`: the credentials. To read the secret from a
+          file, set `RAFTCACHE_PASSWORD_FILE` or `RAFTCACHE_TOKEN_FILE` instead.
+        - `RAFTCACHE_ALLOW_PLAINTEXT`: if `true`, credentials may be sent to other machines without TLS.
+
+        The variables are read from `environ`, which defaults to `os.environ`. Pass a `Cache` as `cache` to let the
+        client serve frequently read keys from its own memory.
+
+        Raises: `ConfigError` if `RAFTCACHE_ENDPOINTS` is not set or a variable is invalid.
         """
         return cls(**from_environment(os.environ if environ is None else environ), cache=cache)
 

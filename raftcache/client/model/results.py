@@ -18,7 +18,7 @@ else:
     V_co = TypeVar("V_co")  # a default needs Python 3.13; only type checkers read it
 
 EntryType: TypeAlias = Literal["string", "hash", "set", "list", "zset", "stream", "bitmap", "unknown"]
-"""What a key holds, in the words of Redis' TYPE."""
+"""The type of data that a key holds, using the names of the Redis command TYPE."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,70 +26,77 @@ class Entry:
     """A stored key with its value and metadata."""
 
     key: bytes
+    """The key, as bytes even if you passed a `str`."""
     value: bytes
-    """The stored bytes. Empty in a scan with `keys_only`, and unless `type` is `string`."""
+    """The stored value. It is empty in a scan with `keys_only=True`, and for a key whose `type` is not `string`."""
     version: int
-    """How often the key was written since it was created; 1 for a new key."""
+    """The number of times that the key has been written since it was created. A new key has version 1."""
     revision: int
-    """The shard's revision at which the key was last written. Give it to `if_revision`."""
+    """The shard's revision, a counter of its changes, at the key's last write. Pass it as `if_revision` to write only
+    if the key has not changed since.
+    """
     create_revision: int
     """The shard's revision at which the key was created."""
     age: float = 0.0
-    """For a stale read, the seconds by which the entry may be out of date. Infinite if the replica has heard from no
-    leader since it started.
+    """The number of seconds by which the result of a stale read may be out of date, and 0 for other reads. It is
+    `math.inf` if the replica has had no contact with a leader since it started.
     """
     ttl: float = field(default=math.inf, compare=False)
-    """Seconds that the key had left when it was read; infinite if it does not expire."""
+    """The key's remaining time to live in seconds when it was read, or `math.inf` if it has no TTL."""
     lease: int = 0
-    """The id of the lease whose end deletes the key, or 0 if there is none."""
+    """The id of the lease that the key is attached to, or 0 if it has no lease."""
     type: EntryType = "string"
-    """What the key holds: `string` for a plain value, or `hash`, `set`, `list`, `zset` or `stream` for a collection, whose
-    elements only Redis clients can read. A type of a newer release is `unknown`.
+    """`string` for a plain value. The types `hash`, `set`, `list`, `zset`, `stream` and `bitmap` are Redis collections,
+    whose elements only Redis clients can read. A type that was added in a newer release is reported as `unknown`.
     """
 
 
 @dataclass(frozen=True, slots=True)
 class CacheStats:
-    """What the cache in a client's memory has done in this process, and what it holds now."""
+    """The statistics of a client's `Cache` in this process, as returned by `Client.cache_stats`."""
 
     hits: int = 0
-    """The reads that were answered from memory."""
+    """The number of reads that were served from the client's memory."""
     misses: int = 0
-    """The reads that the cluster answered instead."""
+    """The number of reads that had to be sent to the cluster."""
     misses_by_reason: dict[str, int] = field(default_factory=dict)
-    """The misses by their reason, such as `cold` or `written`. The guide to the client cache lists them."""
+    """The number of misses for each reason, such as `cold` or `written`. The guide "Cache keys in the client" explains
+    the reasons.
+    """
     copies: int = 0
-    """The number of cached keys, including those that are known to be absent."""
+    """The number of keys in the cache, including keys that are cached as not existing."""
     bytes: int = 0
-    """The memory of the cached keys."""
+    """The memory that the cached keys use, in bytes."""
     recalls: int = 0
-    """How many copies were dropped because somebody wanted to change their keys."""
+    """The number of times that a key was removed from the cache because a client was about to write it."""
     evictions: int = 0
-    """How many copies were dropped to stay within `Cache.max_bytes`."""
+    """The number of times that a key was removed from the cache to stay within `Cache.max_bytes`."""
 
 
 @dataclass(frozen=True, slots=True)
 class PutResult:
-    """The result of a put."""
+    """The result of a successful `put`."""
 
     revision: int
     """The shard's revision after the write."""
     shard: int
+    """The id of the shard that contains the key."""
     previous: Entry | None = None
-    """The entry before the put, if `return_previous` was set and the key existed."""
+    """The entry that was replaced. None unless you passed `return_previous=True` and the key existed."""
 
 
 @dataclass(frozen=True, slots=True)
 class DeleteResult:
-    """The result of a delete. It is true if the key existed."""
+    """The result of `delete`. In a boolean context, it is true if the key existed."""
 
     deleted: bool
     """Whether the key existed."""
     revision: int
     """The shard's revision after the delete."""
     shard: int
+    """The id of the shard that contains the key."""
     previous: Entry | None = None
-    """The deleted entry, if `return_previous` was set and the key existed."""
+    """The entry that was deleted. None unless you passed `return_previous=True` and the key existed."""
 
     def __bool__(self) -> bool:
         """Returns whether the key existed and was deleted."""
@@ -98,15 +105,16 @@ class DeleteResult:
 
 @dataclass(frozen=True, slots=True)
 class CasResult:
-    """The result of a compare-and-swap. True if the value was written."""
+    """The result of `cas` (compare-and-swap). In a boolean context, it is true if the new value was written."""
 
     succeeded: bool
-    """Whether the value was the expected one and was replaced."""
+    """Whether the key had the expected value, so that the new value was written."""
     current: Entry | None
-    """The stored entry if the comparison failed. None if the key is absent or the swap succeeded."""
+    """The key's current entry if the comparison failed. None if the key does not exist or the swap succeeded."""
     revision: int
     """The shard's revision after the compare-and-swap."""
     shard: int
+    """The id of the shard that contains the key."""
 
     def __bool__(self) -> bool:
         """Returns whether the comparison held, so that the value was written."""
@@ -115,18 +123,20 @@ class CasResult:
 
 @dataclass(frozen=True, slots=True)
 class TxnResult(Generic[V_co]):
-    """The result of a transaction. It is true if all conditions held.
+    """The result of a transaction. In a boolean context, it is true if all conditions held.
 
-    If all operations are of one type, the type parameter is that of their results, as in `TxnResult[Entry | None]`.
+    If all operations of the transaction return the same type, that type is the type parameter, as in
+    `TxnResult[Entry | None]`.
     """
 
     succeeded: bool
-    """True: all conditions held and `then` ran. False: `otherwise` ran."""
+    """True if all conditions held and the `then` branch ran, and False if the `otherwise` branch ran."""
     results: tuple[V_co, ...]
-    """The result of each operation of the branch that ran, in order."""
+    """The results of the operations in the branch that ran, in the order of the operations."""
     revision: int
     """The shard's revision after the transaction."""
     shard: int
+    """The id of the shard that ran the transaction."""
 
     def __bool__(self) -> bool:
         """Returns whether all conditions of the transaction held, so that its `then` branch ran."""
@@ -147,14 +157,14 @@ Outcome: TypeAlias = OperationValue | RaftCacheError
 
 @dataclass(frozen=True, slots=True)
 class LeaseInfo:
-    """The remaining time and the keys of a lease that has not expired."""
+    """The remaining time and the attached keys of an active lease, as returned by `Client.lease_info`."""
 
     ttl: float
-    """The seconds until the lease expires."""
+    """The number of seconds until the lease expires, unless it is renewed."""
     granted_ttl: float
-    """The TTL in seconds that each renewal restores."""
+    """The time to live in seconds that the lease was created with. Each renewal resets `ttl` to this value."""
     keys: tuple[bytes, ...]
-    """The keys that are attached to the lease and that the user may read, in all namespaces."""
+    """The keys that are attached to the lease, from all namespaces. Keys that you may not read are omitted."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,78 +172,97 @@ class Holder:
     """The holder of a lock, or the leader of an election."""
 
     value: bytes
-    """The bytes that the holder passed as `value` to identify itself."""
+    """The `value` that the holder passed to `lock` or `campaign` to identify itself."""
     token: int
-    """The holder's fencing token, which is higher than that of every earlier holder."""
+    """The holder's fencing token, a number that is higher than the token of every previous holder."""
     lease: int
-    """The id of the lease that keeps the lock held."""
+    """The id of the holder's lease. The lock is released when this lease ends."""
     waiting: int
-    """The number of clients that wait for the lock."""
+    """The number of clients that are waiting for the lock."""
 
 
 @dataclass(frozen=True, slots=True)
 class Guard:
-    """A lock's name and fencing token, to pass as `guard=` to a write.
+    """A lock's name and fencing token, which protect data from a former holder of the lock.
 
-    The write's slot remembers the highest token that it has seen for this lock, and refuses writes with a lower one.
+    Get it from `Lock.guard`, and pass it as `guard=` to `put`, `delete` or `txn`. Each hash slot remembers the highest
+    token that it has seen for the lock, and rejects a request with a lower token with `Fenced`.
     """
 
     lock: str | bytes
+    """The name of the lock."""
     token: int
+    """The fencing token, a number that increases with each new holder of the lock."""
 
 
 @dataclass(frozen=True, slots=True)
 class Pong:
-    """The result of `ping`: which node responded, and how long it took."""
+    """The result of `Client.ping`, which shows which node responded and how long the request took."""
 
     address: str
     """The address that the ping was sent to."""
     node: int
     """The id of the node that responded."""
     cluster: int
-    """The id of the node's cluster, or 0 if it has joined none yet."""
+    """The id of the node's cluster, or 0 if the node has not joined a cluster yet."""
     seconds: float
-    """The time from the request to the response, including retries."""
+    """The duration of the call in seconds, including retries."""
 
 
 @dataclass(frozen=True, slots=True)
 class ShardInfo:
-    """One shard in a `ShardMap`: its slots, its leader and its replicas."""
+    """Describes one shard in a `ShardMap`."""
 
     shard: int
+    """The id of the shard."""
     ranges: tuple[tuple[int, int], ...]
-    """The ranges of slots that the shard owns, each as `[lo, hi)`."""
+    """The ranges of hash slots that the shard owns. Each is a pair `(lo, hi)` that includes `lo` and excludes `hi`."""
     leader: str
-    """The client address of the shard's leader. Empty if the responding node does not know it."""
+    """The `host:port` at which clients reach the shard's leader. Empty if the responding node does not know the
+    leader.
+    """
     replicas: tuple[str, ...]
-    """The client addresses of all nodes that hold a replica."""
+    """The `host:port` of each node that has a replica of the shard."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeInfo:
-    """One node in a `ShardMap`: its id, name and client address."""
+    """Describes one node in a `ShardMap`."""
 
     node: int
+    """The id of the node."""
     name: str
+    """The name of the node."""
     address: str
+    """The `host:port` at which clients reach the node."""
 
 
 @dataclass(frozen=True, slots=True)
 class ShardMap:
-    """The cluster's routing table as one node knows it: which shard owns each slot, and where its replicas are."""
+    """The cluster's routing table, as returned by `Client.shard_map`.
+
+    It shows which shard owns each hash slot and which nodes have the shard's replicas, according to the node that
+    responded. Call `shard_of(key)` to find the shard of a key.
+    """
 
     epoch: int
-    """The version of the table, which grows with every change. A change of leader does not count as one."""
+    """The version of the routing table. It increases with every change, except for a change of leader."""
     cluster: int
+    """The id of the cluster."""
     shards: tuple[ShardInfo, ...]
+    """The shards that store the cluster's keys."""
     nodes: tuple[NodeInfo, ...]
+    """The nodes of the cluster."""
     namespace_found: bool = False
-    """Whether the client names a namespace that exists, and in which its user has some right."""
+    """Whether the client specifies a namespace that exists and in which its user has at least one permission."""
     pinned_slot: int | None = None
-    """The slot of all keys of the client's namespace if that is pinned, and otherwise None."""
+    """If the client's namespace is pinned, the hash slot that contains all of its keys. Otherwise None."""
 
     def shard_of(self, key: str | bytes) -> ShardInfo:
-        """Returns the shard that owns a key of the client's namespace. Raises: `LookupError` if none does."""
+        """Returns the shard that owns a key in the client's namespace, without sending a request.
+
+        Raises: `LookupError` if no shard in this map owns the key's hash slot.
+        """
         slot = self.pinned_slot
         if slot is None:
             slot = slot_of(key.encode() if isinstance(key, str) else key)

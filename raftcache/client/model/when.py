@@ -1,10 +1,13 @@
-"""Conditions of a transaction, written as comparisons:
+"""Functions that build the conditions of a transaction, for `Client.txn`.
 
     from raftcache import when
 
     rc.txn([when.version("{cart}.v") == 3, when.absent("{cart}.lock")], then=[...])
 
-An absent key has version 0 and revisions 0; a comparison of its value is false. Values compare byte by byte.
+`exists` and `absent` return a complete condition. The other functions return a placeholder, which becomes a condition
+when you compare it using `==`, `!=`, `<` or `>`.
+
+If a key does not exist, its version and revisions are 0, and every condition on its value is false.
 """
 
 from dataclasses import dataclass
@@ -18,7 +21,7 @@ __all__ = ["absent", "create_revision", "exists", "revision", "value", "version"
 
 @dataclass(frozen=True, slots=True)
 class Condition:
-    """One comparison on one key, for a transaction. The functions of `raftcache.when` create it."""
+    """A condition on one key, which a transaction checks. Create conditions with the functions in `raftcache.when`."""
 
     key: bytes
     target: str
@@ -90,34 +93,47 @@ class _ValueOperand:
 
 
 def exists(key: str | bytes) -> Condition:
-    """Returns the condition that the key exists."""
+    """Returns a transaction condition that holds if the key exists."""
     return Condition(encode_key(key), "exists", "==", True)
 
 
 def absent(key: str | bytes) -> Condition:
-    """Returns the condition that the key does not exist."""
+    """Returns a transaction condition that holds if the key does not exist."""
     return Condition(encode_key(key), "exists", "==", False)
 
 
 def version(key: str | bytes) -> _NumberOperand:
-    """Stands for the number of writes to the key since its creation. Compare it to get a condition: `version(key) ==
-    3`.
+    """Builds a transaction condition on a key's version, as in `when.version(key) == 3`.
+
+    The version is the number of times that the key has been written since it was created, or 0 if the key does not
+    exist. You can compare it using `==`, `!=`, `<` or `>`.
     """
     return _NumberOperand(encode_key(key), "version")
 
 
 def revision(key: str | bytes) -> _NumberOperand:
-    """Stands for the shard's revision at which the key was last written (`Entry.revision`). Compare it to get a
-    condition.
+    """Builds a transaction condition on the revision of a key's last write, as in
+    `when.revision(key) == entry.revision`.
+
+    Use it to check that a key has not changed since you read it. The revision is 0 if the key does not exist. You can
+    compare it using `==`, `!=`, `<` or `>`.
     """
     return _NumberOperand(encode_key(key), "mod_revision")
 
 
 def create_revision(key: str | bytes) -> _NumberOperand:
-    """Stands for the shard's revision at which the key was created. Compare it to get a condition."""
+    """Builds a transaction condition on the revision at which a key was created, as in
+    `when.create_revision(key) == entry.create_revision`.
+
+    The revision is 0 if the key does not exist. You can compare it using `==`, `!=`, `<` or `>`.
+    """
     return _NumberOperand(encode_key(key), "create_revision")
 
 
 def value(key: str | bytes) -> _ValueOperand:
-    """Stands for the key's value. Compare it with bytes to get a condition: `value(key) == b"1"`."""
+    """Builds a transaction condition on a key's value, as in `when.value(key) == b"1"`.
+
+    You can compare the value with bytes using `==`, `!=`, `<` or `>`. Values are compared byte by byte, so `b"10"` is
+    less than `b"9"`. If the key does not exist, the condition is false for every operator.
+    """
     return _ValueOperand(encode_key(key))
