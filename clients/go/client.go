@@ -1,5 +1,5 @@
-// Package raftcache is the Go client of raftcache. It fails over between nodes, and applies each write at most once,
-// however often it has to send it. The page docs/how-to/applications/nodejs-and-go.md introduces it.
+// Package raftcache is the Go client for raftcache. When a node fails, the client retries its calls on another node, and
+// a retried write is applied at most once. For an introduction, see docs/how-to/applications/nodejs-and-go.md.
 package raftcache
 
 import (
@@ -18,9 +18,10 @@ import (
 	pb "raftcache/v1"
 )
 
-// Client is a connection to a cluster. It is safe for concurrent use, and one is enough for a program.
+// Client is a connection to a cluster. It is safe for concurrent use, so create one and share it in your application.
 //
-// A call is retried until its context ends, but for at most two minutes, or 30 seconds if the context has no deadline.
+// After a temporary failure, a call is retried until its context is done. The retries stop after two minutes at the
+// latest, or after 30 seconds if the context has no deadline.
 type Client struct {
 	config        *config
 	headers       []string // They are sent with each call, as pairs of name and value.
@@ -35,8 +36,12 @@ type Client struct {
 	goroutines sync.WaitGroup
 }
 
-// Connect signs in to the cluster at raftcache://[USER:PASSWORD@]HOST[:PORT],...[/NAMESPACE][?PARAMETER=VALUE&...].
-// It fails as soon as it has found every node unreachable. The context bounds only this call.
+// Connect connects and authenticates to a cluster. The URL has the form
+//
+//	raftcache://[USER:PASSWORD@]HOST[:PORT],...[/NAMESPACE][?PARAMETER=VALUE&...]
+//
+// Connect returns ErrConfig if the URL is invalid, and ErrUnavailable as soon as it has failed to reach every node.
+// The context applies only to this call, and does not limit the lifetime of the client.
 func Connect(ctx context.Context, url string) (*Client, error) {
 	config, err := parseURL(url)
 	if err != nil {
@@ -61,7 +66,8 @@ func Connect(ctx context.Context, url string) (*Client, error) {
 	return c, nil
 }
 
-// Close ends all calls and watchers, and returns nil. Leases and locks are lost, and expire after their TTL.
+// Close aborts all calls and watchers, and closes the connections. It always returns nil. Close does not release leases
+// and locks: they are no longer renewed, and expire after their TTL.
 func (c *Client) Close() error {
 	c.mutex.Lock()
 	c.cancel()

@@ -11,33 +11,35 @@ import (
 	pb "raftcache/v1"
 )
 
-// Reason is the stable name of an error, and a target for errors.Is. The page docs/reference/errors.md lists the server's
-// reasons. Write one that has no constant as Reason("CROSS_SLOT").
+// Reason is the stable name of an error. Test for it with errors.Is, as in errors.Is(err, ErrNotFound). For a reason that
+// has no constant, convert its name, as in Reason("CROSS_SLOT"). See docs/reference/errors.md for the server's reasons.
 type Reason string
 
-// These are the reasons that programs usually handle.
+// These are the reasons that applications usually handle.
 const (
-	ErrNotFound         Reason = "NOT_FOUND"         // Get found no such key.
+	ErrNotFound         Reason = "NOT_FOUND"         // The key passed to Get does not exist.
 	ErrConditionFailed  Reason = "CONDITION_FAILED"  // A condition of Put or Delete did not hold.
-	ErrNotAcquired      Reason = "LOCK_NOT_ACQUIRED" // The context has ended the wait for a lock.
+	ErrNotAcquired      Reason = "LOCK_NOT_ACQUIRED" // The context was done before Lock acquired the lock.
 	ErrClosed           Reason = "CLIENT_CLOSED"     // The client has been closed.
-	ErrConfig           Reason = "CONFIG"            // The URL, or a file that it names, is wrong.
-	ErrOutcomeUnknown   Reason = "OUTCOME_UNKNOWN"   // It matches every Error that is not Definite.
-	ErrUnavailable      Reason = "UNAVAILABLE"       // No node has served the call.
-	ErrCompacted        Reason = "COMPACTED"         // The events after a watcher's position are no longer kept.
+	ErrConfig           Reason = "CONFIG"            // The URL, or a file that it refers to, is invalid.
+	ErrOutcomeUnknown   Reason = "OUTCOME_UNKNOWN"   // The write may have been applied. Matches every Error that is not Definite.
+	ErrUnavailable      Reason = "UNAVAILABLE"       // No node was able to serve the call.
+	ErrCompacted        Reason = "COMPACTED"         // The events after a watcher's position are no longer available.
 	ErrLeaseExpired     Reason = "LEASE_EXPIRED"     // The lease or lock has ended.
-	ErrFenced           Reason = "FENCED"            // Another client has acquired the lock since.
-	ErrUnauthenticated  Reason = "UNAUTHENTICATED"
-	ErrPermissionDenied Reason = "PERMISSION_DENIED"
+	ErrFenced           Reason = "FENCED"            // The write's guard is outdated, because the lock has had a newer holder.
+	ErrUnauthenticated  Reason = "UNAUTHENTICATED"   // The credentials are missing, wrong or revoked.
+	ErrPermissionDenied Reason = "PERMISSION_DENIED" // The user does not have a required permission.
 )
 
 func (r Reason) Error() string { return string(r) }
 
-// Error is the type of all errors of this package. If a context has ended the call, it wraps the context's error.
+// Error is the type of all errors that this package returns. If a call failed because its context was done, the Error
+// wraps the context's error.
 type Error struct {
 	Reason  Reason
 	Message string
-	// Definite is true if the call had no effect and never will. Otherwise it may be applied, now or later.
+	// Definite is true if the call had no effect and never will. If it is false, the write may have been applied
+	// or may still be applied later.
 	Definite bool
 
 	retryable bool

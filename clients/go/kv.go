@@ -10,17 +10,19 @@ import (
 // Entry is a stored key with its value, version, revisions and remaining TTL.
 type Entry = pb.KeyEntry
 
-// Get reads a key linearizably. It fails with ErrNotFound if the key is absent.
+// Get returns the entry of a key, or ErrNotFound if the key does not exist. The read is linearizable, so it sees every
+// write that was acknowledged before it began.
 func (c *Client) Get(ctx context.Context, key string) (*Entry, error) {
 	var response pb.GetResponse
 	err := c.call(ctx, read, "Get", &pb.GetRequest{Key: []byte(key), Namespace: c.config.namespace}, &response)
 	if err == nil && response.Entry == nil {
-		err = newError(ErrNotFound, "there is no such key")
+		err = newError(ErrNotFound, "the key does not exist")
 	}
 	return response.Entry, err
 }
 
-// Put writes a key, and returns the revision of the write. It fails with ErrConditionFailed if a condition does not hold.
+// Put stores a value under a key and returns the revision of the write. If one of the options is a condition that does
+// not hold, Put changes nothing and returns ErrConditionFailed.
 func (c *Client) Put(ctx context.Context, key string, value []byte, options ...PutOption) (revision uint64, err error) {
 	request := OpPut(key, value, options...).GetPut()
 	request.Namespace = c.config.namespace
@@ -31,7 +33,8 @@ func (c *Client) Put(ctx context.Context, key string, value []byte, options ...P
 	return response.Header.GetRevision(), err
 }
 
-// Delete removes a key, and reports whether it existed. It fails with ErrConditionFailed if a condition does not hold.
+// Delete removes a key and reports whether it existed. If a condition does not hold, Delete changes nothing and returns
+// ErrConditionFailed.
 func (c *Client) Delete(ctx context.Context, key string, conditions ...Condition) (deleted bool, err error) {
 	all := collect(conditions)
 	request := &pb.DeleteRequest{Key: []byte(key), Conditions: all.Conditions, Guard: all.Guard, Namespace: c.config.namespace}
@@ -42,7 +45,8 @@ func (c *Client) Delete(ctx context.Context, key string, conditions ...Condition
 	return response.Deleted, err
 }
 
-// Increment adds delta to the decimal number at key, and returns the sum. An absent key counts as 0.
+// Increment atomically adds delta to the counter at key and returns the new value. A counter is a signed 64-bit integer
+// that is stored as decimal text. If the key does not exist, the counter starts at 0.
 func (c *Client) Increment(ctx context.Context, key string, delta int64) (int64, error) {
 	request := &pb.IncrementRequest{Key: []byte(key), Delta: &delta, Namespace: c.config.namespace}
 	var response pb.IncrementResponse
@@ -50,13 +54,15 @@ func (c *Client) Increment(ctx context.Context, key string, delta int64) (int64,
 	return response.Value, err
 }
 
-// Txn runs Then if all conditions hold, and otherwise Else. Its keys must share a slot: give them a common {tag}.
+// Txn describes a transaction. If all conditions in If hold, the operations in Then run, and otherwise those in Else.
+// All keys must be in the same hash slot, so give them a common hash tag, as in "{cart:7}.items" and "{cart:7}.owner".
 type Txn struct {
 	If         []Condition
 	Then, Else []Op
 }
 
-// Txn runs a transaction atomically. The response says which branch ran, and has a result for each of its operations.
+// Txn runs a transaction atomically. In the response, Succeeded is true if the Then branch ran, and Results contains
+// the result of each operation in the branch that ran.
 func (c *Client) Txn(ctx context.Context, txn Txn) (*pb.TransactionResponse, error) {
 	all := collect(txn.If)
 	request := &pb.TransactionRequest{
@@ -69,32 +75,33 @@ func (c *Client) Txn(ctx context.Context, txn Txn) (*pb.TransactionResponse, err
 	return &response, nil
 }
 
-// Op is an operation of a transaction. Those without a function here can be built from the package raftcache/v1.
+// Op is an operation in a transaction. Create one with OpGet, OpPut, OpDelete or OpIncrement. You can build other
+// operations from the types in the package raftcache/v1.
 type Op = *pb.Operation
 
-// OpGet reads a key.
+// OpGet returns a transaction operation that reads a key.
 func OpGet(key string) Op {
 	return &pb.Operation{Operation: &pb.Operation_Get{Get: &pb.GetRequest{Key: []byte(key)}}}
 }
 
-// OpPut writes a key. Conditions belong in Txn.If.
+// OpPut returns a transaction operation that writes a key. Put conditions in Txn.If instead of passing them as options.
 func OpPut(key string, value []byte, options ...PutOption) Op {
 	request := collect(options)
 	request.Key, request.Value = []byte(key), value
 	return &pb.Operation{Operation: &pb.Operation_Put{Put: request}}
 }
 
-// OpDelete removes a key.
+// OpDelete returns a transaction operation that removes a key.
 func OpDelete(key string) Op {
 	return &pb.Operation{Operation: &pb.Operation_Delete{Delete: &pb.DeleteRequest{Key: []byte(key)}}}
 }
 
-// OpIncrement adds delta to the number at key.
+// OpIncrement returns a transaction operation that adds delta to the counter at key.
 func OpIncrement(key string, delta int64) Op {
 	return &pb.Operation{Operation: &pb.Operation_Increment{Increment: &pb.IncrementRequest{Key: []byte(key), Delta: &delta}}}
 }
 
-// PutOption is a Condition, or the result of WithTTL or WithLease.
+// PutOption is an option for Put or OpPut. It is either a Condition, or the result of WithTTL or WithLease.
 type PutOption interface{ apply(*pb.PutRequest) }
 
 type putOption func(*pb.PutRequest)
@@ -114,40 +121,43 @@ func WithTTL(ttl time.Duration) PutOption {
 	return putOption(func(r *pb.PutRequest) { r.Expiry = &pb.PutRequest_TtlMs{TtlMs: uint64(ttl.Milliseconds())} })
 }
 
-// WithLease deletes the key when the lease ends. The key must be in the lease's slot.
+// WithLease attaches the key to a lease, so that the key is deleted when the lease ends. The key must be in the same
+// hash slot as the key that was passed to Client.Lease.
 func WithLease(lease *Lease) PutOption {
 	return putOption(func(r *pb.PutRequest) { r.Lease = lease.ID })
 }
 
-// Condition is a comparison, or the guard of a lock. In Put and Delete, a comparison must name the written key.
+// Condition makes a write or a transaction conditional. It is either a comparison, such as IfAbsent, or the Guard of a
+// lock. A comparison that is passed to Put or Delete must refer to the key that is being written.
 type Condition struct{ putOption }
 
-// If makes a condition of any comparison that the protocol has.
+// If converts a protobuf condition to a Condition. Use it for comparisons that have no function in this package.
 func If(comparison *pb.Condition) Condition {
 	return Condition{func(r *pb.PutRequest) { r.Conditions = append(r.Conditions, comparison) }}
 }
 
-// IfAbsent holds if the key does not exist.
+// IfAbsent returns a condition that holds if the key does not exist.
 func IfAbsent(key string) Condition {
 	return If(&pb.Condition{Key: []byte(key), Target: &pb.Condition_Exists{Exists: false}})
 }
 
-// IfValue holds if the key has this value.
+// IfValue returns a condition that holds if the key has the given value.
 func IfValue(key string, value []byte) Condition {
 	return If(&pb.Condition{Key: []byte(key), Target: &pb.Condition_Value{Value: value}})
 }
 
-// IfRevision holds if the key was last written at this revision, which Put and Entry.ModRevision give.
+// IfRevision returns a condition that holds if the key was last written at the given revision. To check that a key has
+// not changed, pass the revision that Put returned, or the ModRevision of the Entry that you read.
 func IfRevision(key string, revision uint64) Condition {
 	return If(&pb.Condition{Key: []byte(key), Target: &pb.Condition_ModRevision{ModRevision: revision}})
 }
 
-// Range is the keys from Lo up to, but without, Hi. An empty bound is open.
+// Range is a range of keys from Lo (inclusive) to Hi (exclusive). An empty Lo or Hi leaves that end unbounded.
 type Range struct {
 	Lo, Hi string
 }
 
-// Key returns the range that holds only key.
+// Key returns the range that contains only the given key.
 func Key(key string) Range { return Range{key, key + "\x00"} }
 
 // Prefix returns the range of the keys that begin with prefix.
@@ -160,8 +170,8 @@ func Prefix(prefix string) Range {
 	return Range{Lo: prefix}
 }
 
-// Scan calls visit for each entry of the range in key order, until visit returns false. It reads page by page, and the
-// pages have no common snapshot.
+// Scan calls visit for each entry of the range in key order, until visit returns false. A scan is not a snapshot, so
+// a key that is created or deleted during the scan may or may not be visited.
 func (c *Client) Scan(ctx context.Context, keys Range, visit func(*Entry) bool) error {
 	request := &pb.ScanRequest{Lo: []byte(keys.Lo), Hi: []byte(keys.Hi), BytesMax: 1 << 20, Namespace: c.config.namespace}
 	for {

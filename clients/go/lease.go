@@ -12,9 +12,11 @@ import (
 // cleanupWait is how long a cancelled call waits for its lease to be revoked. The attempts then go on in the background.
 const cleanupWait = time.Second
 
-// Lease renews itself until it is released or lost. It is safe for concurrent use.
+// Lease is a timer in the cluster that the client renews in the background until the lease is released or lost. Keys that
+// are written with WithLease are deleted when the lease ends. A Lease is safe for concurrent use.
 //
-// The holder gives up before the cluster does: it relies on 90 % of the TTL, counted from when it sent the last renewal.
+// The client considers the lease lost when 90% of the TTL has passed since it sent the last successful renewal, so you
+// learn of the loss before the lease expires in the cluster.
 type Lease struct {
 	ID uint64
 
@@ -25,7 +27,8 @@ type Lease struct {
 	cancel    context.CancelFunc
 }
 
-// Lease grants a lease in the slot of key. The context bounds only this call. A TTL of 15 seconds outlasts a failover.
+// Lease creates a lease for keys in the same hash slot as key. The lease expires if it is not renewed for ttl, for which
+// 15 seconds is long enough to survive a failover. The context applies only to this call, and not to the renewals.
 func (c *Client) Lease(ctx context.Context, key string, ttl time.Duration) (*Lease, error) {
 	request := &pb.GrantLeaseRequest{Key: []byte(key), TtlMs: uint64(ttl.Milliseconds()), Namespace: c.config.namespace}
 	var response pb.GrantLeaseResponse
@@ -36,7 +39,8 @@ func (c *Client) Lease(ctx context.Context, key string, ttl time.Duration) (*Lea
 	return c.keepAlive(ctx, response.Lease, ttl, sentAt)
 }
 
-// Context returns a context that is cancelled when the lease is released or lost, before the cluster lets it expire.
+// Context returns a context that is canceled when the lease is released or lost. If renewals fail, the context is
+// canceled before the lease expires in the cluster.
 func (l *Lease) Context() context.Context {
 	if !time.Now().Before(l.trustedUntil()) {
 		l.cancel() // After a pause of the process, the timers may not have fired yet.
@@ -44,8 +48,11 @@ func (l *Lease) Context() context.Context {
 	return l.ctx
 }
 
-// Release ends the lease, deletes its keys and frees its lock. If it fails, the lease expires after its TTL.
-// The context bounds only the wait, and may have ended already: Release then waits for up to a second.
+// Release ends the lease, deletes its keys and releases its lock, if any. If Release fails, the lease expires after its
+// TTL.
+//
+// You can pass a context that is already done. Once the context is done, Release waits for up to one more second, and
+// then returns an error while the release continues in the background.
 func (l *Lease) Release(ctx context.Context) error {
 	l.cancel()
 	done := make(chan error, 1)
@@ -116,22 +123,28 @@ func (l *Lease) renew(ctx context.Context) error {
 func (l *Lease) untilRenewal() time.Duration { return time.Until(l.renewedAt.Load().Add(l.ttl / 3)) }
 func (l *Lease) trustedUntil() time.Time     { return l.renewedAt.Load().Add(l.ttl / 10 * 9) }
 
-// Lock is a held lock. Do the work that it protects with its Context, and end it with Release.
+// Lock is a distributed lock that you hold. Run the protected work under the lock's Context, which is canceled if the
+// lock is lost, and call Release when you are done.
 type Lock struct {
 	*Lease
-	// Token is the fencing token, which is higher than that of every earlier holder.
+	// Token is the fencing token, a number that is higher than the token of every previous holder.
 	Token uint64
 
 	name []byte
 }
 
-// Guard makes a write fail with ErrFenced once its slot has seen the token of a later holder. A write takes one guard.
+// Guard returns a condition that contains the lock's fencing token. A write with this condition fails with ErrFenced if
+// a later holder of the lock has already used its own guard in the same hash slot. A write can have only one guard.
 func (l *Lock) Guard() Condition {
 	return Condition{func(r *pb.PutRequest) { r.Guard = &pb.Guard{Lock: l.name, Token: l.Token} }}
 }
 
-// Lock waits in the queue of the lock until it holds it, also through outages. The lock is not reentrant. The context
-// bounds only the wait: if it ends, Lock takes up to a second more to leave the queue.
+// Lock acquires the distributed lock with the given name. It waits until the lock is free, even through an outage of the
+// cluster. The client then renews the lock in the background, and the lock expires if it is not renewed for ttl. Locks
+// are not reentrant.
+//
+// The context limits only the wait. If it is done first, Lock takes up to one more second to leave the lock's queue, and
+// returns ErrNotAcquired.
 func (c *Client) Lock(ctx context.Context, name string, ttl time.Duration) (*Lock, error) {
 	var err error
 	acquired := make(chan *Lock) // It is closed when err is set and no claim is left.

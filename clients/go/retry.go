@@ -75,7 +75,7 @@ func (c *Client) retry(ctx context.Context, kind callKind, n *node, attempt func
 	if kind == write {
 		var key [16]byte
 		if _, err := cryptorand.Read(key[:]); err != nil {
-			return newError("INTERNAL", "no random idempotency key: %v", err)
+			return newError("INTERNAL", "cannot generate a random idempotency key: %v", err)
 		}
 		headers.Set("idempotency-key", base64.RawURLEncoding.EncodeToString(key[:]))
 	}

@@ -64,20 +64,20 @@ func parseURL(text string) (*config, error) {
 	for _, endpoint := range strings.FieldsFunc(parts[2], func(r rune) bool { return r == ',' || r == ' ' }) {
 		host, port, ok := splitEndpoint(endpoint)
 		if !ok {
-			return nil, newError(ErrConfig, "a node of the URL is not host:port; put an IPv6 address in brackets")
+			return nil, newError(ErrConfig, "an endpoint of the URL is not host:port; put an IPv6 address in brackets")
 		}
 		loopback = loopback && (host == "localhost" || net.ParseIP(host).IsLoopback())
 		c.addresses = append(c.addresses, net.JoinHostPort(host, port))
 	}
 	switch {
 	case len(c.addresses) == 0:
-		return nil, newError(ErrConfig, "the URL names no node")
+		return nil, newError(ErrConfig, "the URL does not specify a host")
 	case c.tls && query["tls"] != "" && !flagValues[query["tls"]]:
-		return nil, newError(ErrConfig, "the URL has tls=false, and also names TLS files")
+		return nil, newError(ErrConfig, "the URL has tls=false, but also specifies TLS files")
 	case (c.cert == "") != (c.key == ""):
-		return nil, newError(ErrConfig, "a client certificate and its key are needed together: give both cert and key")
+		return nil, newError(ErrConfig, "a client certificate requires its private key: specify both cert and key")
 	case hasPassword != (c.user != "") || strings.Contains(c.user, ":"):
-		return nil, newError(ErrConfig, "give either a user (without a colon) and a password, or a token")
+		return nil, newError(ErrConfig, "specify either a user (without a colon) and a password, or a token")
 	case (hasPassword || hasToken) && !c.tls && !loopback && !flagValues[query["allow_plaintext"]]:
 		return nil, newError(ErrConfig, "the password or token would cross the network unencrypted: use TLS, or allow_plaintext=true")
 	}
@@ -89,7 +89,7 @@ func parseQuery(text string) (map[string]string, error) {
 	for _, pair := range strings.FieldsFunc(text, func(r rune) bool { return r == '&' }) {
 		parts := parameterPattern.FindStringSubmatch(pair)
 		if parts == nil || query[parts[1]] != "" {
-			return nil, newError(ErrConfig, "the URL has an unknown, empty or repeated parameter; known are %s", parameterNames)
+			return nil, newError(ErrConfig, "the URL has an unknown, empty or repeated parameter; the valid parameters are %s", parameterNames)
 		}
 		name, value := parts[1], unescape(parts[2])
 		if name == "tls" || name == "allow_plaintext" {

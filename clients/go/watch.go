@@ -12,11 +12,12 @@ import (
 // progressMs is the interval of a node's progress marks. A stream that lacks them runs into the attempt's timeout.
 const progressMs = 1000
 
-// Event is one change of one key. Its Entry is nil unless the key was written.
+// Event is a change to one key. Its Entry is the new entry, or nil if the key was removed.
 type Event = pb.WatchEvent
 
-// Watcher yields each change of a range once, and resumes at another node when its node fails. It reads only during
-// Next, so a slow reader slows the node's sending. One goroutine at a time may use it, and any may call Close.
+// Watcher reports each change to a range of keys exactly once. If its node fails, it resumes on another node. It receives
+// events only while Next is running, so the node pauses if you read slowly. Only one goroutine at a time may use a
+// Watcher, but any goroutine may call Close.
 type Watcher struct {
 	client *Client
 	ctx    context.Context
@@ -35,12 +36,13 @@ type Watcher struct {
 	err      error
 }
 
-// Watch returns a watcher that has started, so it sees every later write. It runs until ctx ends or it is closed.
+// Watch starts watching a range of keys. The watcher reports every write that is sent after Watch has returned, and runs
+// until ctx is done or you call Close.
 func (c *Client) Watch(ctx context.Context, keys Range) (*Watcher, error) {
 	return c.WatchFrom(ctx, keys, "")
 }
 
-// WatchFrom is like Watch, but begins after the Position of an earlier watcher of the same range.
+// WatchFrom is like Watch, but resumes from the Position of an earlier watcher of the same range.
 func (c *Client) WatchFrom(ctx context.Context, keys Range, position string) (*Watcher, error) {
 	create := &pb.WatchCreate{Position: position, ProgressMs: progressMs, Namespace: c.config.namespace}
 	if keys.Lo != "" && keys == Key(keys.Lo) {
@@ -60,7 +62,7 @@ func (c *Client) WatchFrom(ctx context.Context, keys Range, position string) (*W
 	return w, nil
 }
 
-// Next waits for the next event. It returns false when the watcher has ended, and Err then says why.
+// Next waits for the next event. It returns false when the watcher has stopped, and Err then returns the cause.
 func (w *Watcher) Next() bool {
 	for len(w.pending) == 0 && w.err == nil {
 		w.position = w.create.Position
@@ -74,15 +76,16 @@ func (w *Watcher) Next() bool {
 	return true
 }
 
-// Event returns the event that Next has found.
+// Event returns the event that the most recent call to Next received.
 func (w *Watcher) Event() *Event { return w.event }
 
-// Err returns why Next has returned false. It matches context.Canceled after Close, and ErrUnavailable after an outage
-// that is longer than a call is retried. After ErrCompacted, events are missing: start a new watcher, and scan the range.
+// Err returns the error that caused Next to return false. The error matches context.Canceled after Close, and
+// ErrUnavailable if an outage lasted longer than the client retries a call. ErrCompacted means that the watcher fell so
+// far behind that it missed events. In that case, start a new watcher and then scan the range again.
 func (w *Watcher) Err() error { return w.err }
 
-// Position returns a token for WatchFrom. Events arrive in groups, so a watcher that resumes from it may repeat the
-// latest events, unless Next has returned false.
+// Position returns a token from which WatchFrom can resume. Events arrive in groups, and the position advances only at
+// the end of a group, so the new watcher may repeat the latest events. After Next has returned false, the position is exact.
 func (w *Watcher) Position() string {
 	if len(w.pending) == 0 {
 		return w.create.Position
@@ -90,7 +93,7 @@ func (w *Watcher) Position() string {
 	return w.position
 }
 
-// Close ends the watcher. Next still yields the rest of the current group of events.
+// Close stops the watcher. Next still returns the events that have already been received.
 func (w *Watcher) Close() { w.cancel() }
 
 // attempt receives one complete response. The stream outlives the attempt, unless that fails.

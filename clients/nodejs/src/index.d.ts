@@ -1,105 +1,146 @@
 /// <reference types="node" />
 /// <reference lib="esnext.disposable" />
 
-/** A client of one cluster. It fails over between nodes, and applies each write once. Share one within a process. */
+/**
+ * A client for a raftcache cluster. Create one and share it in your application. When a node fails, the client retries
+ * its calls on another node, and a retried write is applied at most once. A failed call rejects with a `RaftCacheError`.
+ */
 export class Client implements AsyncDisposable {
-  /** Checks a URL such as `raftcache://ada:secret@n1,n2,n3/namespace?ca=ca.pem`. The first call connects. */
+  /**
+   * Creates a client from a URL such as `raftcache://ada:secret@n1,n2,n3/namespace?ca=ca.pem`. It does not connect until
+   * the first call. If the URL or an option is invalid, it throws an error with the reason `CONFIG`.
+   */
   constructor(url: string, options?: ClientOptions);
-  /** Returns the key's entry, or undefined if it is absent. */
+  /**
+   * Returns the key's entry, or undefined if the key does not exist. With `maxAgeMs`, the entry may be out of date by up
+   * to that many milliseconds.
+   */
   get(key: Bytes, options?: ReadOptions & { maxAgeMs?: number }): Promise<Entry | undefined>;
-  /** Writes a key. A condition that does not hold is no error: the result has `succeeded: false`. */
+  /** Stores a value under a key. If a condition does not hold, nothing is written and the result has `succeeded: false`. */
   put(key: Bytes, value: Bytes, options?: WriteOptions & PutFields): Promise<WriteResult & { header: Header }>;
+  /** Deletes a key. In the result, `deleted` is true if the key existed, and `succeeded` is false if a condition failed. */
   delete(key: Bytes, options?: WriteOptions): Promise<DeleteResult & { header: Header }>;
-  /** Adds `delta`, by default 1, to a signed 64-bit counter, and returns the sum. A TTL applies only to a new key. */
+  /** Adds `delta` (default 1) to a signed 64-bit counter and returns the new value. A TTL applies only if the key is new. */
   increment(key: Bytes, delta?: Integer, options?: IncrementOptions & { minimum?: never; maximum?: never }): Promise<bigint>;
-  /** Returns undefined, and writes nothing, if the sum would pass `minimum` or `maximum`. */
+  /** Adds `delta` to a counter. If the new value would be outside `minimum` or `maximum`, returns undefined and writes nothing. */
   increment(key: Bytes, delta: Integer, options: IncrementOptions): Promise<bigint | undefined>;
-  /** Runs `then` if all conditions hold, and else `otherwise`, atomically. All keys must share a `{tag}`. */
+  /**
+   * Atomically runs the operations in `then` if all conditions hold, and those in `otherwise` if not. All keys must be in
+   * the same hash slot, so give them a common hash tag, as in `{cart:7}.items` and `{cart:7}.owner`.
+   */
   transaction(request: Transaction): Promise<{ header: Header; succeeded: boolean; results: OperationResult[] }>;
-  /** Yields entries in key order. Each page is a read of its own, with its own timeout. */
+  /**
+   * Yields the entries in a range of keys, in key order. The entries are fetched in pages, and `timeoutMs` applies to each
+   * page. A key that is created or deleted during the scan may or may not be returned.
+   */
   scan(options?: ScanOptions): AsyncGenerator<Entry, void>;
-  /** Resolves when the watch has started: every later write is an event. Without a key or range, it watches all keys. */
+  /**
+   * Starts watching a key, a prefix or a range, or all keys if you specify none of them. The watch reports every write
+   * that is sent after the promise has resolved.
+   */
   watch(options?: WatchOptions): Promise<Watch>;
-  /** Grants a lease for the keys in the slot of `key`, and renews it until it is revoked or lost. */
+  /**
+   * Creates a lease and renews it in the background until it is revoked or lost. Keys that you write with
+   * `lease: lease.id` are deleted when the lease ends. They must be in the same hash slot as `key`.
+   */
   lease(key: Bytes, options?: LeaseOptions): Promise<Lease>;
-  /** Waits for a lock until `signal` is aborted. `timeoutMs` limits only the request that joins its queue. */
+  /**
+   * Acquires a distributed lock, waiting as long as necessary, and renews it in the background. To limit the wait, pass a
+   * `signal`. `timeoutMs` applies only to the request that joins the lock's queue.
+   */
   lock(name: Bytes, options?: LockOptions): Promise<Lock>;
-  /** Acquires a lock, or returns undefined if it is held. */
+  /** Acquires a distributed lock without waiting. Returns undefined if the lock is already held. */
   tryLock(name: Bytes, options?: LockOptions): Promise<Lock | undefined>;
-  /** Calls a unary method of kv.proto, such as "Touch", with the same retries. Its fields are in camel case. */
+  /**
+   * Calls any non-streaming gRPC method of kv.proto, such as "Touch", and retries it like any other call. The field names
+   * of the request and the response are in camel case.
+   */
   call<Response = Record<string, any>>(method: string, request?: KeyOptions & Record<string, unknown>): Promise<Response>;
-  /** Ends all watches, revokes all leases and locks, and fails the calls in progress. It takes at most 3 s. */
+  /** Stops all watches, revokes all leases and locks, and aborts the calls in progress. Closing takes at most 3 seconds. */
   close(): Promise<void>;
   [Symbol.asyncDispose](): Promise<void>;
 }
 
+/** The error of a failed call. Base your handling on `reason` and `definite`, because the message may change. */
 export class RaftCacheError extends Error {
   constructor(reason: string, message: string, options?: { definite?: boolean; retryable?: boolean; cause?: unknown });
-  /** A reason from docs/reference/errors.md, or `CANCELLED` after an abort, or `CLIENT_CLOSED`. */
+  /** The stable name of the error: one from docs/reference/errors.md, `CANCELLED` after an abort, or `CLIENT_CLOSED`. */
   readonly reason: string;
-  /** Whether the call certainly had no effect. If not, the write may be applied once, now or later. */
+  /** True if the call had no effect and never will. If false, the write may have been applied or may be applied later. */
   readonly definite: boolean;
-  /** Whether the same call is safe to make again, and may succeed later. */
+  /** True if it is safe to repeat the call, and the call may succeed later. */
   readonly retryable: boolean;
-  /** With `COMPACTED`, the position from which to watch after listing the keys again. */
+  /** If `reason` is `COMPACTED`, the position from which to start a new watch after you have scanned the keys again. */
   readonly position?: string;
 }
 
-/** Yields each change once. Leaving the loop closes it. It throws if no node serves it for `timeoutMs`. */
+/**
+ * A stream of changes to keys. Read it with `for await`, which yields each change exactly once. Leaving the loop closes
+ * the watch. If a node fails, the watch resumes on another node, and the loop throws if none serves it within `timeoutMs`.
+ */
 export interface Watch extends AsyncIterable<WatchEvent>, Disposable {
-  /** Where another watch can resume. Of the events that arrived together, only the last one moves it. */
+  /**
+   * A token from which a new watch can resume. Events arrive in groups, and the position advances only with the last event
+   * of a group, so the new watch may repeat the latest events.
+   */
   readonly position: string;
-  /** Ends the loop without an error. */
+  /** Stops the watch. A loop that is reading from it ends without an error. */
   close(): void;
 }
 
+/** A lease that the client renews in the background. The keys that are attached to it are deleted when it ends. */
 export interface Lease extends AsyncDisposable {
   readonly id: bigint;
-  /** It is aborted when the lease is revoked or lost. If renewals fail, that happens before the lease can expire. */
+  /** Aborted when the lease is revoked or lost. If renewals fail, the signal is aborted before the lease can expire. */
   readonly signal: AbortSignal;
   /** Ends the lease, and deletes its keys. */
   revoke(options?: { timeoutMs?: number }): Promise<void>;
 }
 
+/** A distributed lock that you hold. Stop the protected work if its `signal` is aborted. */
 export interface Lock extends Omit<Lease, "revoke"> {
-  /** The fencing token, which is higher than that of every earlier holder. */
+  /** The fencing token, a number that is higher than the token of every previous holder. */
   readonly token: bigint;
-  /** A write with this guard fails with `FENCED` once its slot has seen the guard of a later holder. */
+  /** Pass this as a write's `guard`. The write fails with `FENCED` if a later holder has used its guard in the same hash slot. */
   readonly guard: Guard;
+  /** Releases the lock, so that the next waiting client can acquire it. */
   release(options?: { timeoutMs?: number }): Promise<void>;
 }
 
-/** A string is sent as UTF-8. */
+/** A key or a value. Strings are encoded as UTF-8. */
 export type Bytes = string | Uint8Array;
-/** A number must be a safe integer. */
+/** A 64-bit integer. If you pass a `number`, it must be a safe integer. */
 export type Integer = bigint | number;
 export type Guard = { lock: Bytes; token: bigint };
 export type EventKind = "put" | "delete" | "expired" | "evicted";
 
 export type ClientOptions = {
-  /** How long a call may take with all its waiting and attempts; by default 30,000. A write ends within two minutes. */
+  /** The time limit for each call in milliseconds, including retries. The default is 30,000. Writes are limited to two minutes. */
   timeoutMs?: number;
 };
 export type CallOptions = { signal?: AbortSignal; timeoutMs?: number };
-/** `namespace` overrides that of the URL. */
+/** `namespace` overrides the namespace in the client's URL for this call. */
 export type KeyOptions = CallOptions & { namespace?: string };
 export type ReadOptions = KeyOptions & { consistency?: "linearizable" | "stale" };
 export type WriteOptions = KeyOptions & { conditions?: Condition[]; guard?: Guard; returnPrevious?: boolean };
-/** Give at most one of these. */
+/**
+ * When a key expires. Set at most one field: `ttlMs` is a duration, `slidingTtlMs` is a duration that restarts when the key
+ * is read, `expireAtMs` is a Unix time, `keepTtl` keeps the key's current TTL, and `noTtl` means that it never expires.
+ */
 export type Expiry = { ttlMs?: number; slidingTtlMs?: number; expireAtMs?: number; keepTtl?: true; noTtl?: true };
 export type PutFields = Expiry & { lease?: bigint };
 export type IncrementFields = Expiry & { initial?: Integer; minimum?: Integer; maximum?: Integer };
 export type IncrementOptions = KeyOptions & IncrementFields;
-/** The keys with a prefix, or those in `[lo, hi)`. */
+/** Selects either the keys that begin with `prefix`, or the keys from `lo` (inclusive) to `hi` (exclusive). */
 export type Range = { prefix?: Bytes; lo?: Bytes; hi?: Bytes };
 export type ScanOptions = ReadOptions & Range & { limit?: number; pageSize?: number; keysOnly?: boolean };
 export type WatchOptions = KeyOptions & Range & { key?: Bytes; position?: string; previous?: boolean; kinds?: EventKind[] };
-/** `ttlMs` is 15,000 by default. `signal` aborts only the wait for the lease or lock. */
+/** `ttlMs` is how long a lease or lock lasts without a renewal (default 15,000). `signal` aborts only the wait to acquire it. */
 export type LeaseOptions = KeyOptions & { ttlMs?: number };
-/** Observers of the lock see `value`. */
+/** `value` describes the holder to other clients that look up the lock. */
 export type LockOptions = LeaseOptions & { value?: Bytes };
 
-/** Compares what is stored with what is given. An absent key has version 0 and revisions 0. */
+/** Compares a property of the stored key with the given value. If the key does not exist, its version and revisions are 0. */
 export type Condition = { comparison?: "equal" | "not_equal" | "greater" | "less" } & (
   { exists: boolean } | { version: Integer } | { modRevision: Integer } | { createRevision: Integer } | { value: Bytes }
 );
@@ -120,24 +161,24 @@ export type Transaction = KeyOptions & {
 export type Entry = {
   key: Buffer;
   value: Buffer;
-  /** How often the key was written since it was created. */
+  /** The number of times that the key has been written since it was created. */
   version: bigint;
   createRevision: bigint;
   modRevision: bigint;
-  /** It is 0 if the key has no lease. */
+  /** The id of the lease that the key is attached to, or 0 if it has no lease. */
   lease: bigint;
-  /** The time that the key had left when it was read. It is 0 if the key does not expire. */
+  /** The key's remaining time to live in milliseconds when it was read, or 0 if it has no TTL. */
   ttlMs: number;
   slidingTtlMs: number;
-  /** It is "unspecified" for a plain value. Only Redis clients can read the others. */
+  /** "unspecified" for a plain value. The other types are Redis collections, whose elements only Redis clients can read. */
   type: "unspecified" | "hash" | "set" | "list" | "zset" | "stream" | "bitmap";
 };
-/** Revisions of different shards do not compare. */
+/** A shard and its revision, a counter of the shard's changes. Revisions of different shards cannot be compared. */
 export type Header = { shard: number; revision: bigint };
-/** `current` is the stored entry if a condition did not hold. */
+/** If a condition did not hold, `succeeded` is false and `current` is the key's current entry. */
 export type WriteResult = { succeeded: boolean; previous?: Entry; current?: Entry };
 export type DeleteResult = WriteResult & { deleted: boolean };
-/** It has the field of its operation, or `error` if the result did not fit into the response. */
+/** The result of one operation. The field named after the operation is set, or `error` if the result was too large to return. */
 export type OperationResult = {
   get?: { entry?: Entry };
   put?: WriteResult;

@@ -45,7 +45,7 @@ export class Client {
   async *scan(options) {
     const { prefix, pageSize, limit = Infinity, ...request } = checked(options);
     if (prefix !== undefined) {
-      checkRequest(!request.lo && !request.hi, "give a prefix or a range, not both");
+      checkRequest(!request.lo && !request.hi, "pass a prefix or a range, not both");
       request.lo = toBytes("prefix", prefix);
       request.hi = prefixEnd(request.lo);
     }

@@ -52,7 +52,7 @@ class Lease {
         throw error;
       }
     }
-    throw new RaftCacheError("LEASE_EXPIRED", "granting the lease takes over half of its TTL; raise ttlMs");
+    throw new RaftCacheError("LEASE_EXPIRED", "granting the lease took more than half of its TTL; increase ttlMs");
   }
 
   get signal() {
@@ -108,7 +108,7 @@ class Lease {
   #lose(cause) {
     if (this.#ended.signal.aborted) return;
     this.#cleanups.delete(this.#cleanup);
-    const message = `the lease is lost: ${cause?.message ?? "it was not renewed in time"}`;
+    const message = `the lease was lost: ${cause?.message ?? "it was not renewed in time"}`;
     this.#ended.abort(new RaftCacheError("LEASE_EXPIRED", message, { cause }));
   }
 }

@@ -48,7 +48,7 @@ function toMessage(type, object) {
     const field = type.fields[name];
     checkRequest(field, `${type.name} has no field ${name}`);
     const other = field.partOf?.oneof.find((each) => each in message);
-    checkRequest(!other, `give ${other} or ${name}, not both`);
+    checkRequest(!other, `pass ${other} or ${name}, not both`);
     checkRequest(!field.repeated || Array.isArray(value), `${name} must be an array`);
     message[name] = field.repeated ? value.map((each) => toField(field, each)) : toField(field, value);
   }

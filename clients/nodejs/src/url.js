@@ -22,7 +22,7 @@ export function parseUrl(url) {
   check(URL_PARTS.test(text), "has a / ? # or @ in a user, password or parameter that is not percent-encoded");
   const [, user = "", secret = "", hosts, path = "", query = ""] = URL_PARTS.exec(text);
   const addresses = hosts.split(",").map((host) => host.trim()).filter(Boolean).map(withPort);
-  check(addresses.length > 0, "names no host");
+  check(addresses.length > 0, "does not specify a host");
   const namespace = unescape(path).replace(/\/$/, "");
   check(/^[\w.-]*$/.test(namespace), "must have the name of one namespace as its path");
   const parameters = parseQuery(query);
@@ -49,8 +49,8 @@ function parseQuery(query) {
   const parameters = {};
   for (const pair of query.split("&").filter(Boolean)) {
     const [name, value] = pair.split(/=(.*)/s);
-    check(PARAMETERS.includes(name), `has an unknown parameter; known are ${PARAMETERS.join(", ")}`);
-    check(value && !parameters[name], `must give ${name} once, with a value`);
+    check(PARAMETERS.includes(name), `has an unknown parameter; the valid parameters are ${PARAMETERS.join(", ")}`);
+    check(value && !parameters[name], `must specify ${name} once, with a value`);
     parameters[name] = unescape(value);
   }
   return parameters;
@@ -59,7 +59,7 @@ function parseQuery(query) {
 function flag(parameters, name) {
   if (!parameters[name]) return undefined;
   const isTrue = /^(true|1|yes|on)$/i.test(parameters[name]);
-  check(isTrue || /^(false|0|no|off)$/i.test(parameters[name]), `must give ${name} as true or false`);
+  check(isTrue || /^(false|0|no|off)$/i.test(parameters[name]), `must set ${name} to true or false`);
   return isTrue;
 }
 
@@ -83,13 +83,13 @@ function readFile(parameters, name) {
 
 function tlsContext(parameters) {
   const hasFiles = TLS_FILES.some((name) => parameters[name]);
-  if (!(flag(parameters, "tls") ?? hasFiles)) return check(!hasFiles, "has tls=false, and also names TLS files");
-  check(!parameters.cert === !parameters.key, "must give cert and key together");
+  if (!(flag(parameters, "tls") ?? hasFiles)) return check(!hasFiles, "has tls=false, but also specifies TLS files");
+  check(!parameters.cert === !parameters.key, "must specify cert and key together");
   const [ca, cert, key] = TLS_FILES.map((name) => readFile(parameters, name));
   try {
     return createSecureContext({ ca, cert, key });
   } catch (error) {
-    check(false, `names unusable TLS files: ${error.code}`);
+    check(false, `specifies unusable TLS files: ${error.code}`);
   }
 }
 
@@ -99,11 +99,11 @@ function authorization(user, secret, parameters) {
   const password = (user && secret) || readFile(parameters, "password_file");
   const token = ((!user && secret) || readFile(parameters, "token_file"))?.trim();
   if (token !== undefined) {
-    check(!password, "must give a password or a token, not both");
+    check(!password, "must specify a password or a token, not both");
     check(/^[ -~]+$/.test(token), "has a token that is not printable ASCII");
     return `Bearer ${token}`;
   }
-  check(!user === !password, "must give a user and a password together");
-  check(!user.includes(":"), "has a colon in the name of the user");
+  check(!user === !password, "must specify a user and a password together");
+  check(!user.includes(":"), "has a colon in the user name");
   return password && `Basic ${btoa(`${user}:${password}`)}`;
 }

@@ -124,7 +124,7 @@ export class Watch {
     const { value, error } = await this.#responses.next().catch((error) => ({ error }));
     clearTimeout(timer);
     if (error?.metadata) throw fromGrpc(error);
-    if (!value) throw new RaftCacheError("UNAVAILABLE", "the watch's stream ended or fell silent", { retryable: true });
+    if (!value) throw new RaftCacheError("UNAVAILABLE", "the watch's stream ended or stopped responding", { retryable: true });
     const response = decode("Watch", value);
     if (!response.error) return response;
     const ended = new RaftCacheError(response.error.reason, response.error.message, response.error);
