@@ -43,8 +43,8 @@ T = TypeVar("T")
 '''
 
 NOTES = {
-    "consistency": '`consistency="stale"` lets any replica respond, possibly with outdated data. It defaults to the client\'s setting.',
-    "timeout": "`timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.",
+    "consistency": '`consistency` overrides the client\'s setting for this call. A `"stale"` read may return outdated data.',
+    "timeout": "`timeout` overrides the client's time limit for this call. It is in seconds and includes retries.",
 }
 """The documentation of the parameters that many methods share. A docstring that mentions the parameter gets no note."""
 PIPELINE_NOTE = (

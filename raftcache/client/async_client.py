@@ -58,9 +58,8 @@ class AsyncClient(AsyncMethods, ConfiguredClient):
 
         If the client has a `Cache`, it serves frequently read keys from its own memory.
 
-        `consistency="stale"` lets any replica respond, possibly with outdated data. It defaults to the client's
-        setting. `timeout` limits the call, including retries, to that many seconds. It defaults to the client's
-        timeout.
+        `consistency` overrides the client's setting for this call. A `"stale"` read may return outdated data. `timeout`
+        overrides the client's time limit for this call. It is in seconds and includes retries.
 
         Raises: `WrongType` if the key holds a Redis collection, such as a hash or list.
         """
@@ -224,7 +223,9 @@ class AsyncClient(AsyncMethods, ConfiguredClient):
             raise ClientClosed("the client is closed")
         if driver is not None:
             if driver.process_id == os.getpid() and driver.loop.is_running():
-                raise RuntimeError("this AsyncClient is in use on another event loop: make one for each loop")
+                raise RuntimeError(
+                    "this AsyncClient is in use on another event loop: create a separate client for each loop"
+                )
             if driver.core.cache is not None:
                 driver.core.cache.close()
             _ABANDONED_DRIVERS.append(driver)

@@ -54,8 +54,8 @@ class _MisuseGuard:
 
         def __getattr__(self, name: str) -> Any:
             raise AttributeError(
-                f"{type(self).__name__} has no attribute {name!r}, and holds nothing itself. Write "
-                f"`{self._STATEMENT} ... as held:`. The block acquires and releases, and `held` is the lock or lease"
+                f"{type(self).__name__} has no attribute {name!r}, because it is only a context manager. Write "
+                f"`{self._STATEMENT} ... as held:` to acquire the lock or lease, and use the attributes of `held`"
             )
 
 
@@ -114,7 +114,9 @@ class LeaseContext(_MisuseGuard, Generic[Held]):
                 result = function(*args, **kwargs)
                 if inspect.iscoroutine(result):
                     result.close()
-                    raise TypeError(f"{function!r} returns a coroutine, which would run unprotected: use `async with`")
+                    raise TypeError(
+                        f"{function!r} returns a coroutine, which would run after the release: use `async with`"
+                    )
                 return result
 
         return call
@@ -255,7 +257,9 @@ class _OpenBlocks(Generic[T]):
         blocks = self._blocks.copy()
         own = [each for each in blocks if each.frame is frame] or [each for each in blocks if each.owner == owner]
         if not own and len(blocks) != 1:
-            raise RuntimeError("a shared lock or lease must be left by the thread or task that entered it")
+            raise RuntimeError(
+                "the `with` block of a shared lock or lease must end in the thread or task that entered it"
+            )
         block = (own or blocks)[-1]
         self._blocks.remove(block)
         return block.manager
@@ -285,10 +289,10 @@ def _check_decorated(function: Callable[..., Any], *, is_async: bool) -> None:
     for layer in (function, inspect.unwrap(function)):
         if inspect.isgeneratorfunction(layer) or inspect.isasyncgenfunction(layer):
             raise TypeError(
-                f"{function!r} is a generator, which runs after its call has returned: use `with` inside it"
+                f"{function!r} is a generator, so it would run after the release: use `with` inside the generator"
             )
     if inspect.iscoroutinefunction(function) != is_async:
-        raise TypeError(f"{function!r}: decorate `def` with a Client, and `async def` with an AsyncClient")
+        raise TypeError(f"{function!r}: use a Client to decorate a `def` function, and an AsyncClient for `async def`")
 
 
 class Election:

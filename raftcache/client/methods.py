@@ -84,7 +84,7 @@ class SyncMethods:
         - `guard`: the `guard` of a lock that you hold. It makes the write fail if a later holder of the lock has already
           used its own guard in the key's hash slot.
 
-        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+        `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
         Raises: `ConditionFailed`, which contains the current entry, if an `if_` condition is false; `LeaseExpired` if
         `lease` has ended; `Fenced` if `guard` is outdated; `AmbiguousResult` if the outcome of the write is unknown.
@@ -127,7 +127,7 @@ class SyncMethods:
         - `guard`: the `guard` of a lock that you hold. It makes the write fail if a later holder of the lock has already
           used its own guard in the key's hash slot.
 
-        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+        `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
         Raises: `ConditionFailed`, which contains the current entry, if an `if_` condition is false; `Fenced` if `guard` is
         outdated; `AmbiguousResult` if the outcome of the write is unknown.
@@ -168,7 +168,7 @@ class SyncMethods:
         - `keep_ttl`: if True, the key keeps its current TTL and lease. It cannot be combined with `ttl` or `sliding`.
         - `lease`: a `Lease` or a lease id. The key is deleted when that lease ends.
 
-        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+        `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
         Raises: `LeaseExpired` if `lease` has ended; `AmbiguousResult` if the outcome of the write is unknown.
         """
@@ -199,7 +199,7 @@ class SyncMethods:
           only if this operation creates the key.
         - `sliding`: if True, reading the key restarts its TTL. `ttl` must then be a duration.
 
-        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+        `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
         Raises: `ConditionFailed`, which contains the current entry and its TTL, if the new value would be out of bounds;
         `InvalidRequest` if the stored value is not an integer or the sum would overflow; `AmbiguousResult` if the outcome
@@ -225,7 +225,7 @@ class SyncMethods:
         a `timedelta` or a `datetime` with a time zone. With `sliding=True`, `ttl` must be a duration, and reading the key
         restarts the TTL.
 
-        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+        `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
         Raises: `ValueTooLarge` if the new value would exceed the size limit; `AmbiguousResult` if the outcome of the write
         is unknown.
@@ -238,7 +238,7 @@ class SyncMethods:
         `ttl` is a number of seconds, a `timedelta` or a `datetime` with a time zone. With `sliding=True`, `ttl` must be a
         duration, and reading the key restarts the TTL. The key's value, version and revision do not change.
 
-        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+        `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
         Raises: `AmbiguousResult` if the outcome of the write is unknown.
         """
@@ -247,7 +247,7 @@ class SyncMethods:
     def persist(self, key: str | bytes, *, timeout: float | None = None) -> bool:
         """Removes the time to live (TTL) of a key. Returns True if the key exists, and False otherwise.
 
-        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+        `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
         Raises: `AmbiguousResult` if the outcome of the write is unknown.
         """
@@ -261,9 +261,8 @@ class SyncMethods:
         The result is `math.inf` if the key has no TTL, and None if the key does not exist. Checking a sliding TTL does not
         restart it.
 
-        `consistency="stale"` lets any replica respond, possibly with outdated data. It defaults to the client's
-        setting. `timeout` limits the call, including retries, to that many seconds. It defaults to the client's
-        timeout.
+        `consistency` overrides the client's setting for this call. A `"stale"` read may return outdated data. `timeout`
+        overrides the client's time limit for this call. It is in seconds and includes retries.
         """
         return self._current_driver().run_operation(ops.ttl(key), consistency=consistency, timeout=timeout)
 
@@ -284,7 +283,7 @@ class SyncMethods:
         - `sliding`: if True, reading the key restarts its TTL. `ttl` must then be a duration.
         - `keep_ttl`: if True, the key keeps its current TTL and lease. It cannot be combined with `ttl` or `sliding`.
 
-        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+        `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
         Raises: `WrongType` if the key holds a Redis collection, such as a hash or list; `AmbiguousResult` if the outcome of
         the write is unknown.
@@ -298,7 +297,7 @@ class SyncMethods:
 
         If several clients call this for the same key at the same time, only one of them receives the entry.
 
-        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+        `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
         Raises: `WrongType` if the key holds a Redis collection, such as a hash or list; `AmbiguousResult` if the outcome of
         the write is unknown.
@@ -313,7 +312,7 @@ class SyncMethods:
         `ttl` is a number of seconds, a `timedelta` or a `datetime` with a time zone. With `sliding=True`, `ttl` must be a
         duration, and reading the key restarts the TTL. The returned entry shows the TTL that the key had before the change.
 
-        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+        `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
         Raises: `WrongType` if the key holds a Redis collection, such as a hash or list; `AmbiguousResult` if the outcome of
         the write is unknown.
@@ -360,7 +359,7 @@ class SyncMethods:
         To protect the transaction with a lock that you hold, pass `guard=lock.guard`. If a later holder of the lock has
         already used its own guard in this slot, neither branch runs.
 
-        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+        `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
         Raises: `CrossSlot` if the keys are in different slots; `Fenced` if `guard` is outdated; `InvalidRequest` if the
         transaction is empty or contains another transaction; `AmbiguousResult` if its outcome is unknown.
@@ -400,9 +399,8 @@ class SyncMethods:
         Operations on the same key take effect in the order of the list, even if some have to be retried. The same is true
         of writes to different keys in the same hash slot. Other operations may run concurrently.
 
-        `consistency="stale"` lets any replica respond, possibly with outdated data. It defaults to the client's
-        setting. `timeout` limits the call, including retries, to that many seconds. It defaults to the client's
-        timeout.
+        `consistency` overrides the client's setting for this call. A `"stale"` read may return outdated data. `timeout`
+        overrides the client's time limit for this call. It is in seconds and includes retries.
         """
         from raftcache.client.flows import calls
 
@@ -422,9 +420,8 @@ class SyncMethods:
         The results are in the order of `keys`. The keys may belong to any shards, and are not read at a single point in
         time. With `max_age`, a number of seconds or a `timedelta`, the entries may be out of date by up to that much.
 
-        `consistency="stale"` lets any replica respond, possibly with outdated data. It defaults to the client's
-        setting. `timeout` limits the call, including retries, to that many seconds. It defaults to the client's
-        timeout.
+        `consistency` overrides the client's setting for this call. A `"stale"` read may return outdated data. `timeout`
+        overrides the client's time limit for this call. It is in seconds and includes retries.
 
         Raises: the error of the first key that could not be read. To get a separate result or error for each key, use
         `batch`.
@@ -457,8 +454,7 @@ class SyncMethods:
         Entries are fetched in pages of up to 1,000 as you iterate. `timeout` is the number of seconds allowed for each
         page, and defaults to the client's timeout.
 
-        `consistency="stale"` lets any replica respond, possibly with outdated data. It defaults to the client's
-        setting.
+        `consistency` overrides the client's setting for this call. A `"stale"` read may return outdated data.
         """
         from raftcache.client.flows import calls
 
@@ -493,8 +489,7 @@ class SyncMethods:
         The keys are counted in pages. `timeout` is the number of seconds allowed for each page, and defaults to the
         client's timeout.
 
-        `consistency="stale"` lets any replica respond, possibly with outdated data. It defaults to the client's
-        setting.
+        `consistency` overrides the client's setting for this call. A `"stale"` read may return outdated data.
         """
         from raftcache.client.flows import calls
 
@@ -538,7 +533,7 @@ class SyncMethods:
 
         All keys are about equally likely to be chosen. The call queries every shard.
 
-        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+        `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
         """
         from raftcache.client.flows import calls
 
@@ -549,7 +544,7 @@ class SyncMethods:
         """Invalidates all results of `@cached` functions that have the given tag, including results that are still being
         computed.
 
-        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+        `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
         Raises: `AmbiguousResult` if it is unknown whether the invalidation took effect. It is safe to repeat the call.
         """
@@ -561,7 +556,7 @@ class SyncMethods:
     def shard_map(self, *, timeout: float | None = None) -> ShardMap:
         """Fetches the cluster's routing table from one of the nodes, and returns it as a `ShardMap`.
 
-        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+        `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
         """
         from raftcache.client.flows import calls
 
@@ -575,7 +570,7 @@ class SyncMethods:
         as `key`. You have to renew the lease yourself with `keep_alive`. For a lease that is renewed automatically, use the
         `lease` method instead.
 
-        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+        `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
         Raises: `AmbiguousResult` if it is unknown whether the lease was created.
         """
@@ -587,7 +582,7 @@ class SyncMethods:
     def keep_alive(self, lease: int, *, timeout: float | None = None) -> float:
         """Renews the lease with the given id once, and returns its new time to live (TTL) in seconds.
 
-        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+        `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
         Raises: `LeaseExpired` if the lease has already ended; `AmbiguousResult` if it is unknown whether the lease was
         renewed.
@@ -602,7 +597,7 @@ class SyncMethods:
 
         Returns True if the lease was revoked, and False if it had already ended.
 
-        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+        `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
         Raises: `AmbiguousResult` if it is unknown whether the lease was revoked.
         """
@@ -615,7 +610,7 @@ class SyncMethods:
         """Returns a `LeaseInfo` with the remaining time and the attached keys of a lease, or None if the lease has
         ended.
 
-        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+        `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
         """
         from raftcache.client.flows import calls
 
@@ -625,7 +620,7 @@ class SyncMethods:
     def lock_holder(self, name: str | bytes, *, timeout: float | None = None) -> Holder | None:
         """Returns the current `Holder` of the lock with the given name, or None if the lock is free.
 
-        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+        `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
         """
         from raftcache.client.flows import calls
 
@@ -635,7 +630,7 @@ class SyncMethods:
     def ping(self, *, timeout: float | None = None) -> Pong:
         """Checks that the cluster is reachable, and returns a `Pong` with the responding node and the response time.
 
-        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+        `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
         """
         from raftcache.client.flows import calls
 
@@ -688,7 +683,7 @@ class AsyncMethods:
         - `guard`: the `guard` of a lock that you hold. It makes the write fail if a later holder of the lock has already
           used its own guard in the key's hash slot.
 
-        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+        `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
         Raises: `ConditionFailed`, which contains the current entry, if an `if_` condition is false; `LeaseExpired` if
         `lease` has ended; `Fenced` if `guard` is outdated; `AmbiguousResult` if the outcome of the write is unknown.
@@ -731,7 +726,7 @@ class AsyncMethods:
         - `guard`: the `guard` of a lock that you hold. It makes the write fail if a later holder of the lock has already
           used its own guard in the key's hash slot.
 
-        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+        `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
         Raises: `ConditionFailed`, which contains the current entry, if an `if_` condition is false; `Fenced` if `guard` is
         outdated; `AmbiguousResult` if the outcome of the write is unknown.
@@ -772,7 +767,7 @@ class AsyncMethods:
         - `keep_ttl`: if True, the key keeps its current TTL and lease. It cannot be combined with `ttl` or `sliding`.
         - `lease`: a `Lease` or a lease id. The key is deleted when that lease ends.
 
-        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+        `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
         Raises: `LeaseExpired` if `lease` has ended; `AmbiguousResult` if the outcome of the write is unknown.
         """
@@ -803,7 +798,7 @@ class AsyncMethods:
           only if this operation creates the key.
         - `sliding`: if True, reading the key restarts its TTL. `ttl` must then be a duration.
 
-        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+        `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
         Raises: `ConditionFailed`, which contains the current entry and its TTL, if the new value would be out of bounds;
         `InvalidRequest` if the stored value is not an integer or the sum would overflow; `AmbiguousResult` if the outcome
@@ -829,7 +824,7 @@ class AsyncMethods:
         a `timedelta` or a `datetime` with a time zone. With `sliding=True`, `ttl` must be a duration, and reading the key
         restarts the TTL.
 
-        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+        `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
         Raises: `ValueTooLarge` if the new value would exceed the size limit; `AmbiguousResult` if the outcome of the write
         is unknown.
@@ -844,7 +839,7 @@ class AsyncMethods:
         `ttl` is a number of seconds, a `timedelta` or a `datetime` with a time zone. With `sliding=True`, `ttl` must be a
         duration, and reading the key restarts the TTL. The key's value, version and revision do not change.
 
-        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+        `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
         Raises: `AmbiguousResult` if the outcome of the write is unknown.
         """
@@ -853,7 +848,7 @@ class AsyncMethods:
     async def persist(self, key: str | bytes, *, timeout: float | None = None) -> bool:
         """Removes the time to live (TTL) of a key. Returns True if the key exists, and False otherwise.
 
-        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+        `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
         Raises: `AmbiguousResult` if the outcome of the write is unknown.
         """
@@ -867,9 +862,8 @@ class AsyncMethods:
         The result is `math.inf` if the key has no TTL, and None if the key does not exist. Checking a sliding TTL does not
         restart it.
 
-        `consistency="stale"` lets any replica respond, possibly with outdated data. It defaults to the client's
-        setting. `timeout` limits the call, including retries, to that many seconds. It defaults to the client's
-        timeout.
+        `consistency` overrides the client's setting for this call. A `"stale"` read may return outdated data. `timeout`
+        overrides the client's time limit for this call. It is in seconds and includes retries.
         """
         return await self._current_driver().run_operation(ops.ttl(key), consistency=consistency, timeout=timeout)
 
@@ -890,7 +884,7 @@ class AsyncMethods:
         - `sliding`: if True, reading the key restarts its TTL. `ttl` must then be a duration.
         - `keep_ttl`: if True, the key keeps its current TTL and lease. It cannot be combined with `ttl` or `sliding`.
 
-        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+        `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
         Raises: `WrongType` if the key holds a Redis collection, such as a hash or list; `AmbiguousResult` if the outcome of
         the write is unknown.
@@ -904,7 +898,7 @@ class AsyncMethods:
 
         If several clients call this for the same key at the same time, only one of them receives the entry.
 
-        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+        `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
         Raises: `WrongType` if the key holds a Redis collection, such as a hash or list; `AmbiguousResult` if the outcome of
         the write is unknown.
@@ -919,7 +913,7 @@ class AsyncMethods:
         `ttl` is a number of seconds, a `timedelta` or a `datetime` with a time zone. With `sliding=True`, `ttl` must be a
         duration, and reading the key restarts the TTL. The returned entry shows the TTL that the key had before the change.
 
-        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+        `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
         Raises: `WrongType` if the key holds a Redis collection, such as a hash or list; `AmbiguousResult` if the outcome of
         the write is unknown.
@@ -966,7 +960,7 @@ class AsyncMethods:
         To protect the transaction with a lock that you hold, pass `guard=lock.guard`. If a later holder of the lock has
         already used its own guard in this slot, neither branch runs.
 
-        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+        `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
         Raises: `CrossSlot` if the keys are in different slots; `Fenced` if `guard` is outdated; `InvalidRequest` if the
         transaction is empty or contains another transaction; `AmbiguousResult` if its outcome is unknown.
@@ -1008,9 +1002,8 @@ class AsyncMethods:
         Operations on the same key take effect in the order of the list, even if some have to be retried. The same is true
         of writes to different keys in the same hash slot. Other operations may run concurrently.
 
-        `consistency="stale"` lets any replica respond, possibly with outdated data. It defaults to the client's
-        setting. `timeout` limits the call, including retries, to that many seconds. It defaults to the client's
-        timeout.
+        `consistency` overrides the client's setting for this call. A `"stale"` read may return outdated data. `timeout`
+        overrides the client's time limit for this call. It is in seconds and includes retries.
         """
         from raftcache.client.flows import calls
 
@@ -1030,9 +1023,8 @@ class AsyncMethods:
         The results are in the order of `keys`. The keys may belong to any shards, and are not read at a single point in
         time. With `max_age`, a number of seconds or a `timedelta`, the entries may be out of date by up to that much.
 
-        `consistency="stale"` lets any replica respond, possibly with outdated data. It defaults to the client's
-        setting. `timeout` limits the call, including retries, to that many seconds. It defaults to the client's
-        timeout.
+        `consistency` overrides the client's setting for this call. A `"stale"` read may return outdated data. `timeout`
+        overrides the client's time limit for this call. It is in seconds and includes retries.
 
         Raises: the error of the first key that could not be read. To get a separate result or error for each key, use
         `batch`.
@@ -1067,8 +1059,7 @@ class AsyncMethods:
         Entries are fetched in pages of up to 1,000 as you iterate. `timeout` is the number of seconds allowed for each
         page, and defaults to the client's timeout.
 
-        `consistency="stale"` lets any replica respond, possibly with outdated data. It defaults to the client's
-        setting.
+        `consistency` overrides the client's setting for this call. A `"stale"` read may return outdated data.
         """
         from raftcache.client.flows import calls
 
@@ -1103,8 +1094,7 @@ class AsyncMethods:
         The keys are counted in pages. `timeout` is the number of seconds allowed for each page, and defaults to the
         client's timeout.
 
-        `consistency="stale"` lets any replica respond, possibly with outdated data. It defaults to the client's
-        setting.
+        `consistency` overrides the client's setting for this call. A `"stale"` read may return outdated data.
         """
         from raftcache.client.flows import calls
 
@@ -1148,7 +1138,7 @@ class AsyncMethods:
 
         All keys are about equally likely to be chosen. The call queries every shard.
 
-        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+        `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
         """
         from raftcache.client.flows import calls
 
@@ -1159,7 +1149,7 @@ class AsyncMethods:
         """Invalidates all results of `@cached` functions that have the given tag, including results that are still being
         computed.
 
-        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+        `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
         Raises: `AmbiguousResult` if it is unknown whether the invalidation took effect. It is safe to repeat the call.
         """
@@ -1171,7 +1161,7 @@ class AsyncMethods:
     async def shard_map(self, *, timeout: float | None = None) -> ShardMap:
         """Fetches the cluster's routing table from one of the nodes, and returns it as a `ShardMap`.
 
-        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+        `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
         """
         from raftcache.client.flows import calls
 
@@ -1185,7 +1175,7 @@ class AsyncMethods:
         as `key`. You have to renew the lease yourself with `keep_alive`. For a lease that is renewed automatically, use the
         `lease` method instead.
 
-        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+        `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
         Raises: `AmbiguousResult` if it is unknown whether the lease was created.
         """
@@ -1197,7 +1187,7 @@ class AsyncMethods:
     async def keep_alive(self, lease: int, *, timeout: float | None = None) -> float:
         """Renews the lease with the given id once, and returns its new time to live (TTL) in seconds.
 
-        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+        `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
         Raises: `LeaseExpired` if the lease has already ended; `AmbiguousResult` if it is unknown whether the lease was
         renewed.
@@ -1212,7 +1202,7 @@ class AsyncMethods:
 
         Returns True if the lease was revoked, and False if it had already ended.
 
-        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+        `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
         Raises: `AmbiguousResult` if it is unknown whether the lease was revoked.
         """
@@ -1225,7 +1215,7 @@ class AsyncMethods:
         """Returns a `LeaseInfo` with the remaining time and the attached keys of a lease, or None if the lease has
         ended.
 
-        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+        `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
         """
         from raftcache.client.flows import calls
 
@@ -1235,7 +1225,7 @@ class AsyncMethods:
     async def lock_holder(self, name: str | bytes, *, timeout: float | None = None) -> Holder | None:
         """Returns the current `Holder` of the lock with the given name, or None if the lock is free.
 
-        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+        `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
         """
         from raftcache.client.flows import calls
 
@@ -1245,7 +1235,7 @@ class AsyncMethods:
     async def ping(self, *, timeout: float | None = None) -> Pong:
         """Checks that the cluster is reachable, and returns a `Pong` with the responding node and the response time.
 
-        `timeout` limits the call, including retries, to that many seconds. It defaults to the client's timeout.
+        `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
         """
         from raftcache.client.flows import calls
 

@@ -63,9 +63,8 @@ class Client(SyncMethods, ConfiguredClient):
 
         If the client has a `Cache`, it serves frequently read keys from its own memory.
 
-        `consistency="stale"` lets any replica respond, possibly with outdated data. It defaults to the client's
-        setting. `timeout` limits the call, including retries, to that many seconds. It defaults to the client's
-        timeout.
+        `consistency` overrides the client's setting for this call. A `"stale"` read may return outdated data. `timeout`
+        overrides the client's time limit for this call. It is in seconds and includes retries.
 
         Raises: `WrongType` if the key holds a Redis collection, such as a hash or list.
         """

@@ -74,12 +74,14 @@ def watch_request(
     elif bounds == (None, None, None):
         create.key = encode_key(key)
     else:
-        raise TypeError("give either key, or prefix, or start and end")
+        raise TypeError("pass either key, or prefix, or start and end")
     wanted = set(kinds)
     create.kinds.extend(number for number, kind in _KINDS.items() if kind in wanted)
     if len(create.kinds) != len(wanted):
         known = ", ".join(_KINDS.values())
-        raise InvalidRequest(f"kinds must be a list with some of {known}, not {kinds!r}", metadata={"field": "kinds"})
+        raise InvalidRequest(
+            f"kinds must be a list of event kinds ({known}), not {kinds!r}", metadata={"field": "kinds"}
+        )
     return create
 
 
@@ -102,7 +104,7 @@ class _EventBuffer:
         that the first has not taken.
         """
         if not self._unused.acquire(blocking=False):
-            raise RuntimeError("a watch is entered only once: call `watch()` for each block")
+            raise RuntimeError("a watch can be entered only once: call `watch()` for each block")
 
     def _position(self) -> str:
         """Returns the position from which a new watch would resume after the events that the user has taken."""

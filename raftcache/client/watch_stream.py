@@ -111,7 +111,7 @@ class _ResumeState:
 
     def _on_silence(self) -> None:
         """Drops a stream that has sent nothing for `SILENCE_SECONDS`, and prepares a new one."""
-        self._recover(response_lost(self._endpoint, "the watch has fallen silent"))
+        self._recover(response_lost(self._endpoint, "the node stopped responding to the watch"))
 
     def _recover(self, failure: CallFailure) -> None:
         """Drops the failed stream, and prepares for a new one to another node.
@@ -141,7 +141,7 @@ class _ResumeState:
         """Cancels the current stream, if any, and discards the fragments of an incomplete response."""
         cancel, self._cancel, self._fragments = self._cancel, None, []
         if cancel is not None:
-            cancel("the watch has left this stream")
+            cancel("the watch no longer uses this stream")
 
 
 class AsyncResumingStream(_ResumeState):

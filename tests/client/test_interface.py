@@ -164,7 +164,7 @@ def test_an_invalid_endpoint_is_refused_at_once(given: Any) -> None:
 
 def test_url_is_refused_with_what_to_write() -> None:
     """An HTTP URL is refused with a message that says what to write instead."""
-    with pytest.raises(ConfigError, match="leave the part before :// out"):
+    with pytest.raises(ConfigError, match="or have no scheme"):
         Client("http://127.0.0.1:7400")
 
 

@@ -78,8 +78,8 @@ def canonical_text(value: Any, *, sort_dicts: bool = False, models: bool = False
         # Keys appear in listings and logs, where the fields of an object such as the current user do not belong.
         return f"{class_name(kind)}({hashlib.sha256(text_of(attribute_state(value)).encode()).hexdigest()[:32]})"
     raise TypeError(
-        f"cached cannot make a key or tag of a {kind.__name__}, which may have more state than it shows: "
-        "give `key` and name a field, as in key='user:{user.id}', or give a function"
+        f"cached cannot build a key or tag from a {kind.__name__}, because its text may not identify it: "
+        "pass `key` as a template with an identifying field, as in key='user:{user.id}', or as a function"
     )
 
 
@@ -91,7 +91,9 @@ def _time_text(value: datetime | time) -> str:
     # pydantic, and so FastAPI, parses an offset into a class of its own.
     if (type(zone).__module__.partition(".")[0], type(zone).__name__) == ("pydantic_core", "TzInfo"):
         return ascii(value.replace(tzinfo=timezone(value.utcoffset() or timedelta())))
-    raise TypeError(f"cached cannot make a key of the time zone {zone!r}: convert to UTC or a ZoneInfo, or give `key`")
+    raise TypeError(
+        f"cached cannot build a key from the time zone {zone!r}: convert to UTC or a ZoneInfo, or pass `key`"
+    )
 
 
 def _contains_set(value: Any) -> bool:
@@ -112,8 +114,8 @@ class KeyTemplate:
         for _, field, specification, _ in self._parts:
             if specification:
                 raise TypeError(
-                    f"{{{field}:{specification}}} in a key may print different values alike: "
-                    "leave out the format, or give a function as `key`"
+                    f"{{{field}:{specification}}} in a key may format different values as the same text: "
+                    "remove the format, or pass a function as `key`"
                 )
 
     def key(self, arguments: Mapping[str, Any]) -> CallKey:
@@ -148,7 +150,7 @@ class KeyTemplate:
                 canonical_text(value)
                 if _contains_set(value):
                     raise TypeError(
-                        f"{{{field}}} is a set or holds one, which prints in another order in each process: give a function as `tags`"
+                        f"{{{field}}} is or contains a set, whose order differs between processes: pass a function as `tags`"
                     )
                 text += format(_FORMATTER.convert_field(value, conversion), specification or "")
         return text
@@ -164,7 +166,7 @@ def custom_key(name: object, arguments: Mapping[str, Any]) -> CallKey:
     for parameter, value in arguments.items():
         if f"{id(value):x}" in name.lower() or str(id(value)) in name:
             raise TypeError(
-                f"the key {name!r} contains the memory address of `{parameter}`, which another object will have later: "
+                f"the key {name!r} contains the memory address of `{parameter}`, which another object may reuse later: "
                 "use a field that identifies it"
             )
     return CallKey(name, ascii([name]))
@@ -173,7 +175,7 @@ def custom_key(name: object, arguments: Mapping[str, Any]) -> CallKey:
 def _field(field: str, arguments: Mapping[str, Any]) -> Any:
     """Returns the value of a template field, such as `user.id`. Raises: `TypeError` if it names no parameter."""
     if field.partition(".")[0].partition("[")[0] not in arguments:
-        raise TypeError(f"{{{field}}} in a key or tag names none of the function's parameters ({', '.join(arguments)})")
+        raise TypeError(f"{{{field}}} in a key or tag is not one of the function's parameters ({', '.join(arguments)})")
     return _FORMATTER.get_field(field, (), arguments)[0]
 
 

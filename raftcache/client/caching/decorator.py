@@ -174,7 +174,7 @@ def cached(
 
     def decorate(function: Callable[P, T]) -> CachedFunction[P, T]:
         if inspect.iscoroutinefunction(function) != isinstance(client, AsyncClient):
-            raise TypeError(f"{function!r}: `def` is cached with a Client, `async def` with an AsyncClient")
+            raise TypeError(f"{function!r}: use a Client to cache a `def` function, and an AsyncClient for `async def`")
         own_policy = policy if codec else replace(policy, typed_codec=_typed_codec(function))
         cache = _FunctionCache(function, own_policy, _key_maker(client, function, key), tags, fail_open=fail_open)
         call, invalidate = cache.for_asyncio(client) if isinstance(client, AsyncClient) else cache.for_threads(client)
@@ -195,9 +195,7 @@ def _typed_codec(function: Callable[..., Any]) -> TypedCodec:
     codec = TypedCodec(function, _signature_of(function).return_annotation)
     if problems := codec.problems():
         name = getattr(function, "__qualname__", function)
-        message = (
-            f"cached cannot store what {name} is declared to return ({'; '.join(problems)}): {codecs.UNSTORABLE_ADVICE}"
-        )
+        message = f"cached cannot store the declared return type of {name} ({'; '.join(problems)}): {codecs.UNSTORABLE_ADVICE}"
         warnings.warn(message, RuntimeWarning, stacklevel=3)
     return codec
 
@@ -421,7 +419,7 @@ class _FunctionCache:
                 raise
             # The timeout that opened the circuit was logged. A line for every call would flood the log.
             if not isinstance(error, CircuitOpen):
-                _LOG.warning("%s runs without its cache: %s", self._name, error)
+                _LOG.warning("%s is running without its cache: %s", self._name, error)
             return None
 
 

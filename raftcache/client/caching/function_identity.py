@@ -57,7 +57,7 @@ def identify(function: Callable[..., Any], key_space: Hashable) -> CallKey:
     """
     inner = inspect.unwrap(function, stop=inspect.ismethod)
     if not isinstance(inner, FunctionType) or inner.__name__ == "<lambda>":
-        raise TypeError(f"{function!r} is not a `def` with a name of its own to make keys of: give `key`")
+        raise TypeError(f"{function!r} is not a named `def` function, so it has no default cache key: pass `key`")
     module = inner.__globals__
     name = f"{module_name(module)}.{inner.__qualname__}"
     source = _source_of(module)
@@ -70,7 +70,7 @@ def identify(function: Callable[..., Any], key_space: Hashable) -> CallKey:
     digest = hashlib.sha256(source)
     identity_key = (key_space, name, digest.digest())
     if _DEFINITIONS.setdefault(identity_key, definition).conflicts_with(definition):
-        raise TypeError(f"another cached function is also named {name}, and would share its results: give `key`")
+        raise TypeError(f"another cached function is also named {name}, and would share its results: pass `key`")
     _DEFINITIONS[identity_key] = definition
     for value in _captured(inner):
         with suppress(TypeError, RecursionError):

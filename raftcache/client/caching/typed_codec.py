@@ -134,7 +134,7 @@ class TypedCodec:
         state = converter.dump(value)
         # A record is equal if its attributes are, whereas its own `==` may compare identities. NaN equals nothing.
         if not _is_record(kind) and converter.load(state) != value and value == value:
-            raise TypeError(f"a value of type {kind.__name__} would not come back equal")
+            raise TypeError(f"a value of type {kind.__name__} cannot be restored to an equal value")
         tag = self._register(converter.kind)
         # Database drivers create a named tuple class for each query, and the instances of all of them compare equal.
         if self._classes.get(tag, converter.kind) is not converter.kind and not isinstance(value, tuple):
@@ -215,11 +215,11 @@ def _pydantic_converter(kind: type) -> _StateConverter:
         # This fails for classes that pydantic can only check with `isinstance`.
         adapter.json_schema()
     except ImportError as error:
-        raise TypeError(f"{kind.__name__} is not supported, at least without the package pydantic") from error
+        raise TypeError(f"{kind.__name__} is not a supported type (installing pydantic adds more types)") from error
     except (TypeError, NameError, RuntimeError) as error:
         raise TypeError(f"{kind.__name__} is not a supported type") from error
     if kind is pydantic.ImportString:
-        raise TypeError("ImportString would import whatever a stored result names")
+        raise TypeError("ImportString is unsafe, because a stored result could import any module")
     return _StateConverter(kind, partial(adapter.dump_python, mode="json"), adapter.validate_python)
 
 

@@ -69,7 +69,11 @@ class AuthorizationHeader:
         """
         import logging  # Imported late: most programs never get here.
 
-        why = error.message if isinstance(error, ConfigError) else f"its function raised {type(error).__name__}"
+        why = (
+            error.message
+            if isinstance(error, ConfigError)
+            else f"the function that provides it raised {type(error).__name__}"
+        )
         if not self._value:
             raise ConfigError(f"the password or token is not available: {why}") from error
-        logging.getLogger("raftcache.client").warning("the previous password or token stays in use: %s", why)
+        logging.getLogger("raftcache.client").warning("continuing to use the previous password or token: %s", why)

@@ -224,7 +224,9 @@ def delete_range(
             refused = error.definite and error.attempts == 1 and not isinstance(error, DeadlineExceeded | ClientClosed)
             if not request.token or (refused and not deleted):
                 raise
-            halfway = f"the range delete stopped after {deleted} keys or more; repeat it for the rest: {error.message}"
+            halfway = (
+                f"the range delete stopped after at least {deleted} keys; repeat it to delete the rest: {error.message}"
+            )
             raise retry.annotate(AmbiguousResult(halfway)) from error
         deleted += response.deleted
         if progress is not None and response.deleted:

@@ -44,7 +44,7 @@ class CircuitBreaker:
         probe_at_ns = self._probe_at_ns.copy()
         circuits = [circuit for circuit in (_CLUSTER, *shards) if circuit in probe_at_ns]
         if any(self._clock.monotonic_ns() < probe_at_ns[circuit] for circuit in circuits):
-            raise CircuitOpen("the circuit breaker is open, because the cluster timed out a moment ago")
+            raise CircuitOpen("the circuit breaker is open, because a recent request to the cluster timed out")
         for circuit in circuits:
             self._open(circuit)
 

@@ -264,8 +264,8 @@ class Lock(Lease[Signal]):
     def ensure(self) -> None:
         """Raises `LockLost` if the lock has been lost. This check is local and does not send a request."""
         if self.lost.is_set():
-            why = self._refusal.message if self._refusal else "somebody else may hold it"
-            raise LockLost(f"the lock {self._key!r} with token {self.token} is lost: {why}") from self._refusal
+            why = self._refusal.message if self._refusal else "another client may hold it now"
+            raise LockLost(f"the lock {self._key!r} with token {self.token} was lost: {why}") from self._refusal
 
     def check_not_reentered(self, wanted: Lease[Any]) -> None:
         """Raises `LockHeld` if `wanted` is this same lock, requested by the same client. Locks are not reentrant, so
@@ -273,7 +273,7 @@ class Lock(Lease[Signal]):
         """
         if isinstance(wanted, Lock) and wanted._core is self._core and wanted._key == self._key:
             raise LockHeld(
-                f"this thread or task holds the lock {self._key!r} already, and a lock is not reentrant",
+                f"this thread or task already holds the lock {self._key!r}, and locks are not reentrant",
                 holder=self._holder,
             )
 
@@ -291,7 +291,7 @@ class Lock(Lease[Signal]):
                 if self.token:
                     break
                 if self._now() >= give_up_at:
-                    raise LockHeld(f"somebody else holds the lock {self._key!r}", holder=self._holder)
+                    raise LockHeld(f"another client holds the lock {self._key!r}", holder=self._holder)
                 if self.id:
                     yield from self._observe(give_up_at)
                 else:

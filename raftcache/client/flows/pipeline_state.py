@@ -100,7 +100,7 @@ class PipelineState:
             self._is_aborted = True
             self._wake()
             running, queue, self._running, self._queue = self._running, self._queue, {}, []
-        error = cause or ClientClosed("the pipeline was ended")
+        error = cause or ClientClosed("the pipeline was closed before the operation completed")
         unknown = AmbiguousResult(f"the write may have been applied: {error.message}")
         self._complete([(future, unknown if each.kind.writes else error) for each, future in running.values()])
         self._complete([(future, error) for _, future in queue])

@@ -303,24 +303,22 @@ class RetryState:
         if self._has_only_redis_ports():
             return self.annotate(Unavailable(self._describe_causes(failure.error)))
         if self._causes and all(cause.reason == IdentityMismatch.reason for cause in self._causes.values()):
-            advice = (
-                "none of the endpoints leads to this client's cluster any more; for another cluster make another client"
-            )
+            advice = "none of the endpoints belongs to this client's cluster any more; create a new client to use another cluster"
             return self.annotate(IdentityMismatch(f"{advice}: {self._describe_causes(failure.error)}"))
         return self.deadline_error(self._cause_of(failure))
 
     def deadline_error(self, cause: RaftCacheError | None) -> RaftCacheError:
         """Returns the `DeadlineExceeded` of a call that had no effect. `cause` is the last error, if any."""
         last = f": {self._describe_causes(cause)}" if cause is not None else ""
-        tries = f", in {self._describe_attempts()}" if self.attempts else ""
-        error = DeadlineExceeded(f"no success within {self.timeout:g} s{tries}{last}")
+        tries = f" after {self._describe_attempts()}" if self.attempts else ""
+        error = DeadlineExceeded(f"the call did not succeed within {self.timeout:g} s{tries}{last}")
         error.__cause__ = cause
         return self.annotate(error)
 
     def ambiguous_error(self, cause: RaftCacheError) -> RaftCacheError:
         """Returns the `AmbiguousResult` error for a write that may have been applied. `cause` is the last error."""
         error = AmbiguousResult(
-            f"the write may have been applied, or may yet be, after {self._describe_attempts()}: {self._describe_causes(cause)}",
+            f"the write may have been applied, or may still be applied later (gave up after {self._describe_attempts()}): {self._describe_causes(cause)}",
             metadata=dict(cause.metadata),
         )
         error.shard = cause.shard

@@ -260,7 +260,7 @@ class ClientRoutes:
         cluster = str(response.cluster)
         if self.cluster and cluster != self.cluster:
             raise IdentityMismatch(
-                f"the shard map is of cluster {cluster}; this client belongs to cluster {self.cluster}",
+                f"the shard map is from cluster {cluster}, but this client belongs to cluster {self.cluster}",
                 metadata={"cluster": cluster},
             )
         self.cluster = cluster

@@ -170,7 +170,7 @@ def _decide_or_raise(
     if core.closed:
         if writes and (unknown or not failure.definite):
             raise retry.ambiguous_error(failure.error)
-        raise retry.annotate(ClientClosed("the client was closed meanwhile"))
+        raise retry.annotate(ClientClosed("the client was closed during the call"))
     decision = decide_retry(failure, writes=writes, stamped=core.sessions is not None, unknown=unknown)
     if decision is RetryDecision.AMBIGUOUS:
         retry.record_failure(failure)  # So that the next call avoids this endpoint.
@@ -251,7 +251,7 @@ def refresh_shard_map(core: ClientCore, retry: RetryState) -> Flow[CallFailure |
     outcome = yield make_attempt(core, retry, SHARD_MAP, request, (), read_only=True)
     if core.closed:
         # Not raised: only the caller knows whether an earlier attempt of its write may have been applied.
-        return CallFailure(ClientClosed("the client was closed meanwhile"), definite=True, retryable=False)
+        return CallFailure(ClientClosed("the client was closed during the call"), definite=True, retryable=False)
     if type(outcome) is not CallFailure:
         return (yield from apply_shard_map(core, retry, outcome))
     outcome.definite = True
@@ -269,7 +269,7 @@ def apply_shard_map(
     routes = core.routes
     if not response.shards:
         routes.needs_refresh = True
-        none = Unavailable("the cluster has no shards yet: was it initialised, with `raftcache init`?")
+        none = Unavailable("the cluster has no shards yet: has it been initialized with `raftcache init`?")
         return CallFailure(none, definite=True, retryable=True)
     if not routes.cluster:
         failure = yield from _check_same_cluster(core, retry, response)
@@ -308,8 +308,8 @@ def _check_same_cluster(
     for endpoint, outcome in zip(others, outcomes, strict=True):
         if type(outcome) is not CallFailure and outcome.cluster not in (0, response.cluster):
             error = IdentityMismatch(
-                f"the endpoints lead to two clusters, {retry.endpoint} to {response.cluster} and {endpoint} to "
-                f"{outcome.cluster}: configure the endpoints of only one"
+                f"the endpoints belong to two clusters, {retry.endpoint} to {response.cluster} and {endpoint} to "
+                f"{outcome.cluster}: configure the endpoints of only one cluster"
             )
             return CallFailure(error, definite=True, retryable=False)
     return None
@@ -323,7 +323,7 @@ def reserve_sequence(
     """
     if shard == NO_SHARD:
         core.routes.needs_refresh = True
-        nobody = Unavailable(f"no shard owns slot {slot}, as far as the shard map knows")
+        nobody = Unavailable(f"no shard owns slot {slot} in the client's shard map")
         return CallFailure(nobody, definite=True, retryable=True)
     while True:
         if not core.routes.lists(shard):
@@ -344,7 +344,7 @@ def reserve_sequence(
             raise
         if retry.remaining() <= 0 or not found.is_set():
             sessions.stop_waiting(shard, found)
-            full = Unavailable(f"the window of the session in shard {shard} stayed full: too many writes are in flight")
+            full = Unavailable(f"too many writes are in flight in this client's session with shard {shard}")
             return CallFailure(full, definite=True, retryable=True)
 
 

@@ -145,7 +145,7 @@ class CacheConnection:
                 stream.queue(self._protocol.hello(os.urandom(16)).SerializeToString())
             had_responses = self._exchange(connection, stream, woken)
         finally:
-            connection.close("the cache has left this connection")
+            connection.close("the client cache no longer uses this connection")
             # With gevent, this function goes on in a forked child, in which the lock may be held for ever.
             if self._process_id == os.getpid():
                 with self._lock:

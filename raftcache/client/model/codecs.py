@@ -36,7 +36,7 @@ _PURPOSE = b"raftcache pickle\0"
 """A prefix that is signed with each pickle, so that other data signed with the same secret is never accepted as a
 pickle.
 """
-UNSTORABLE_ADVICE = "convert the result, or choose another codec; `codecs.signed_pickle(secret)` takes most objects"
+UNSTORABLE_ADVICE = "convert the result, or choose another codec; `codecs.signed_pickle(secret)` supports most objects"
 """What to do about a result that `cached` cannot store."""
 
 
@@ -68,7 +68,7 @@ def round_trip(codec: Codec, value: Any) -> tuple[bytes, Any]:
     except (TypeError, ValueError, OverflowError) as error:
         if codec.trusted:
             raise
-        raise TypeError(f"the codec {codec.name} cannot keep this result ({error}): {UNSTORABLE_ADVICE}") from error
+        raise TypeError(f"the codec {codec.name} cannot store this result ({error}): {UNSTORABLE_ADVICE}") from error
     return data, decoded
 
 
@@ -81,14 +81,14 @@ def _check_equal(value: Any, decoded: Any) -> None:
     if isinstance(value, dict) and isinstance(decoded, dict) and len(value) >= len(decoded):
         for key, item in value.items():
             if key not in decoded:
-                raise ValueError(f"a dict key of type {type(key).__name__} would not come back")
+                raise ValueError(f"a dict key of type {type(key).__name__} would not be preserved")
             _check_equal(item, decoded[key])
     elif isinstance(value, list) and isinstance(decoded, list) and len(value) == len(decoded):
         for pair in zip(value, decoded, strict=True):
             _check_equal(*pair)
     else:
         raise ValueError(
-            f"a value of type {type(value).__name__} would come back as an unequal {type(decoded).__name__}"
+            f"a value of type {type(value).__name__} would be decoded as an unequal {type(decoded).__name__}"
         )
 
 
@@ -107,7 +107,9 @@ def signed_pickle(secret: bytes, *older: bytes) -> Codec:
     """
     secrets = (secret, *older)
     if not all(type(each) is bytes and len(each) >= SECRET_BYTES_MIN for each in secrets):
-        raise ConfigError(f"a secret must have at least {SECRET_BYTES_MIN} bytes: make one with secrets.token_bytes()")
+        raise ConfigError(
+            f"a secret must have at least {SECRET_BYTES_MIN} bytes: generate one with secrets.token_bytes()"
+        )
 
     def encode(value: Any) -> bytes:
         data = pickle.dumps(value, protocol=5)
@@ -120,7 +122,7 @@ def signed_pickle(secret: bytes, *older: bytes) -> Codec:
         try:
             return pickle.loads(data)
         except (AttributeError, ImportError, TypeError) as error:
-            raise ValueError(f"the value's class is gone or has changed: {error}") from error
+            raise ValueError(f"the value's class no longer exists or has changed: {error}") from error
 
     return Codec("signed pickle", encode, decode, trusted=True)
 
@@ -134,7 +136,7 @@ def _msgpack() -> ModuleType:
     try:
         return import_module("msgpack")
     except ImportError as error:
-        raise ImportError("codecs.MSGPACK needs another package: pip install msgpack") from error
+        raise ImportError("codecs.MSGPACK requires the msgpack package: pip install msgpack") from error
 
 
 def _unpack(data: bytes) -> Any:
@@ -142,7 +144,7 @@ def _unpack(data: bytes) -> Any:
     try:
         return _msgpack().unpackb(data, strict_map_key=False)
     except TypeError as error:
-        raise ValueError(f"a map has a key that no dict can have: {error}") from error
+        raise ValueError(f"a map contains a key that cannot be used in a Python dict: {error}") from error
 
 
 BYTES = Codec("bytes", encode_value, bytes)

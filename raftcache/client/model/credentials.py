@@ -66,9 +66,9 @@ class Credentials:
         if str(self.user) != self.user or ":" in self.user or not self.user.isprintable():
             raise ConfigError("the user must be a name such as 'ada', without a colon")
         if self.token and self.password:
-            raise ConfigError("give a password or a token, not both")
+            raise ConfigError("specify a password or a token, not both")
         if not self.token and bool(self.user) != bool(self.password):
-            raise ConfigError("a user and a password are needed together, and only one of them is given")
+            raise ConfigError("a user and a password must be specified together")
         if not self.may_change:
             self.header()
 
@@ -99,7 +99,7 @@ def _secret_bytes(kind: str, secret: Secret) -> bytes:
     if not isinstance(value, bytes):
         raise ConfigError(f"the {kind} must be a string, or a function that returns one, not {type(value).__name__}")
     if not 0 < len(value) <= SECRET_BYTES_MAX:
-        raise ConfigError(f"the {kind} must have 1 to {SECRET_BYTES_MAX} bytes")
+        raise ConfigError(f"the {kind} must be 1 to {SECRET_BYTES_MAX} bytes long")
     return value
 
 
@@ -121,7 +121,7 @@ class _SecretFile:
         except OSError as error:
             secret, problem = b"", f"cannot be read: {error.strerror}"
         if not secret:
-            raise ConfigError(f"the file that {self.option} names {problem}")
+            raise ConfigError(f"the file specified by {self.option} {problem}")
         return secret
 
 

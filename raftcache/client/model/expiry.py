@@ -36,7 +36,7 @@ def fill_expiry(message: Any, ttl: Ttl | None, *, sliding: bool, keep_ttl: bool 
         raise InvalidRequest("keep_ttl cannot be combined with ttl or sliding", metadata={"field": "keep_ttl"})
     if sliding:
         if ttl is None or isinstance(ttl, datetime):
-            raise InvalidRequest("sliding needs a duration as its ttl", metadata={"field": "sliding"})
+            raise InvalidRequest("sliding requires ttl to be a duration", metadata={"field": "sliding"})
         message.sliding_ttl_ms = to_milliseconds("ttl", ttl)
     elif keep_ttl:
         message.keep_ttl = True

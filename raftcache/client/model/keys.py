@@ -47,7 +47,7 @@ def range_bounds(prefix: str | bytes | None, start: str | bytes | None, end: str
     """
     if prefix is not None:
         if start is not None or end is not None:
-            raise TypeError("give either prefix, or start and end")
+            raise TypeError("pass either prefix, or start and end")
         lo = _encode_bound(prefix)
         return lo, prefix_end(lo) or b""
     return _encode_bound(start), _encode_bound(end)

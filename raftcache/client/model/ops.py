@@ -292,7 +292,9 @@ def _condition_failed(
 ) -> ConditionFailed:
     """Returns the error of a refused write, with the stored entry. `what` names the failed check."""
     current = parse_entry(response.current) if response.HasField("current") else None
-    stored = f"it has version {current.version}, revision {current.revision}" if current else "it is absent"
+    stored = (
+        f"the key has version {current.version}, revision {current.revision}" if current else "the key does not exist"
+    )
     error = ConditionFailed(f"{what} on {key!r} does not hold: {stored}; nothing was changed", current=current)
     error.shard = response.header.shard
     return error

@@ -77,7 +77,7 @@ class Tls:
     def __post_init__(self) -> None:
         """Raises `ConfigError` if only one of the client's certificate and its private key is given."""
         if (self.cert is None) != (self.key is None):
-            raise ConfigError("a client certificate and its key are needed together: give both cert and key")
+            raise ConfigError("a client certificate requires its private key: specify both cert and key")
 
     def __repr__(self) -> str:
         """Returns the paths of the certificates. That of the private key is left out."""
@@ -209,7 +209,7 @@ def parse_endpoints_and_url(endpoints: str | Iterable[str]) -> tuple[tuple[str, 
     except (AttributeError, TypeError):
         raise ConfigError("endpoints must be a string such as 'host:7400,host:7400', or a list of strings") from None
     if not found:
-        raise ConfigError("name at least one endpoint, as in 'host:7400,host:7400'")
+        raise ConfigError("specify at least one endpoint, as in 'host:7400,host:7400'")
     return tuple(found), url
 
 
@@ -252,7 +252,9 @@ def from_environment(environ: Mapping[str, str]) -> dict[str, Any]:
     """Returns the keyword arguments of a client from the RAFTCACHE_* environment variables. Raises: `ConfigError`."""
     endpoints = environ.get("RAFTCACHE_ENDPOINTS", "")
     if not endpoints:
-        raise ConfigError("RAFTCACHE_ENDPOINTS is not set; it names the nodes, as in 'host:7400,host:7400'")
+        raise ConfigError(
+            "RAFTCACHE_ENDPOINTS is not set; set it to the addresses of the nodes, as in 'host:7400,host:7400'"
+        )
     timeout_text = environ.get("RAFTCACHE_TIMEOUT") or str(DEFAULT_TIMEOUT_SECONDS)
     try:
         timeout = _parse_timeout(timeout_text)
@@ -284,7 +286,9 @@ def _with_port(endpoint: str, *, in_url: bool) -> str:
     """
     endpoint = endpoint.removeprefix(SCHEME).rstrip("/")
     if is_url(endpoint):
-        raise ConfigError("a list of endpoints holds only host:port; give a URL as one string, with all its hosts")
+        raise ConfigError(
+            "a list of endpoints may contain only host:port addresses; pass a URL as a single string with all its hosts"
+        )
     host, colon, port = endpoint.rpartition(":")
     # `[::1]` and `host` have no port; `::1` without brackets could be read either way.
     if not colon or endpoint.endswith("]"):

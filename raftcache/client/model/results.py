@@ -269,4 +269,4 @@ class ShardMap:
         for shard in self.shards:
             if any(lo <= slot < hi for lo, hi in shard.ranges):
                 return shard
-        raise LookupError(f"no shard owns slot {slot}, in which {key!r} lies")
+        raise LookupError(f"no shard owns slot {slot}, which contains {key!r}")

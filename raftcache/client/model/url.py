@@ -54,7 +54,7 @@ def parse_url(text: str) -> ClientUrl:
     """Splits a `raftcache://` URL into its percent-decoded parts. Raises: `ConfigError` if it is malformed."""
     rest = text.strip().removeprefix(SCHEME)
     if re.match(r"[\w+.-]*://", rest):
-        raise ConfigError(f"the URL must begin with {SCHEME}; write that, or leave the part before :// out")
+        raise ConfigError(f"the URL must begin with {SCHEME} or have no scheme")
     userinfo, _, rest = rest.rpartition("@")
     if re.search(r"[/?#]", userinfo) or "#" in rest:
         raise ConfigError(
@@ -67,9 +67,11 @@ def parse_url(text: str) -> ClientUrl:
         raise ConfigError("the path of the URL must be the name of one namespace, as in raftcache://host/sessions")
     parameters = _parse_query(query)
     files: dict[str, str] = {name: parameters[name] for name in TLS_FILES if name in parameters}
-    tls = parse_flag("the URL's tls (the authority's certificate is ca=FILE)", parameters.get("tls", str(bool(files))))
+    tls = parse_flag(
+        "the URL's tls parameter (use ca=FILE for a CA certificate)", parameters.get("tls", str(bool(files)))
+    )
     if files and not tls:
-        raise ConfigError("the URL has tls=false, and also names TLS files")
+        raise ConfigError("the URL has tls=false, but also specifies TLS files")
     inline = _parse_userinfo(userinfo)
     password = secret_from_file(parameters.get("password_file"), "the URL's password_file")
     token = secret_from_file(parameters.get("token_file"), "the URL's token_file")
@@ -100,8 +102,8 @@ def _parse_query(query: str) -> dict[str, str]:
         name, _, value = pair.partition("=")
         if name not in PARAMETERS:
             raise ConfigError(
-                f"the URL has an unknown parameter; known are {', '.join(PARAMETERS)}. "
-                f"A token stands before the hosts, as in {SCHEME}TOKEN@host"
+                f"the URL has an unknown parameter; the valid parameters are {', '.join(PARAMETERS)}. "
+                f"Put a token before the hosts, as in {SCHEME}TOKEN@host"
             )
         if name in parameters or not value:
             raise ConfigError(f"the URL's parameter {name} must be given once, with a value")

@@ -29,4 +29,4 @@ def test_a_redis_port_is_named_without_retries(run: Run, command: str) -> None:
         server.shutdown()
         thread.join()
     assert ExitCode.UNAVAILABLE == result.exit_code
-    assert ("this is a Redis port" in result.stderr, "no success within" in result.stderr) == (True, False)
+    assert ("this is a Redis port" in result.stderr, "did not succeed within" in result.stderr) == (True, False)

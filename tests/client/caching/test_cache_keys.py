@@ -99,7 +99,7 @@ def test_values_that_may_hide_state_are_refused(options: dict[str, Any]) -> None
         run = counter(client, **options)
         for value in (Masked(), object(), print, lambda: 1, NOON.replace(tzinfo=Zone()), *subclasses, *others):
             for argument in (value, [value], {"nested": value}):
-                with pytest.raises(TypeError, match="give `key`"):
+                with pytest.raises(TypeError, match="pass `key`"):
                     run(argument)
 
 
@@ -149,7 +149,7 @@ def test_the_order_of_keywords_separates_results_but_not_invalidations(client: C
 
 def test_keys_that_lose_a_part_of_an_argument_are_refused(client: Client) -> None:
     """A format rounds or cuts, and an address is used again by another object."""
-    with pytest.raises(TypeError, match="leave out the format"):
+    with pytest.raises(TypeError, match="remove the format"):
         counter(client, key="{a:.1f}")
     for text in (repr, lambda value: str(id(value))):
         with pytest.raises(TypeError, match="memory address of `a`"):
@@ -194,7 +194,7 @@ def test_a_set_is_refused_as_a_field_of_a_tag(client: Client) -> None:
     """Its order differs between processes, so `invalidate_tag` would miss it."""
     run = counter(client, tags=["{a}"])
     for value in ({"x", "y"}, [{"x", "y"}], {"in": ({"x", "y"},)}):
-        with pytest.raises(TypeError, match="is a set"):
+        with pytest.raises(TypeError, match="contains a set"):
             run(value)
 
 
@@ -220,7 +220,7 @@ def test_other_functions_of_one_name_are_refused(cluster: Cluster, client: Clien
 def test_methods_that_are_bound_to_an_object_are_refused(client: Client) -> None:
     """The methods of all dicts have one name, and a wrapper hides that a method is bound."""
     for function in ({}.get, functools.wraps(Masked().__repr__)(lambda: 1)):
-        with pytest.raises(TypeError, match="give `key`"):
+        with pytest.raises(TypeError, match="pass `key`"):
             cached(client, ttl=HOUR)(function)
 
 
@@ -343,7 +343,7 @@ def test_a_model_argument_is_identified_by_all_its_state() -> None:
     assert (len(values), False) == (len(texts), "hidden" in "".join(texts))
     assert canonical_text(Query(text="hidden"), models=True) in texts
     for value in (Query(text=SecretStr("a")), holder(object())):
-        with pytest.raises(TypeError, match="give `key`"):
+        with pytest.raises(TypeError, match="pass `key`"):
             canonical_text(value, models=True)
 
 

@@ -150,7 +150,7 @@ def test_a_function_that_raises_leaves_nothing(client: Client, function: Any, er
     [
         (codecs.JSON, {42: "spam"}, "dict key of type int"),
         (codecs.JSON, [math.nan, {"1": 0, 1: 0}], "dict key of type int"),
-        (codecs.JSON, {"rows": [(1, 2)]}, "tuple would come back as an unequal list"),
+        (codecs.JSON, {"rows": [(1, 2)]}, "tuple would be decoded as an unequal list"),
         (codecs.MSGPACK, {(1, 2): 3}, "key"),
         (codecs.BYTES, "text", "str"),
         (codecs.Codec("rounding", lambda value: b"%.1f" % value, float), 0.25, "unequal float"),
@@ -208,7 +208,7 @@ def test_keys_follow_the_arguments_however_they_are_written(client: Client) -> N
 
     assert [0, 0, 0, 1, 2] == [run(1), run(1, 2), run(b=2, a=1), run("1"), run(True)]
     assert [3, 3, 4, 5] == [run({1: 2, 3: {0, 8}}), run({1: 2, 3: {8, 0}}), run("}" * 999), run("}" * 998)]
-    with pytest.raises(TypeError, match="give `key`"):
+    with pytest.raises(TypeError, match="pass `key`"):
         run(object())
 
     class Shop:
@@ -331,10 +331,10 @@ def test_callers_do_not_queue_up_for_a_result_that_is_never_stored(
 def test_no_key_mistakes_one_object_for_another(client: Client) -> None:
     """Two objects never share a key, although addresses are reused and their methods have one name."""
     for options in ({"key": "{user}"}, {"key": "k", "tags": ["{user!r}"]}):
-        with pytest.raises(TypeError, match="name a field"):
+        with pytest.raises(TypeError, match="an identifying field"):
             cached(client, ttl=1, **options)(lambda user: 1)(object())
     for function in (Event().is_set, partial(abs, -1)):
-        with pytest.raises(TypeError, match="give `key`"):
+        with pytest.raises(TypeError, match="pass `key`"):
             cached(client, ttl=1)(function)
     assert 1 == call(client, partial(abs, -1))
 

@@ -251,7 +251,7 @@ def test_a_result_that_cannot_be_stored_is_rejected() -> None:
         (Box(Connection()), "Connection is not a supported type"),
         (Account(SecretStr("hunter2")), "SecretStr is a secret"),
         (type("Mapped", (Box,), {"__mapper__": None})(1), "database session"),
-        ((never_equal("hunter2"),), "Text would not come back equal"),
+        ((never_equal("hunter2"),), "Text cannot be restored to an equal value"),
         ([make_dataclass("Twin", [])() for _ in range(2)], "two different classes"),
         (cycle, "recursion"),
     ]:
@@ -271,7 +271,7 @@ def test_pydantic_is_optional(monkeypatch: pytest.MonkeyPatch) -> None:
     """Only the types that pydantic converts need it, and their error says so."""
     monkeypatch.setitem(sys.modules, "pydantic", None)
     assert Box(date.min) == process(Box[date]).encode(Box(date.min)).value
-    with pytest.raises(TypeError, match="without the package pydantic"):
+    with pytest.raises(TypeError, match="installing pydantic"):
         process(Any).encode(Connection())
 
 
@@ -285,7 +285,7 @@ def test_an_annotation_that_cannot_be_stored_warns_at_the_decorator(client: Clie
         cached(client, ttl=1, key="k", **options)(load)
 
     for annotation in (list[Connection], "Account | None", Iterator[int], ImportString):
-        with pytest.warns(RuntimeWarning, match="cannot store what .*load is declared to return") as warnings:
+        with pytest.warns(RuntimeWarning, match="declared return type of .*load") as warnings:
             decorate(annotation)
         assert [__file__] == [warning.filename for warning in warnings]
         decorate(annotation, codec=codecs.JSON)

@@ -147,7 +147,7 @@ def test_a_failing_source_leaves_the_last_secret_in_use(caplog: pytest.LogCaptur
         return value
 
     script = signed_in(source, *[get_response()] * 6)
-    with pytest.raises(ConfigError, match="its function raised OSError"):
+    with pytest.raises(ConfigError, match="provides it raised OSError"):
         get(script)
     for _ in range(3):
         get(script)

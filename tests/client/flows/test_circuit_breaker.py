@@ -119,7 +119,7 @@ def test_a_caller_that_wants_errors_gets_them_at_once(outage: Outage) -> None:
     """With `fail_open=False` an open circuit raises at once, and an invalidation still asks the cluster."""
     outage.call(1)
     calls = len(outage.script.calls)
-    with pytest.raises(DeadlineExceeded, match="a moment ago"):
+    with pytest.raises(DeadlineExceeded, match="a recent request"):
         outage.function(2, fail_open=False)()
     assert calls == len(outage.script.calls)
     outage.down.clear()

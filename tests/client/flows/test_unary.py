@@ -260,7 +260,7 @@ def test_a_client_whose_cluster_is_gone_is_told_so() -> None:
     stranger = failure_from_detail(error_detail(IdentityMismatch("meant for 7, and this is 8")))
     script = Scripted(put_response(), *[stranger] * 40)
     put(script)
-    with pytest.raises(IdentityMismatch, match="make another client") as raised:
+    with pytest.raises(IdentityMismatch, match="create a new client") as raised:
         put(script, timeout=1.0)
     assert raised.value.definite
 
@@ -643,7 +643,7 @@ def test_a_window_that_stays_full_ends_with_the_deadline() -> None:
     sessions.on_opened(1, 100)
     for _ in range(WINDOW):
         sessions.take(1)
-    with pytest.raises(DeadlineExceeded, match="window"):
+    with pytest.raises(DeadlineExceeded, match="too many writes"):
         put(script)
     assert [] == script.calls
 

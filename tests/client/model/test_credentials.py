@@ -79,15 +79,15 @@ def test_arguments_override_the_url() -> None:
         (f"raftcache://n1?tls={SECRET}", {}, "true or false"),
         (f"raftcache://n1?token_file={TOKEN}", {}, "cannot be read"),
         ("raftcache://n1?tls=true&tls=false", {}, "once"),
-        ("raftcache://n1?tls=false&ca=ca.pem", {}, "also names TLS files"),
-        (f"raftcache://{SECRET}@localhost", {}, "needed together"),
+        ("raftcache://n1?tls=false&ca=ca.pem", {}, "also specifies TLS files"),
+        (f"raftcache://{SECRET}@localhost", {}, "specified together"),
         (f"redis://:{SECRET}@n1", {}, "must begin with raftcache://"),
-        ([f"raftcache://ada:{SECRET}@n1"], {}, "one string"),
+        ([f"raftcache://ada:{SECRET}@n1"], {}, "single string"),
         (f"raftcache://ada:{SECRET}@n1".encode(), {}, "must be a string"),
         (f"raftcache://ada:{SECRET}@localhost,n1", {}, "unencrypted"),
         ("127.0.0.1.example.com", {"token": TOKEN}, "unencrypted"),
         ("n1", {"token": TOKEN, "allow_plaintext": "false"}, "True or False"),
-        ("localhost", {"password": SECRET}, "needed together"),
+        ("localhost", {"password": SECRET}, "specified together"),
         ("localhost", {"user": f"ada:{SECRET}"}, "without a colon"),
         ("localhost", {"user": "ada", "password": SECRET, "token": TOKEN}, "not both"),
         ("localhost", {"user": "ada", "password": [SECRET]}, "must be a string"),
@@ -133,7 +133,7 @@ def test_the_environment_supplies_only_what_the_caller_left_out(monkeypatch: pyt
     assert basic(b"ada:two") == header(password="two")
     assert (f"Bearer {TOKEN}", "") == (header(token=TOKEN), header(token=""))
     assert basic(b"bob:two") == header("raftcache://bob:two@localhost")
-    with pytest.raises(ConfigError, match="needed together"):
+    with pytest.raises(ConfigError, match="specified together"):
         header(user="bob")
     assert "" == AsyncClient.from_env({"RAFTCACHE_ENDPOINTS": "localhost"})._options.credentials.header()
     monkeypatch.setenv("RAFTCACHE_TOKEN", TOKEN)

@@ -141,7 +141,7 @@ async def test_a_key_that_is_being_rewritten_is_an_error(tmp_path: Path, monkeyp
 
     monkeypatch.setattr(grpcio_transport, "client_context", check_and_empty)
     async with tls_node(tmp_path) as (node, tls):
-        with pytest.raises(ConfigError, match="its own key"):
+        with pytest.raises(ConfigError, match="matching private key"):
             await send(call(node.endpoint), tls)
 
 

@@ -171,11 +171,11 @@ def test_files_with_wrong_content_are_named_before_connecting(tls: Tls, tmp_path
     (tmp_path / "note.txt").write_text("no certificate")
     note = str(tmp_path / "note.txt")
     for wrong, named in (
-        (replace(tls, ca=note), r"note\.txt' has no certificate of an authority"),
-        (replace(tls, cert=note), r"note\.txt' and '.*client\.key' are not a certificate and its own key"),
+        (replace(tls, ca=note), r"note\.txt' does not contain a CA certificate"),
+        (replace(tls, cert=note), r"note\.txt' and '.*client\.key' are not a certificate and its matching private key"),
         (
             replace(tls, key=str(tmp_path / "node.key")),
-            r"client\.pem' and '.*node\.key' are not a certificate and its own key",
+            r"client\.pem' and '.*node\.key' are not a certificate and its matching private key",
         ),
     ):
         with Client("127.0.0.1:1", tls=wrong) as rc:

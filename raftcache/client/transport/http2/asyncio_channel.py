@@ -200,7 +200,7 @@ class Http2Channel:
             if connection is not None and (not connection.ready.done() or connection.ready.exception() is not None):
                 connection.abort()
         if connection.disconnected.done() or connection.http2.draining:
-            self._on_failed(reconnect.DialFailure("the node closed the connection at once"))
+            self._on_failed(reconnect.DialFailure("the node closed the connection immediately"))
             return
         self._history.on_connected()
         self._connections.append(connection)

@@ -178,7 +178,7 @@ def open_connection(
             connection.close(failure.message)
         return failure
     if not connection.http2.streams_available:
-        why = "the node closed the connection at once"
+        why = "the node closed the connection immediately"
         connection.close(why)
         return reconnect.DialFailure(why)
     return connection

@@ -319,7 +319,7 @@ class BlockingPool:
             self._dialling_ns = now_ns
             if not self._start_thread(lambda: self._dial(now_ns)):
                 self._dialling_ns = None
-                history.on_failed(reconnect.DialFailure("the system has no thread left"), now_ns)
+                history.on_failed(reconnect.DialFailure("the system cannot start another thread"), now_ns)
 
     def _dial(self, began_ns: int) -> None:
         """Makes one attempt to connect, in a background thread, and records its outcome."""
@@ -329,7 +329,7 @@ class BlockingPool:
         with self.lock:
             if self._dialling_ns != began_ns:
                 if isinstance(outcome, BlockingConnection):
-                    outcome.close("nobody waits for the connection any more")
+                    outcome.close("no call is waiting for the connection any more")
                 return
             self._dialling_ns = None
             if isinstance(outcome, BlockingConnection):

@@ -141,7 +141,7 @@ class BlockingTransport:
         """Returns the endpoint's pool. Raises: `ConfigError` for unusable TLS files; `InheritedCall` after a fork."""
         if self._process_id != os.getpid():
             # Greenlets survive a fork, and so do watches and pipelines.
-            raise InheritedCall("this was opened before a fork, and belongs to the parent process")
+            raise InheritedCall("this call or stream was started before a fork, and belongs to the parent process")
         pool = self._pools.get(endpoint)
         if pool is None:
             if self._tls is not None and self._context.tls is None:
@@ -289,7 +289,7 @@ class BlockingStream(StreamState):
         Raises: `TimeoutError` after `seconds`; `ClientClosed` in a forked child.
         """
         if self._process_id != os.getpid():
-            raise ClientClosed("this was opened before a fork, and belongs to the parent process")
+            raise ClientClosed("this call or stream was started before a fork, and belongs to the parent process")
         with self._changed:
             self._wait_until_readable(seconds)
             message = self.take()

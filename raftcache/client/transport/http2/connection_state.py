@@ -220,7 +220,7 @@ class ConnectionState:
                         call.on_trailers(event.trailers)
                 case StreamReset():
                     if (call := event.stream.call) is not None:
-                        self._lose(call, self.ended or f"the stream was reset, error {event.code} of HTTP/2")
+                        self._lose(call, self.ended or f"the stream was reset with HTTP/2 error code {event.code}")
                 case StreamRefused():
                     if (call := event.stream.call) is not None:
                         self.detach(call)

@@ -149,6 +149,6 @@ class StreamState(Exchange):
         if refusal is not None:
             self.finish(failure_from_error_status(self.endpoint, refusal))
         elif self.reader is not None and self.reader.buffered:
-            self.finish(response_lost(self.endpoint, "the stream ends inside of a message"))
+            self.finish(response_lost(self.endpoint, "the stream ends in the middle of a message"))
         else:
             self.finish(b"")

@@ -60,13 +60,13 @@ def client_context(tls: Tls) -> ssl.SSLContext:
         try:
             context.load_verify_locations(Path(tls.ca).expanduser())
         except ssl.SSLError as error:
-            raise ConfigError(f"{tls.ca!r} has no certificate of an authority in PEM form") from error
+            raise ConfigError(f"{tls.ca!r} does not contain a CA certificate in PEM format") from error
     if tls.cert is not None and tls.key is not None:
         try:
             context.load_cert_chain(Path(tls.cert).expanduser(), Path(tls.key).expanduser(), password="")
         except ssl.SSLError as error:
             raise ConfigError(
-                f"{tls.cert!r} and {tls.key!r} are not a certificate and its own key, in PEM form"
+                f"{tls.cert!r} and {tls.key!r} are not a certificate and its matching private key in PEM format"
             ) from error
     return context
 
