@@ -34,6 +34,7 @@ DOCUMENTS = sorted(
 )
 GENERATED = pages()
 """What `make docs` would write now."""
+CHANGELOGS = [TOP / "CHANGELOG.md", *TOP.glob("changelog/*.md")]
 CHECKED_NAMES = [
     TOP / "ARCHITECTURE.md",
     TOP / "README.md",
@@ -355,7 +356,7 @@ def wrong(words: list[str]) -> str:
 @pytest.mark.parametrize("path", DOCUMENTS, ids=ids)
 def test_every_command_exists_with_its_options(path: Path) -> None:
     """Targets of make, and subcommands of `raftcache` down to the option. The changelog may use former names."""
-    former = [f"raftcache {name} " for names in SYNONYMS.values() for name in names if path.name == "CHANGELOG.md"]
+    former = [f"raftcache {name} " for names in SYNONYMS.values() for name in names if path in CHANGELOGS]
     current = [words for words in commands(path) if not f"{' '.join(words)} ".startswith(tuple(former))]
     assert [] == [(" ".join(words), problem) for words in current if (problem := wrong(words))]
 
@@ -412,3 +413,18 @@ def test_the_architecture_stays_a_map() -> None:
 def test_changelog_says_how_to_find_the_release() -> None:
     """Its commit is found by the subject of its message."""
     assert "git log --grep" in (TOP / "CHANGELOG.md").read_text()
+
+
+def test_changelog_links_to_the_notes_of_older_releases() -> None:
+    """No index lists the files in `changelog/`, so readers can find them only through these links."""
+    links = {TOP / link for link in LINK.findall(prose(TOP / "CHANGELOG.md"))}
+    assert set() == set(TOP.glob("changelog/*.md")) - links
+
+
+def test_changelog_replaces_former_names_with_names_that_exist() -> None:
+    """Errors about unknown settings and events refer to these tables, so a second rename must update them."""
+    tables = prose(TOP / "CHANGELOG.md").partition("\n## Renamed and removed settings and events\n")[2]
+    cells = [row.split("|")[-2] for row in tables.splitlines() if row.startswith("| `")]
+    names = {name for cell in cells for name in SPAN.findall(cell) if re.fullmatch(r"[a-z_.-]+", name)}
+    assert {"tls.cert", "job_ended"} < names
+    assert set() == {name for name in names if not (is_setting(name) or name in SETTINGS or name in EVENTS)}
