@@ -34,6 +34,8 @@ DOCUMENTS = sorted(
 )
 GENERATED = pages()
 """What `make docs` would write now."""
+HAND_WRITTEN_PAGES_MAX = 55
+"""The limit for `docs/`. It keeps the index short enough to read, and each fact in a place where readers expect it."""
 CHANGELOGS = [TOP / "CHANGELOG.md", *TOP.glob("changelog/*.md")]
 CHECKED_NAMES = [
     TOP / "ARCHITECTURE.md",
@@ -107,6 +109,13 @@ def test_index_of_the_documents_is_complete() -> None:
         (page.parent / link).resolve() for page in docs.rglob("README.md") for link in LINK.findall(page.read_text())
     }
     assert set() == {path for path in docs.rglob("*.md") if path != docs / "README.md"} - index
+
+
+def test_the_documentation_has_few_enough_pages() -> None:
+    """New material usually belongs in an existing page. A page counts unless all of its text is generated."""
+    names = ("*-reference.md", "alerts.md", "metrics-and-events.md")
+    generated = {path for path in GENERATED if any(map(path.match, names))}
+    assert len(set(TOP.glob("docs/**/*.md")) - generated) <= HAND_WRITTEN_PAGES_MAX
 
 
 def test_every_document_is_in_the_sidebar_once() -> None:
