@@ -9,18 +9,22 @@ const SYNONYMS = [
   [/\bscale (out|up)\b/, "add node"],
   [/\bscale (in|down)\b|\bdecommission\b/, "remove node"],
   [/\b(high )?latency\b/, "slow"],
+  [/\bhot ?(keys?|spots?)\b/, "hot shard"],
   [/\bout of (memory|disk)( space)?\b/, "$1 full"],
   [/\boom\b/, "memory full"],
   [/\bflush(db)?\b/, "flushall"],
   [/\b(revert|recover|accidental\w*)\b/, "undo"],
-  [/\b(downgrade|roll ?back)\b/, "release go back"],
+  [/\b(downgrade|roll ?back)\b/, "roll back"],
   [/\bssl\b/, "tls"],
   [/\bupgrade policy\b/, "compatibility releases"],
   [/\bnetwork policy\b/, "limit who can connect"],
+  [/\bpubsub\b/, "pub/sub keyspace events"],
   [/\bretention\b/, "backups kept"],
 ];
-// `both` is for a heading on a page whose questions match too.
-const SCORES = { name: 1000, partOfName: 500, heading: 100, question: 120, wholeHeading: 30, title: 15, both: 5, operating: 35, using: 20 };
+// `both` is for a heading on a page whose questions match too. `wholeQuery` is for a heading that matches without its page's title.
+const SCORES = {
+  name: 1000, partOfName: 500, heading: 100, question: 122, wholeHeading: 30, title: 16, both: 5, wholeQuery: 1, operating: 35, using: 20,
+};
 
 const stemmer = new Stemmer();
 const stems = (text) => splitQuery(text.toLowerCase()).filter((word) => !stopwords.has(word)).map((word) => stemmer.stemWord(word));
@@ -57,7 +61,7 @@ function* byWords(query) {
     const share = own.filter((word) => words.includes(word)).length / own.length;
     for (const [page, anchor] of share ? places : []) {
       const points = SCORES.heading + SCORES.wholeHeading * share + (anchor ? 0 : SCORES.title) + (answering.has(page) ? SCORES.both : 0);
-      if (hasAll(heading, page)) yield result(page, heading, anchor, points);
+      if (hasAll(heading, page)) yield result(page, heading, anchor, points + (words.every((word) => own.includes(word)) ? SCORES.wholeQuery : 0));
     }
   }
   for (const found of Search.performTermsSearch(new Set(words), new Set())) {

@@ -139,7 +139,7 @@ def _add_navigation(pages: dict[Path, str]) -> None:
                 if page.parent == readme.parent and page not in listed
             }
             pages[readme] += _toctree(children)
-    pages[HOME] += _toctree(top | {INDEX: "All documents"})
+    pages[HOME] += _toctree(top | {INDEX: "All documentation"})
 
 
 def _sections(index: Path, pages: dict[Path, str]) -> dict[str, dict[Path, str]]:

@@ -26,23 +26,28 @@ ANSWERS = {
     "recover deleted keys": "undo.html",
     "disk full": "disk-full.html",
     "out of memory": "troubleshooting.html#memory-is-full",
-    "high latency": "slow-disk.html",
-    "hot key": "hot-shard.html",
+    "high latency": "slow-requests.html",
+    "hot key": "slow-requests.html#a-shard-is-hot",
     "lost quorum": "quorum-lost.html",
     "restore backup": "backup.html",
     "rolling upgrade": "upgrade.html",
-    "downgrade": "upgrade.html",
-    "rotate certificates": "certificates.html",
-    "tls": "ports.html",
+    "downgrade": "upgrade.html#roll-back",
+    "rotate certificates": "tls.html#renew-certificates",
+    "tls": "tls.html",
     "create user": "access-control.html",
-    "change password": "access-control.html",
+    "change password": "access-control.html#change-a-password",
     "helm": "kubernetes.html",
+    "install": "install.html",
+    "split shard": "membership.html#split-shards",
+    "watch": "watch.html",
+    "pubsub": "redis-commands.html#pub-sub-and-keyspace-events",
+    "migrate from redis": "migrate-from-redis.html",
     "loop_stalled": "metrics-and-events.html#ref-loop-stalled",
     "raftcache_wal_bytes": "metrics-and-events.html#ref-raftcache-wal-bytes",
     "data_dir": "settings-reference.html#ref-node-data-dir",
     "RAFTCACHE_NODE__NAME": "settings-reference.html#ref-node-name",
 }
-"""The first result of each query, below docs/operating."""
+"""The first result of each query. The file name is enough, because no two pages share one."""
 
 
 @pytest.fixture(scope="module")
@@ -62,12 +67,12 @@ def first_result(browser: Browser, query: str) -> str:
 @pytest.mark.parametrize("query", ANSWERS)
 def test_the_first_result_answers_an_operator(browser: Browser, query: str) -> None:
     """The query need not have the words of the heading."""
-    assert f"/docs/operating/{ANSWERS[query]}" in first_result(browser, query)
+    assert f"/{ANSWERS[query]}" in first_result(browser, query)
 
 
 def test_the_name_of_each_setting_leads_to_its_row(browser: Browser) -> None:
     """That includes the settings of the cluster, whose names are common words."""
-    reference = "docs/operating/settings-reference"
+    reference = "docs/reference/settings-reference"
     names = re.findall(r"(?m)^\| `(.+?)` \|", (TOP / f"{reference}.md").read_text())
     assert {"node.name", *PUBLIC_SETTINGS} < set(names)
     browser.open(f"{SITE}/search.html")
@@ -85,9 +90,9 @@ def test_the_sidebar_unfolds_only_the_current_section(browser: Browser, scheme: 
         links = "[...document.querySelectorAll('.sidebar-tree a')]"
         return set(browser.run(f"return {links}.filter(each => each.offsetParent).map(each => each.textContent)"))
 
-    pages = {"Alerts", "Data model", "Kubernetes"}
-    browser.open(f"{SITE}/docs/operating/alerts.html", scheme=scheme)
+    pages = {"Alerts", "Storage", "Kubernetes"}
+    browser.open(f"{SITE}/docs/reference/alerts.html", scheme=scheme)
     assert {"Alerts"} == pages & visible()
     browser.photograph(f"site-{scheme}")
-    browser.click(".sidebar-tree [href$='section-using-raftcache.html'] ~ label")
-    assert {"Alerts", "Data model"} == pages & visible()
+    browser.click(".sidebar-tree [href$='section-explanation.html'] ~ label")
+    assert {"Alerts", "Storage"} == pages & visible()
