@@ -10,10 +10,12 @@ import pytest
 from faults.checkers import combine, judge
 from faults.checkers.admin.access import REVOCATION_NS, check_access
 from faults.history import Json, Op, Status
+from faults.nemeses.databases import commands
 from faults.nemeses.databases.lost_write import wrong_number
 from faults.system.cluster import Cluster
 from faults.system.damage import put_back, records
 from raftcache.admin.v1 import admin_pb2
+from tests.framework.sources import PACKAGE
 
 
 def op(what: str, start: int, argument: Json = None, result: Json = None, status: Status = "ok", key: str = "x") -> Op:
@@ -107,3 +109,9 @@ async def test_a_nemesis_finds_a_database_that_a_node_lists_late() -> None:
     info = admin_pb2.GetClusterResponse(shards=[shard], nodes=[{"node": 7, "name": "n1"}])
     cluster = Mock(pinned_slot=AsyncMock(side_effect=[None, 5]), until=AsyncMock(return_value=info), node=str)
     assert (shard, "n1", []) == await Cluster.shard_of(cluster, 3)
+
+
+@pytest.mark.parametrize("start", [commands.CONVERSION_BEGUN, commands.RESTORE_INTERRUPTED])
+def test_the_lines_that_name_a_temporary_namespace_are_still_printed(start: str) -> None:
+    """If the command words them differently, the nemeses silently stop looking into those namespaces."""
+    assert any(f'note(f"{start}{{' in path.read_text() for path in (PACKAGE / "cli" / "backup").glob("*.py"))

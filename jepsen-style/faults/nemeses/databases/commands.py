@@ -27,6 +27,9 @@ from raftcache.v1 import kv_pb2
 
 Command: TypeAlias = Callable[[NemesisContext, Sequence[Node]], Awaitable[None]]
 
+CONVERSION_BEGUN = "copying the keys into "
+RESTORE_INTERRUPTED = "to abandon the restore: raftcache namespace drop "
+"""The beginnings of the two lines in which the `raftcache` command names its temporary namespace."""
 RESTORED = "restored"
 """The namespace into which backups are restored."""
 CALL_SECONDS = 15.0
@@ -182,9 +185,9 @@ async def _run(context: NemesisContext, nodes: Sequence[Node], *words: str) -> s
         async for line in context.cluster.command(*words, nodes=nodes, seconds=CALL_SECONDS):
             if line.startswith("Traceback"):
                 context.problems.append(f"raftcache {' '.join(words)} has crashed")
-            elif line.startswith("copying the keys into "):
+            elif line.startswith(CONVERSION_BEGUN):
                 context.database.copy = line.split()[-1]
-            elif line.startswith("the same command continues this restore"):
+            elif line.startswith(RESTORE_INTERRUPTED):
                 context.database.copy = line.split()[-2]
     except RuntimeError as error:
         return str(error)
