@@ -40,6 +40,13 @@ def texts(source: str) -> Iterator[str]:
                 yield f"`raftcache {' '.join(map(literal, words))}`"
 
 
+def without_prose_subjects(markdown: str) -> str:
+    """Returns a document in which no line of a paragraph begins with the product's name. Code is left as it is."""
+    parts = re.split(r"(?ms)(^ *```.*?^ *```$)", markdown)
+    parts[::2] = [re.sub(r"(?m)^ {0,3}raftcache ", "", prose) for prose in parts[::2]]
+    return "".join(parts)
+
+
 def literal(node: ast.expr) -> str:
     """Returns the text of a constant, or a placeholder for a computed value."""
     return str(node.value) if isinstance(node, ast.Constant) else "X"
@@ -83,6 +90,8 @@ def test_every_named_command_exists() -> None:
     found = {("suggestions", line) for line in SYNONYMS}
     for name in listed.splitlines():
         source = (TOP / name).read_text()
+        if name.endswith(".md"):
+            source = without_prose_subjects(source)
         for text in texts(source) if name.endswith(".py") else [source]:
             found |= {(name, line) for line in commands_in(text)}
     assert len(found) > 1000, "the canary: commands are found"
@@ -103,3 +112,9 @@ def test_every_named_command_exists() -> None:
 def test_a_named_command_that_does_not_exist_is_noticed(source: str) -> None:
     """The canary of the test above."""
     assert not all(exists(line) for text in texts(source) for line in commands_in(text))
+
+
+def test_only_code_in_a_document_is_taken_for_a_command() -> None:
+    """A line of a paragraph may begin with the product's name."""
+    page = "raftcache stores keys.\n\n```\nraftcache brew\n```\n\n    raftcache pour\n"
+    assert ["brew", "pour"] == commands_in(without_prose_subjects(page))
