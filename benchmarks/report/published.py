@@ -77,13 +77,11 @@ NOTHING = "These figures have not been measured for this version.\n"
 BUSY_SHARE_MAX = 0.15
 """The largest share of the machine that other processes, the kernel's among them, may take without a warning."""
 HEADLINES = (
-    ("gRPC puts, 64 outstanding", "grpc-put", ETCD),
-    ("gRPC gets, 64 outstanding", "grpc-get", ETCD),
+    ("gRPC put, 64 in flight", "grpc-put", ETCD),
+    ("gRPC get, 64 in flight", "grpc-get", ETCD),
     ("Redis SET, 50 clients", "set-50", REPLICATED),
     ("Redis GET, 50 clients", "get-50", VALKEY),
     ("Redis GET, pipelines of 16", "get-pipelined", VALKEY),
-    ("gRPC puts, with delays", "delayed-grpc-put-64", ETCD),
-    ("Redis SET, with delays", "delayed-set-50", REPLICATED),
 )
 """The rows of the README's table: the title, the workload, and the system to compare with."""
 
@@ -364,12 +362,7 @@ def headline_table(found: Results) -> str:
         for title, name, theirs in HEADLINES
         for _, result in _valid(found, name)
     ]
-    for load, (ours, theirs) in _cold_loads("GET", "SET").items() if rows else ():
-        rates = ours["keys/s"], theirs["keys/s"]
-        rows.append(
-            (f"Redis {load}, cold data", number(rates[0]), f"Kvrocks: {number(rates[1])}", number(rates[0] / rates[1]))
-        )
-    return _table(("per second", RAFTCACHE, "compared with", "ratio"), rows)
+    return _table(("Requests per second", RAFTCACHE, "Compared with", "Ratio"), rows)
 
 
 def cold_table(_: Results) -> str:
