@@ -179,7 +179,10 @@ def all_shards(gateway: Gateway) -> list[ShardId]:
     """Returns the shards in this node's shard map, without the catalog. Raises: `Unavailable` if there are none."""
     shards = [route.shard for route in gateway.routes.table().shards]
     if not shards:
-        raise Unavailable("this node knows no shards: the cluster is not initialised, or it has not joined yet")
+        raise Unavailable(
+            "this node does not know of any shards, because the cluster is not initialized or the node has not joined "
+            "it yet"
+        )
     return shards
 
 
@@ -196,7 +199,7 @@ class OutdatedMap(Exception):
     """
 
     def __init__(self, shard: ShardId) -> None:
-        super().__init__(f"a token says that shard {shard} was split")
+        super().__init__(f"the page token shows that shard {shard} was split")
         self.shard = shard
 
 
@@ -218,7 +221,8 @@ def shards_in(gateway: Gateway, slots: SlotRange) -> list[ShardId]:
         shard = owners[at]
         if shard < 0:
             raise Unavailable(
-                f"this node knows no shard for slot {at}: the cluster is not initialised, or it has not joined yet"
+                f"this node does not know of a shard for slot {at}, because the cluster is not initialized or the "
+                "node has not joined it yet"
             )
         lo, hi = owned_slots(gateway, shard)
         if lo < at or hi > end:
@@ -233,7 +237,7 @@ def require_same_namespace(*, of_token: int, current: int) -> None:
     here. `of_token` and `current` are namespace numbers.
     """
     if of_token != current:
-        raise NamespaceNotFound("the namespace was flushed or replaced meanwhile: start again without a token")
+        raise NamespaceNotFound("the namespace was flushed or replaced in the meantime: start again without a token")
 
 
 def follow_split(

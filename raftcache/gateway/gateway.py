@@ -321,6 +321,6 @@ def share_of(resource: Resource, login: Login) -> Share:
 def in_flight_limit_error(what: str, bytes_max: int) -> Overloaded:
     """Returns the error for a value, page or operation (`what`) that would exceed `limits.in_flight_bytes_max`."""
     return Overloaded(
-        f"unfinished batches and scans hold this user's share of {bytes_max} bytes: retry this {what} later",
+        f"unfinished batches and scans have used up this user's share of {bytes_max} bytes: retry this {what} later",
         metadata={"setting": "limits.in_flight_bytes_max", "limit": str(bytes_max)},
     )

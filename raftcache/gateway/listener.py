@@ -310,13 +310,15 @@ class ClientLimiter:
             return False
         oldest = self.anonymous.oldest_of_largest_group()
         self.anonymous.discard(oldest)
-        self.on_refused(oldest.address, "", "this connection has not signed in, and the node has too many connections")
+        self.on_refused(
+            oldest.address, "", "this connection has not authenticated, and the node has too many connections"
+        )
         oldest.abort()
         return True
 
 
 def _share_error(share: Share, what: str, setting: str, limit: int) -> Overloaded:
-    holder = "this node has" if share.owner == NO_OWNER else "this user has its share of"
+    holder = "this node has" if share.owner == NO_OWNER else "this user has used up its share with"
     return Overloaded(
         f"{holder} {share.held} {what}; the limit is {limit}: retry later",
         metadata={"setting": setting, "limit": str(limit)},

@@ -33,7 +33,7 @@ class NamespaceRefresher:
     def refresh(self, done: OnRefreshed) -> None:
         """Calls `done` with the current list, or with a definite, retryable error. It may do so before it returns."""
         if len(self._waiting) >= WAITING_MAX:
-            done(Overloaded("too many requests name a namespace that this node does not know; nothing was done"))
+            done(Overloaded("too many requests refer to a namespace that this node does not know; nothing was done"))
             return
         self._waiting.append(done)
         self._maybe_read()
@@ -61,7 +61,8 @@ class NamespaceRefresher:
         self._maybe_read()
         if isinstance(outcome, RaftCacheError):
             outcome = Unavailable(
-                f"this node does not know the namespace, and cannot ask the catalog: {outcome.message}"
+                "this node does not know the namespace, and cannot look it up in the catalog (shard 0): "
+                f"{outcome.message}"
             )
         for done in waiting:
             done(outcome)

@@ -203,7 +203,10 @@ class MetadataRoutes:
     def namespace(self, name: str) -> int:
         metadata = self._metadata()
         if name and not metadata.epoch:
-            raise Unavailable("this node knows no namespaces: the cluster is not initialised, or it has not joined yet")
+            raise Unavailable(
+                "this node does not know of any namespaces, because the cluster is not initialized or the node has "
+                "not joined it yet"
+            )
         return metadata.namespaces.named(name or DEFAULT_NAME).number
 
     def namespace_name(self, number: int) -> str:

@@ -127,7 +127,7 @@ def test_only_the_user_with_too_many_calls_is_refused() -> None:
     greedy, quiet = servers.signed_in("greedy", "readonly"), servers.signed_in("quiet", "readonly")
     calls = greedy.connection.user.calls
     calls.add(calls.allowance(limited(servers).limits.in_flight_requests_max))
-    assert "this user has its share" in greedy.call("GET k")
+    assert "this user has used up its share" in greedy.call("GET k")
     assert [None] * 3 == quiet.pipeline("GET a", "GET b", "GET c")
 
 

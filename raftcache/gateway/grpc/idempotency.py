@@ -70,8 +70,8 @@ class IdempotentBatch(IdempotentCall):
         for access in operation.accesses() if self._read_keys else ():
             if access.writes and (access.namespace, access.lo) in self._read_keys:
                 raise _invalid(
-                    "a batch with an idempotency-key cannot write a key that it has read, because the read of a retry "
-                    "would see that write: use `return_previous`, or a transaction"
+                    "a batch with an idempotency-key cannot write a key that it has read, because in a retry the read "
+                    "would see that write: use `return_previous` or a transaction"
                 )
         previous = self._last_writes.get(request.slot, NO_PREVIOUS)
         self._last_writes[request.slot] = self.make_idempotent(request, position, previous)

@@ -523,7 +523,7 @@ class RedisConnection(ClientSocket):
         if self._closed_ns and now_ns - self._closed_ns > KEEPALIVE_TIMEOUT_MS * NS_PER_MS:
             self.abort()
         elif self.sign_in_deadline_ns and now_ns > self.sign_in_deadline_ns:
-            self._abort_unauthenticated(f"it has had {SIGN_IN_TIMEOUT_NS // NS_PER_SECOND} s")
+            self._abort_unauthenticated(f"the time limit of {SIGN_IN_TIMEOUT_NS // NS_PER_SECOND} s has passed")
         elif self._listener.stopping and now_ns - self._draining_since_ns > DRAIN_TIMEOUT_NS:
             self.quit()
         elif self._closed_ns or self._memory.unsent_bytes or (self.held_bytes and self.client.blocking is None):
@@ -539,7 +539,7 @@ class RedisConnection(ClientSocket):
                 self._hang_up()
 
     def _abort_unauthenticated(self, reason: str) -> None:
-        self._listener.limiter.on_refused(self.address, "", f"the Redis client has not signed in, and {reason}")
+        self._listener.limiter.on_refused(self.address, "", f"the Redis client has not authenticated, and {reason}")
         self.abort()
 
     def close_gracefully(self, now_ns: int) -> None:
@@ -556,7 +556,7 @@ class RedisConnection(ClientSocket):
         """Logs that the client holds too much memory, and closes the connection at once."""
         self._env.stats.evicted_clients += 1
         self._listener.limiter.on_refused(
-            self.address, "", f"the client holds {self.held_bytes} bytes of the memory for requests"
+            self.address, "", f"the client uses {self.held_bytes} bytes of the memory for requests"
         )
         self.abort()
 

@@ -169,7 +169,7 @@ class CallExecutor:
         elif self._memory.has_space_for(run):
             self._memory.wait(run, size, partial(self._admit, run, read_index))
         else:
-            run.respond(MemoryShort("too many calls wait for memory at the replica"))
+            run.respond(MemoryShort("too many calls are waiting for memory on the replica"))
 
     def expire_fields(self, call: LeaderCall, fields_max: int, done: OnResponse[bytes]) -> None:
         """Starts a small call without a stamp, which removes up to `fields_max` expired fields of each hash it reads."""
@@ -254,7 +254,9 @@ class CallExecutor:
             raise run.failure
         call, now_ns = run.call, self._env.clock.monotonic_ns()
         if now_ns >= call.deadline_ns and not run.has_begun:
-            raise DeadlineExpired(f"the deadline passed behind other commands on slot {call.slot}")
+            raise DeadlineExpired(
+                f"the deadline passed while the command was queued behind other commands on slot {call.slot}"
+            )
         run.has_begun, call.deadline_ns = True, now_ns + self._env.settings.deadline_ns
         if run.view is None and shared.in_flight_keys:
             batch.overlap.check_call(self._table, shared, call)

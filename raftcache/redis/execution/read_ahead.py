@@ -52,7 +52,7 @@ class ReadAhead:
         """
         env, call = self._env, self._call
         if env.node.env.prefetcher.pending_ns() >= env.settings.deadline_ns:
-            raise DeadlineExpired("the disk does not respond")
+            raise DeadlineExpired("the disk is not responding")
         unrequested = self._unrequested_keys = self._unrequested_keys or table.keys_of(call)
         missing = [key for key in self._requested_keys if not reader.request(key, call.namespace)]
         later = islice(unrequested, 2 * LOOKUPS_AT_ONCE - len(missing))

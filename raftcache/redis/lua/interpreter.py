@@ -237,7 +237,7 @@ class LuaInterpreter:
             raise ScriptKilled("ERR Script killed by user with SCRIPT KILL...")
         elif script is self._last_started and now_ns - script.started_ns > PREEMPT_NS:
             if len(self._users) > self._running_count == RUNNING_MAX:
-                raise Unavailable("the long scripts of several users are running")
+                raise Unavailable("long scripts of several users are already running")
         message = scripts.request or process.receive()
         if message is not None:
             if message[0] == b"reply":

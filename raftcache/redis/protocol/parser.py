@@ -117,7 +117,7 @@ class RespParser:
                 self._buffer = self._next_read()
             first = self._buffer[self._at]
             if first == 0x16:  # The first byte of a TLS handshake.
-                raise _protocol_error("this port has no TLS; tls.cert turns it on")
+                raise _protocol_error("this port has no TLS; set tls.cert to enable it")
             if first != _ARRAY:
                 line = self._read_line()
                 return None if line is None else _parse_inline(line)

@@ -383,7 +383,7 @@ class CommandTable:
         if name in self._unsupported:
             return f"(not supported: {self._unsupported[name]})"
         if name == "sentinel" or (b"SENTINEL" in self.commands and "|" not in name):
-            return "(the port listen.redis has the keys, and listen.redis_sentinel the command SENTINEL)"
+            return "(send data commands to the port listen.redis, and SENTINEL to listen.redis_sentinel)"
         return ""
 
     def run(self, view: SlotView, arguments: list[bytes]) -> object:

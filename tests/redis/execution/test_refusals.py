@@ -129,7 +129,9 @@ def test_a_retry_that_is_refused_tells_what_became_of_the_first_attempt(stored: 
 def test_exec_is_refused_after_a_refused_watch(wire: Wire, watches: list[str]) -> None:
     """EXEC replies with an error, since a client would retry a nil for ever; the next transaction is not affected."""
     transaction = ["MULTI", "INCR a", "EXEC"]
-    assert wire.pipeline(*watches, *transaction)[-1].startswith("EXECABORT Transaction discarded because of: a refused")
+    assert wire.pipeline(*watches, *transaction)[-1].startswith(
+        "EXECABORT Transaction discarded because of: a rejected"
+    )
     assert [1] == wire.pipeline(*transaction)[-1]
     assert [2] == wire.pipeline(*watches, "UNWATCH", *transaction)[-1]
 

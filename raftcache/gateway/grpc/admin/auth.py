@@ -264,4 +264,4 @@ def _to_choice(choices: type[Choice], text: str) -> Choice:
         return choices(text)
     except ValueError:
         field = choices.__name__.lower()
-        raise InvalidRequest(f"the {field} is one of {', '.join(choices)}", metadata={"field": field}) from None
+        raise InvalidRequest(f"the {field} must be one of {', '.join(choices)}", metadata={"field": field}) from None

@@ -93,7 +93,8 @@ class ClusterService:
         target = NodeId(request.target_node) if request.HasField("target_node") else None
         if (target is not None) != (action == "move"):
             raise InvalidRequest(
-                "a move needs a target_node, and nothing else has one", metadata={"field": "target_node"}
+                "target_node is required for a move, and not allowed for other actions",
+                metadata={"field": "target_node"},
             )
         spec = ReplicaChangeSpec(ShardId(request.shard), action, NodeId(request.node), target)
         origin = caller.job_origin(reason=request.reason, key=request.key)

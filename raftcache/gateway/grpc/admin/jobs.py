@@ -52,7 +52,7 @@ class JobService:
         """Starts a job that splits a shard. Raises: `InvalidRequest` if the request has both `at` and `by_load`."""
         at = Slot(request.at) if request.HasField("at") else None
         if at is not None and request.by_load:
-            raise InvalidRequest("name a slot, or ask for a split by load, but not both", metadata={"field": "at"})
+            raise InvalidRequest("specify a slot or request a split by load, but not both", metadata={"field": "at"})
         origin = caller.job_origin(reason=request.reason, key=request.key)
         at, submitted = await self._admin.jobs.split(
             ShardId(request.shard), origin, at=at, by_load=request.by_load, dry_run=request.dry_run
@@ -80,7 +80,8 @@ class JobService:
         """
         if not (request.runner and request.state) or len(request.release) > RELEASE_CHARACTERS_MAX:
             raise InvalidRequest(
-                f"name a runner, a state, and a release of at most {RELEASE_CHARACTERS_MAX} characters"
+                f"a runner and a state are required, and the release may have at most {RELEASE_CHARACTERS_MAX} "
+                "characters"
             )
         done = tuple(NodeId(node) for node in request.done_nodes)
         restart = RollingRestartSpec(

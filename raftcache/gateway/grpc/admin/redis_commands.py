@@ -33,12 +33,12 @@ class RedisCommandService:
         commands = request.commands
         if len(commands) > COMMANDS_MAX or sum(len(each.arguments) for each in commands) > ARGUMENTS_MAX:
             raise BatchTooLarge(
-                f"a call may have {COMMANDS_MAX} Redis commands with {ARGUMENTS_MAX} arguments together"
+                f"a call may contain at most {COMMANDS_MAX} Redis commands, with {ARGUMENTS_MAX} arguments in total"
             )
         if not commands or not all(each.arguments for each in commands):
             raise InvalidRequest("a Redis command is missing or empty", metadata={"field": "commands"})
         if self._run is None:
-            raise Unavailable("this node runs no Redis commands")
+            raise Unavailable("this node does not run Redis commands")
         namespace = request.namespace or DEFAULT_NAME
         replies = await self._run(caller.login, namespace, [list(each.arguments) for each in commands])
         return admin_pb2.RunRedisCommandsResponse(replies=replies)

@@ -100,7 +100,7 @@ class CacheStream:
         user = self._permissions().user_id
         gateway.check_cluster(self._peer.cluster)
         if len(hello.token) != TOKEN_BYTES:
-            advice = f"begin the stream with `hello`, whose token has {TOKEN_BYTES} random bytes"
+            advice = f"the stream must begin with a `hello` that contains a token of {TOKEN_BYTES} random bytes"
             raise InvalidRequest(advice, metadata={"field": "hello"})
         gateway.readable_keys(self._peer, CACHE, gateway.namespace_for(self._peer, CACHE, hello.namespace), b"", None)
         self._namespace = hello.namespace
@@ -213,7 +213,7 @@ def _decode_update(request: cache_pb2.CacheRequest) -> DelegationUpdate:
     for keys in (dropped, read, fetch):
         if len(keys) > CACHE_LIST_KEYS_MAX or any(len(key) > PLAIN_KEY_BYTES_MAX for key in keys):
             raise InvalidRequest(
-                f"a list has at most {CACHE_LIST_KEYS_MAX} keys, of at most {PLAIN_KEY_BYTES_MAX} bytes each: "
+                f"a list may contain at most {CACHE_LIST_KEYS_MAX} keys of at most {PLAIN_KEY_BYTES_MAX} bytes each: "
                 "send several requests, and read longer keys with Get"
             )
     extend_at = request.extend_at if request.HasField("extend_at") else None

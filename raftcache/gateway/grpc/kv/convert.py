@@ -210,18 +210,18 @@ def _transaction_operation(message: kv_pb2.Operation, branch: str) -> KeyOperati
         raise InvalidRequest(f"a {converter.field} is not allowed inside a transaction", metadata={"field": field})
     if item.namespace:
         raise InvalidRequest(
-            "an operation inside a transaction has a namespace: name it in the transaction",
+            "an operation inside a transaction cannot have its own namespace: set the namespace on the transaction",
             metadata={"field": f"{field}.namespace"},
         )
     if operation.writes():
         if item.HasField("stamp"):
             raise InvalidRequest(
-                "an operation inside a transaction has a stamp: stamp the transaction",
+                "an operation inside a transaction cannot have its own stamp: set the stamp on the transaction",
                 metadata={"field": f"{field}.stamp"},
             )
     elif item.consistency:
         raise InvalidRequest(
-            "a read inside a transaction sees the transaction's own revision: leave `consistency` unset",
+            "a read inside a transaction always reads at the transaction's revision: leave `consistency` unset",
             metadata={"field": f"{field}.consistency"},
         )
     return operation
@@ -240,7 +240,7 @@ def _condition(message: types_pb2.Condition, own_key: bytes) -> Condition:
     name = message.WhichOneof("target")
     if name is None:
         raise InvalidRequest(
-            "a condition compares nothing, or something that this release does not know: set one of exists, version, "
+            "a condition is empty, or of a kind that this release does not know: set one of exists, version, "
             "mod_revision, create_revision, value",
             metadata={"field": "conditions.target"},
         )

@@ -125,7 +125,7 @@ class PipelineStream:
 
     def drain(self) -> None:
         self._close(
-            Unavailable("this node is stopping; the batches without a response were not read, and had no effect")
+            Unavailable("this node is stopping; batches that received no response were not processed and had no effect")
         )
 
     def cancel(self) -> None:

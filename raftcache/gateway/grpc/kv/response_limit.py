@@ -117,9 +117,9 @@ def result_too_large(*, reads: bool, bytes_max: int, setting: str = "") -> RaftC
         limit = f"this client accepts responses of up to {bytes_max} bytes, unless it sends a higher {_FIELD} in its metadata"
     facts = {"setting": setting or _FIELD, "limit": str(bytes_max)}
     if reads:
-        return Overloaded(f"{limit}: ask for this key in another request", metadata=facts)
+        return Overloaded(f"{limit}: read this key in a separate request", metadata=facts)
     return OutcomeUnknown(
-        f"the operation was carried out, but its result does not fit: {limit}. Under a session, send it again "
-        f"with the same sequence number; else read the key",
+        f"the operation was carried out, but its result does not fit in the response: {limit}. If you use a session, "
+        "resend the operation with the same sequence number; otherwise, read the key",
         metadata=facts,
     )

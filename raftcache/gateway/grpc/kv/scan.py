@@ -147,7 +147,7 @@ class PageScan:
             raise _bad_token("this release did not issue it") from None
         start_keys = dict(token.start_keys)
         if token.count_only != request.count_only:
-            raise _bad_token("it belongs to a scan with another `count_only`")
+            raise _bad_token("it belongs to a scan with a different `count_only`")
         if any(lo < first or (end and lo >= end) for lo in start_keys.values()):
             raise _bad_token("it is outside the range")
         ranges = list(start_keys)
@@ -211,7 +211,8 @@ def client_shard(gateway: Gateway, number: int, *, may_be_closed: bool) -> Shard
     """
     if number == CATALOG_SHARD:
         raise InvalidRequest(
-            f"shard {CATALOG_SHARD} is the catalog and holds no keys: ShardMap lists the shards that do",
+            f"shard {CATALOG_SHARD} is the catalog, which stores the cluster metadata and no keys: call ShardMap to "
+            "list the shards that store keys",
             metadata={"field": "shard"},
         )
     routes, shard = gateway.routes, ShardId(number)
@@ -228,6 +229,7 @@ def client_shard(gateway: Gateway, number: int, *, may_be_closed: bool) -> Shard
 def _bad_token(why: str) -> RaftCacheError:
     """Returns the `InvalidRequest` for a page token that cannot continue this scan, with `why` as the reason."""
     return InvalidRequest(
-        f"the page token does not fit this scan: {why}. Repeat all fields of the first page's request with it",
+        f"the page token is not valid for this scan: {why}. Send the token with the same fields as in the request for "
+        "the first page",
         metadata={"field": "page_token"},
     )

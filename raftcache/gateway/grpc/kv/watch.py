@@ -322,7 +322,7 @@ def _selection_of(create: watch_pb2.WatchCreate, namespace: int) -> WatchFilter:
     """Returns what a `WatchCreate` selects. Raises: `InvalidRequest` if its fields contradict each other."""
     lo, hi = create.lo, create.hi
     if len([given for given in (create.key, create.prefix, lo or hi) if given]) > 1:
-        raise InvalidRequest("a watcher takes only one of key, prefix and range", metadata={"field": "key"})
+        raise InvalidRequest("set only one of key, prefix and range", metadata={"field": "key"})
     if create.key:
         lo, hi = create.key, create.key + b"\0"
     elif create.prefix:
@@ -331,7 +331,7 @@ def _selection_of(create: watch_pb2.WatchCreate, namespace: int) -> WatchFilter:
         raise InvalidRequest("the range is empty: its end must come after its first key", metadata={"field": "hi"})
     kinds = tuple([kind for kind, number in _EVENT_KINDS.items() if number in create.kinds])
     if len(kinds) != len(set(create.kinds)):
-        raise InvalidRequest("the kinds of events are put, delete, expired and evicted", metadata={"field": "kinds"})
+        raise InvalidRequest("the event kinds must be put, delete, expired or evicted", metadata={"field": "kinds"})
     return WatchFilter(lo, hi or None, namespace=namespace, kinds=kinds)
 
 

@@ -73,11 +73,11 @@ _DETAILS_TRAILER = DETAILS_TRAILER.decode()
 _CLUSTER_FIELD = CLUSTER_FIELD.decode()
 _AUTHORIZATION_FIELD = AUTHORIZATION_FIELD.decode()
 _IDEMPOTENCY_KEY_FIELDS = {name.decode() for name in IDEMPOTENCY_KEY_FIELDS}
-_NO_REQUEST = ErrorStatus(INTERNAL, "the request is not exactly one message")
+_NO_REQUEST = ErrorStatus(INTERNAL, "the request must consist of exactly one message")
 _BUG = ErrorStatus(INTERNAL, BUG)
 _EVICTED = ErrorStatus(
     grpc.StatusCode.UNAVAILABLE.value[0],
-    "the unread responses of this stream held too much of the server's memory, and were dropped",
+    "the unread responses of this stream were dropped, because they used too much of the server's memory",
 )
 
 _Context = grpc.aio.ServicerContext[bytes, bytes]
@@ -311,7 +311,7 @@ class GrpcioServer:
             refusal = clients.call_refusal(clients.shares_of(login.permissions))
         else:
             is_full = self._anonymous_streams >= clients.limits.connections_max
-            refusal = Overloaded("too many streams have not signed in") if is_full else None
+            refusal = Overloaded("too many unauthenticated streams are open") if is_full else None
         if refusal is not None:
             return self._gate.limit_status(login, refusal)
         return self._handlers.error_status(stopping_error()) if self._stopping else None

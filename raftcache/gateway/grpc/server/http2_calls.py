@@ -302,7 +302,7 @@ class UnaryCall(Http2Call):
             message = reader.next()
             self.socket.buffered_bytes -= held - reader.buffered
             if message is None or reader.buffered:
-                raise WireError(INTERNAL, "the request is not exactly one message")
+                raise WireError(INTERNAL, "the request must consist of exactly one message")
         except WireError as error:
             self.fail(self.error_status_of(error))
             return
@@ -396,7 +396,7 @@ class UnaryCall(Http2Call):
 
     def expire(self) -> None:
         if self.submitted:
-            message = "the deadline passed; the request may have been carried out or not"
+            message = "the deadline passed; the request may or may not have been carried out"
         else:
             message = "the request did not arrive in time; nothing was done"
         self.fail(ErrorStatus(grpc_wire.DEADLINE_EXCEEDED, message))
@@ -555,7 +555,7 @@ class StreamCall(Http2Call):
         if self._client_ended:
             if reader.missing and not self._half_close_reported:
                 if reader.buffered:
-                    raise WireError(INTERNAL, "the stream ends inside of a message")
+                    raise WireError(INTERNAL, "the stream ends in the middle of a message")
                 self._half_close_reported = True
                 handler.half_close()
         elif handler.reading:

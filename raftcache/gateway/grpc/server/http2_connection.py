@@ -371,7 +371,7 @@ class GrpcConnection(asyncio.Protocol):
         if route.stream_service is None:
             return None
         if not signed_in and self.socket.anonymous_streams >= ANONYMOUS_STREAMS_MAX:
-            message = f"a connection may have {ANONYMOUS_STREAMS_MAX} streams open without signing in"
+            message = f"an unauthenticated connection may have at most {ANONYMOUS_STREAMS_MAX} open streams"
             return env.handlers.error_status(Overloaded(message))
         if signed_in and (overloaded := env.clients.call_refusal(user)) is not None:
             return env.handlers.error_status(overloaded)
@@ -520,7 +520,7 @@ class GrpcConnection(asyncio.Protocol):
             self.socket.http2.send_final_goaway()
 
     def evict(self) -> None:
-        self._end("this connection holds too much of the server's memory")
+        self._end("this connection uses too much of the server's memory")
         if self.socket.anonymous:
             self.abort()  # Its write buffer was counted too.
 

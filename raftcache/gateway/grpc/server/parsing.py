@@ -113,7 +113,7 @@ def _field(data: bytes, at: int, message_end: int) -> tuple[int, int, int]:
     else:
         raise _malformed(f"a field has the wire type {kind}")
     if end > message_end or tag >> 32:
-        raise _malformed("a field is cut short, or its number is too large")
+        raise _malformed("a field is truncated, or its number is too large")
     return tag, begin, end
 
 
@@ -127,7 +127,7 @@ def _varint(data: bytes, at: int, end: int) -> tuple[int, int]:
         if byte < 0x80:
             return number, at
         shift += 7
-    raise _malformed("a number is cut short or too long")
+    raise _malformed("a number is truncated or too long")
 
 
 def _malformed(why: str) -> InvalidRequest:

@@ -202,14 +202,15 @@ class _DatabaseSwap(DatabaseChange):
         if self._identities(listed) == self._after:
             return listed
         if self._after and self._identities(listed) != self._before:
-            raise PreconditionFailed("one of the databases was flushed or renamed meanwhile")
+            raise PreconditionFailed("one of the databases was flushed or renamed in the meantime")
         self._after, self._outcome = [], None
         first, second = pair = [listed.named(name) for name in self._names]
         if self._parts is None or not first.suspended_epoch == second.suspended_epoch == self._suspended_epochs[-1]:
             return self._with_suspended(listed, pair)
         if wait_ms := max([part.retryable_for_ms for part in self._parts], default=0):
             self._outcome = PreconditionFailed(
-                f"for {wait_ms // 1000 + 1} s more, a gRPC client may retry a write, which would apply a second time"
+                f"a gRPC client may still retry a write during the next {wait_ms // 1000 + 1} s, and that write would "
+                "be applied twice"
             )
             return listed.with_resumed({(each.number, each.suspended_epoch) for each in pair})
         swapped = listed.with_swapped(first, second)
@@ -225,7 +226,8 @@ class _DatabaseSwap(DatabaseChange):
         self._parts = None
         if len({is_pinned(each.number) for each in pair}) > 1:
             raise PreconditionFailed(
-                "one database is pinned and one sharded: `raftcache namespace convert` changes that"
+                "one database is pinned and the other is sharded: convert one of them with `raftcache namespace "
+                "convert`"
             )
         if any(each.suspended_epoch not in (0, *self._suspended_epochs) for each in pair):
             raise Unavailable("one of the databases is being swapped, renamed or dropped")
@@ -260,7 +262,7 @@ def _select_in_script(view: SlotView, index: bytes) -> object:
     if selected is not None and selected.number == view.call.namespace:
         return "OK"
     if listed.epoch != view.call.namespaces_epoch:
-        raise Unavailable("the database may have been flushed or swapped meanwhile")
+        raise Unavailable("the database may have been flushed or swapped in the meantime")
     raise refusal("ERR a script cannot select another database, because databases may lie in different shards")
 
 

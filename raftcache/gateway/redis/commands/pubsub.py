@@ -53,7 +53,7 @@ def _subscribe(client: RedisClient, names: list[bytes], kind: bytes) -> object:
 
     def disconnect(done: Callable[[object], None], error: RaftCacheError) -> None:
         # Client libraries subscribe again after a lost connection, but never after an error reply.
-        env.limiter.on_refused(client.connection.address, "", f"a new subscriber is disconnected: {error}")
+        env.limiter.on_refused(client.connection.address, "", f"a new subscriber was disconnected: {error}")
         client.connection.abort()
         done(error)
 
@@ -228,7 +228,7 @@ def _sum_subscribers(responses: list[SubscriberPages], reply: Callable[[dict[byt
     totals: dict[bytes, int] = {}
     for response in responses:
         if response is None:
-            raise refusal("ERR the channel names take more than limits.batch_reply_bytes_max")
+            raise refusal("ERR the channel names exceed limits.batch_reply_bytes_max")
         for page in response:
             for name, count in SUBSCRIBER_PAGE.decode(page).items():
                 totals[name] = totals.get(name, 0) + count

@@ -248,7 +248,7 @@ def _exec_or_abort(client: RedisClient, transaction: MultiState) -> object:
         raise CommandError("EXECABORT Transaction discarded because of previous errors.")
     failure = transaction.watch_failure
     if isinstance(failure, (InvalidRequest, PermissionDenied)):
-        raise execabort_error(failure, "a refused WATCH: ")
+        raise execabort_error(failure, "a rejected WATCH: ")
     if failure is not None:
         return NULL_ARRAY
     if transaction.watched and transaction.namespace != client.namespace:

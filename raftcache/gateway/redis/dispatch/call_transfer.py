@@ -82,7 +82,7 @@ class CallTransfer:
             self._in_flight[leader] = Resource()
         share = self._in_flight[leader].share_of(call.owner())
         if not share.allows(1, CALLS_PER_NODE_MAX):
-            raise MemoryShort(f"too many calls wait at node {leader}")
+            raise MemoryShort(f"too many calls are waiting on node {leader}")
         share.add(1)
         return share
 

@@ -568,7 +568,7 @@ class RedisClient(ClientState):
         assert call.command.handler.serve is not None, f"{call.command.name} is a command on keys"
         try:
             if self.has_given_up():
-                raise DeadlineExpired("the client no longer waits")
+                raise DeadlineExpired("the client is no longer waiting")
             # The client can delay this by not reading. The dispatcher checks the rights on keys again.
             if call.command.needs not in (RequiredRight.NOTHING, RequiredRight.USER, RequiredRight.KEYS):
                 self.access.require_again(call, self.namespace)

@@ -64,9 +64,9 @@ def _checked_call(client: RedisClient, arguments: list[bytes], *, pinned: bool) 
     """
     command = client.table.find(arguments)
     if command.run is None or command.needs is not RequiredRight.KEYS:
-        raise InvalidRequest(f"'{command.name}' works only at a Redis port")
+        raise InvalidRequest(f"'{command.name}' is available only on a Redis port")
     if command.multi_slot is not None and len(arguments) > 2:
-        raise InvalidRequest(f"'{command.name}' takes several keys only at a Redis port")
+        raise InvalidRequest(f"'{command.name}' accepts multiple keys only on a Redis port")
     call = CommandCall(command, arguments, command.checked_keys(arguments, client.env.limits), pinned)
     client.access.require(call, client.namespace)
     if len(slots_of([call])) > 1:

@@ -107,7 +107,7 @@ RIGHTS_VALID_NS: Final[int] = NS_PER_SECOND
 """How long a command may wait to be sent before its user's rights are checked again. The commands of one transaction on
 thousands of slots can wait for minutes.
 """
-_WITHDRAWN: Final = "the client no longer waits"
+_WITHDRAWN: Final = "the client is no longer waiting"
 
 
 class Dispatcher(SenderContext):
@@ -231,7 +231,7 @@ class Dispatcher(SenderContext):
         slot = _slot_in_namespace(slot_request, namespace)
         slot_request.delivery = Delivery(namespace, namespaces_epoch, slot, self._owners[slot])
         if slot_request.delivery.shard < 0:
-            raise Unavailable(f"this node knows no shard that owns slot {slot}")
+            raise Unavailable(f"this node does not know which shard owns slot {slot}")
         while not slot_request.sender.prepare(slot_request, self._gateway.limits):
             fall_back(slot_request)
 
@@ -253,7 +253,7 @@ class Dispatcher(SenderContext):
             for _ in range(len(queue.waiting)):
                 write = queue.waiting.popleft()
                 if write.deadline_ns <= self._now_ns or write.is_withdrawn():
-                    self._give_up(write, f"too many earlier writes wait for shard {queue.shard}")
+                    self._give_up(write, f"too many earlier writes are waiting for shard {queue.shard}")
                 else:
                     queue.waiting.append(write)
 
@@ -466,7 +466,7 @@ def _slot_in_namespace(slot_request: SlotRequest, namespace: int) -> Slot:
         return pinned_slot(namespace) if pinned else slot_request.slot
     if slot_request.keys and len(set(slots_in(namespace, slot_request.keys))) == 1:
         return slot_in(namespace, slot_request.keys[0])
-    raise DatabaseKindChanged("the database was converted or created again as another kind")
+    raise DatabaseKindChanged("the database was converted or recreated, and changed between pinned and sharded")
 
 
 def _ends_doubt(write: SlotRequest, error: RaftCacheError) -> bool:

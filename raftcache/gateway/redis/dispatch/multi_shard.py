@@ -78,7 +78,9 @@ def require_known_slots(client: RedisClient) -> None:
         raise Unavailable("the nodes do not agree yet on the master of each slot")
     if client.slots_known_at_ns < topology.settled_ns:
         client.slots_known_at_ns = topology.settled_ns
-        raise CommandError("CLUSTERDOWN The slots of this node have changed: read them again, and ask all masters")
+        raise CommandError(
+            "CLUSTERDOWN The slots of this node have changed: reload the slot map, and send the command to all masters"
+        )
 
 
 def shards_served(client: RedisClient, namespace: int) -> list[ShardId]:
@@ -99,7 +101,7 @@ def shards_served(client: RedisClient, namespace: int) -> list[ShardId]:
         raise Unavailable("this node does not know its slots yet")
     if topology.is_outdated():
         topology.refresh(lambda: None)
-        raise Unavailable("this node does not know its slots since a shard was split")
+        raise Unavailable("this node has not yet learned its slots after a shard split")
     return [shard for shard in shards if shard in topology.own_shards]
 
 

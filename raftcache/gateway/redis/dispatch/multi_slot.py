@@ -230,6 +230,9 @@ def _merge_replies(call: CommandCall, pieces: list[bytes], errors: list[bytes]) 
     if call.command.writes and len(errors) < len(pieces):
         first = errors[0][1:-2].decode("utf-8", "replace")
         return encode(
-            OutcomeUnknown(f"it succeeded for all but {len(errors)} of {len(pieces)} keys, which got: {first}"), 2
+            OutcomeUnknown(
+                f"it succeeded for all but {len(errors)} of {len(pieces)} keys; the first error was: {first}"
+            ),
+            2,
         )
     return next((error for error in dict.fromkeys(errors) if error.startswith(b"-UNCERTAIN")), errors[0])

@@ -261,7 +261,12 @@ class LeaderCallSender(Sender):
             context.on_error(request, refusal(result.refusal.decode("utf-8", "surrogateescape")))
             return
         if result.lacks_replies:
-            context.fail(request, OutcomeUnknown("it has run, but its reply was lost and was too large to be kept"))
+            context.fail(
+                request,
+                OutcomeUnknown(
+                    "the command was executed, but its reply was lost and was too large to be cached for a retry"
+                ),
+            )
             return
         context.env.stats.count_lookups(request.delivery.namespace, hits=result.hits, misses=result.misses)
         if result.forbidden:

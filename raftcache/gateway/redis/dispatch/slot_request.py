@@ -27,7 +27,7 @@ from raftcache.statemachine.tables.namespaces import Eviction
 MERGED_MAX: Final = 1024
 """The most requests that are merged into one. Their puts fit into the default `limits.session_window`."""
 
-NO_REPLY_MEMORY: Final = "other large calls of this user hold the memory for the reply"
+NO_REPLY_MEMORY: Final = "other large calls of this user are using the memory that the reply needs"
 
 WriteQueueKey = tuple[ShardId, str, str, int]
 """The shard, the kind of write, the name of the namespace, and the user."""

@@ -130,7 +130,9 @@ class SentinelPort:
             self._prune_at = 2 * len(self._subscriptions)
         own, replies = self._subscriptions.setdefault(client, {}), b""
         if len(own) + len(names) > SUBSCRIPTIONS_MAX or max(map(len, names)) > NAME_BYTES_MAX:
-            raise CommandError(f"ERR this port allows {SUBSCRIPTIONS_MAX} subscriptions of {NAME_BYTES_MAX} bytes each")
+            raise CommandError(
+                f"ERR this port allows at most {SUBSCRIPTIONS_MAX} subscriptions of up to {NAME_BYTES_MAX} bytes each"
+            )
         for name in names:
             own[kind, name] = GlobPattern(name).matches(SWITCH_MASTER) if kind == PATTERN else name == SWITCH_MASTER
             replies += encode_push([kind + b"subscribe", name, len(own)], client.protocol)

@@ -53,5 +53,7 @@ class CutOffMonitor:
             can_move = others_may_go_on and host_of(connection.address) in self._sentinel_hosts
             waited_ns = now_ns - max(since_ns, connection.opened_ns)
             if waited_ns > (GRACE_MS if can_move else timeout_ms) * NS_PER_MS:
-                env.limiter.on_refused(connection.address, "", "this node is cut off from the others: use another node")
+                env.limiter.on_refused(
+                    connection.address, "", "this node is cut off from the other nodes: use another node"
+                )
                 connection.abort()

@@ -207,7 +207,7 @@ class ClientAccess:
         """Fails the waiting AUTH or HELLO, if any, because the connection has ended."""
         done, self._on_signed_in = self._on_signed_in, None
         if done is not None:
-            done(Unavailable("the connection has ended"))
+            done(Unavailable("the connection was closed"))
 
     def sign_out(self) -> None:
         """Forgets the client's password or token. A client with a certificate is then that certificate's user."""

@@ -125,7 +125,7 @@ class Monitors:
             elif connection.buffered_bytes() + client.held_bytes + len(unsent) > BACKLOG_BYTES_MAX:
                 self._disconnect(client, f"it is more than {BACKLOG_BYTES_MAX} bytes behind")
             elif access.is_current() and not (access.usable and access.permissions.has(Privilege.ADMIN)):
-                self._disconnect(client, "it has lost the privilege admin")
+                self._disconnect(client, "it no longer has the admin privilege")
             elif access.is_current() and unsent:
                 client.push(bytes(unsent))
                 unsent.clear()
@@ -135,5 +135,5 @@ class Monitors:
 
     def _disconnect(self, client: ClientState, reason: str) -> None:
         self.clients.pop(client, None)
-        self._env.limiter.on_refused(client.connection.address, "", f"a client in MONITOR is disconnected: {reason}")
+        self._env.limiter.on_refused(client.connection.address, "", f"a MONITOR client was disconnected: {reason}")
         client.connection.abort()

@@ -36,7 +36,7 @@ from raftcache.redis.protocol.replies import CommandError
 from raftcache.statemachine.model.slots import SLOT_COUNT
 
 ALL_SLOTS: Final[tuple[int, int]] = (0, SLOT_COUNT)
-INVALID_CURSOR: Final = "ERR invalid cursor: it was not issued to this user, or has been forgotten; scan again from 0"
+INVALID_CURSOR: Final = "ERR invalid cursor: it was not issued to this user, or is no longer stored; scan again from 0"
 
 SERIAL_BITS: Final = 38
 NODE_BITS: Final = 7
@@ -212,7 +212,7 @@ class ScanCursors:
         if not self._is_known(user, cursor):
             self.load(user, cursor, None)
         if not self._is_known(user, cursor):
-            raise Unavailable("this node is asking another for the position of the cursor")
+            raise Unavailable("this node is still fetching the position of the cursor from another node")
         position = self.table.use(user, cursor)
         if position is None:
             raise CommandError(INVALID_CURSOR)

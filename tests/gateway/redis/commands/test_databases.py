@@ -239,7 +239,7 @@ def test_a_swap_is_refused_while_an_idempotency_key_may_be_retried() -> None:
     number = wire.connection.client.services.databases.number_of("redis-1")
     for table in tables(servers):
         table.namespaces.stats[number].retryable_until_ms = table.clock.time_ms + 60_000
-    assert "may retry a write" in wire.call("SWAPDB 0 1")
+    assert "may still retry a write" in wire.call("SWAPDB 0 1")
     assert (set(), b"zero") == (servers.nodes.lead().engine.metadata.namespaces.suspensions(), wire.call("GET k"))
 
 

@@ -17,6 +17,6 @@ def test_errors_of_a_sharded_database_say_what_helps() -> None:
 def test_a_tiny_maxmemory_needs_its_unit() -> None:
     """A forgotten `gb` would evict every key. Programs that send a plausible number of bytes work as with Redis."""
     wire = RedisServers().connect()
-    assert "needs its unit" in wire.call("CONFIG SET maxmemory 4 maxmemory-policy allkeys-lru")
+    assert "needs an explicit unit" in wire.call("CONFIG SET maxmemory 4 maxmemory-policy allkeys-lru")
     assert [b"maxmemory", b"0", b"maxmemory-policy", b"noeviction"] == wire.call("CONFIG GET maxmemory*")
     assert [b"OK"] * 3 == wire.pipeline(*[f"CONFIG SET maxmemory {size}" for size in ("4b", 1 << 20, 0)])

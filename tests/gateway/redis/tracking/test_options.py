@@ -187,7 +187,7 @@ def test_messages_are_bounded() -> None:
     for number in range(10):
         tracking.invalidate(("redis-0", bytes([number]) * (MESSAGE_BYTES_MAX // 8)))
     assert [None] == reader.take()
-    assert "may track 128 prefixes" in writer.call("CLIENT TRACKING ON BCAST" + " PREFIX a" * 129)
+    assert "may track at most 128 prefixes" in writer.call("CLIENT TRACKING ON BCAST" + " PREFIX a" * 129)
     reader.wire.get_write_buffer_size = lambda: BACKLOG_BYTES_MAX + 1
     assert b"OK" == writer.call("SET k 1")
     writer.servers.until(lambda: reader.wire.closed)

@@ -72,7 +72,7 @@ class FoundKeys:
         size, bytes_max = command_memory(keys), self._client.env.limits.batch_reply_bytes_max
         if self._size + size > bytes_max:
             raise BatchTooLarge(
-                f"the keys take more than limits.batch_reply_bytes_max, {bytes_max} bytes: use SCAN with a small COUNT"
+                f"the keys exceed limits.batch_reply_bytes_max ({bytes_max} bytes): use SCAN with a small COUNT"
             )
         self.keys += keys
         self._size += size

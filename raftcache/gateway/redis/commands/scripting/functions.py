@@ -395,7 +395,7 @@ def _registered_libraries(sources: dict[str, bytes], reply: bytes) -> Steps:
         for at in range(0, len(parts), 4):
             position, name, flags, description = parts[at : at + 4]
             if not re.match(NAME_PATTERN, name.decode()):
-                raise InvalidRequest(f"the name of a function has at most {SHEBANG_BYTES_MAX} characters")
+                raise InvalidRequest(f"the name of a function may have at most {SHEBANG_BYTES_MAX} characters")
             known_flags = tuple([flag.decode() for flag in FLAGS if flag in flags])
             function = LibraryFunction(name.decode(), description[1:] if description else None, known_flags)
             functions[int(position)].append(function)

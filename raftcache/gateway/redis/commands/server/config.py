@@ -67,7 +67,9 @@ def _matching_settings(settings: dict[str, str], globs: list[bytes]) -> Steps:
 def _check_config_set(limits: LimitsSection, pairs: list[bytes]) -> None:
     """Raises `InvalidRequest` for a setting that cannot be changed."""
     if not len(pairs) % 2 and any(text(name).lower() not in _CHANGEABLE for name in pairs[::2]):
-        raise refusal(f"ERR CONFIG SET changes only {', '.join(_CHANGEABLE)}; see `raftcache config` for the rest")
+        raise refusal(
+            f"ERR CONFIG SET changes only {', '.join(_CHANGEABLE)}; see `raftcache config` for other settings"
+        )
 
 
 def _config_set(client: RedisClient, pairs: list[bytes]) -> object:
@@ -135,7 +137,10 @@ def _parse_memory(value: str) -> int:
         raise _invalid(MAXMEMORY, "argument must be a memory value")
     size = int(match[1]) * _UNITS[match[2]]
     if not match[2] and 0 < size < _UNITS["mb"]:  # Redis warns below the same size.
-        raise _invalid(MAXMEMORY, f"a limit below 1mb needs its unit, because it may evict all keys: {size}b, {size}mb")
+        raise _invalid(
+            MAXMEMORY,
+            f"a limit below 1mb needs an explicit unit, because it may evict all keys: write {size}b or {size}mb",
+        )
     return size
 
 

@@ -111,7 +111,7 @@ def _command_list(client: RedisClient, options: ArgumentReader) -> object:
         kind, glob = keyword(options.take()), keyword(options.take()).lower()
     options.finish()
     if kind == b"ACLCAT":
-        raise refusal("ERR raftcache has no ACL categories, because its roles grant rights on keys")
+        raise refusal("ERR raftcache has no ACL categories, because its roles grant permissions on keys")
     if kind not in (b"PATTERN", b"MODULE"):
         raise CommandError(SYNTAX_ERROR)
     return list(filter(GlobPattern(glob).matches, _all_commands(client))) if kind == b"PATTERN" else []

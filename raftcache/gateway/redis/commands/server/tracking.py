@@ -82,7 +82,9 @@ def _merge_prefixes(added: tuple[bytes, ...], *, existing: tuple[bytes, ...]) ->
     Raises: `CommandError` if there are too many prefixes, or one prefix begins with another.
     """
     if len(added + existing) > PREFIXES_MAX or sum(map(len, added + existing)) > PREFIXES_BYTES_MAX:
-        raise CommandError(f"ERR a client may track {PREFIXES_MAX} prefixes with {PREFIXES_BYTES_MAX} bytes in all")
+        raise CommandError(
+            f"ERR a client may track at most {PREFIXES_MAX} prefixes, with {PREFIXES_BYTES_MAX} bytes in total"
+        )
     overlapping = _overlapping(added + existing)
     for position, prefix in enumerate(added):
         if prefix not in overlapping:

@@ -89,7 +89,7 @@ PIPELINED_MAX: Final = 128
 PIPELINED_BYTES_MAX: Final = 32 << 10
 """A client's larger message waits for the reply to the one before it, so that its timeout does not begin earlier."""
 
-_NO_MAJORITY: Final = "this node reaches no majority of the nodes of the catalog (shard 0): use another node"
+_NO_MAJORITY: Final = "this node cannot reach a majority of the nodes of the catalog (shard 0): use another node"
 
 
 class _NodesRequest:
@@ -374,7 +374,7 @@ class SubscriberNodes:
         reason, here = _NO_MAJORITY, self._env.node_id
         if request.missing:
             node = min(request.missing - {here} or request.missing)
-            reason = f"node {node} may have subscribers, and is silent or far behind: see `raftcache status`"
+            reason = f"node {node} may have subscribers, but is unresponsive or far behind: see `raftcache status`"
         request.error = Unavailable(reason) if request.is_query else OutcomeUnknown(reason)
         request.missing &= set() if request.is_query else request.pending & {here}
         self._maybe_finish(request)

@@ -54,7 +54,7 @@ SUBSCRIPTION_BYTES: Final = 400
 COMPILED_BYTES_PER_BYTE: Final = 32
 """The memory of a compiled pattern, for each byte of its text."""
 
-_NO_ROOM: Final = "this user's undelivered messages hold too much of the memory for requests"
+_NO_ROOM: Final = "this user's undelivered messages use too much of the memory for requests"
 
 
 def encode_push(parts: list[object], protocol: int) -> bytes:
@@ -95,7 +95,7 @@ class PubSub:
 
     def _disconnect_all(self) -> None:
         """Disconnects all subscribers, because publishers may no longer know that this node has any."""
-        reason = "subscribers are disconnected, because this node was paused or cut off from the catalog (shard 0)"
+        reason = "subscribers were disconnected, because this node was paused or cut off from the catalog (shard 0)"
         for client in [each for each in self._connected.values() if each.subscriptions]:
             self.disconnect(client, reason)
 
@@ -144,7 +144,7 @@ class PubSub:
             for name in list(names):
                 allowed = access.usable and access.may_subscribe(name, is_pattern=kind == PATTERN)
                 if not allowed and name in client.subscriptions.get(kind, {}):
-                    self.disconnect(client, "the subscriber has lost the right to one of its subscriptions")
+                    self.disconnect(client, "the subscriber no longer has permission for one of its subscriptions")
                     return None
                 yield
         return None
