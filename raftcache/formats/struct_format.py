@@ -62,8 +62,8 @@ class MalformedBytes(ValueError):
 def newer_version_error(what: str, *, found: int, known: int) -> UnsupportedVersion:
     """Returns the error for data whose format version `found` is above the `known` one."""
     return UnsupportedVersion(
-        f"{what} has format version {found}, and this release knows versions up to {known}: it was written by a newer "
-        f"release; upgrade this node",
+        f"{what} has format version {found}, but this release supports only versions up to {known}: it was written by "
+        "a newer release; upgrade this node",
         metadata={"found": str(found), "known": str(known)},
     )
 

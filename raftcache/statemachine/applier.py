@@ -54,7 +54,8 @@ a round of probes. The unit is that of `KeyTable.work_bytes`.
 PROBE_WORK_BYTES: Final = 16 << 10
 """The cost, in `KeyTable.work_bytes`, of finding out whether the pages of one record are cached."""
 _STAMP_NOT_NEW = Failure(
-    SessionWindow.reason, "a session has executed or refuses one transaction of the commit; nothing was changed"
+    SessionWindow.reason,
+    "a transaction of the commit was already executed, or was rejected by its session; nothing was changed",
 )
 
 
@@ -319,7 +320,7 @@ class EntryApplier:
         """Returns the session of `stamp` if its write is to be applied, or else its cached reply or a failure."""
         if not self._executor.is_open and shard_of_session(stamp.session) > self._shard:
             # The session may be alive in a child of this shard, of which the sender's node has not heard yet.
-            return Failure(Unavailable.reason, f"session {stamp.session} is of a newer shard; nothing was changed")
+            return Failure(Unavailable.reason, f"session {stamp.session} belongs to a newer shard; nothing was changed")
         return self._sessions.admit(stamp, index, position)
 
     def _reply_to_retry(self, operation: Operation, stamp: SessionStamp, cached: Result) -> Result:

@@ -35,7 +35,8 @@ _STAMP_REUSED: Final = Failure(
 )
 _OTHER_NAMESPACE: Final = Failure(
     SessionExpired.reason,
-    "an earlier attempt went to another namespace, or to this one before it was flushed or replaced; its result is gone",
+    "an earlier attempt went to another namespace, or to this one before it was flushed or replaced; its result is no "
+    "longer available",
 )
 
 

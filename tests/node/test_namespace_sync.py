@@ -235,7 +235,7 @@ def test_a_conversion_ends_the_commands_that_need_one_shard(monkeypatch: pytest.
     scene.servers.tick()
     monkeypatch.undo()
     for wire, commands in zip(wires, pipelines, strict=True):
-        assert "another kind" in str(wire.replies(len(commands))[-1])
+        assert "between pinned and sharded" in str(wire.replies(len(commands))[-1])
 
 
 @pytest.mark.slow
@@ -250,7 +250,7 @@ def test_merged_puts_keep_their_epoch_when_they_are_repeated_singly() -> None:
         requests = decode_requests(call.payload, 0)[1] if call.kind == FORWARD.number else []
         epochs.extend(each.namespaces_epoch for each in requests if isinstance(each.operation, Put))
         if is_merged := any(isinstance(each.operation, PutMany) for each in requests):
-            call.answer(PutResultsDiffer("retry each by itself"))
+            call.answer(PutResultsDiffer("retry each put separately"))
         return is_merged
 
     scene.nodes.hold_calls = record

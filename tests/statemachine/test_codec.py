@@ -185,7 +185,7 @@ def test_every_cut_of_a_batch_is_refused() -> None:
 
 def test_newer_versions_are_refused_with_both_versions() -> None:
     """What a newer release wrote is UnsupportedVersion, which says what was found and what is known."""
-    with pytest.raises(UnsupportedVersion, match="version 8, and this release knows versions up to 7"):
+    with pytest.raises(UnsupportedVersion, match="version 8, but this release supports only versions up to 7"):
         decode_batch(bytes([8]) + encode_batch([], proposed_ms=0)[1:])
 
 

@@ -186,7 +186,7 @@ def test_what_is_no_number_is_not_incremented(shard: Shard, value: bytes) -> Non
     shard.one(Put(b"n", value))
     failure = shard.refused(Increment(b"n"))
     assert "INVALID_REQUEST" == failure.reason
-    assert "not a decimal number" in failure.message
+    assert "not a 64-bit decimal number" in failure.message
 
 
 def test_the_extreme_numbers_are_numbers(shard: Shard) -> None:
@@ -244,7 +244,7 @@ def test_a_refusal_inside_a_transaction_undoes_all_of_it(shard: Shard) -> None:
     failure = shard.refused(Transaction((), (Put(b"{t}a", b"1"), Delete(b"{t}n"), Increment(b"{t}a"))))
     assert "written twice" in failure.message
     failure = shard.refused(Transaction((), (Put(b"{t}a", b"1"), Increment(b"{t}n"))))
-    assert "not a decimal number" in failure.message
+    assert "not a 64-bit decimal number" in failure.message
     assert shard.get(b"{t}a") is None
 
 

@@ -95,7 +95,7 @@ def test_damage_that_a_write_meets_is_no_bug() -> None:
     shard.records.put(record_key, old)
     shard.reload()  # Only a state that was just loaded can take the record for current.
     shard.one(Delete(b"k"))
-    with pytest.raises(Corruption, match="not what had been written"):
+    with pytest.raises(Corruption, match="differed from what had been written"):
         shard.machine.flush()
 
 
@@ -125,7 +125,7 @@ def test_a_page_of_hashes_behind_the_last_slot_is_damage(shard: Shard) -> None:
     shard.records.put(last, seal(last, empty))
     StateMachine(shard.records, LimitsSection())
     shard.records.put(beyond, seal(beyond, empty))
-    with pytest.raises(Corruption, match="is no page of hashes"):
+    with pytest.raises(Corruption, match="is not a valid hash page"):
         StateMachine(shard.records, LimitsSection())
     assert not verify(shard.records).ok
 

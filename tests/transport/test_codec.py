@@ -140,7 +140,7 @@ def test_count_without_bytes_allocates_nothing() -> None:
 def test_newer_section_is_refused_with_both_versions() -> None:
     """A section of a newer format raises `UnsupportedVersion`, which names both versions."""
     encoded = encode((ShardId(1), TimeoutNow(ReplicaId(1), ReplicaId(2), Term(3))))
-    with pytest.raises(UnsupportedVersion, match="version 3, and this release knows versions up to 2"):
+    with pytest.raises(UnsupportedVersion, match="version 3, but this release supports only versions up to 2"):
         decode_section(bytes([SECTION.version + 1]) + encoded[1:])
 
 

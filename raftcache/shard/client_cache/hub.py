@@ -76,7 +76,9 @@ class ClientCacheHub:
         Raises: `Overloaded` if the node has too many caching clients; `InvalidRequest` if the token is in use.
         """
         if token in self.clients:
-            raise InvalidRequest("the token is in use: draw a new one for each stream", metadata={"field": "token"})
+            raise InvalidRequest(
+                "the token is already in use: generate a new one for each stream", metadata={"field": "token"}
+            )
         client, previous = CachingClient(user, self.totals, send, self._on_notice), self.clients.get(previous_token)
         if previous is not None:
             for delegation in list(previous.delegations.values()):
@@ -86,7 +88,8 @@ class ClientCacheHub:
         if not client.may_connect(clients_max):
             self.totals.refusals["limit"] += 1
             raise Overloaded(
-                f"a node serves {clients_max} caching clients, and this user has its share: read without a cache"
+                f"a node serves at most {clients_max} caching clients, and this user has used up its share: read "
+                "without a client cache"
             )
         self.clients[token] = client
         client.count(clients=1)

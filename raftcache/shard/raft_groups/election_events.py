@@ -25,7 +25,7 @@ def on_role_change(replica: Replica, registry: ReplicaRegistry, observer: Observ
         )
     elif election.role is RaftRole.LEADER and raft.term == raft.log.last_term and not raft.leader:
         # A successor would have brought a new term, or its first entry and its name.
-        reason = "no majority responded" if raft.promotable() else "its replica cannot lead any more"
+        reason = "no majority responded" if raft.promotable() else "its replica can no longer lead"
         observer.event("leader_stepped_down", shard=replica.shard, term=raft.term, reason=reason)
     election.role, election.role_since_ns = raft.role, now_ns
 
@@ -44,12 +44,12 @@ def _election_reason(replica: Replica, registry: ReplicaRegistry) -> str:
     if len(replica.raft.configuration.voters) == 1:
         return "it is the only voter"
     if not replica.election.previous_leader:
-        return "no leader was heard since this replica started"
+        return "this replica has not heard from a leader since it started"
     if replica.election.previous_leader == replica.replica_id:
         return "it had stepped down, and has a majority again"
     before = registry.node_name_of(replica.election.previous_leader)
     return (
         f"{before} transferred its leadership"
         if replica.election.by_transfer
-        else f"the leader on {before} fell silent"
+        else f"the leader on {before} stopped responding"
     )

@@ -192,15 +192,16 @@ class LeaderTransfers:
                 )
             if self._is_drained(target):
                 raise PreconditionFailed(
-                    f"node {metadata.display_name(target)} is drained or leaving, so it may not lead"
+                    f"node {metadata.display_name(target)} is drained or leaving the cluster, so it cannot become the "
+                    "leader"
                 )
             to = placed.replica
             if to != replica.replica_id and not replica.raft.is_transfer_candidate(to):
                 raise PreconditionFailed(
-                    f"the replica of shard {shard} on node {metadata.display_name(target)} is down, "
-                    "lags, is verifying its state, or waits for a snapshot"
+                    f"the replica of shard {shard} on node {metadata.display_name(target)} is down, lagging, "
+                    "verifying its database, or waiting for a snapshot"
                 )
-        to = self.transfer(replica, to, reason="an operator asked")
+        to = self.transfer(replica, to, reason="an operator requested it")
         if to == NO_REPLICA:
             raise PreconditionFailed(f"shard {shard} has no other live voter to transfer the leadership to")
         return to
@@ -228,7 +229,7 @@ class LeaderTransfers:
         """
         raft, preferred = replica.raft, shard.replicas[0].replica
         if raft.term <= NEW_SHARD_TERM_MAX and raft.is_transfer_candidate(preferred) and not _attempts_in_term(replica):
-            self.transfer(replica, preferred, reason="that is the preferred node")
+            self.transfer(replica, preferred, reason="the target is the preferred node")
         return raft.lead_transferee == preferred
 
     def _transfer_one_to_preferred(self) -> None:
@@ -293,7 +294,7 @@ class LeaderTransfers:
             return
         if self._may_transfer_to_preferred(replica, shard):
             replica.transfer.to_preferred_at_ns = self._env.clock.monotonic_ns()
-            self.transfer(replica, preferred, reason="that is the preferred node")
+            self.transfer(replica, preferred, reason="the target is the preferred node")
 
     # --- Away from a disk that is full or slow ------------------------------------------------------------------------
 

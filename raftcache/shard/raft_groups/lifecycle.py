@@ -440,7 +440,9 @@ class ReplicaLifecycle:
                 self._observer.event("state_discarded", shard=replica.shard, bytes=replica.state.file_bytes())
                 replica.state.discard()
                 return
-            self._stop_for_rebuild(replica, "its state makes room for a snapshot", from_peers=not outdated)
+            self._stop_for_rebuild(
+                replica, "its database is discarded to free space for a snapshot", from_peers=not outdated
+            )
             self._reopen_soon(replica)
             if outdated:
                 replica.state.mark_outdated()
@@ -457,14 +459,14 @@ class ReplicaLifecycle:
                     self._wal.sync()
             self._reopen(replica)
 
-        self._stop_for_rebuild(replica, "its old log entries make room for a snapshot")
+        self._stop_for_rebuild(replica, "its old log entries are discarded to free space for a snapshot")
         self._log.between_syncs(f"reopen {replica.replica_id}", compact_and_reopen)
 
     def _stop_for_rebuild(self, replica: Replica, reason: str, *, from_peers: bool = False) -> None:
         """Stops a replica that is about to be opened again, and fails its requests so that they go to another node."""
         replica.stop_for_rebuild(reason, from_peers=from_peers)
         self._log.drop(replica)
-        replica.fail_requests(Unavailable(f"shard {replica.shard} rebuilds its state on this node: {reason}"))
+        replica.fail_requests(Unavailable(f"shard {replica.shard} is rebuilding its database on this node: {reason}"))
 
     def _reopen_soon(self, replica: Replica) -> None:
         """Schedules opening a stopped replica again from its checkpoint, between two syncs of the log."""

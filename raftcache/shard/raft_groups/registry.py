@@ -338,7 +338,7 @@ class ReplicaRegistry:
         metadata = {"shard": str(shard)}
         leader = self.remote_leader(shard)
         if leader is None:
-            return NotLeader(f"shard {shard} has no known leader here; retry", metadata=metadata)
+            return NotLeader(f"this node does not know the leader of shard {shard}; retry", metadata=metadata)
         metadata |= {"leader_node": str(leader), "leader_address": self.client_address(leader)}
         return NotLeader(f"shard {shard} is led by node {leader} at {metadata['leader_address']}", metadata=metadata)
 

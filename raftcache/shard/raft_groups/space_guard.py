@@ -202,7 +202,7 @@ class SpaceGuard:
             low = f"{free // MIB} MiB are free, less than storage.disk_free_bytes_min ({floor / MIB:.0f} MiB)"
         self.refuses_deletes = bool(low) and log.wal.is_low_on_space
         if low and not self.disk_low:
-            self.disk_low = f"the disk of this node is full: {low}; writes are refused until space is freed"
+            self.disk_low = f"the disk of this node is full: {low}; writes are rejected until space is freed"
             env.observer.event("disk_low", reason=self.disk_low)
         elif not low and self.disk_low:
             self.disk_low = ""
@@ -258,9 +258,9 @@ class SpaceGuard:
         free, reserve = env.memory_free(), env.settings.memory_reserve_bytes
         if free < reserve and not self.memory_low:
             self.memory_low = (
-                f"the memory of this node is full: less than {reserve // MIB} MiB are left; writes are refused "
-                "until memory is freed: raise limits.memory_bytes_max or the container's limit, or move shards or "
-                "clients away"
+                f"the memory of this node is full: less than {reserve // MIB} MiB are left; writes are rejected until "
+                "memory is freed: raise limits.memory_bytes_max or the container's limit, or move shards or clients "
+                "to other nodes"
             )
             env.observer.event("memory_low", reason=self.memory_low)
         elif self.memory_low and free >= reserve + reserve // 4:

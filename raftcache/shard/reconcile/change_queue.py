@@ -69,7 +69,9 @@ class ChangeQueue:
         self.remove(change)  # A restarted node uses its numbers again.
         queue = self._privileged if author.is_privileged else self._ordinary
         if len(queue.groups.get(author.name, ())) >= WAITING_MAX:
-            on_admitted(Overloaded(f"{WAITING_MAX} of your changes of the cluster metadata are waiting; try again"))
+            on_admitted(
+                Overloaded(f"{WAITING_MAX} of your changes to the cluster metadata are already waiting; try again")
+            )
             return
         self._waiting[change] = _WaitingChange(on_admitted, self._clock.monotonic_ns() + WAIT_NS_MAX)
         queue.add(change, author.name)

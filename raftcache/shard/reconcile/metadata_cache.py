@@ -51,7 +51,7 @@ class MetadataCache:
             self._observer.event(
                 "bad_request_from_node",
                 from_node=registry.node,
-                error=f"the metadata is of another cluster, {document.cluster}",
+                error=f"the metadata belongs to another cluster, {document.cluster}",
             )
             return
         was_removed = registry.removed

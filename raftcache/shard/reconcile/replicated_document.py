@@ -241,7 +241,10 @@ class ReplicatedDocument(Generic[D]):
         """Tries again after a lost race, or after a write with an unknown outcome."""
         update.in_doubt = update.in_doubt or not has_lost_race
         if update.attempts == UPDATE_ATTEMPTS_MAX:
-            self._fail(update, Unavailable("other changes of the cluster metadata kept coming first; try again"))
+            self._fail(
+                update,
+                Unavailable("the change repeatedly conflicted with other changes to the cluster metadata; try again"),
+            )
         elif has_lost_race:
             self._queue_at_leader(update)
         else:
@@ -249,7 +252,7 @@ class ReplicatedDocument(Generic[D]):
 
     def _fail(self, update: _Update[D], error: RaftCacheError) -> None:
         if update.in_doubt:
-            error = OutcomeUnknown(f"the catalog (shard 0) got the change and did not confirm it: {error.message}")
+            error = OutcomeUnknown(f"the catalog (shard 0) received the change but did not confirm it: {error.message}")
         self._finish(update, _explained(error))
 
     def _finish(self, update: _Update[D], outcome: D | RaftCacheError) -> None:
@@ -266,7 +269,11 @@ class ReplicatedDocument(Generic[D]):
         settings, size = self._env.settings, operation.request_bytes()
         # An entry that does not fit into a frame could never be replicated, and would stop the catalog for good.
         if size + max(settings.raft.entry_bytes_max, settings.raft.append_bytes_max) > settings.limits.frame_bytes_max:
-            done(BatchTooLarge(f"this change of the cluster metadata takes {size} bytes, too many for one log entry"))
+            done(
+                BatchTooLarge(
+                    f"this change to the cluster metadata has {size} bytes, which is too large for one log entry"
+                )
+            )
             return
 
         def on_result(result: object) -> None:
@@ -311,7 +318,12 @@ class ReplicatedDocument(Generic[D]):
             if not isinstance(result, GetResult):
                 done(_as_error(result))
             elif (result.entry.version if result.entry is not None else 0) < epoch_min:
-                done(Unavailable(f"this node's copy has epoch {epoch_min}, which the catalog has not reached"))
+                done(
+                    Unavailable(
+                        f"this node's copy of the cluster metadata has epoch {epoch_min}, which the catalog has not "
+                        "reached"
+                    )
+                )
             elif result.entry is None:
                 done(None)
             elif result.entry.value:

@@ -229,8 +229,9 @@ class ConsistencyCheck:
             self._lifecycle.stop(
                 replica,
                 ReplicaDiverged(
-                    f"at index {index} its state differs again from that of the majority, though it was fetched from there: "
-                    "this is a bug, not damage, or releases that do not work together; report it with the logs of all nodes"
+                    f"at index {index} its database differs again from that of the majority, although it was just "
+                    "copied from the majority. The cause is a bug or incompatible releases rather than disk "
+                    "corruption: report it with the logs of all nodes"
                 ),
             )
         else:

@@ -123,7 +123,7 @@ class LogRefill:
         if floor is None or not raft.log_incomplete or replica.stopped:
             return ""
         upto = "an unknown index" if floor[1] == OPEN_END else floor[1]
-        lacks = f"its damaged log ends at entry {raft.last_index}, and reached {upto} in term {floor[0]}"
+        lacks = f"its damaged log ends at entry {raft.last_index}, but previously reached {upto} in term {floor[0]}"
         refill = self._refill_of(replica)
         if not raft.may_repair_log() or self._next_fetch(refill) is not None:
             return f"{lacks}; it is being refilled"

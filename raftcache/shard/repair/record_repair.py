@@ -143,7 +143,7 @@ class RecordRepair:
         """Returns a warning for `raftcache status` if a record was repaired within the last day."""
         if not self._repairs or self._env.clock.monotonic_ns() - self._repaired_ns > NOTICE_NS:
             return []
-        return [f"check its disk: it has repaired damaged records ({self._repairs} since the start)"]
+        return [f"check its disk: it has repaired damaged records ({self._repairs} since it started)"]
 
     def _describe(self, key: bytes) -> str:
         """Returns what an operator knows the record with the stored `key` as. A page does not name its collection."""
@@ -310,14 +310,14 @@ class RecordRepair:
         elif machine is not None and machine.table.records.is_buffered(attempt.key):
             self._checkpointer.request(replica, anew=True)
         elif attempt.is_superseded:
-            self._lifecycle.give_up_state(replica, f"{reason}; the other replicas have overwritten it since")
+            self._lifecycle.give_up_state(replica, f"{reason}; the other replicas have since overwritten it")
         elif found.is_lost_everywhere and (blocks_log or plan.has_unreadable_page):
             keys = f"[{plan.missing.lo[:80]!r}, {plan.missing.hi[:80]!r})"
             self._lifecycle.give_up_state(replica, f"{reason}; no replica has all records in {keys}")
         elif blocks_log:
             # A state that waits in the middle of an entry would hold up the checkpoints of the node's other replicas.
             found.has_stopped_replica = True
-            self._lifecycle.restart(replica, f"{reason}; it waits for a copy from another replica")
+            self._lifecycle.restart(replica, f"{reason}; it is waiting for a copy from another replica")
         elif not plan.has_unreadable_page:
             found.leaf_end = plan.missing.hi
             if is_lost and not found.lost_message:

@@ -179,7 +179,8 @@ class Scrubber:
         if not self._findings or self._clock.monotonic_ns() - self._found_ns > NOTICE_NS:
             return []
         return [
-            f"check its disk: the scrub has found damage ({self._findings} since the start; its log names the files)"
+            f"check its disk: the scrub has found damage ({self._findings} since the node started; its log lists the "
+            "files)"
         ]
 
     def _continue(self) -> None:
@@ -222,7 +223,7 @@ class Scrubber:
                 if self._files.repair(path):
                     repaired.append(path)
             except OSError as error:
-                self._report(path, f"it cannot be written again: {error}")
+                self._report(path, f"it cannot be rewritten: {error}")
         for path in repaired:
             self._report(path, "its content has changed on disk; it was rewritten from memory")
 

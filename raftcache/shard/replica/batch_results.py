@@ -82,7 +82,7 @@ class _ResultReader:
         if isinstance(last, Failure) and 1 == len({type(single) is Failure and single.reason for single in singles}):
             # All failed for one reason, such as an expired session, so nothing was applied.
             return last
-        return PutResultsDiffer(f"shard {self._shard}: the puts have different results; retry each by itself")
+        return PutResultsDiffer(f"shard {self._shard}: the puts have different results; retry each put separately")
 
 
 def _unmerge(result: PutManyResult, shard: ShardId) -> Iterator[Result]:

@@ -422,8 +422,8 @@ class PendingReads:
     def _refuse_unknown(self, request: Request) -> None:
         """Refuses a stale read that may miss writes. If a leader is known, the router retries it there."""
         unknown = Unavailable(
-            f"this node has heard from no leader of shard {self._shard} since it started, "
-            "so it cannot tell whether it is missing keys",
+            f"this node has not heard from a leader of shard {self._shard} since it started, so it cannot tell "
+            "whether it is missing keys",
             metadata={"shard": str(self._shard)},
         )
         if self._raft.leader == NO_REPLICA:

@@ -117,7 +117,7 @@ class BackupCopies:
         idle = {backup for backup, heard_ns in self._last_request_ns.items() if now_ns - heard_ns > INTERRUPTED_NS}
         if not any(held.is_retained for (backup, _), held in self._held.items() if backup in idle):
             return []
-        return ["an interrupted backup holds disk space until it is resumed, or for ten minutes"]
+        return ["an interrupted backup uses disk space until it is resumed, for at most ten minutes"]
 
     # --- Requests -----------------------------------------------------------------------------------------------------
 

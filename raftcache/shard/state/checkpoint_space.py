@@ -177,7 +177,7 @@ class CheckpointSpace:
         if room := self._replay_room_bytes(replica):
             self._replays[replica.replica_id] = checkpoint.index, room
             self._env.observer.event("state_replayed", shard=replica.shard, index=checkpoint.index)
-            self._lifecycle.restart(replica, "it applies its log again in smaller steps, because the disk is full")
+            self._lifecycle.restart(replica, "it is replaying its log in smaller steps, because the disk is full")
 
     def _replay_room_bytes(self, replica: Replica) -> int:
         """Returns the free space and pages that the replica would have at its checkpoint, or 0 if going back there would

@@ -61,8 +61,8 @@ class CommitSpace:
         room -= sum([other for key, other in reserved.items() if key != commit_id])
         if needed > room:
             raise StorageFull(
-                f"the disks of shard {leader.shard} are too full for a command of this size ({max(0, room) // MIB} MiB are "
-                "left for it), so nothing was changed: divide it into smaller commands, or free some space"
+                f"the disks of shard {leader.shard} are too full for a command of this size ({max(0, room) // MIB} "
+                "MiB are left for it), so nothing was changed: split it into smaller commands, or free some space"
             )
         if commit_id in reserved:
             reserved[commit_id] = needed

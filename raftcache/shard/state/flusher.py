@@ -338,8 +338,9 @@ class Flusher:
             self._store(replica)
         if full and not replica.space.local_refusal:
             replica.space.local_refusal = (
-                f"the state of shard {replica.shard} takes {taken} bytes, near storage.shard_bytes_max ({limit}): delete keys, "
-                "raise that setting, or let a namespace evict: `raftcache namespace set default --evict s3fifo`"
+                f"the database of shard {replica.shard} uses {taken} bytes, which is close to storage.shard_bytes_max "
+                f"({limit}): delete keys, raise that setting, or enable eviction for a namespace: `raftcache "
+                "namespace set default --evict s3fifo`"
             )
             observer.event("state_full", shard=replica.shard, reason=replica.space.local_refusal)
         elif replica.space.local_refusal and not full:

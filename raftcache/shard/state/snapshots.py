@@ -136,7 +136,7 @@ class SnapshotTransfers:
         records = replica.state.install(snapshot)
         self._observer.event("snapshot_installed", shard=replica.shard, index=snapshot.index)
         if records is None:
-            self._lifecycle.restart(replica, "it builds the indexes of its snapshot")
+            self._lifecycle.restart(replica, "it is building the indexes of its snapshot")
             return
         machine = self._env.load_machine(replica.state, records)
         assert machine.applied_index == snapshot.index, (

@@ -176,7 +176,7 @@ class WritePacer:
     def notices(self) -> list[str]:
         """Returns a notice for `raftcache status` if this node slows writes."""
         short = any(transfer.is_short and not transfer.is_stalled for transfer in self._transfers.values())
-        return ["it slows writes, so that its disk space lasts until a snapshot or backup is sent"] if short else []
+        return ["it is slowing writes to avoid filling its disk while it sends a snapshot or backup"] if short else []
 
     def tick(self) -> None:
         """Updates the allowances, and sends each shard's limit for the next tick to its leader."""

@@ -249,8 +249,8 @@ def _compacted_error(fetch: _PageFetch) -> Compacted:
 def _ancestor_unavailable_error(fetch: _PageFetch) -> Unavailable:
     """Returns the error for a fetch from an ancestor that does not respond, but may still have the changes."""
     return Unavailable(
-        f"no replica of shard {fetch.source}, which has the changes after revision {fetch.after}, responds: "
-        "resume from the position, on any node",
+        f"no replica of shard {fetch.source}, which has the changes after revision {fetch.after}, is responding: "
+        "resume the watch from its last position on any node",
         metadata={"shard": str(fetch.shard)},
     )
 

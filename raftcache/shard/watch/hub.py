@@ -120,14 +120,14 @@ class WatchHub:
         share = share or self.cursors.share_of(NO_OWNER)
         if not share.allows(len(slots), self._cursors_max):
             raise Overloaded(
-                f"this node serves {self._cursors_max} watchers, counted once per shard, and this client has its share: "
-                "use another node"
+                f"this node serves at most {self._cursors_max} watchers, counted once per shard, and this client has "
+                "used up its share: use another node"
             )
         start = WatchPosition.decode(position) if position else WatchPosition(metadata.cluster, [(0, SLOT_COUNT, 0)])
         if start.cluster != metadata.cluster:
             raise bad_position_error("comes from another cluster")
         if position and start.namespace != selection.namespace:
-            raise bad_position_error("comes from another namespace, or from a dropped one of this name")
+            raise bad_position_error("comes from another namespace, or from a dropped namespace with the same name")
         watcher = Watcher(selection, sink, share, metadata.cluster, progress_ns=progress_ms * NS_PER_MS)
         for namespace in metadata.namespaces.by_name.values():
             if namespace.number == selection.namespace:
@@ -231,7 +231,9 @@ class WatchHub:
         """Reports an exception of a sink, which is a bug, and queues the end of its watcher."""
         self._observer.event("replies_lost", reason=f"{type(error).__name__}: {error}")
         self._queue_work(
-            self._end_all([watcher], RaftCacheError("a bug in this node has ended the watcher; see its log"))
+            self._end_all(
+                [watcher], RaftCacheError("the watch was closed because of a bug in this node; see the node's log")
+            )
         )
 
     def _end_all(self, watchers: list[Watcher], error: RaftCacheError) -> Iterator[int]:
@@ -288,7 +290,8 @@ class WatchHub:
                 self.end(watcher, Unavailable(f"the current revision of shard {feed.shard} cannot be read: {result}"))
             elif cursor.start_max > result.revision:
                 self.end(
-                    watcher, bad_position_error(f"lies ahead of shard {feed.shard}, which is at {result.revision}")
+                    watcher,
+                    bad_position_error(f"is ahead of shard {feed.shard}, which is at revision {result.revision}"),
                 )
             elif not watcher.ended:
                 feed.newest_revision = max(feed.newest_revision, result.revision)
@@ -332,7 +335,9 @@ class WatchHub:
                 if not spans:
                     self.end(watcher, _no_owner_error())
                 elif self.cursors.total + len(spans) - 1 > CURSORS_AFTER_SPLIT_FACTOR * self._cursors_max:
-                    self.end(watcher, Overloaded("splits have left this node with too many watchers: use another node"))
+                    self.end(
+                        watcher, Overloaded("this node has too many watchers after shard splits: use another node")
+                    )
                 else:
                     self._replace(cursor, spans)
             yield WATCHER_COST // 4
@@ -411,7 +416,9 @@ class WatchHub:
     def _check_watchers(self) -> Iterator[int]:
         """Ends the watchers that cannot be served or read too slowly, and tells the others their progress when due."""
         if self._registry.removed:
-            removed = Unavailable("this node was removed from the cluster: resume from the position, on another node")
+            removed = Unavailable(
+                "this node was removed from the cluster: resume the watch from its last position on another node"
+            )
             yield from self._end_all(list(self.watchers), removed)
         listed = self._registry.metadata.namespaces
         if listed.epoch != self._namespaces_epoch:
@@ -427,7 +434,9 @@ class WatchHub:
         for watcher in [each for each in self.watchers if each.paused or each.progress_ns]:
             if watcher.paused and now_ns - watcher.paused_ns > PAUSE_NS_MAX:
                 self.too_slow += 1
-                self.end(watcher, Overloaded("the watcher does not read its events: resume from its position"))
+                self.end(
+                    watcher, Overloaded("the client is not reading its events: resume the watch from its last position")
+                )
                 yield WATCHER_COST
             elif watcher.progress_ns and 0 < watcher.progress_due_ns <= now_ns and not watcher.ended:
                 watcher.progress_due_ns = now_ns + watcher.progress_ns
@@ -457,6 +466,7 @@ def _no_owner_error() -> Unavailable:
 def _no_leader_error(shard: ShardId) -> Unavailable:
     """Returns the error for watchers that may be missing changes, because their shard's leader is silent."""
     return Unavailable(
-        f"this node has had no contact with a leader of shard {shard} for an election timeout: resume from the position, on any node",
+        f"this node has had no contact with a leader of shard {shard} for an election timeout: resume the watch from "
+        "its last position on any node",
         metadata={"shard": str(shard)},
     )

@@ -49,8 +49,9 @@ _KEY_REUSED: Final = Failure(
 )
 _FULL: Final = Failure(
     Overloaded.reason,
-    "the results of this user's recent writes with an idempotency-key fill the user's part of the shard or the node: "
-    "retry when older ones have expired, raise limits.idempotency_bytes_max, or give the nodes more disk and memory",
+    "the results of this user's recent writes with an idempotency-key have used up the user's share of the shard or "
+    "the node: retry when older results have expired, raise limits.idempotency_bytes_max, or give the nodes more disk "
+    "space and memory",
 )
 _OUT_OF_ORDER: Final = Failure(Overloaded.reason, "an earlier write of the batch is not applied yet")
 """The router would retry `Unavailable` in vain, and hold up other requests. Only the whole batch can be repeated."""

@@ -74,8 +74,9 @@ def check_lease(lease: int, namespace: int, key: bytes) -> None:
     """Checks that `key` lies in the slot of `lease`. A `lease` of 0 passes. Raises: `InvalidRequest`, `CrossSlot`."""
     if lease and slot_of_lease(lease) != (slot := slot_in(namespace, key)):
         raise CrossSlot(
-            f"{describe_key(key)} lies in slot {slot}, and lease {lease} in slot {slot_of_lease(lease)}: grant the lease for this "
-            "key, and give all its keys a common part in braces, such as {worker1}address and {worker1}load",
+            f"{describe_key(key)} is in slot {slot}, but lease {lease} is in slot {slot_of_lease(lease)}: grant the "
+            "lease for this key, and give all its keys the same hash tag (a common part in braces), such as "
+            "{worker1}address and {worker1}load",
             metadata={"slot": str(slot), "other_slot": str(slot_of_lease(lease))},
         )
 

@@ -34,7 +34,10 @@ def first_revision(*, saved: int, saved_ms: int, now_ms: int) -> int:
     by_clock = RESTORED_MIN + REVISIONS_PER_MS * max(0, now_ms - COUNTED_FROM_MS)
     by_backup = saved + LOADING_REVISIONS + REVISIONS_PER_MS * max(0, now_ms - saved_ms)
     if max(by_clock, by_backup) > RESTORED_MAX:
-        raise PreconditionFailed(f"this node's clock says {now_ms} ms since 1970, which leaves no revisions: set it")
+        raise PreconditionFailed(
+            f"this node's clock ({now_ms} ms since 1970) is too far ahead to derive revisions from it: correct the "
+            "clock"
+        )
     return max(by_clock, by_backup)
 
 

@@ -24,7 +24,7 @@ time of the general encoding.
 """
 _PLAIN_BYTES: Final = _PLAIN.size
 
-RETRIED_FAILURE: Final = "the first attempt of this command was refused for this reason; nothing was changed"
+RETRIED_FAILURE: Final = "the first attempt of this command was rejected for this reason; nothing was changed"
 
 
 def encode_result(result: Result) -> bytes:

@@ -52,7 +52,7 @@ class WatchPosition:
             data = base64.b64decode(token, b"-_", validate=True)
             version, cluster, namespace = _HEAD.unpack_from(data)
             if version != _VERSION or len(data) > _HEAD.size + SLOT_COUNT * _SPAN.size:
-                raise bad_position_error("is not one that this release gives out")
+                raise bad_position_error("was not issued by this release")
             spans = sorted([(lo, hi, revision) for lo, hi, revision in _SPAN.iter_unpack(data[_HEAD.size :])])
         except (ValueError, struct.error) as error:
             raise bad_position_error("is damaged") from error
@@ -79,7 +79,7 @@ class WatchPosition:
         if sum([hi - lo for lo, hi, _ in cut]) != sum([hi - lo for lo, hi in ranges]):
             raise bad_position_error("comes from a watch of other keys")
         if len(cut) > SPANS_PER_RANGE_MAX * len(ranges):
-            raise bad_position_error("does not fit the shards of this cluster")
+            raise bad_position_error("does not match the shards of this cluster")
         return cut
 
     def divide_like(self, later: "WatchPosition") -> None:
@@ -94,5 +94,6 @@ class WatchPosition:
 def bad_position_error(why: str) -> InvalidRequest:
     """Returns the error for an unusable resume token. `why` completes the sentence "the position ..."."""
     return InvalidRequest(
-        f"the position {why}: watch from now, and list the keys again", metadata={"field": "position"}
+        f"the position {why}: start a new watch without a position, and list the keys again",
+        metadata={"field": "position"},
     )

@@ -71,7 +71,7 @@ class Condition:
         check_value(self.value, limits)
         check_integer("number of a condition", self.number, lo=0)
         if self.kind is ConditionKind.GUARD and not (self.number and self.value):
-            raise InvalidRequest("a guard needs the name of a lock, and its token", metadata={"field": "guard"})
+            raise InvalidRequest("a guard needs the name of a lock and its fencing token", metadata={"field": "guard"})
         if self.kind in (ConditionKind.ABSENT, ConditionKind.EXISTS) and self.comparison != Comparison.EQUAL:
             raise InvalidRequest(f"{self.kind.name} is not a comparison: leave `comparison` at EQUAL")
 

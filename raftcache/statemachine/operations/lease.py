@@ -95,7 +95,7 @@ class GrantLease(LeaseOperation):
         check_namespace(self.namespace, internal=False)
         if not 0 < self.ttl_ms <= TTL_MS_MAX:
             raise InvalidRequest(
-                f"the lease's TTL is {self.ttl_ms} ms; it must lie between 1 ms and 100 years",
+                f"the lease's TTL is {self.ttl_ms} ms; it must be between 1 ms and 100 years",
                 metadata={"field": "ttl_ms"},
             )
         return slot_in(self.namespace, self.key)
@@ -200,7 +200,8 @@ class Lock(LeaseOperation):
     def check(self, limits: LimitsSection, *, internal: bool = False) -> Slot:
         if len(self.value) > LOCK_VALUE_BYTES_MAX:
             raise ValueTooLarge(
-                f"the value of a lock has at most {LOCK_VALUE_BYTES_MAX} bytes, and this one has {len(self.value)}",
+                f"the value of a lock may have at most {LOCK_VALUE_BYTES_MAX} bytes, but this one has "
+                f"{len(self.value)}",
                 metadata={"limit": str(LOCK_VALUE_BYTES_MAX), "actual": str(len(self.value))},
             )
         return GrantLease(self.name, self.ttl_ms, self.namespace).check(limits)

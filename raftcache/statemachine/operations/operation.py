@@ -134,7 +134,9 @@ class Operation:
 def check_internal(operation: Operation, *, internal: bool) -> None:
     """Guards an operation that only nodes may send: raises `InvalidRequest` unless its sender is `internal`."""
     if not internal:
-        raise InvalidRequest(f"{type(operation).__name__} is a command of the cluster itself; clients cannot send it")
+        raise InvalidRequest(
+            f"{type(operation).__name__} is an internal command of the cluster; clients cannot send it"
+        )
 
 
 class ReadOperation(Operation):

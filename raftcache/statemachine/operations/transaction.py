@@ -150,7 +150,8 @@ class Transaction(Operation):
             reply_bytes += value_bytes(result)
             if reply_bytes > TRANSACTION_REPLY_BYTES_CEILING:
                 raise BatchTooLarge(
-                    f"the transaction's results have more than {TRANSACTION_REPLY_BYTES_CEILING} bytes; read less in it"
+                    f"the transaction's results exceed {TRANSACTION_REPLY_BYTES_CEILING} bytes: read less data in one "
+                    "transaction"
                 )
             results.append(result)
         # All of it happens at one revision, and only now is it known whether that is a new one.
@@ -163,8 +164,8 @@ def _cross_slot(one: tuple[Slot, bytes], other: tuple[Slot, bytes]) -> CrossSlot
     """Returns the error for a transaction whose keys lie in different slots, given two of them as `(slot, key)`."""
     (slot, key), (other_slot, other_key) = one, other
     return CrossSlot(
-        f"the transaction's keys {describe_key(key)} (slot {slot}) and {describe_key(other_key)} (slot {other_slot}) lie in two slots, "
-        f"and a transaction stays in one: give its keys a common part in braces, which alone then decides the slot, such "
-        f"as {{user1}}name and {{user1}}mail",
+        f"the transaction's keys {describe_key(key)} (slot {slot}) and {describe_key(other_key)} (slot {other_slot}) "
+        "are in different slots, but a transaction is limited to one slot: give its keys the same hash tag (a common "
+        "part in braces), such as {user1}name and {user1}mail",
         metadata={"slot": str(slot), "other_slot": str(other_slot)},
     )

@@ -132,10 +132,13 @@ def check_capacity(table: KeyTable, lease: int, joining: list[LeasedKey]) -> Non
     count, size = measure_members(table.lease_members(lease), joining)
     if size > LEASE_KEY_BYTES_MAX:
         raise InvalidRequest(
-            f"the keys of a lease have at most {LEASE_KEY_BYTES_MAX} bytes together, and lease {lease} is full: grant another one"
+            f"the keys of a lease may have at most {LEASE_KEY_BYTES_MAX} bytes in total, and lease {lease} is full: "
+            "grant another lease"
         )
     if count > LEASE_KEYS_MAX:
-        raise InvalidRequest(f"a lease has at most {LEASE_KEYS_MAX} keys, and lease {lease} is full: grant another one")
+        raise InvalidRequest(
+            f"a lease may have at most {LEASE_KEYS_MAX} keys, and lease {lease} is full: grant another lease"
+        )
 
 
 # --- Locks and fences ------------------------------------------------------------------------------------------------
@@ -183,7 +186,8 @@ def check_fence(table: KeyTable, slot: Slot, namespace: int, name: bytes, token:
         highest = int.from_bytes(fence.value[:FENCE_TOKEN_BYTES])
         if highest > token:
             raise Fenced(
-                f"the lock {describe_key(name)} has a newer holder: slot {slot} has seen token {highest}, and refuses {token}; nothing was changed"
+                f"the lock {describe_key(name)} has a newer holder: slot {slot} has seen token {highest}, so it "
+                f"rejects token {token}; nothing was changed"
             )
     return key, token.to_bytes(FENCE_TOKEN_BYTES, "big") + number
 

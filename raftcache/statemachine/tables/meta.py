@@ -66,8 +66,8 @@ class MetaRecord:
         record = records.get(key)
         if record is None:
             raise Corruption(
-                f"the live state has no record {key!r}: it is not a shard's state, or lost part of it; discard it and "
-                f"rebuild it from checkpoint and log, or from the peers"
+                f"the live state has no record {key!r}, so it is incomplete or not the database of a shard; discard "
+                "it and rebuild it from the checkpoint and log, or from the peers"
             )
         return cls.decode(record)
 

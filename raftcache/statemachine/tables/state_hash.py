@@ -226,7 +226,7 @@ class StateHash:
                 raise newer_version_error(f"the hash page {key!r}", found=body[0], known=PAGE_VERSION)
             page = int.from_bytes(key[1:], "big")
             if body[0] != PAGE_VERSION or len(body) != _PAGE.size or page >= SLOT_COUNT // PAGE_SLOTS or len(key) != 3:
-                raise damaged_record_error(key, record, "is no page of hashes")
+                raise damaged_record_error(key, record, "is not a valid hash page")
             state._stored[page] = None
             slots = _SLOT.iter_unpack(body[1:])
             state._pages[page] = HashPage([SlotHash(count, high, low, size) for size, count, high, low in slots])
@@ -239,8 +239,9 @@ def _encode(number: int, slot_hashes: list[SlotHash]) -> bytes:
     for slot, each in enumerate(slot_hashes, number * PAGE_SLOTS):
         if each.count < 0 or (not each.count and each.hash()):
             raise Corruption(
-                f"slot {slot} has {each.count} records, and their hash is {each.hash():#x}: what was replaced or deleted "
-                "was not what had been written; this replica rebuilds from checkpoint and log, or from its peers"
+                f"slot {slot} has {each.count} records, and their hash is {each.hash():#x}: a replaced or deleted "
+                "record differed from what had been written; this replica will be rebuilt from its checkpoint and "
+                "log, or from its peers"
             )
         fields += (each.size, each.count, (each.high + (each.low >> 32)) & _HIGH_BITS, each.low & _LOW_BITS)
     return _PAGE.pack(*fields)

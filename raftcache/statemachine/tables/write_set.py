@@ -191,8 +191,8 @@ class WriteSet:
         self._value_bytes += len(value)
         if self._value_bytes > self._value_bytes_max:
             raise BatchTooLarge(
-                f"the values that the transaction finds at its keys and those that it leaves there have more than "
-                f"{self._value_bytes_max} bytes: split the transaction. Nothing was changed"
+                f"the old and new values of the transaction's keys exceed {self._value_bytes_max} bytes in total: "
+                "split the transaction. Nothing was changed"
             )
 
     def commit(self) -> None:

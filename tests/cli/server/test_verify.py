@@ -212,4 +212,4 @@ def test_damaged_record_promises_no_repair(run: Run, data: Path) -> None:
     state.write_bytes(state.read_bytes().replace(b"secret10", b"secret1O"))
     (damage,) = verified(run, data)["damage"]
     assert "fails its checksum" in damage["reason"]
-    assert "rebuilds" not in damage["reason"]
+    assert "rebuil" not in damage["reason"]

@@ -126,16 +126,16 @@ def test_elections_say_why() -> None:
         return [fields["reason"] for fields in node.observer.of(name) if fields["shard"] == SHARD]
 
     first = nodes.lead()
-    assert ["no leader was heard since this replica started"] == reasons(first, "leader_elected")
+    assert ["this replica has not heard from a leader since it started"] == reasons(first, "leader_elected")
     administer(nodes, first.administration.transfer_leader(SHARD, None))
     second = nodes.lead()
-    assert ["an operator asked"] == reasons(first, "leader_transfer_started")
+    assert ["an operator requested it"] == reasons(first, "leader_transfer_started")
     assert [] == reasons(first, "leader_stepped_down")
     assert [f"n{first.node} transferred its leadership"] == reasons(second, "leader_elected")
     nodes.isolate(second)
     nodes.until(lambda: bool(reasons(second, "leader_stepped_down")), "the leader to give up")
     assert ["no majority responded"] == reasons(second, "leader_stepped_down")
-    assert f"the leader on n{second.node} fell silent" == reasons(nodes.lead(), "leader_elected")[-1]
+    assert f"the leader on n{second.node} stopped responding" == reasons(nodes.lead(), "leader_elected")[-1]
 
 
 def test_leader_that_finds_its_successor_in_office_has_not_stepped_down() -> None:

@@ -89,7 +89,7 @@ def test_follower_that_needs_a_snapshot_gets_no_leadership() -> None:
     """A transfer to it is refused, because writes would pause in vain."""
     nodes = led_by_first()
     leave_behind(nodes)
-    with pytest.raises(PreconditionFailed, match="waits for a snapshot"):
+    with pytest.raises(PreconditionFailed, match="waiting for a snapshot"):
         nodes[1].engine.leader_transfers.on_transfer_request(TransferLeaderRequest(SHARD, NodeId(3)))
 
 

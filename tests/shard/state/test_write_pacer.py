@@ -115,7 +115,7 @@ def test_backup_from_a_follower_slows_the_leaders_writes(nodes: BusyCluster) -> 
 
     assert all(any(written[lo : lo + 10]) for lo in range(0, PIECES, 10))
     assert nodes.room(nodes.follower) > ROOM_BYTES // 3
-    assert "slows writes" in str(nodes.follower.server.status())
+    assert "slowing writes" in str(nodes.follower.server.status())
     assert (b"", True) == read()
 
 

@@ -97,7 +97,7 @@ def test_a_stamp_of_another_shard_is_refused() -> None:
     stray, own = first.open(), second.open()
     refusal = second.refused(Put(b"stray", b"1"), SessionStamp(stray, 1, 1))
     assert "SESSION_EXPIRED" == refusal.reason
-    assert "its id names shard 1" in refusal.message
+    assert "its id belongs to shard 1" in refusal.message
     second.one(CloseSession(stray))
     second.one(Put(b"own", b"2"), SessionStamp(own, 1, 1))
     assert (None, b"2") == (second.value(b"stray"), second.value(b"own"))
@@ -245,7 +245,7 @@ def test_a_session_full_of_replies_takes_no_new_commands() -> None:
         shard.one(Put(b"k", b""), SessionStamp(session, sequence, 1))
     full = shard.refused(Put(b"k", b""), SessionStamp(session, 3, 1))
     assert "SESSION_WINDOW" == full.reason
-    assert "kept replies" in full.message
+    assert "cached replies" in full.message
     assert WriteResult(2) == shard.one(Put(b"k", b""), SessionStamp(session, 2, 1))  # type: ignore[arg-type]
     assert WriteResult(3) == shard.one(Put(b"k", b""), SessionStamp(session, 3, 2))  # type: ignore[arg-type]
 

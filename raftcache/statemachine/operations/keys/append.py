@@ -47,8 +47,8 @@ class Append(TimedWrite):
         value = self.value if entry is None else entry.value + self.value
         if len(value) > self.value_bytes_max:
             raise ValueTooLarge(
-                f"the value of {describe_key(self.key)} would grow to {len(value)} bytes; limits.value_bytes_max allows "
-                f"{self.value_bytes_max}: go on under another key. Nothing was changed"
+                f"the value of {describe_key(self.key)} would grow to {len(value)} bytes; limits.value_bytes_max "
+                f"allows {self.value_bytes_max}: continue with another key. Nothing was changed"
             )
         state.put(self.key, value, self.lifetime_if_new(state, entry))
         state.annotate(self.key, APPENDED)

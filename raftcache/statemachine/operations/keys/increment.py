@@ -84,5 +84,6 @@ def number_of(entry: KeyEntry) -> int:
             if b"%d" % number == value and INTEGER_MIN <= number <= INTEGER_MAX:
                 return number
     raise InvalidRequest(
-        f"the value of {describe_key(entry.key)} ({len(value)} bytes) is not a decimal number of 64 bits; nothing was changed"
+        f"the value of {describe_key(entry.key)} ({len(value)} bytes) is not a 64-bit decimal number; nothing was "
+        "changed"
     )
