@@ -31,7 +31,7 @@ def parse_address(text: str, *, port_min: int = 0, example_port: int = 7400) -> 
     if not colon or not host:
         raise ValueError(f'is not host:port; write "127.0.0.1:{example_port}" or "[::1]:{example_port}"')
     if not (port.isascii() and port.isdigit()) or not port_min <= int(port) <= PORT_MAX:
-        raise ValueError(f"has the bad port {port!r}; allowed are {port_min} to {PORT_MAX}")
+        raise ValueError(f"has the bad port {port!r}; the port must be between {port_min} and {PORT_MAX}")
     if host.startswith("[") and host.endswith("]"):
         host = host[1:-1]
     elif ":" in host:

@@ -98,7 +98,7 @@ class ClientPortTls:
                 context.load_verify_locations(cadata=self.client_authorities.decode("ascii"))
                 context.verify_mode = ssl.CERT_OPTIONAL if self.client_auth == "optional" else ssl.CERT_REQUIRED
         except (ssl.SSLError, UnicodeDecodeError) as error:
-            raise ConfigError(f"the certificates of the client port are refused by OpenSSL: {error}") from error
+            raise ConfigError(f"OpenSSL rejected the certificates of the client port: {error}") from error
         return context
 
     def _load_chain(self, context: ssl.SSLContext) -> None:
@@ -145,8 +145,8 @@ class CertificateExpiry:
             else "has expired"
         )
         return (
-            f"the certificate of {self.subject} ({self.path}) {state}, at {self.not_after:%Y-%m-%d %H:%M} UTC: replace the file, "
-            "which the node then reads by itself"
+            f"the certificate of {self.subject} ({self.path}) {state}, at {self.not_after:%Y-%m-%d %H:%M} UTC: "
+            "replace the file, and the node reloads it automatically"
         )
 
 
@@ -178,8 +178,8 @@ def load_peer_tls(files: TlsFiles, *, node_names: Sequence[str] = (), now: datet
         raise ConfigError(f"{files.certificate} is malformed ({error}); have a new one issued") from None
     if problem:
         raise ConfigError(
-            f"{files.certificate} is {problem}, which other nodes refuse; a node needs one for servers and clients: "
-            "`raftcache certs node`"
+            f"{files.certificate} is {problem}, which other nodes reject; a node needs a certificate for both servers "
+            "and clients: create one with `raftcache certs node`"
         )
     accept = ServerContext()
     dial = AlertKeepingContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -222,13 +222,13 @@ def check_peer_certificate(certificate: bytes | None, node_names: Sequence[str])
     from cryptography import x509
 
     if not certificate:
-        raise Unauthenticated("the peer showed no certificate")
+        raise Unauthenticated("the peer presented no certificate")
     try:
         problem = why_not_a_node(x509.load_der_x509_certificate(certificate), node_names)
     except certificate_errors() as error:
-        raise Unauthenticated(f"the peer showed a malformed certificate: {error}") from None
+        raise Unauthenticated(f"the peer presented a malformed certificate: {error}") from None
     if problem:
-        raise Unauthenticated(f"the peer showed {problem}; nodes need their own")
+        raise Unauthenticated(f"the peer presented {problem}; a node certificate is required")
 
 
 def check_files(files: TlsFiles, *, now: datetime | None = None) -> x509.Certificate:
@@ -249,7 +249,7 @@ def check_files(files: TlsFiles, *, now: datetime | None = None) -> x509.Certifi
         key = load_pem_private_key(key_pem, password=None)
     except TypeError:
         raise ConfigError(
-            f"{files.key} is encrypted; give a key without a passphrase, readable by the node only"
+            f"{files.key} is encrypted; use a key without a passphrase, and make it readable only by the node"
         ) from None
     except (ValueError, UnsupportedAlgorithm) as error:
         raise ConfigError(f"{files.key} is not a private key in PEM form: {error}") from None
@@ -274,7 +274,7 @@ def _check_validity(certificate: x509.Certificate, path: Path, now: datetime) ->
     if now >= certificate.not_valid_after_utc:
         raise ConfigError(
             f"{path}: the certificate of {name} expired at {certificate.not_valid_after_utc:%Y-%m-%d %H:%M} UTC; "
-            "issue a new one (`raftcache certs node --force`); a node that runs takes it up by itself"
+            "issue a new one (`raftcache certs node --force`); a running node reloads it automatically"
         )
     if now < certificate.not_valid_before_utc:
         raise ConfigError(
@@ -299,7 +299,7 @@ def _read(path: Path, what: str) -> bytes:
         return path.read_bytes()
     except FileNotFoundError:
         raise ConfigError(
-            f"{path} ({what}) does not exist; correct the setting, or make it with `raftcache certs`"
+            f"{path} ({what}) does not exist; correct the setting, or create the file with `raftcache certs`"
         ) from None
     except OSError as error:
         raise ConfigError(f"{path} ({what}) cannot be read: {error.strerror}; check its owner and mode") from None
@@ -312,9 +312,9 @@ def _configure(context: ssl.SSLContext, files: TlsFiles) -> None:
     try:
         context.load_cert_chain(files.certificate, files.key)
     except ssl.SSLError as error:
-        raise ConfigError(f"{files.certificate} and {files.key} are refused by OpenSSL: {error.reason}") from None
+        raise ConfigError(f"OpenSSL rejected {files.certificate} and {files.key}: {error.reason}") from None
     try:
         context.load_verify_locations(files.authority)
     except ssl.SSLError as error:
-        raise ConfigError(f"{files.authority} is refused by OpenSSL: {error.reason}") from None
+        raise ConfigError(f"OpenSSL rejected {files.authority}: {error.reason}") from None
     context.verify_mode = ssl.CERT_REQUIRED

@@ -87,11 +87,11 @@ def describe_dial_error(error: BaseException, *, us: str, them: str) -> str:
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"{us} does not trust {them}'s certificate: {error.verify_message}"
     if is_certificate_refused(error):
-        return f"{them} refuses {us}'s certificate: {_alert_name(error)}"
+        return f"{them} rejects {us}'s certificate: {_alert_name(error)}"
     if getattr(error, "reason", None) in NOT_TLS:
         return f"{them} does not speak TLS on that port"
     if isinstance(error, ConnectionRefusedError):
-        return "connection refused: nobody listens there"
+        return "connection refused: nothing is listening on that port"
     if isinstance(error, socket.gaierror):
         return f"the name cannot be resolved: {error.strerror}"
     return str(error)

@@ -360,7 +360,7 @@ def describe_handshake_error(error: ssl.SSLError) -> str:
         return "it does not speak TLS"
     reason = (error.reason or str(error)).replace("_", " ").lower()
     _, is_alert, theirs = reason.partition(" alert ")
-    return f"it refuses this node's certificate or TLS: {theirs}" if is_alert else reason
+    return f"it rejects this node's certificate or TLS settings: {theirs}" if is_alert else reason
 
 
 def describe_certificate(certificate: bytes) -> str:

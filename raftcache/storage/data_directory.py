@@ -379,9 +379,9 @@ def _require_unused(disk: Disk, path: str) -> None:
     if foreign and (quarantine.QUARANTINE not in foreign or REPLICAS in foreign):
         names = ", ".join(foreign[:5]) + (", ..." if len(foreign) > 5 else "")
         raise ConfigError(
-            f"{path} is not a raftcache data directory: it has no {IDENTITY}, and there are other files in it ({names}). "
-            "Name an empty or a new directory. If this was a data directory, its identity was lost, and with it the right "
-            "to vote: use an empty directory, the node joins as a new member.",
+            f"{path} is not a raftcache data directory: it has no {IDENTITY}, but contains other files ({names}). "
+            "Specify an empty or new directory. If this was a data directory, the node has lost its identity and must "
+            "not vote again: start it on an empty directory, so that it joins as a new member.",
             metadata={"directory": path},
         )
 
@@ -404,8 +404,8 @@ def read_identity(disk: Disk, path: str) -> DataDirectoryIdentity:
     level = max(copy.feature_level for copy in intact)
     if level > NEWEST:
         raise UnsupportedVersion(
-            f"{path} belongs to a cluster with feature level {level}, and this release knows up to {NEWEST}: "
-            "start the newer release again",
+            f"{path} belongs to a cluster with feature level {level}, but this release supports only levels up to "
+            f"{NEWEST}: start the newer release again",
             metadata={"found": str(level), "supported": str(NEWEST)},
         )
     if intact[0].node != intact[-1].node:
@@ -442,7 +442,7 @@ def _startup_error(path: str, error: OSError) -> ConfigError | StorageFull:
         return StorageFull(f"{path}: the disk is full; free some space and start again")
     match error:
         case PermissionError():
-            reason = "no permission to write there; see who owns it"
+            reason = "no permission to write there; check its owner"
         case FileNotFoundError():
             reason = f"{parent_of(path)} does not exist"
         case NotADirectoryError() | FileExistsError():

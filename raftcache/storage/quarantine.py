@@ -57,7 +57,7 @@ def quarantine(disk: Disk, directory: str) -> None:
                 _move_back(disk, directory)
                 raise OSError(
                     error.errno,
-                    f"it must start over as a new node, but a mount point keeps {name} from moving to {QUARANTINE}/. "
+                    f"it must start over as a new node, but a mount point prevents moving {name} to {QUARANTINE}/. "
                     "Its files are unchanged: keep them until the cluster is healthy, and start the node on an empty "
                     "directory with no mount point inside",
                 ) from error

@@ -188,7 +188,8 @@ def check_hello(
         # A one-shot request may go to this node's own address: `init` calls every first member.
         return HelloRefusal(
             HelloRefusalReason.SELF,
-            f"node {mine.node} was dialed by its own id: either the address is its own, or a data directory was copied",
+            f"node {mine.node} was dialed by a node with its own id: either it dialed its own address, or a data "
+            "directory was copied",
         )
     if theirs.cluster != mine.cluster and NO_CLUSTER not in (theirs.cluster, mine.cluster):
         return HelloRefusal(
@@ -198,8 +199,9 @@ def check_hello(
     if theirs.incarnation < newest_incarnation:
         return HelloRefusal(
             HelloRefusalReason.INCARNATION,
-            f"node {theirs.node} has incarnation {theirs.incarnation}, and was seen with incarnation {newest_incarnation}: "
-            "its data directory was restored from a copy; remove the node and add it as a new one",
+            f"node {theirs.node} has incarnation {theirs.incarnation}, but was previously seen with incarnation "
+            f"{newest_incarnation}: its data directory was restored from a copy; remove the node and add it as a new "
+            "one",
             last_seen,
         )
     if theirs.feature_level < level and same_cluster(mine, theirs):
@@ -235,8 +237,9 @@ def check_hello_reply(
         )
     if theirs.incarnation < newest_incarnation:
         return IdentityMismatch(
-            f"node {theirs.node} has incarnation {theirs.incarnation}, and was seen with incarnation {newest_incarnation}: "
-            "its data directory was restored from a copy; remove the node and add it as a new one"
+            f"node {theirs.node} has incarnation {theirs.incarnation}, but was previously seen with incarnation "
+            f"{newest_incarnation}: its data directory was restored from a copy; remove the node and add it as a new "
+            "one"
         )
     if theirs.feature_level < level and same_cluster(mine, theirs):
         return UnsupportedVersion(_release_too_old_message(theirs, level))
@@ -246,8 +249,8 @@ def check_hello_reply(
 def _release_too_old_message(theirs: PeerIdentity, level: int) -> str:
     """Returns the error message for a peer that is too old for the feature level `level`."""
     return (
-        f"the cluster has feature level {level}, and the release of node {theirs.node} knows up to {theirs.feature_level}: "
-        "start the newer release on that node again"
+        f"the cluster has feature level {level}, but the release of node {theirs.node} supports only levels up to "
+        f"{theirs.feature_level}: start the newer release on that node again"
     )
 
 

@@ -237,7 +237,7 @@ class InboundConnection:
     def on_connected(self, connection: PeerConnection) -> None:
         """Registers the newly accepted connection with the listener, or aborts it if there are too many."""
         if not self._listener.admit(self):
-            connection.abort(Overloaded("too many connections of other nodes"))
+            connection.abort(Overloaded("too many connections from other nodes"))
 
     def on_frame(self, connection: PeerConnection, frame_type: FrameType, payload: memoryview) -> None:
         """Dispatches a frame. Raises: `ProtocolError` if it does not belong on this connection."""
@@ -291,8 +291,8 @@ class InboundConnection:
         if theirs is not None and self._local.last_seen.get(theirs.node, NEVER_SEEN)[0] not in (0, self.boot_id):
             self._local.record_refusal(
                 theirs.node,
-                f"node {self.node} ended the handshake when it learned where it was last seen: it runs on an old copy of its data directory, and its "
-                "log says what to do",
+                f"node {self.node} aborted the handshake because it runs on an old copy of its data directory; see "
+                "its log for what to do",
             )
         self._listener.on_closed(self)
 
@@ -403,7 +403,7 @@ class InboundConnection:
         ]
         for frame in (*parts, encode_response(request_id, status, payload[last:] if last else payload)):
             if not outbox.add_rpc_frame(frame, is_urgent=is_urgent and not parts):
-                self.connection.abort(Overloaded(f"node {self.node} does not read the responses to its requests"))
+                self.connection.abort(Overloaded(f"node {self.node} is not reading the responses to its requests"))
                 return
         if outbox.rpc_bytes_waiting > self._response_bytes_max:
             self.connection.pause_reading()

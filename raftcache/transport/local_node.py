@@ -375,7 +375,10 @@ class LocalNode:
         newest, last_seen = self.incarnations.get(theirs.node, 0), self.last_seen.get(theirs.node, NEVER_SEEN)
         is_new_process = theirs.boot_position[0] != last_seen[0]
         if member and is_new_process and self.handler.must_wait_for_original(theirs.node, theirs.address):
-            why = f"node {theirs.node} has a new address, and this node has just started: it must wait, because it may be a copy of a node that is still starting"
+            why = (
+                f"node {theirs.node} has a new address and must wait: this node has just started, and cannot yet rule "
+                "out that it is a copy of a node that is still starting"
+            )
             return HelloRefusal(HelloRefusalReason.BUSY, why)
         mine = self.current_identity()
         level = self.membership.feature_level()
@@ -409,8 +412,8 @@ class LocalNode:
             )
         return HelloRefusal(
             HelloRefusalReason.DUPLICATE_NODE,
-            f"node {node} is running elsewhere, and connected at this moment: this data directory is a copy of that node's. Stop this "
-            "one; another node needs an empty directory",
+            f"node {node} is already running elsewhere and is connected, so this data directory is a copy of that "
+            "node's. Stop this process; an additional node needs an empty directory",
             self.last_seen.get(node, NEVER_SEEN),
         )
 
@@ -431,8 +434,9 @@ class LocalNode:
         self.handler.on_stale_copy(stale_copy_message(self.identity.node, by), by, last_seen[0])
         # The handler let this node live, because it works with a majority. So the peer is the copy.
         why = (
-            f"node {by} has seen a copy of node {self.identity.node}, so it is a copy itself that ran elsewhere: stop it, and start a "
-            "new member on an empty directory in its place (see `raftcache help corruption`)"
+            f"node {by} has seen a copy of node {self.identity.node}, which means that it is itself a copy that ran "
+            "elsewhere: stop it, and start a new member on an empty directory in its place (see `raftcache help "
+            "corruption`)"
         )
         self.record_refusal(by, why)
         return IdentityMismatch(why)

@@ -147,7 +147,7 @@ class OutboundLink:
                     return
                 self._in_flight.forget_last()
                 waiting_bytes = self.outbox.rpc_bytes_waiting
-                refused = Overloaded(f"{waiting_bytes} bytes of requests wait for {self._peer} already")
+                refused = Overloaded(f"{waiting_bytes} bytes of requests are already waiting for {self._peer}")
         asyncio.get_running_loop().call_soon(on_reply, refused)
 
     def _refusal(self, rpc_number: int, payload: bytes) -> RaftCacheError | None:
@@ -159,7 +159,7 @@ class OutboundLink:
         if self.state is LinkState.LEAVING:
             return Unavailable(f"{self._peer} is shutting down")
         if self.bootstrap_only and self.state is LinkState.UP and rpc_number not in self._local.bootstrap_rpcs:
-            return Unavailable(f"{self._peer} and this node are not in one initialised cluster")
+            return Unavailable(f"{self._peer} and this node are not in the same initialized cluster")
         size = len(payload) + RPC_HEADER_BYTES
         size_max = min(self.outbox.frame_bytes_max, self._local.settings.limits.frame_bytes_max)
         return request_too_large(self._peer, size, size_max) if size > size_max else None

@@ -75,7 +75,7 @@ def encode_request(request_id: int, rpc_number: int, payload: bytes) -> RpcFrame
 def decode_request(payload: Payload) -> tuple[int, int, bytes]:
     """Returns the id, the RPC number and the body of a request. Raises: `ProtocolError` if it is too short."""
     if len(payload) < _REQUEST.size:
-        raise ProtocolError(f"a request of {len(payload)} bytes has no head")
+        raise ProtocolError(f"a request of {len(payload)} bytes has no header")
     request_id, rpc_number = _REQUEST.unpack_from(payload)
     return request_id, rpc_number, bytes(payload[_REQUEST.size :])
 
@@ -87,7 +87,7 @@ def encode_response(request_id: int, status: ResponseStatus, payload: bytes) -> 
 def decode_response(payload: Payload) -> tuple[int, ResponseStatus, bytes]:
     """Returns the request id, the status and the body of a response. Raises: `ProtocolError` if it is malformed."""
     if len(payload) < _RESPONSE.size:
-        raise ProtocolError(f"a response of {len(payload)} bytes has no head")
+        raise ProtocolError(f"a response of {len(payload)} bytes has no header")
     request_id, number = _RESPONSE.unpack_from(payload)
     if number > ResponseStatus.ERROR:
         raise ProtocolError(f"a response has the unknown status {number}")
@@ -186,7 +186,7 @@ class InFlightRequests:
             case ResponseStatus.OVERLOADED:
                 waiting.on_reply(Overloaded(f"{self._peer} has too many requests in flight"))
             case ResponseStatus.NOT_INITIALISED:
-                waiting.on_reply(Unavailable(f"{self._peer} and this node are not in one initialised cluster"))
+                waiting.on_reply(Unavailable(f"{self._peer} and this node are not in the same initialized cluster"))
             case ResponseStatus.TOO_LARGE:
                 waiting.on_reply(
                     ResponseDropped(
@@ -213,7 +213,7 @@ class InFlightRequests:
         refused = [self._waiting.pop(n) for n in list(self._waiting) if n > last_request_id]
         for waiting in refused:
             waiting.frame.cancelled = True
-            waiting.on_reply(Unavailable(f"{self._peer} is shutting down and did not take the request"))
+            waiting.on_reply(Unavailable(f"{self._peer} is shutting down and did not accept the request"))
 
     def expire(self, now_ns: int) -> None:
         """Fails the overdue requests: with `OutcomeUnknown` if they were sent, and with `DeadlineExpired` if not."""
@@ -224,7 +224,7 @@ class InFlightRequests:
             if self._waiting[number].frame.sent:
                 self._waiting.pop(number).on_reply(OutcomeUnknown(f"no response from {self._peer} within the deadline"))
             else:
-                why = f"the deadline passed before the request could leave for {self._peer}"
+                why = f"the deadline passed before the request could be sent to {self._peer}"
                 self._withdraw(number, DeadlineExpired(why))
 
     def _withdraw(self, number: int, error: RaftCacheError) -> None:
@@ -259,7 +259,9 @@ class InFlightRequests:
             if request.frame.sent:
                 continue
             if allowed_rpcs is not None and request.rpc_number not in allowed_rpcs:
-                self._withdraw(number, Unavailable(f"{self._peer} and this node are not in one initialised cluster"))
+                self._withdraw(
+                    number, Unavailable(f"{self._peer} and this node are not in the same initialized cluster")
+                )
             elif request.frame.size > frame_bytes_max:
                 self._withdraw(number, request_too_large(self._peer, request.frame.size, frame_bytes_max))
 

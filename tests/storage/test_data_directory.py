@@ -161,7 +161,8 @@ def test_directory_of_a_newer_feature_level_is_refused(place: tuple[Disk, str], 
     directory.require_level(next_level + 1)
     directory.close()
     with pytest.raises(
-        UnsupportedVersion, match=f"level {next_level + 1}, and this release knows up to {next_level}: start the newer"
+        UnsupportedVersion,
+        match=f"level {next_level + 1}, but this release supports only levels up to {next_level}: start the newer",
     ):
         open_directory(place)
 

@@ -193,7 +193,7 @@ def test_mount_point_leaves_the_directory_whole(disk: SimulatedDisk, name: str) 
     live(disk, stale=True)
     before = disk.paths()
     disk.inject("rename", errno.EBUSY, path_part=f"/{name}")
-    with pytest.raises(ConfigError, match=f"mount point keeps {name}"):
+    with pytest.raises(ConfigError, match=f"mount point prevents moving {name}"):
         start(disk)
     assert before == disk.paths()
     assert NEW == start(disk).identity.node

@@ -110,7 +110,7 @@ async def test_second_process_of_a_node_is_kept_out_while_the_first_is_heard() -
         net.book[TWO] = two.address
         one.messages.clear()
         await clone.beat_until(1, lambda: bool(clone.copies))
-        assert "is running elsewhere" in clone.copies[0]
+        assert "is already running elsewhere" in clone.copies[0]
         assert one.messages == []
         assert one.network.connected(TWO)
         assert one.network.refusals() == {}, "node 2 is well: nobody need look after it"
@@ -240,7 +240,7 @@ async def test_node_is_taken_for_a_duplicate_only_if_it_is_kept_out_all_the_time
         if refuses.pop(0):
             peer.write(
                 FrameType.REFUSE,
-                encode_refusal(HelloRefusal(HelloRefusalReason.DUPLICATE_NODE, "node 1 is running elsewhere")),
+                encode_refusal(HelloRefusal(HelloRefusalReason.DUPLICATE_NODE, "node 1 is already running elsewhere")),
             )
             peer.finish()
         else:

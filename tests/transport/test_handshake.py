@@ -64,7 +64,11 @@ def test_right_node_of_the_right_cluster_is_welcome() -> None:
             HelloRefusalReason.INCARNATION,
             "restored from a copy",
         ),
-        (replace(HELLO, identity=replace(THEIRS, node=NodeId(1))), HelloRefusalReason.SELF, "dialed by its own id"),
+        (
+            replace(HELLO, identity=replace(THEIRS, node=NodeId(1))),
+            HelloRefusalReason.SELF,
+            "dialed by a node with its own id",
+        ),
         (
             replace(HELLO, version_min=98, version_max=99),
             HelloRefusalReason.VERSION,
@@ -134,7 +138,7 @@ def test_release_below_the_feature_level_is_refused() -> None:
             assert error is None
         else:
             assert isinstance(verdict, HelloRefusal)
-            assert "knows up to 1: start the newer release" in verdict.explanation
+            assert "supports only levels up to 1: start the newer release" in verdict.explanation
             assert isinstance(error, UnsupportedVersion)
 
 

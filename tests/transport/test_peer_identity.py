@@ -184,7 +184,7 @@ async def test_uninitialised_nodes_exchange_bootstrap_requests_only() -> None:
     async with rig() as net:
         one, two = await net.node(1, cluster=NO_CLUSTER), await net.node(2, cluster=NO_CLUSTER)
         assert await one.ask(2, b"who", rpc_number=IDENTIFY_RPC) == b"answer to who"
-        with pytest.raises(Unavailable, match="not in one initialised cluster"):
+        with pytest.raises(Unavailable, match="not in the same initialized cluster"):
             await one.ask(2, b"x", rpc_number=ECHO_RPC)
         one.network.send(TWO, ShardId(0), heartbeat())
         one.network.flush()

@@ -310,7 +310,7 @@ GOOD_SECTION = section((ShardId(1), heartbeat()))
         (bytes(encode_frame(FrameType.RESPONSE, bytes(9))), "RESPONSE"),
         (bytes(encode_frame(FrameType.HELLO, b"")), "HELLO"),
         (bytes(encode_frame(FrameType.SNAPSHOT_CHUNK, b"abc")), "not for snapshots"),
-        (bytes(encode_frame(FrameType.REQUEST, b"abc")), "no head"),
+        (bytes(encode_frame(FrameType.REQUEST, b"abc")), "no header"),
         (bytes(encode_frame(FrameType.PING, b"abc")), "ping of 3 bytes"),
         (b"\0" * 12, "begins with"),
     ],

@@ -101,7 +101,7 @@ async def test_node_of_another_authority_is_refused(directory: Path, strangers: 
         one = await net.node(1, tls=load_peer_tls(files(strangers, "node-one")))
         two = await net.node(2, tls=load_peer_tls(files(directory, "node-two")))
         assert "this node does not trust the other node's certificate: " in await refusal(one)
-        assert ("none", "it refuses this node's certificate or TLS: unknown ca") == await refused_by(two)
+        assert ("none", "it rejects this node's certificate or TLS settings: unknown ca") == await refused_by(two)
         assert two.messages == []
 
 

@@ -196,7 +196,9 @@ class Http2Connection:
         """Returns the length of the client's preface, or 0 if it is incomplete. Raises: `ConnectionViolation`."""
         preface = self._peer_preface
         if not data.startswith(preface[: len(data)]):
-            raise ConnectionViolation(PROTOCOL_ERROR, "this port speaks HTTP/2 and gRPC; that was something else")
+            raise ConnectionViolation(
+                PROTOCOL_ERROR, "this port speaks HTTP/2 and gRPC, but the client used another protocol"
+            )
         if len(data) < len(preface):
             return 0
         self._preface_due = False
@@ -275,7 +277,7 @@ class Http2Connection:
                 payload = _unpadded(payload)
             if flags & frames.PRIORITY_FIELDS:
                 if len(payload) < 5:
-                    raise ConnectionViolation(FRAME_SIZE_ERROR, "HEADERS with half a priority")
+                    raise ConnectionViolation(FRAME_SIZE_ERROR, "HEADERS with a truncated priority")
                 payload = payload[5:]
         ended = bool(flags & frames.END_STREAM)
         if flags & frames.END_HEADERS:
@@ -314,13 +316,13 @@ class Http2Connection:
         if len(payload) != 5:
             if self._is_idle(stream_id):
                 # §6.4: a stream that is idle cannot be reset.
-                raise ConnectionViolation(FRAME_SIZE_ERROR, "PRIORITY has five bytes")
-            raise StreamViolation(stream_id, FRAME_SIZE_ERROR, "PRIORITY has five bytes")
+                raise ConnectionViolation(FRAME_SIZE_ERROR, "PRIORITY must have five bytes")
+            raise StreamViolation(stream_id, FRAME_SIZE_ERROR, "PRIORITY must have five bytes")
 
     def _on_rst_stream(self, flags: int, stream_id: int, payload: bytes) -> None:
         """Closes a stream that the peer has reset. Raises: `ConnectionViolation` for a malformed frame or a flood."""
         if len(payload) != 4:
-            raise ConnectionViolation(FRAME_SIZE_ERROR, "RST_STREAM has four bytes")
+            raise ConnectionViolation(FRAME_SIZE_ERROR, "RST_STREAM must have four bytes")
         if self._is_idle(stream_id):
             raise ConnectionViolation(PROTOCOL_ERROR, f"RST_STREAM on stream {stream_id}, which is idle")
         self._floods.count_reset()
@@ -346,11 +348,11 @@ class Http2Connection:
         for setting, value in frames.settings_of(payload):
             if setting == frames.INITIAL_WINDOW_SIZE:
                 if value > WINDOW_MAX:
-                    raise ConnectionViolation(FLOW_CONTROL_ERROR, f"an initial window of {value}")
+                    raise ConnectionViolation(FLOW_CONTROL_ERROR, f"invalid initial window size {value}")
                 initial_window = value
             elif setting == frames.MAX_FRAME_SIZE:
                 if not frames.FRAME_BYTES_DEFAULT <= value <= frames.FRAME_BYTES_CEILING:
-                    raise ConnectionViolation(PROTOCOL_ERROR, f"a largest frame of {value}")
+                    raise ConnectionViolation(PROTOCOL_ERROR, f"invalid maximum frame size {value}")
                 # The value is not used: larger frames would only let one stream delay the others for longer.
             elif setting == frames.HEADER_TABLE_SIZE:
                 self.sender.on_table_size(value)
@@ -368,14 +370,14 @@ class Http2Connection:
     def _on_push_promise(self, flags: int, stream_id: int, payload: bytes) -> None:
         """Rejects a PUSH_PROMISE frame with `ConnectionViolation`, because neither end uses server push."""
         # A client never pushes (§8.4), and a server was told not to.
-        raise ConnectionViolation(PROTOCOL_ERROR, "nobody pushes here")
+        raise ConnectionViolation(PROTOCOL_ERROR, "server push is not supported")
 
     def _on_ping(self, flags: int, stream_id: int, payload: bytes) -> None:
         """Answers a PING, or reports its acknowledgement. Raises: `ConnectionViolation` for a bad frame or a flood."""
         if stream_id:
             raise ConnectionViolation(PROTOCOL_ERROR, "PING on a stream")
         if len(payload) != 8:
-            raise ConnectionViolation(FRAME_SIZE_ERROR, "PING has eight bytes")
+            raise ConnectionViolation(FRAME_SIZE_ERROR, "PING must have eight bytes")
         self._floods.count_control_frame()
         if flags & frames.ACK:
             self._events.append(PingAcknowledged(payload))
@@ -387,7 +389,7 @@ class Http2Connection:
         if stream_id:
             raise ConnectionViolation(PROTOCOL_ERROR, "GOAWAY on a stream")
         if len(payload) < 8:
-            raise ConnectionViolation(FRAME_SIZE_ERROR, "GOAWAY has at least eight bytes")
+            raise ConnectionViolation(FRAME_SIZE_ERROR, "GOAWAY must have at least eight bytes")
         self._floods.count_control_frame()
         last_stream_id, code = frames.goaway_of(payload)
         self._on_peer_goaway(last_stream_id, code, payload[8:])
@@ -395,12 +397,12 @@ class Http2Connection:
     def _on_window_update(self, flags: int, stream_id: int, payload: bytes) -> None:
         """Widens a send window, and sends the data that now fits. Raises: `StreamViolation`, `ConnectionViolation`."""
         if len(payload) != 4:
-            raise ConnectionViolation(FRAME_SIZE_ERROR, "WINDOW_UPDATE has four bytes")
+            raise ConnectionViolation(FRAME_SIZE_ERROR, "WINDOW_UPDATE must have four bytes")
         self._floods.count_window_update()
         increment = int.from_bytes(payload, "big") & WINDOW_MAX
         if not stream_id:
             if not increment:
-                raise ConnectionViolation(PROTOCOL_ERROR, "WINDOW_UPDATE by nothing")
+                raise ConnectionViolation(PROTOCOL_ERROR, "WINDOW_UPDATE with an increment of 0")
             self.sender.on_window_update(increment)
             return
         stream = self.streams.get(stream_id)
@@ -409,7 +411,7 @@ class Http2Connection:
                 raise ConnectionViolation(PROTOCOL_ERROR, f"WINDOW_UPDATE on stream {stream_id}, which is idle")
             return  # §5.1: it may have been under way when the stream ended
         if not increment:
-            raise StreamViolation(stream_id, PROTOCOL_ERROR, "WINDOW_UPDATE by nothing")
+            raise StreamViolation(stream_id, PROTOCOL_ERROR, "WINDOW_UPDATE with an increment of 0")
         self.sender.on_stream_window_update(stream, increment)
 
     # --- Hooks for the server's and the client's end ------------------------------------------------------------------
@@ -497,7 +499,7 @@ def check_content_length(stream: Http2Stream, received: int, ended: bool) -> Non
     assert stream.length_left is not None, f"stream {stream.id} has no content-length"
     stream.length_left -= received
     if stream.length_left < 0 or (ended and stream.length_left):
-        raise StreamViolation(stream.id, PROTOCOL_ERROR, "DATA is not as long as content-length says")
+        raise StreamViolation(stream.id, PROTOCOL_ERROR, "the length of DATA does not match content-length")
 
 
 def expect_content_length(stream: Http2Stream, headers: HeaderList, ended: bool) -> None:

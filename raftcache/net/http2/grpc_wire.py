@@ -158,9 +158,7 @@ def parse_request_head(headers: HeaderList) -> RequestHead:
         head.http_status = b"405"
     elif encoding not in (b"identity", b"gzip"):
         named = encoding.decode("ascii", "replace")
-        head.error = ErrorStatus(
-            UNIMPLEMENTED, f"messages compressed by {named!r} are not understood; identity and gzip are"
-        )
+        head.error = ErrorStatus(UNIMPLEMENTED, f"compression with {named!r} is not supported; use identity or gzip")
     elif timeout and parse_timeout_ns(timeout) == NO_TIMEOUT:
         head.error = ErrorStatus(
             INTERNAL, f"grpc-timeout is {timeout!r}: up to eight digits and one of H M S m u n are expected"
@@ -296,7 +294,7 @@ class MessageReader:
         if length > self._message_bytes_max:
             raise MessageTooLarge(length)
         if compressed > 1 or (compressed and not self._gzip):
-            raise WireError(INTERNAL, "a message is marked as compressed, and grpc-encoding does not say how")
+            raise WireError(INTERNAL, "a message is marked as compressed, but grpc-encoding specifies no compression")
         self._next_bytes = PREFIX_BYTES + length
 
     def _decompressed(self, message: bytes) -> bytes:
@@ -312,9 +310,9 @@ class MessageReader:
         if len(data) > self._message_bytes_max:
             raise MessageTooLarge(len(data))
         if not unpacker.eof:
-            raise WireError(INTERNAL, "a message ends inside of its gzip data")
+            raise WireError(INTERNAL, "a message has truncated gzip data")
         if unpacker.unused_data:
             # For example a second gzip member. gRPC's libraries refuse it too, and ignoring it would lose part of the
             # message.
-            raise WireError(INTERNAL, "a message has more behind its gzip data")
+            raise WireError(INTERNAL, "a message has extra bytes after its gzip data")
         return data

@@ -55,7 +55,7 @@ def validate_response(headers: HeaderList) -> str:
     """Returns what is wrong with the headers of a response, or "" if they are valid."""
     fields = headers.fields
     if not fields or fields[0][0] != b":status" or not _is_status(fields[0][1]):
-        return "a response begins with a :status of three digits"
+        return "a response must begin with a :status of three digits"
     return _validate_regular_fields(fields[1:], headers)
 
 

@@ -64,7 +64,9 @@ class Http2ServerConnection(Http2Connection):
             self._on_trailers(stream_id, headers, ended)
             return
         if not stream_id & 1:
-            raise ConnectionViolation(PROTOCOL_ERROR, f"a client opened stream {stream_id}: clients' are odd")
+            raise ConnectionViolation(
+                PROTOCOL_ERROR, f"a client opened stream {stream_id}, but client streams must have odd ids"
+            )
         self._last_stream_id = stream_id
         if stream_id > self._accepted_max:
             self._floods.count_control_frame()

@@ -140,7 +140,7 @@ class BackupArchive:
         Raises: `PreconditionFailed` if the name is taken.
         """
         if self.exists():
-            raise PreconditionFailed(f"{self.url} exists already, and is never overwritten: choose another name")
+            raise PreconditionFailed(f"{self.url} already exists, and is never overwritten: choose another name")
         manifest = BackupManifest(
             id=secrets.randbits(62) + 1,
             cluster=cluster,
@@ -217,7 +217,7 @@ class BackupArchive:
             sizes = {Path(file["name"]).name: file["size"] for file in self._files.ls(self._directory, detail=True)}
             for part in manifest.parts:
                 if sizes.pop(part.file, None) != part.stored_bytes:
-                    raise Corruption(f"{self.url}/{part.file} is missing, or has another size")
+                    raise Corruption(f"{self.url}/{part.file} is missing, or has the wrong size")
             for abandoned in _data_files(sizes):
                 self._files.rm_file(f"{self._directory}/{abandoned}")
         file, digest, _ = self._write_listed("auth-{}.json", auth.encode())
@@ -252,7 +252,9 @@ class BackupArchive:
             if self.exists():
                 raise
             self._remove_files()
-            raise ArchiveError(f"{self.url} was deleted meanwhile, probably by a newer save with --keep") from None
+            raise ArchiveError(
+                f"{self.url} was deleted in the meantime, probably by a newer save with --keep"
+            ) from None
         if stored != manifest:
             raise ArchiveError(f"{self.url}: another save has taken this backup over")
 

@@ -77,7 +77,7 @@ class BackupKeyFile:
             raise ConfigError(f"the key file {self._path} cannot be read: {error.strerror}") from error
 
     def _parse(self, data: bytes) -> dict[str, BackupKey]:
-        advice = "`raftcache backup keygen FILE` makes a key file"
+        advice = "create a key file with `raftcache backup keygen FILE`"
         if len(data) > KEY_FILE_BYTES_MAX:
             raise ConfigError(f"{self._path} is too large for a key file; {advice}")
         keys = []

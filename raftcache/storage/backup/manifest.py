@@ -151,7 +151,7 @@ class BackupManifest:
         if surplus := counted - (SLOT_COUNT - self.missing_slots):
             raise Corruption(f"{path} has {surplus} slots in more than one shard")
         if self.missing_slots and any(shard.source.node != RECOVERED for shard in self.shards.values()):
-            raise Corruption(f"{path} lacks {self.missing_slots} of the {SLOT_COUNT} slots")
+            raise Corruption(f"{path} is missing {self.missing_slots} of the {SLOT_COUNT} slots")
 
     @property
     def namespaces(self) -> list[Namespace]:

@@ -20,7 +20,7 @@ def check_owner(path: str, found_cluster: int, found_node: int, *, cluster: Clus
     """
     if found_node != node or found_cluster not in (0, cluster):
         raise IdentityMismatch(
-            f"{path} belongs to node {found_node} of cluster {found_cluster}, "
-            f"but this directory is node {node} of cluster {cluster}: the file came from elsewhere",
+            f"{path} belongs to node {found_node} of cluster {found_cluster}, but this directory belongs to node "
+            f"{node} of cluster {cluster}: the file came from another data directory",
             metadata={"file": path},
         )

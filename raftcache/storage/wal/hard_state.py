@@ -244,17 +244,17 @@ def read_pair(disk: Disk, directory: str, *, cluster: ClusterId, node: NodeId) -
         if len(newer) == len(paths):
             raise newer[0]
         raise Corruption(
-            f"both copies of the hard state, {paths[0]} and {paths[1]}, are missing or damaged. This node may have "
-            "voted for what it no longer knows, and must not vote again under this identity: it refuses to start. "
+            f"both copies of the hard state, {paths[0]} and {paths[1]}, are missing or damaged. This node refuses to "
+            "start, because it may have forgotten votes that it cast, and must not vote again under this identity. "
             "Remove its replicas from their shards, move the data directory away, and start the node on an empty "
-            "one; it joins as a new member and is filled by the others.",
+            "directory. It then joins as a new member and receives its data from the other nodes.",
             metadata={"file": paths[0]},
         )
     newest = max(tables, key=lambda table: table.sequence)
     if len(tables) == 2 and tables[0].sequence == tables[1].sequence and tables[0] != tables[1]:
         raise Corruption(
-            f"{paths[0]} and {paths[1]} have the sequence {newest.sequence} and different content; one of them "
-            "was replaced by hand. Restore the right pair, or start this node on an empty directory.",
+            f"{paths[0]} and {paths[1]} have the same sequence number, {newest.sequence}, but different content, so "
+            "one of them was replaced by hand. Restore the right pair, or start this node on an empty directory.",
             metadata={"file": paths[0]},
         )
     if len(tables) == 2 and not 0 <= tables[0].sequence - tables[1].sequence <= 1:

@@ -74,9 +74,10 @@ from raftcache.storage.wal.segment import (
 _MAGIC_OFFSET = 4
 
 ADVICE = (
-    "This node refuses to start rather than forget what it acknowledged. If the disk is sound and an intact copy of the "
-    "file exists, put it back. Otherwise remove this node's replicas from their shards, move the data directory away and "
-    "start the node on an empty one: it joins as a new member and is filled by the others."
+    "This node refuses to start, because it could lose writes that it acknowledged. If the disk is healthy and an "
+    "intact copy of the file exists, restore that copy. Otherwise, remove this node's replicas from their shards, "
+    "move the data directory away, and start the node on an empty directory. It then joins as a new member and "
+    "receives its data from the other nodes."
 )
 
 
@@ -277,7 +278,7 @@ def _require_torn_tail(
     if stop < watermark:
         if not scanned:
             raise Corruption(
-                f"{directory} holds no segment of the log, which is proven to have been on the disk up to "
+                f"{directory} holds no segment of the log, although the log is known to have been on disk up to "
                 f"{describe_position(watermark)}. {ADVICE}",
                 metadata={"file": directory, "watermark": str(watermark)},
             )
@@ -295,8 +296,8 @@ def _require_torn_tail(
         path = segment_path(directory, number)
         known = ", ".join(str(replica) for replica in sorted(recovered.logs)) or "none"
         raise Corruption(
-            f"{path} {what}. The log is proven to have been on the disk up to {describe_position(watermark)}, so "
-            f"acknowledged entries may be lost. Replicas that the log names up to there: {known}. {ADVICE}",
+            f"{path} {what}. The log is known to have been on disk up to {describe_position(watermark)}, so "
+            f"acknowledged entries may be lost. Replicas that appear in the log up to that point: {known}. {ADVICE}",
             metadata={"file": path, "offset": str(offset), "watermark": str(watermark)},
         )
     if ends_at_damaged_batch(scanned, stop):
@@ -310,7 +311,7 @@ def _require_torn_tail(
     for number, found in scanned.items():
         if number in recovered.segments and not found.header_valid:
             raise Corruption(
-                f"{found.segment.path}: the header is damaged, its batches are not. {ADVICE}",
+                f"{found.segment.path}: the header is damaged, but its batches are intact. {ADVICE}",
                 metadata={"file": found.segment.path, "offset": "0"},
             )
 

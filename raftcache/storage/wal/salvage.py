@@ -221,7 +221,7 @@ class _Salvage:
             return False
         if not follows and position == recovered.end:
             raise Corruption(
-                f"{path}, offset {batch.offset}: batches of two copies of this node follow each other. {ADVICE}",
+                f"{path}, offset {batch.offset}: the log mixes batches from two copies of this node. {ADVICE}",
                 metadata={"file": path, "offset": str(batch.offset)},
             )
         if self._table.watermark < continues:

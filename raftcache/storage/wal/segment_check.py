@@ -60,7 +60,7 @@ class SegmentCheck:
             if error.errno not in RESOURCE_ERRNOS:
                 self._fail(f"the file cannot be read ({error.strerror})")
         except RaftCacheError:
-            self._fail("the file is of another node or release")
+            self._fail("the file belongs to another node or release")
         return self._offset - before
 
     def _check_header(self, file: DiskFile) -> None:

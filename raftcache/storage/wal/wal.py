@@ -179,8 +179,9 @@ class Wal:
             if not segment_numbers(disk, directory) and not any(map(disk.exists, hard_state_paths(directory))):
                 if not create:
                     raise Corruption(
-                        f"{directory} is empty, but this node had a log. It may have voted and acknowledged what it no "
-                        "longer knows: move the data directory away and start on an empty one, as a new member.",
+                        f"{directory} is empty, but this node had a log, so it may have forgotten votes and "
+                        "acknowledged writes: move the data directory away and start the node on an empty directory, "
+                        "as a new member.",
                         metadata={"file": directory},
                     )
                 HardStateFiles.create(disk, directory, cluster=cluster, node=node, incarnation=incarnation)

@@ -368,7 +368,7 @@ def test_a_save_whose_backup_is_deleted_says_so_and_leaves_nothing(tmp_path: Pat
     shard.run(Put(b"k", b"v"))
     manifest = archive.begin(cluster=1, settings={}, now_ms=0)
     archive.delete()
-    with pytest.raises(ArchiveError, match="deleted meanwhile"):
+    with pytest.raises(ArchiveError, match="deleted in the meantime"):
         archive.save_shard(manifest, BackupSource(1, 1, 0), blocks_of(pack(shard.records)))
     assert [] == list(tmp_path.iterdir())
 

@@ -154,4 +154,4 @@ async def test_a_failure_to_connect_is_explained(tmp_path: Path) -> None:
         assert "do the TLS settings match?" in (await send(call(node.endpoint))).error.message
         with pytest.raises(ConfigError, match=r"/nowhere/ca\.pem"):
             await send(call(node.endpoint), replace(tls, ca="/nowhere/ca.pem"))
-    assert "nobody listens there" in (await send(call("127.0.0.1:1"))).error.message
+    assert "nothing is listening" in (await send(call("127.0.0.1:1"))).error.message

@@ -101,9 +101,9 @@ async def test_a_certificate_that_is_not_trusted_ends_the_first_call(endpoint: s
 @pytest.mark.parametrize(
     ("reason", "told"),
     [
-        ("TLSV13_ALERT_CERTIFICATE_REQUIRED", "the node refuses this client's certificate: certificate required"),
-        ("TLSV1_ALERT_UNKNOWN_CA", "the node refuses this client's certificate: unknown ca"),
-        ("SSLV3_ALERT_CERTIFICATE_EXPIRED", "the node refuses this client's certificate: certificate expired"),
+        ("TLSV13_ALERT_CERTIFICATE_REQUIRED", "the node rejects this client's certificate: certificate required"),
+        ("TLSV1_ALERT_UNKNOWN_CA", "the node rejects this client's certificate: unknown ca"),
+        ("SSLV3_ALERT_CERTIFICATE_EXPIRED", "the node rejects this client's certificate: certificate expired"),
         ("TLSV1_ALERT_PROTOCOL_VERSION", "as OpenSSL says it"),
         ("WRONG_VERSION_NUMBER", "the node does not speak TLS on that port"),
         ("PACKET_LENGTH_TOO_LONG", "the node does not speak TLS on that port"),

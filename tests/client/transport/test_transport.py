@@ -354,7 +354,7 @@ async def test_a_call_to_a_node_that_is_down_is_never_sent(kind: Any) -> None:
         for _ in range(3):
             failure = await found.call(call("127.0.0.1:1"))
             assert (NO_EFFECT, True) == (outcome(failure), failure.unreachable)
-            assert "nobody listens there" in failure.error.message
+            assert "nothing is listening" in failure.error.message
             assert isinstance(failure.error, Unavailable)
 
 

@@ -107,7 +107,7 @@ CASES = {
         status=2,
     ),
     "directory that cannot be written": Case(_unwritable, ("data directory", "cannot be used")),
-    "directory of somebody else": Case(_foreign, ("not a raftcache data directory", "thesis.odt", "Name an empty")),
+    "directory of somebody else": Case(_foreign, ("not a raftcache data directory", "thesis.odt", "Specify an empty")),
     "directory in use": Case(
         _settings(node__data_dir="{neighbour.data}"), ("in use by the process with id {neighbour.process.pid}",)
     ),

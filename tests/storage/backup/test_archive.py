@@ -145,7 +145,8 @@ def test_of_two_saves_of_one_backup_the_overtaken_one_stops(shard: Shard, tmp_pa
 
 
 @pytest.mark.parametrize(
-    ("slots", "complaint"), [([(0, 16_384), (0, 100)], "100 slots in more than one"), ([(100, 16_384)], "lacks 100")]
+    ("slots", "complaint"),
+    [([(0, 16_384), (0, 100)], "100 slots in more than one"), ([(100, 16_384)], "is missing 100")],
 )
 def test_a_backup_has_each_slot_exactly_once(tmp_path: Path, slots: list[tuple[int, int]], complaint: str) -> None:
     """A save of a running cluster cannot be finished with a slot that is missing, or that two shards have."""
