@@ -22,7 +22,7 @@ PLACES = ("README.md", "raftcache", "proto", "docs", "deploy", "examples", "benc
 QUOTED = re.compile(r"`raftcache\s([^`]+)`")
 BARE = re.compile(r"""(?:^ *|[:|;&$] +|-- |["'(>]|bin/|  )raftcache (?=([a-z-][^`\n]*))""", re.MULTILINE)
 """Finds a command where a command line can begin."""
-PROSE = re.compile(r"(is|has|does|and|as|with|speaks|reads|syncs|checks|development)\b")
+PROSE = re.compile(r"(is|has|does|and|as|with|relies|speaks|reads|syncs|checks|development)\b")
 """How sentences about the product go on after its name. Add a word if a sentence is mistaken for a command."""
 END = re.compile(r"""\s[|<>&#(]|[;)"'<]|[.,:](\s|$)|\s\s| -- """)
 
