@@ -174,11 +174,14 @@ test-interpreted: setup ## Run the slow tests that replace compiled code, at a l
 
 test-long: setup redis-sources $(NODE_MODULES)/.installed .venv-site/.installed .venv-redis/.installed .venv-fastapi/.installed examples/redis/express/node_modules/.installed ## Run the tests that take too long for CI.
 	@for group in server s3 plots; do $(PIP) install --require-hashes -r requirements/$$group.txt; done
-	$(BIN)/python $(PYTEST) -m long --ignore=tests/deploy/test_release.py --ignore=tests/compatibility/test_rolling_upgrade.py $(PYTEST_ARGS)
+	$(BIN)/python $(PYTEST) -m long --ignore=tests/deploy/test_release.py $(addprefix --ignore=,$(UPGRADE_TESTS)) $(PYTEST_ARGS)
 
 # make test-upgrade FROM=v0.5.0       starts from that commit; the default is the previous release. Both sides run interpreted, in .venv
-test-upgrade: setup ## Upgrade real nodes under load from a commit to the working tree, and back.
-	UPGRADE_FROM=$(FROM) $(BIN)/python -m pytest -q -s tests/compatibility/test_rolling_upgrade.py $(PYTEST_ARGS)
+# make test-upgrade NATIVE=1 OLD=../old/build/native      goes from that compiled tree to the compiled build
+UPGRADE_TESTS := tests/compatibility/test_rolling_upgrade.py tests/compatibility/test_large_upgrade.py
+
+test-upgrade: native-tree ## Upgrade real nodes with up to a million keys under load, and roll them back (needs root).
+	export UPGRADE_FROM=$(FROM) UPGRADE_TREE=$(abspath $(OLD)); $(RUN) -m pytest -q -s $(UPGRADE_TESTS) $(PYTEST_ARGS)
 
 # make test-deploy WHEEL=pure         builds the image from an interpreted wheel, without compiling; WHEEL=FILE takes that wheel
 # Each command in these tests has a time limit of its own.
@@ -344,6 +347,7 @@ bench-cold: native-tree ## Measure data larger than memory beside Kvrocks (needs
 	$(RUN) -m benchmarks.cold.comparison --output $(RESULTS)/cold-$$(date +%FT%H%M) $(BENCH_ARGS)
 
 # make bench-recovery BENCH_ARGS="--megabytes 200"         takes a smaller database
+# make bench-recovery BENCH_ARGS="--megabytes 1130 --value-bytes 100"      takes ten million small keys
 bench-recovery: native-tree ## Take 4 GB through crashes, a lost disk and a backup (needs root).
 	$(RUN) -m benchmarks.cold.recovery --output $(RESULTS)/recovery-$$(date +%FT%H%M) $(BENCH_ARGS)
 

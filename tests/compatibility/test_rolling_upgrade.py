@@ -1,7 +1,5 @@
 """Real nodes move from an older release to a newer one and back, one at a time, under gRPC and Redis load."""
 
-import os
-import subprocess
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -15,12 +13,11 @@ import redis
 
 from raftcache.admin.v1 import admin_pb2
 from tests.compatibility import next_release, sample_data
-from tests.compatibility.baselines import RELEASES, THIS_RELEASE, Baseline
+from tests.compatibility.baselines import Baseline
 from tests.framework.processes.background_clients import BackgroundClient, Counting, PutClient
 from tests.framework.processes.checked_writers import lost
 from tests.framework.processes.cluster import Cluster, Node, wait_until
 from tests.framework.processes.ports import free_port
-from tests.framework.sources import TOP
 
 pytestmark = pytest.mark.long
 
@@ -173,30 +170,6 @@ def _ask_for_reports(cluster: Cluster, node: Node) -> None:
     assert all(member.alive for member in members)
     admin.GetLoad(admin_pb2.GetLoadRequest(), timeout=60)
     assert [] == sample_data.run(node, "events")["silent_nodes"]
-
-
-def _git(*words: str) -> bytes:
-    return subprocess.run(["git", *words], cwd=TOP, stdout=subprocess.PIPE, check=True).stdout
-
-
-def _older_commit() -> str:
-    """Returns `UPGRADE_FROM`, or else the commit of the previous release. A clone need not have its tag."""
-    previous = [release.name for release in RELEASES if release.name != THIS_RELEASE][-1]
-    commit = os.environ.get("UPGRADE_FROM") or _git("log", "-1", "--format=%h", f"--grep=^Release {previous}$").decode()
-    assert commit, f"this clone has no commit `Release {previous}`: name another with `make test-upgrade FROM=COMMIT`"
-    return commit.strip()
-
-
-@pytest.fixture
-def older_tree(tmp_path: Path) -> Path:
-    """The sources of the older release."""
-    commit, tree = _older_commit(), tmp_path / "older"
-    print(f"upgrading from {commit}")
-    tree.mkdir()
-    subprocess.run(["tar", "-xC", tree], input=_git("archive", commit, "raftcache"), check=True)
-    with (tree / "raftcache/version.py").open("a") as file:
-        file.write('VERSION += "+older"\n')  # Two commits may have the same version.
-    return tree
 
 
 def test_nodes_of_an_earlier_commit_are_upgraded_and_go_back(cluster: Cluster, older_tree: Path) -> None:
