@@ -134,4 +134,4 @@ def test_ranges_end_where_those_of_etcd_do(cluster: Cluster, tmp_path: Path) -> 
 def test_the_command_guesses_no_range(words: list[str]) -> None:
     """The command deletes nothing for an empty argument, such as a script's unset variable."""
     result = CliRunner().invoke(delete, [*words, "--endpoints=127.0.0.1:1"])
-    assert (2, True) == (result.exit_code, "none of them may be empty" in result.output)
+    assert (2, True) == (result.exit_code, "values must not be empty" in result.output)

@@ -159,7 +159,7 @@ def get(
     target: Target,
     output: str,
 ) -> None:
-    """Read keys.
+    """Read one or more keys.
 
     A value is written unchanged to a pipe or a file, and as text to a terminal. Several keys are shown in the same
     format as `scan`, or as one JSON document per key. The exit code is 3 if a key does not exist.

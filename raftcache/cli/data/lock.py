@@ -62,7 +62,7 @@ def lock(
     target: Target,
     output: str,
 ) -> None:
-    """Run a program under a lock. Without a program, show who holds the lock.
+    """Run a program under a lock, or show who holds the lock.
 
     The program receives the fencing token in RAFTCACHE_LOCK_TOKEN, and the argument for `put --guard` in
     RAFTCACHE_GUARD. It does not inherit RAFTCACHE_PASSWORD or RAFTCACHE_TOKEN unless you use --pass-credentials. If the

@@ -83,7 +83,7 @@ def test_verify_finds_a_missing_file_of_users(run: Run, tmp_path: Path) -> None:
 def test_the_password_of_a_url_is_never_printed(run: Run, command: str) -> None:
     """Each of these commands ends with a message about its URL."""
     output = run(*command.split()).output
-    assert re.search(r"ada:\*\*\*@host|the URL must begin|no user or password", output)
+    assert re.search(r"ada:\*\*\*@host|the URL must begin|not contain a user or password", output)
     assert "hunter2" not in output
 
 
