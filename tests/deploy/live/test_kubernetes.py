@@ -10,14 +10,25 @@ import pytest
 import yaml
 
 from raftcache.cli.toolkit.exits import ExitCode
+from raftcache.formats import feature_level
+from raftcache.version import VERSION
+from tests.compatibility import older_release
 from tests.framework.deploy_tools import TOP
-from tests.framework.deployments.artifacts import Artifacts
-from tests.framework.deployments.kubernetes import start_kubernetes
+from tests.framework.deployments.artifacts import SOURCE, Artifacts, build_from_source
+from tests.framework.deployments.kubernetes import import_image, start_kubernetes
 from tests.framework.deployments.sandbox import Sandbox
-from tests.framework.deployments.scenario import clients_writing, documented, run_scenario, start_s3, wait_until_healthy
+from tests.framework.deployments.scenario import (
+    LOAD,
+    clients_writing,
+    documented,
+    run_scenario,
+    start_s3,
+    wait_until_healthy,
+)
 
 pytestmark = pytest.mark.deploy
 
+CHART = "deploy/helm/raftcache"
 APPLICATION = """
 from celery import Celery
 from django.core.cache import cache
@@ -47,6 +58,7 @@ class HelmRelease:
 
     def __init__(self, sandbox: Sandbox) -> None:
         self.sandbox = sandbox
+        self.chart = CHART
         sandbox.run(re.sub(r"docker run --rm \S+", "raftcache", guide("Install")[1]))
         self.values: dict[str, Any] = yaml.safe_load(guide("Install")[2] + guide("On one machine")[0])
         self.values["clusterSettings"] = {"balance.after": "5s", "split.retention": "1m", "heal": True}
@@ -55,7 +67,7 @@ class HelmRelease:
         """Changes top-level values, and installs or upgrades the release."""
         self.values |= changes
         (self.sandbox.directory / "values.yaml").write_text(yaml.safe_dump(self.values))
-        self.sandbox.run(guide("Install")[3])
+        self.sandbox.run(guide("Install")[3].replace(CHART, self.chart))
 
     def objects(self, kind: str, components: str) -> dict[str, Any]:
         """Returns the Kubernetes objects of one kind that belong to these components, by name."""
@@ -116,6 +128,37 @@ def test_the_chart_goes_from_install_to_restore(sandbox: Sandbox, release: HelmR
     """Clients of the Service see no error and lose no write, and their passwords and authority stay valid throughout."""
     release.values["shards"] = 3
     run_scenario(sandbox, release)
+
+
+def test_the_previous_release_is_upgraded_rolled_back_and_upgraded_again(
+    sandbox: Sandbox, release: HelmRelease, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    """It starts from that release's own chart and image with a million keys. Clients see no error and lose no write."""
+    directory = tmp_path_factory.mktemp("older")
+    chart = older_release.export(directory / SOURCE) / CHART
+    older = yaml.safe_load((chart / "Chart.yaml").read_text())["appVersion"]
+    import_image(sandbox, build_from_source(directory, "pure").image, older)
+
+    def versions_and_level(step: str) -> tuple[set[str], int]:
+        status = wait_until_healthy(sandbox, step)
+        return {node["version"] for node in status["nodes"]}, status["feature_level"]
+
+    release.chart = str(chart)
+    release.install()
+    release.chart, secrets = CHART, release.secrets()
+    sandbox.run(f"{LOAD} fill grpc")
+    versions, level = versions_and_level("the installation")
+    assert ({older}, True) == (versions, level < feature_level.NEWEST)
+    with clients_writing(sandbox, "the upgrade"):
+        release.apply()
+        assert ({VERSION}, level) == versions_and_level("the first upgrade")
+        sandbox.run("helm rollback raftcache --wait --timeout 15m")
+        assert ({older}, level) == versions_and_level("the rollback")
+        release.apply()
+        sandbox.run(*guide("Change the cluster"))
+        assert ({VERSION}, feature_level.NEWEST) == versions_and_level("the second upgrade")
+        release.back_up()
+    assert secrets == release.secrets()
 
 
 def test_django_and_celery_work_by_the_guide(sandbox: Sandbox, release: HelmRelease) -> None:

@@ -16,6 +16,8 @@ from tests.framework.sources import tracked
 
 IMAGE = "raftcache:latest"
 """The name of the image in `Artifacts.image`."""
+SOURCE = "source"
+"""The name of the folder from which the image is built."""
 
 DEBIAN_RELEASE, DEBIAN_PYTHON = "bookworm", "3.11"
 DEBIAN_PACKAGES = {
@@ -57,19 +59,24 @@ def build_artifacts(directory: Path, wheel: str) -> Artifacts:
 
     `wheel` is the path of a ready wheel, "pure" for an interpreted one, or empty to let the Dockerfile compile one.
     """
-    source = directory / "source"
     for path in tracked("*"):
-        copy = source / path.relative_to(TOP)
+        copy = directory / SOURCE / path.relative_to(TOP)
         copy.parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(path, copy)
+    return build_from_source(directory, wheel)
+
+
+def build_from_source(directory: Path, wheel: str) -> Artifacts:
+    """Like `build_artifacts`, for the tree of any release that is already in the folder `SOURCE` of `directory`."""
+    source = directory / SOURCE
     (source / "dist").mkdir()
-    packages = _download("server.txt")
+    packages = _download(source / "requirements/server.txt")
     if wheel == "pure":
-        run(BIN / "hatchling", "build", "-t", "wheel", "-d", source / "dist")
+        run("env", f"--chdir={source}", BIN / "hatchling", "build", "-t", "wheel", "-d", "dist")
     elif wheel:
         shutil.copy(wheel, source / "dist")
     else:
-        _download("dev.txt")
+        _download(source / "requirements/dev.txt")
 
     with open_sandbox(directory) as sandbox:
         sandbox.start("packages", f"exec python -m http.server --bind 127.0.0.1 --directory {packages} 8000")
@@ -82,7 +89,7 @@ def build_artifacts(directory: Path, wheel: str) -> Artifacts:
             "PIP_FIND_LINKS": "http://127.0.0.1:8000",
         } | ({"WHEEL_FROM": "dist"} if wheel else {})
         options = " ".join(f"--build-arg {name}={value}" for name, value in arguments.items())
-        build = f"docker build -f source/deploy/Dockerfile --network host {options} source"
+        build = f"docker build -f {SOURCE}/deploy/Dockerfile --network host {options} {SOURCE}"
         sandbox.run(f"{build} -t {IMAGE}", seconds=BUILD_SECONDS)
         sandbox.run(f"{build} --target wheel --output wheel")
         sandbox.run(f"docker save -o image.tar {IMAGE}")
@@ -91,10 +98,10 @@ def build_artifacts(directory: Path, wheel: str) -> Artifacts:
     return Artifacts(image=directory / "image.tar", wheel=built, packages=packages)
 
 
-def _download(lock_name: str) -> Path:
-    """Downloads the wheels of a lock file in `requirements/` for Debian's Python, and returns their folder."""
-    lock, folder = TOP / "requirements" / lock_name, CACHE / "packages"
-    downloaded = folder / lock_name
+def _download(lock: Path) -> Path:
+    """Downloads the wheels of a lock file for Debian's Python, and returns their folder."""
+    folder = CACHE / "packages"
+    downloaded = folder / lock.name
     if not downloaded.exists() or downloaded.read_text() != lock.read_text():
         options = ["--no-deps", f"--python-version={DEBIAN_PYTHON}", f"--dest={folder}"]
         run(sys.executable, "-m", "pip", "download", *options, "--require-hashes", "-r", lock)

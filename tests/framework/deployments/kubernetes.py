@@ -81,7 +81,8 @@ def start_kubernetes(sandbox: Sandbox, image: Path) -> None:
         return sandbox.attempt(script).returncode == 0
 
     start("etcd", "containerd", until="etcdctl endpoint health; ctr version")
-    _import_images(sandbox, image)
+    import_image(sandbox, image, VERSION)
+    _import_pause_image(sandbox)
     start("kube-apiserver", until="kubectl get --raw /readyz")
     start("kube-controller-manager", "kube-scheduler", "kubelet", until="kubectl wait --for=condition=Ready node/one")
     start("kube-proxy", "coredns", until="curl --insecure --max-time 10 https://kubernetes.default.svc")
@@ -89,15 +90,21 @@ def start_kubernetes(sandbox: Sandbox, image: Path) -> None:
     sandbox.run(f"cd {folder}; mkdir -pm 700 volumes/{{1..{VOLUMES}}}/lost+found; kubectl create -f volumes.yaml")
 
 
-def _import_images(sandbox: Sandbox, image: Path) -> None:
-    """Gives containerd the image archive `image`, and an image of BusyBox for the idle container that each pod has."""
+def import_image(sandbox: Sandbox, image: Path, version: str) -> None:
+    """Makes the image archive `image` available to pods, as that version of `REPOSITORY`."""
+    sandbox.run(f"""
+        ctr -n k8s.io images import {image}
+        ctr -n k8s.io images tag docker.io/library/{IMAGE} {REPOSITORY}:{version}
+    """)
+
+
+def _import_pause_image(sandbox: Sandbox) -> None:
+    """Gives containerd an image of BusyBox for the idle container that each pod has."""
     require("busybox")
     config = {"architecture": "ARCH", "os": "linux", "config": {"Entrypoint": ["/busybox", "sleep", "inf"]}}
     config["rootfs"] = {"type": "layers", "diff_ids": ["sha256:HASH"]}
     manifest = [{"Config": "config.json", "RepoTags": ["localhost/pause:1"], "Layers": ["layer.tar"]}]
     sandbox.run(f"""
-        ctr -n k8s.io images import {image}
-        ctr -n k8s.io images tag docker.io/library/{IMAGE} {REPOSITORY}:{VERSION}
         mkdir /run/pause; cd /run/pause
         tar -cf layer.tar -C /bin busybox
         sed "s/ARCH/$(dpkg --print-architecture)/; s/HASH/$(sha256sum layer.tar | head -c 64)/" <<< '{json.dumps(config)}' > config.json

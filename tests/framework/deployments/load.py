@@ -1,10 +1,12 @@
 """A program that writes new keys through gRPC or Redis, and checks later that every acknowledged one is there.
 
     python -m tests.framework.deployments.load write|check grpc|redis
+    python -m tests.framework.deployments.load fill grpc
 
-`write` runs until its input is closed, and appends each acknowledged key to the file `PROTOCOL.acknowledged`. Both
-actions exit with a traceback at the first error that an application would see. The cluster is named by the client's
-RAFTCACHE_* variables, and by REDIS_URLS, which holds one or more URLs with spaces between them.
+`write` runs until its input is closed, and appends each acknowledged key to the file `PROTOCOL.acknowledged`. `fill`
+adds a million keys as fast as it can. All actions exit with a traceback at the first error that an application would
+see. The cluster is named by the client's RAFTCACHE_* variables, and by REDIS_URLS, which holds one or more URLs with
+spaces between them.
 """
 
 import itertools
@@ -25,6 +27,7 @@ T = TypeVar("T")
 PAUSE_SECONDS = 0.05
 """The pause between two writes, which leaves CPU time for the cluster."""
 TIMEOUT_SECONDS = 60
+FILLED_KEYS, KEYS_PER_BATCH = 1_000_000, 1000
 
 
 class GrpcStore:
@@ -35,6 +38,10 @@ class GrpcStore:
 
     def put(self, key: str, value: bytes) -> None:
         self._client.put(key, value)
+
+    def put_many(self, values: dict[str, bytes]) -> None:
+        results = self._client.batch([raftcache.ops.put(key, value) for key, value in values.items()])
+        assert [] == [each for each in results if isinstance(each, raftcache.RaftCacheError)]
 
     def get_many(self, keys: list[str]) -> list[bytes | None]:
         return [None if entry is None else entry.value for entry in self._client.get_many(keys)]
@@ -85,6 +92,15 @@ def write(store: GrpcStore | RedisStore, acknowledged: Path) -> None:
             assert [value_of(key)] == store.get_many([key]), f"{key} is not readable after its write"
 
 
+def fill(store: GrpcStore, acknowledged: Path) -> None:
+    """Writes `FILLED_KEYS` keys, and lists them in the file `acknowledged`."""
+    with acknowledged.open("a") as file:
+        for first in range(0, FILLED_KEYS, KEYS_PER_BATCH):
+            keys = [f"fill:{number}" for number in range(first, first + KEYS_PER_BATCH)]
+            store.put_many({key: value_of(key) for key in keys})
+            print(*keys, sep="\n", file=file)
+
+
 def check(store: GrpcStore | RedisStore, acknowledged: Path) -> None:
     """Asserts that every key in the file `acknowledged` has its value."""
     keys = acknowledged.read_text().split()
@@ -96,4 +112,4 @@ def check(store: GrpcStore | RedisStore, acknowledged: Path) -> None:
 
 if __name__ == "__main__":
     action, protocol = sys.argv[1:]
-    {"write": write, "check": check}[action](STORES[protocol](), Path(f"{protocol}.acknowledged"))
+    {"write": write, "fill": fill, "check": check}[action](STORES[protocol](), Path(f"{protocol}.acknowledged"))
