@@ -18,8 +18,8 @@ def key_of(number: int) -> bytes:
     return b"key:%09d" % number
 
 
-def value_of(number: int, *, overwritten: bool = False) -> bytes:
-    return hashlib.shake_128(b"%d %d" % (number, overwritten)).digest(VALUE_BYTES)
+def value_of(number: int, *, overwritten: bool = False, value_bytes: int = VALUE_BYTES) -> bytes:
+    return hashlib.shake_128(b"%d %d" % (number, overwritten)).digest(value_bytes)
 
 
 def hash_of(number: int) -> bytes:
@@ -30,9 +30,9 @@ def field_value_of(number: int, name: int) -> bytes:
     return hashlib.shake_128(b"%d.%d" % (number, name)).digest(FIELD_BYTES)
 
 
-def keys_in(data_bytes: int) -> int:
+def keys_in(data_bytes: int, *, value_bytes: int = VALUE_BYTES) -> int:
     """Returns how many keys, with their values, have this size."""
-    return data_bytes // (len(key_of(0)) + VALUE_BYTES)
+    return data_bytes // (len(key_of(0)) + value_bytes)
 
 
 def _groups(numbers: Iterable[int]) -> Iterator[list[int]]:
@@ -40,14 +40,15 @@ def _groups(numbers: Iterable[int]) -> Iterator[list[int]]:
     return iter(lambda: list(islice(rest, KEYS_PER_EXCHANGE)), [])
 
 
-def setting(numbers: Iterable[int]) -> Exchange:
+def setting(numbers: Iterable[int], *, value_bytes: int = VALUE_BYTES) -> Exchange:
     """Returns a pipeline that gives these keys their first values."""
-    return Exchange([("SET", key_of(number), value_of(number)) for number in numbers])
+    return Exchange([("SET", key_of(number), value_of(number, value_bytes=value_bytes)) for number in numbers])
 
 
-def filling_strings(keys: int) -> Iterator[Exchange]:
+def filling_strings(keys: int, *, value_bytes: int = VALUE_BYTES) -> Iterator[Exchange]:
     for group in _groups(range(keys)):
-        yield Exchange([("MSET", *(word for number in group for word in (key_of(number), value_of(number))))])
+        words = (word for number in group for word in (key_of(number), value_of(number, value_bytes=value_bytes)))
+        yield Exchange([("MSET", *words)])
 
 
 def filling_hashes(hashes: int) -> Iterator[Exchange]:
@@ -62,6 +63,7 @@ class Overwrites:
 
     keys: int
     """The number of keys that were filled. Once all are overwritten, the writes go to new keys."""
+    value_bytes: int = VALUE_BYTES
     sent: set[int] = field(default_factory=set)
     acknowledged: set[int] = field(default_factory=set)
 
@@ -75,16 +77,19 @@ class Overwrites:
             self.acknowledged.add(number)
             return []
 
-        return Exchange([("SET", key_of(number), value_of(number, overwritten=True))], acknowledge)
+        return Exchange(
+            [("SET", key_of(number), value_of(number, overwritten=True, value_bytes=self.value_bytes))], acknowledge
+        )
 
     def read(self, numbers: list[int]) -> Exchange:
         """Returns a pipeline that reads these keys, and must see every write that is acknowledged by now."""
         required = self.acknowledged.intersection(numbers)
 
         def is_right(number: int, found: object) -> bool:
-            if number in self.sent and found == value_of(number, overwritten=True):
+            if number in self.sent and found == value_of(number, overwritten=True, value_bytes=self.value_bytes):
                 return True
-            return number not in required and found == (value_of(number) if number < self.keys else None)
+            first = value_of(number, value_bytes=self.value_bytes) if number < self.keys else None
+            return number not in required and found == first
 
         return Exchange(
             [("GET", key_of(number)) for number in numbers],

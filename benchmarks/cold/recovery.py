@@ -53,7 +53,8 @@ class Recovery:
 
     def fill_and_load(self, seconds: float) -> None:
         with self._record.phase(self._cluster, "fill") as phase:
-            perform_all(self._cluster.ready_ports()[0], phase, dataset.filling_strings(self._writes.keys))
+            filling = dataset.filling_strings(self._writes.keys, value_bytes=self._writes.value_bytes)
+            perform_all(self._cluster.ready_ports()[0], phase, filling)
         with self._under_load("full load", pause=0.0):
             time.sleep(seconds)
 
@@ -109,7 +110,7 @@ class Recovery:
     def check_the_checker(self) -> None:
         """Undoes an acknowledged write, which the check must then report."""
         port, number, failures = self._cluster.ready_ports()[0], min(self._writes.acknowledged), Failures()
-        perform_all(port, failures, iter([dataset.setting([number])]))
+        perform_all(port, failures, iter([dataset.setting([number], value_bytes=self._writes.value_bytes)]))
         perform_all(port, failures, self._writes.read_overwritten())
         found = failures.wrong_keys.count(dataset.key_of(number).decode())
         self._record.figure("writes undone on purpose, and found", found, "1, firm")
@@ -119,7 +120,8 @@ class Recovery:
 
 def run(options: argparse.Namespace, scratch: Path, record: Record, *, location: Path) -> None:
     setup = Setup(options.memory_mib << 20, tree=options.tree)
-    writes = Overwrites(dataset.keys_in(options.megabytes * 10**6))
+    keys = dataset.keys_in(options.megabytes * 10**6, value_bytes=options.value_bytes)
+    writes = Overwrites(keys, value_bytes=options.value_bytes)
     with contextlib.ExitStack() as stack:
         recovery = Recovery(LimitedCluster(stack, scratch / "three", setup, nodes=3), writes, record)
         recovery.fill_and_load(options.seconds)
@@ -145,6 +147,7 @@ def run(options: argparse.Namespace, scratch: Path, record: Record, *, location:
 
 def main() -> int:
     parser = parser_of(__doc__, memory_mib=512, megabytes=4000, seconds=60)
+    parser.add_argument("--value-bytes", type=int, default=dataset.VALUE_BYTES, help="size of each value")
     parser.add_argument("--to", type=Path, help="where to save the backup, if not beside the data")
     options = parser.parse_args()
     with scratch_directory(options.to or options.directory) as location:
