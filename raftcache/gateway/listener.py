@@ -318,7 +318,7 @@ class ClientLimiter:
 
 
 def _share_error(share: Share, what: str, setting: str, limit: int) -> Overloaded:
-    holder = "this node has" if share.owner == NO_OWNER else "this user has used up its share with"
+    holder = "this node has" if share.owner == NO_OWNER else "this user has used up its share: it has"
     return Overloaded(
         f"{holder} {share.held} {what}; the limit is {limit}: retry later",
         metadata={"setting": setting, "limit": str(limit)},

@@ -124,10 +124,10 @@ def confirm(loss: str, *, yes: bool) -> None:
         return
     # A script that captures standard error would wait at a question that nobody sees.
     if not (yes or (has_terminal() and sys.stderr.isatty())):
-        raise CliError(loss, code=ExitCode.PRECONDITION, hint="nothing was done; add --yes to confirm")
+        raise CliError(loss, code=ExitCode.PRECONDITION, hint="this step was not carried out; add --yes to confirm")
     note(loss)
     if not (yes or click.confirm("Continue?", err=True)):
-        raise CliError("nothing was done", code=ExitCode.PRECONDITION)
+        raise CliError("not confirmed, so this step was not carried out", code=ExitCode.PRECONDITION)
 
 
 # --- Which cluster ------------------------------------------------------------------------------------------------

@@ -310,7 +310,7 @@ class RetryState:
     def deadline_error(self, cause: RaftCacheError | None) -> RaftCacheError:
         """Returns the `DeadlineExceeded` of a call that had no effect. `cause` is the last error, if any."""
         last = f": {self._describe_causes(cause)}" if cause is not None else ""
-        tries = f" after {self._describe_attempts()}" if self.attempts else ""
+        tries = f" ({self._describe_attempts()})" if self.attempts else ""
         error = DeadlineExceeded(f"the call did not succeed within {self.timeout:g} s{tries}{last}")
         error.__cause__ = cause
         return self.annotate(error)

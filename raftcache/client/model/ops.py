@@ -370,7 +370,8 @@ def incr(
     example, `incr(key, maximum=100, ttl=60)` implements a rate limit of 100 calls per minute.
 
     - `initial`: the value to which `delta` is added if the key does not exist.
-    - `minimum`, `maximum`: inclusive bounds for the new value. They are not supported in a transaction.
+    - `minimum`, `maximum`: a negative `delta` must not take the value below `minimum`, and a positive one must not
+      take it above `maximum`. These limits are not supported in a transaction.
     - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. It applies
       only if this operation creates the key.
     - `sliding`: if True, reading the key restarts its TTL. `ttl` must then be a duration.
