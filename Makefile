@@ -156,6 +156,7 @@ CHECKS := test-long test-upgrade oldest newest test-release wheels redis-suites 
 OPTIONS_fuzz = MINUTES=$(or $(MINUTES),20)
 OPTIONS_sim = NATIVE=1 $(OPTIONS_fuzz)
 OPTIONS_languages = NATIVE=1
+OPTIONS_test-upgrade = NATIVE=1
 OPTIONS_jepsen = NODES=5 $(OPTIONS_sim)
 
 check-long: ## Run the checks that CI leaves out, and list those that failed (hours; needs root).
@@ -181,7 +182,7 @@ test-long: setup redis-sources $(NODE_MODULES)/.installed .venv-site/.installed 
 UPGRADE_TESTS := tests/compatibility/test_rolling_upgrade.py tests/compatibility/test_large_upgrade.py
 
 test-upgrade: native-tree ## Upgrade real nodes with up to a million keys under load, and roll them back (needs root).
-	export UPGRADE_FROM=$(FROM) UPGRADE_TREE=$(abspath $(OLD)); $(RUN) -m pytest -q -s $(UPGRADE_TESTS) $(PYTEST_ARGS)
+	export UPGRADE_FROM=$(or $(FROM),$(UPGRADE_FROM)) UPGRADE_TREE=$(abspath $(OLD)); $(RUN) -m pytest -q -s $(UPGRADE_TESTS) $(PYTEST_ARGS)
 
 # make test-deploy WHEEL=pure         builds the image from an interpreted wheel, without compiling; WHEEL=FILE takes that wheel
 # Each command in these tests has a time limit of its own.

@@ -1,4 +1,4 @@
-"""Provides the sources of the release from which the tests of upgrades start."""
+"""The release from which the tests of upgrades start."""
 
 import os
 import subprocess
@@ -6,6 +6,9 @@ from pathlib import Path
 
 from tests.compatibility.baselines import RELEASES, THIS_RELEASE
 from tests.framework.sources import TOP
+
+INCOMPATIBILITY_EVENTS = ("replicas_differ", "replica_stopped", "bad_request_from_node", "request_failed")
+"""The events that a node logs if it does not agree with a node of the other release."""
 
 
 def _git(*words: str) -> bytes:
@@ -18,7 +21,7 @@ def _commit() -> str:
     """Returns `UPGRADE_FROM`, or else the commit of the previous release. A clone need not have its tag."""
     previous = [release.name for release in RELEASES if release.name != THIS_RELEASE][-1]
     commit = os.environ.get("UPGRADE_FROM") or _git("log", "-1", "--format=%h", f"--grep=^Release {previous}$").decode()
-    assert commit, f"this clone has no commit `Release {previous}`: name another with `make test-upgrade FROM=COMMIT`"
+    assert commit, f"this clone has no commit `Release {previous}`: name another commit in the variable UPGRADE_FROM"
     return commit.strip()
 
 

@@ -25,6 +25,7 @@ from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.client.model.options import DEFAULT_TIMEOUT_SECONDS
 from raftcache.formats import feature_level
 from tests.compatibility import sample_data
+from tests.compatibility.older_release import INCOMPATIBILITY_EVENTS
 from tests.framework.cli.shell import Shell
 from tests.framework.deployments import load
 from tests.framework.processes.background_clients import BackgroundClient, Counting
@@ -37,13 +38,17 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]
 
 KEYS = {"default": 750_000, "cache": 250_000}
 """The number of keys in each namespace. `cache` is pinned to one shard and has an eviction policy."""
+SHARDS = 2
 VALUE_BYTES = 100
 KEYS_PER_BATCH = 1000
 CHANGES_PER_TURN = 20
 PATIENT_SECONDS = 300.0
 """A timeout that outlasts the restart of all nodes."""
 DISK_BYTES = 8 << 30
-HARMFUL_EVENTS = ("replicas_differ", "replica_stopped", "bad_request_from_node", "damage_found", "expiry_index_damaged")
+EXPIRING_KEYS = 5000
+EVICTED_KEYS = 10_000
+HARMFUL_EVENTS = (*INCOMPATIBILITY_EVENTS, "damage_found", "expiry_index_damaged", "state_lost", "data_quarantined")
+"""A replica that cannot read its files gets the data from the others, so only these events would show it."""
 
 
 class ChangingKeys(BackgroundClient):
@@ -93,9 +98,9 @@ class ChangingKeys(BackgroundClient):
     def wrong_keys(self) -> list[bytes]:
         """Reads all keys, and returns those that are missing, should not exist, or have the wrong value or TTL."""
         with raftcache.Client(self._cluster.endpoints, namespace=self._namespace, timeout=PATIENT_SECONDS) as client:
-            found = {entry.key: (entry.value, entry.ttl < math.inf) for entry in client.scan(prefix="key:")}
+            found = {entry.key: (entry.value, _in_days(entry.ttl)) for entry in client.scan(prefix="key:")}
         expected = {
-            b"key:%d" % number: (value, self._has_ttl(number))
+            b"key:%d" % number: (value, _in_days(sample_data.LASTING if self._has_ttl(number) else math.inf))
             for number in range(len(self._writes))
             if (value := self._value(number))
         }
@@ -103,6 +108,10 @@ class ChangingKeys(BackgroundClient):
 
     def close(self) -> None:
         self._client.close()
+
+
+def _in_days(seconds: float) -> float:
+    return round(seconds / 86400, 0)
 
 
 def _raise_errors(results: list[object]) -> None:
@@ -116,6 +125,9 @@ def older_client_writing(cluster: Cluster, older_tree: Path) -> Iterator[None]:
     """Keeps the Python client of the older release writing during the block, and checks its writes afterwards."""
     program = [sys.executable, load.__file__]
     environment = os.environ | {"PYTHONPATH": str(older_tree), "RAFTCACHE_ENDPOINTS": cluster.endpoints}
+    environment["RAFTCACHE_TIMEOUT"] = str(DEFAULT_TIMEOUT_SECONDS)
+    where = [sys.executable, "-c", "import raftcache; print(raftcache.__file__)"]
+    assert str(older_tree) in subprocess.check_output(where, cwd=cluster.root, env=environment, text=True)
     with subprocess.Popen([*program, "write", "grpc"], cwd=cluster.root, env=environment, stdin=subprocess.PIPE) as run:
         yield
     assert 0 == run.returncode
@@ -137,6 +149,7 @@ class Upgrade:
         self._counters = Counting(cluster, threads=1, timeout=timeout)
         self._clients: list[ChangingKeys | Counting] = [*self._keys, self._counters]
         self._samples: dict[str, object] = {}
+        self._expiry_seconds = 0.0
         for keys in self._keys:
             keys.fill()
 
@@ -161,37 +174,55 @@ class Upgrade:
         each node that has been stopped to change its release.
         """
         older = self._cluster.info()
-        for name, options, tree in (
-            ("upgrade", ["--keep-level"], None),
-            ("rollback", ["--to", older.nodes[0].version], self._older_tree),
-            ("final", [], None),
-        ):
-            assert older.feature_level == self._cluster.info().feature_level
-            sample_data.write(self._cluster, self._cluster.nodes[0], name)
-            self._samples[name] = sample_data.read(self._cluster.nodes[0], name)
-            self.wait_for_writes()
-
-            def install(node: Node, tree: Path | None = tree) -> None:
-                before_install(node)
-                node.release = tree
-
-            began = time.monotonic()
-            said = operate(self._cluster, "cluster", "upgrade", *options, install=install)
-            print(f"{said.splitlines()[-1]} ({time.monotonic() - began:.0f} s)")
-            assert [tree] * 3 == [node.release for node in self._cluster.nodes]
+        seconds = self._change_release("upgrade", None, ["--keep-level"], before_install)
+        self._change_release("rollback", self._older_tree, ["--to", older.nodes[0].version], before_install)
+        assert older.feature_level == self._cluster.info().feature_level
+        self._write_expiring_keys(ttl=3 * seconds + 60)
+        self._change_release("final", None, [], before_install)
         assert older.feature_level < feature_level.NEWEST == self._cluster.info().feature_level
 
-    def converted_replicas(self) -> int:
-        """Returns the number of replicas that have stored the indexes of the new feature level."""
+    def _change_release(
+        self, name: str, tree: Path | None, options: list[str], before_install: Callable[[Node], None]
+    ) -> float:
+        """Writes sample data called `name`, and moves all nodes to the release in `tree`. Returns the seconds taken."""
+
+        def install(node: Node) -> None:
+            before_install(node)
+            node.release = tree
+
+        sample_data.write(self._cluster, self._cluster.nodes[0], name)
+        self._samples[name] = sample_data.read(self._cluster.nodes[0], name)
+        self.wait_for_writes()
+        began = time.monotonic()
+        said = operate(self._cluster, "cluster", "upgrade", *options, install=install)
+        print(f"{said.splitlines()[-1]} ({time.monotonic() - began:.0f} s)")
+        assert [tree] * 3 == [node.release for node in self._cluster.nodes]
+        return time.monotonic() - began
+
+    def _write_expiring_keys(self, *, ttl: float) -> None:
+        """Writes keys that outlive the conversion, so that only the new expiry index can lead to their removal."""
+        sample_data.run(self._cluster.nodes[0], "namespace create expiring")
+        with raftcache.Client(self._cluster.endpoints, namespace="expiring", timeout=PATIENT_SECONDS) as client:
+            _raise_errors(client.batch([ops.put(str(number), b"", ttl=ttl) for number in range(EXPIRING_KEYS)]))
+        self._expiry_seconds = ttl
+
+    def _stored_keys(self, namespace: str) -> int:
+        """Returns the number of keys that take space, which includes expired ones that have not been removed."""
+        return int(sample_data.run(self._cluster.nodes[0], f"namespace show {namespace}")["keys"])
+
+    def unconverted_replicas(self) -> int:
+        """Returns the number of replicas that have not yet stored the indexes of the new feature level."""
         converted = [{event["shard"] for event in node.events("state_converted")} for node in self._cluster.nodes]
-        return sum(len(shards - {0}) for shards in converted)
+        return sum(len(set(range(1, SHARDS + 1)) - shards) for shards in converted)
 
     def wait_for_conversion(self) -> None:
-        replicas = sum(len(shard.replicas) for shard in self._cluster.info().shards if shard.shard)
-        wait_until(lambda: self.converted_replicas() == replicas, "the stored indexes", 600, poll_seconds=1)
+        wait_until(lambda: not self.unconverted_replicas(), "the stored indexes", 600, poll_seconds=1)
+        assert EXPIRING_KEYS == self._stored_keys("expiring")
 
     def check(self) -> None:
-        """Asserts that every node has every acknowledged write and intact files, and stops the nodes."""
+        """Asserts that every node has every acknowledged write and intact files, and that keys from before the upgrade
+        expire and are evicted. Stops the nodes.
+        """
         cluster = self._cluster
         sample_data.run(cluster.nodes[0], "cluster set balance.leaders off")
         for node in cluster.nodes:
@@ -201,10 +232,13 @@ class Upgrade:
             assert self._samples == {name: sample_data.read(node, name) for name in self._samples}
         assert self._counters.counted == self._counters.stored()
 
-        # The comparison must notice a single lost write.
-        with raftcache.Client(cluster.endpoints, namespace="cache", timeout=PATIENT_SECONDS) as client:
-            client.delete(lost := next(iter(client.scan())).key)
-        assert [lost] == self._keys[1].wrong_keys()
+        wait_until(lambda: not self._stored_keys("expiring"), "expiry", self._expiry_seconds + 60, poll_seconds=1)
+
+        # This also shows that the comparison notices lost keys.
+        limit = self._stored_keys("cache") - EVICTED_KEYS
+        sample_data.run(cluster.nodes[0], f"namespace set cache --max-keys {limit} --yes")
+        wait_until(lambda: self._stored_keys("cache") <= limit, "eviction", poll_seconds=1)
+        assert EVICTED_KEYS <= len(self._keys[1].wrong_keys()) < 2 * EVICTED_KEYS
 
         for node in cluster.nodes:
             assert 0 == node.stop(), node.tail()
@@ -219,7 +253,7 @@ class Upgrade:
 def test_a_million_keys_are_upgraded_without_a_client_error(tmp_path: Path, older_tree: Path) -> None:
     """The clients of both releases notice nothing, and afterwards the older release does not start on the data."""
     with (
-        closing(Cluster(tmp_path, shards=2)) as cluster,
+        closing(Cluster(tmp_path, shards=SHARDS)) as cluster,
         closing(Upgrade(cluster, older_tree, timeout=DEFAULT_TIMEOUT_SECONDS)) as upgrade,
     ):
         with upgrade.under_load(), older_client_writing(cluster, older_tree):
@@ -251,7 +285,7 @@ def disks(tmp_path: Path) -> Iterator[list[Loop]]:
 def test_kills_and_power_cuts_during_the_upgrade_lose_nothing(
     tmp_path: Path, older_tree: Path, disks: list[Loop]
 ) -> None:
-    """Each release starts on the files that the other has left in a crash. The last power cut interrupts the conversion."""
+    """Each release starts on files that the other has left in a crash, and one power cut interrupts the conversion."""
     random = Random(1)
 
     def cut_power(*, staying_down: Node | None = None) -> None:
@@ -288,12 +322,13 @@ def test_kills_and_power_cuts_during_the_upgrade_lose_nothing(
         next(faults)(stopped)
 
     with (
-        closing(Cluster(tmp_path, shards=2)) as cluster,
+        closing(Cluster(tmp_path, shards=SHARDS)) as cluster,
         closing(Upgrade(cluster, older_tree, timeout=PATIENT_SECONDS)) as upgrade,
     ):
         with upgrade.under_load():
             upgrade.upgrade_roll_back_and_upgrade(inject_next_fault)
-            assert upgrade.converted_replicas() < 6
+            wait_until(lambda: upgrade.unconverted_replicas() < 3 * SHARDS, "the first conversion", 600)
+            assert upgrade.unconverted_replicas(), "the larger shard is still being converted"
             cut_power()
             upgrade.wait_for_conversion()
             upgrade.wait_for_writes()

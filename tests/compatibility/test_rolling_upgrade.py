@@ -14,6 +14,7 @@ import redis
 from raftcache.admin.v1 import admin_pb2
 from tests.compatibility import next_release, sample_data
 from tests.compatibility.baselines import Baseline
+from tests.compatibility.older_release import INCOMPATIBILITY_EVENTS
 from tests.framework.processes.background_clients import BackgroundClient, Counting, PutClient
 from tests.framework.processes.checked_writers import lost
 from tests.framework.processes.cluster import Cluster, Node, wait_until
@@ -25,7 +26,6 @@ SMALL_LOG = {"storage.log_bytes_per_checkpoint": "64KiB", "storage.trailing_log_
 """A node that was stopped then needs a snapshot, so each release reads those of the other."""
 UNRESPONSIVE_SECONDS = 2.5
 """A leader keeps its log for a silent follower for two election timeouts, which is less than this."""
-HARMFUL_EVENTS = ("replicas_differ", "replica_stopped", "bad_request_from_node")
 
 Install = Callable[[Node], None]
 
@@ -149,7 +149,7 @@ def _lead_all_shards(cluster: Cluster, node: Node) -> None:
 def _harmless_events(cluster: Cluster) -> list[dict[str, object]]:
     """Returns the events of all nodes, and asserts that none shows an incompatibility."""
     events = [event for node in cluster.nodes if node.starts for event in node.history()]
-    assert [] == [event for event in events if event.get("event") in HARMFUL_EVENTS]
+    assert [] == [event for event in events if event.get("event") in INCOMPATIBILITY_EVENTS]
     return events
 
 

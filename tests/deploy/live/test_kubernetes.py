@@ -140,14 +140,21 @@ def test_the_previous_release_is_upgraded_rolled_back_and_upgraded_again(
     import_image(sandbox, build_from_source(directory, "pure").image, older)
 
     def versions_and_level(step: str) -> tuple[set[str], int]:
+        """Also asserts that no node has crashed, or has come back without its data."""
         status = wait_until_healthy(sandbox, step)
+        assert node_ids == [node["node"] for node in status["nodes"]]
+        for name, pod in release.objects("pods", "server").items():
+            assert {0} == {each["restartCount"] for each in pod["status"]["containerStatuses"]}
+            assert not re.search("state_lost|damage_found|replicas_differ", sandbox.run(f"kubectl logs {name}"))
         return {node["version"] for node in status["nodes"]}, status["feature_level"]
 
     release.chart = str(chart)
     release.install()
-    release.chart, secrets = CHART, release.secrets()
+    release.chart = CHART
+    secrets = release.secrets()
+    node_ids = [node["node"] for node in wait_until_healthy(sandbox, "the installation")["nodes"]]
     sandbox.run(f"{LOAD} fill grpc")
-    versions, level = versions_and_level("the installation")
+    versions, level = versions_and_level("the filling")
     assert ({older}, True) == (versions, level < feature_level.NEWEST)
     with clients_writing(sandbox, "the upgrade"):
         release.apply()
@@ -157,6 +164,10 @@ def test_the_previous_release_is_upgraded_rolled_back_and_upgraded_again(
         release.apply()
         sandbox.run(*guide("Change the cluster"))
         assert ({VERSION}, feature_level.NEWEST) == versions_and_level("the second upgrade")
+        for name in release.objects("pods", "server"):
+            sandbox.wait_for(f"""kubectl logs {name} | grep state_converted | grep -E 'shard"?[:=] ?1'""")
+        release.restart()
+        assert ({VERSION}, feature_level.NEWEST) == versions_and_level("a restart at the new level")
         release.back_up()
     assert secrets == release.secrets()
 

@@ -34,7 +34,7 @@ class GrpcStore:
     """Reads and writes keys with raftcache's own client."""
 
     def __init__(self) -> None:
-        self._client = raftcache.Client.from_env(os.environ | {"RAFTCACHE_TIMEOUT": str(TIMEOUT_SECONDS)})
+        self._client = raftcache.Client.from_env({"RAFTCACHE_TIMEOUT": str(TIMEOUT_SECONDS)} | os.environ)
 
     def put(self, key: str, value: bytes) -> None:
         self._client.put(key, value)
