@@ -20,11 +20,10 @@ BUG: Final = "this node hit a bug (see its log); the request may or may not have
 class RaftCacheError(Exception):
     """The base class of all raftcache errors.
 
-    The attribute `reason` is a stable name for the error, and `metadata` is a dict of details. `definite` is True if
+    The `reason` attribute is a stable name for the error, and `metadata` is a dict of details. `definite` is True if
     the request had no effect and never will. Do not rely on the message, which may change between releases.
 
-    This class itself is raised only for a bug in the server, or for an error from a newer release that the client does
-    not know.
+    This class itself is raised for internal errors, such as a server bug, and for unknown errors from a newer release.
     """
 
     reason: ClassVar[str] = "INTERNAL"
@@ -102,7 +101,7 @@ class KeyTooLong(TooLarge):
 
 
 class ValueTooLarge(TooLarge):
-    """The value is larger than the server setting `limits.value_bytes_max` allows."""
+    """The value is larger than the server's `limits.value_bytes_max` setting allows."""
 
     reason = "VALUE_TOO_LARGE"
 
@@ -122,8 +121,8 @@ class IdempotencyKeyReused(InvalidRequest):
 
 
 class CrossSlot(InvalidRequest):
-    """The keys of a transaction are in different hash slots. Give them a common hash tag, as in `{user1}.name` and
-    `{user1}.email`.
+    """A transaction's keys, or a key and its lease, are in different hash slots. Give the keys a common hash tag, as in
+    `{user1}.name` and `{user1}.email`.
     """
 
     reason = "CROSS_SLOT"
@@ -155,7 +154,7 @@ class ConfigError(RaftCacheError):
 
 
 class NotLeader(RaftCacheError):
-    """The request was sent to a node that is not the shard's leader, and had no effect.
+    """The request was sent to a node that is not the shard's leader. It had no effect.
 
     The client normally handles this error by retrying. If the leader is known, `metadata["leader_address"]` contains
     its address.
@@ -235,9 +234,10 @@ class SessionWindow(RaftCacheError):
 
 
 class Compacted(RaftCacheError):
-    """A watch has fallen so far behind that the changes after its position are no longer available.
+    """The changes after a watch's position are no longer available, for example because the watch has fallen too far
+    behind or all nodes of the shard were restarted.
 
-    Scan the keys again, and then start a new watch from the `position` attribute of this error.
+    Scan the keys again, and then start a new watch from this error's `position` attribute.
     """
 
     reason = "COMPACTED"
@@ -248,8 +248,10 @@ class Compacted(RaftCacheError):
 
 
 class LeaseExpired(RaftCacheError):
-    """The lease has expired, was revoked or never existed. Keys that are attached to a lease are deleted when it ends,
-    so create a new lease and write them again.
+    """The lease has expired, was revoked or never existed. A lease's keys are deleted when it ends, so create a new
+    lease and write them again.
+
+    `Lease.ensure` also raises this error if renewals have failed and the lease may be about to expire.
     """
 
     reason = "LEASE_EXPIRED"
@@ -257,8 +259,9 @@ class LeaseExpired(RaftCacheError):
 
 
 class Fenced(RaftCacheError):
-    """The request was rejected because the fencing token in its `guard` is outdated: another client has acquired the
-    lock since you did. Nothing was changed. Stop the work that the lock protects.
+    """The request was rejected because the fencing token in its `guard` is outdated. Either the lock has had a later
+    holder, or the token predates a restore, conversion or re-creation of the namespace. Nothing was changed. Stop the
+    work that the lock protects.
     """
 
     reason = "FENCED"
@@ -293,8 +296,8 @@ class NamespaceChanged(NamespaceNotFound):
 
 
 class QuotaExceeded(RaftCacheError):
-    """The write would exceed the quota of its namespace, and had no effect. Delete keys, raise the quota or enable
-    eviction. The message identifies the namespace and the limit.
+    """The write would exceed its namespace's quota and had no effect. Delete keys, raise the quota or enable eviction.
+    The message identifies the namespace and the limit.
     """
 
     reason = "QUOTA_EXCEEDED"
@@ -344,7 +347,7 @@ class ResultDropped(RaftCacheError):
 
 class Corruption(RaftCacheError):
     """A node found corrupted data on its disk. If the request was a write, it may have been applied. The message
-    identifies the file and the offset, and explains what to do.
+    describes the corruption.
     """
 
     reason = "CORRUPTION"
@@ -372,8 +375,8 @@ class KeyLost(Corruption):
 
 
 class StorageFull(RaftCacheError):
-    """The request was rejected because the disk, the memory or the shard is full. It had no effect, and can succeed
-    once space has been freed.
+    """The request was rejected because the disk, the memory or the shard is full. It had no effect and can succeed once
+    space has been freed.
     """
 
     reason = "STORAGE_FULL"

@@ -1,4 +1,4 @@
-"""A pytest plugin that provides the fixture `raftcache_cluster`, a real local cluster for testing your application.
+"""A pytest plugin that provides the `raftcache_cluster` fixture, a real local cluster for testing your application.
 
 pytest loads this plugin wherever raftcache is installed, so the client is imported only when a test uses the fixture.
 The cluster is run by `raftcache dev` with its own state directory, so it does not interfere with a development cluster
@@ -33,9 +33,9 @@ class LocalCluster:
         self.endpoints = endpoints
         """The comma-separated addresses of the nodes, for `Client`, `AsyncClient` or `RAFTCACHE_ENDPOINTS`."""
         self.user = "admin" if password else None
-        """The administrator's user name if the pytest setting `raftcache_auth` is true, and None otherwise."""
+        """The administrator's user name if the `raftcache_auth` pytest setting is true, and None otherwise."""
         self.password = password
-        """The administrator's password if the pytest setting `raftcache_auth` is true, and None otherwise."""
+        """The administrator's password if the `raftcache_auth` pytest setting is true, and None otherwise."""
         self.client = raftcache.Client(endpoints, timeout=TIMEOUT_SECONDS, user=self.user, password=password)
         """A `Client` with full permissions and a timeout of 60 seconds. It is closed when the test ends."""
         self._environment = environment
@@ -47,7 +47,7 @@ class LocalCluster:
         self._killed.add(node)
 
     def restart(self) -> None:
-        """Restarts all nodes that `kill` has stopped. The nodes keep the data that they had."""
+        """Restarts all nodes that `kill` has stopped. The nodes keep their data."""
         if self._killed:
             subprocess.run([*_DEV, "start", *map(str, sorted(self._killed))], env=self._environment, check=True)
             self._killed.clear()
@@ -67,8 +67,8 @@ def raftcache_cluster(_raftcache_nodes: tuple[str, dict[str, str], str | None]) 
     The cluster starts once per test session. Before each test, all keys in the default namespace are deleted, but other
     namespaces, leases and locks remain. After each test, killed nodes are restarted.
 
-    You can configure the cluster with the pytest settings `raftcache_nodes` (default 1), `raftcache_shards` (default 2)
-    and `raftcache_auth` (default false), which enables access control.
+    You can configure the cluster with three pytest settings: `raftcache_nodes` (default 1), `raftcache_shards` (default
+    2) and `raftcache_auth` (default false), which enables access control.
     """
     cluster = LocalCluster(*_raftcache_nodes)
     with cluster.client:

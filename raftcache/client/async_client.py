@@ -53,8 +53,8 @@ class AsyncClient(AsyncMethods, ConfiguredClient):
         """Reads a key and returns its `Entry`, or None if the key does not exist.
 
         If a slightly outdated value is acceptable, set `max_age` to a number of seconds or a `timedelta`. The nearest
-        replica then serves the read, provided that it is no further behind than `max_age`. If it is further behind, the
-        leader serves the read.
+        replica then serves the read, provided that it is at most `max_age` behind. Otherwise, the leader serves the
+        read.
 
         If the client has a `Cache`, it serves frequently read keys from its own memory.
 
@@ -102,10 +102,10 @@ class AsyncClient(AsyncMethods, ConfiguredClient):
         - `position`: the `position` of an earlier watch, from which this watch resumes. By default, the watch reports
           the changes that happen after you enter the block.
         - `previous`: if True, each event also contains the key's entry from before the change.
-        - `kinds`: the kinds of events to report, out of `"put"`, `"delete"`, `"expired"` and `"evicted"`. By default,
-          all kinds are reported.
+        - `kinds`: the kinds of events to report, chosen from `"put"`, `"delete"`, `"expired"` and `"evicted"`. By
+          default, all kinds are reported.
         - `timeout`: how many seconds to keep looking for a node that can serve the watch, both at the start and after a
-          failure. It does not limit the wait for events, and defaults to the client's timeout.
+          failure. It defaults to the client's timeout and does not limit the wait for events.
         """
         from raftcache.client.watch import AsyncWatch, watch_request
 
@@ -116,8 +116,8 @@ class AsyncClient(AsyncMethods, ConfiguredClient):
         """Returns an `AsyncPipeline`, which sends operations without waiting for each response. Use it with
         `async with`.
 
-        - `window`: the maximum number of operations that may be waiting for a response, 1,000 by default. When it is
-          reached, adding another operation waits until an earlier one has completed.
+        - `window`: the maximum number of unfinished operations, 1,000 by default. When the limit is reached, adding
+          another operation waits until an earlier one has completed.
         - `timeout`: the number of seconds allowed for each operation, not counting the time that it spends queued in
           the client. It defaults to the client's timeout.
         """
@@ -135,8 +135,8 @@ class AsyncClient(AsyncMethods, ConfiguredClient):
         Entering the block creates a `Lease`, which the client renews in the background and revokes when the block ends.
         Keys that you write with `lease=lease` are deleted when the lease ends.
 
-        - `key`: selects the hash slot of the lease. Only keys in the same slot can be attached, so give them a common
-          hash tag such as `{worker1}`.
+        - `key`: selects the hash slot of the lease. You can attach up to 256 keys, all of which must be in that slot,
+          so give them a common hash tag such as `{worker1}`.
         - `ttl`: how long the lease lasts without a renewal, for example after your process has died. It is a number of
           seconds or a `timedelta`, and defaults to 15 seconds.
         """
@@ -157,7 +157,7 @@ class AsyncClient(AsyncMethods, ConfiguredClient):
         `async def` function.
 
         Entering the block waits for the lock and gives you a `Lock`, which the client renews in the background and
-        releases when the block ends. Waiting clients acquire the lock in the order of their arrival. Locks are not
+        releases when the block ends. The first 1,024 waiting clients acquire the lock in arrival order. Locks are not
         reentrant.
 
         - `name`: the name of the lock. Lock names are separate from keys.
@@ -165,10 +165,11 @@ class AsyncClient(AsyncMethods, ConfiguredClient):
           of seconds or a `timedelta`, and defaults to 15 seconds.
         - `wait`: the maximum number of seconds to wait for the lock. With 0, the client does not wait. By default, it
           waits indefinitely.
-        - `value`: a description of the holder, which other clients can read with `lock_holder`.
+        - `value`: a description of the holder, up to 1,024 bytes long, which other clients can read with `lock_holder`.
 
         Raises: `LockHeld` on entering the block, if the lock is not acquired within `wait` or this task already holds
-        it; `LockLost` on leaving the block, if the lock was lost while the block was running.
+        it; `DeadlineExceeded` or `AmbiguousResult` if the cluster is not responding when `wait` ends; `LockLost` if the
+        block ends normally but the lock was lost while it ran.
         """
         from raftcache.client import lock_contexts
         from raftcache.client.flows import leases
@@ -188,7 +189,8 @@ class AsyncClient(AsyncMethods, ConfiguredClient):
     async def close(self) -> None:
         """Closes the client's connections and aborts any calls that are in progress.
 
-        Later requests raise `ClientClosed`. It is safe to close a client more than once.
+        An aborted write may still be applied. Later requests raise `ClientClosed`. It is safe to close a client more
+        than once.
         """
         self._closed = True
         driver = self._driver

@@ -97,7 +97,7 @@ class LeaseContext(_MisuseGuard, Generic[Held]):
     ) -> None:
         """Releases the lease or lock that this `with` block acquired.
 
-        Raises: `LockLost` if a `Client.lock` block ends without an exception, but lost its lock while it was running.
+        Raises: `LockLost` if a `Client.lock` block ends normally but the lock was lost while it ran.
         """
         self._blocks.take(sys._getframe(1), threading.get_ident()).__exit__(kind, error, traceback)
 
@@ -184,8 +184,7 @@ class AsyncLeaseContext(_MisuseGuard, Generic[Held]):
     ) -> None:
         """Releases the lease or lock that this `async with` block acquired.
 
-        Raises: `LockLost` if an `AsyncClient.lock` block ends without an exception, but lost its lock while it was
-        running.
+        Raises: `LockLost` if an `AsyncClient.lock` block ends normally but the lock was lost while it ran.
         """
         await self._blocks.take(sys._getframe(1), asyncio.current_task()).__aexit__(kind, error, traceback)
 
@@ -310,12 +309,13 @@ class Election:
     ) -> LeaseContext[Lock[threading.Event]]:
         """Returns a context manager that makes you the leader for the duration of a `with` block.
 
-        Entering the block waits until you are elected, and leaving it resigns. The block gives you a `Lock`. You can
-        lose the leadership before the block ends, so stop acting as the leader when the lock's `lost` event is set.
+        Entering the block waits until you are elected, and leaving it gives up leadership. The block gives you a
+        `Lock`. You can lose leadership before the block ends, so stop acting as the leader when the lock's `lost` event
+        is set.
 
         - `value`: identifies you to other clients, which see it as `Holder.value`.
-        - `ttl`: how long the leadership lasts without a renewal, for example after your process has died. It is a
-          number of seconds or a `timedelta`, and defaults to 15 seconds.
+        - `ttl`: how long leadership lasts without a renewal, for example after your process has died. It is a number of
+          seconds or a `timedelta`, and defaults to 15 seconds.
         - `wait`: the maximum number of seconds to wait. By default, the client waits indefinitely.
 
         Raises: `LockHeld` on entering the block, if you are not elected within `wait` or this thread is already the
@@ -329,7 +329,7 @@ class Election:
         return driver.run(lock_holder(driver.core, self._name))
 
     def observe(self) -> Iterator[Holder | None]:
-        """Yields the current leader as a `Holder`, and then yields again each time the leader changes.
+        """Yields the current leader as a `Holder`, and then the new leader after each change.
 
         None means that there is no leader. The client polls for changes, so it can miss a leader that is elected and
         resigns between two polls.
@@ -358,12 +358,13 @@ class AsyncElection:
     ) -> AsyncLeaseContext[Lock[asyncio.Event]]:
         """Returns a context manager that makes you the leader for the duration of an `async with` block.
 
-        Entering the block waits until you are elected, and leaving it resigns. The block gives you a `Lock`. You can
-        lose the leadership before the block ends, so stop acting as the leader when the lock's `lost` event is set.
+        Entering the block waits until you are elected, and leaving it gives up leadership. The block gives you a
+        `Lock`. You can lose leadership before the block ends, so stop acting as the leader when the lock's `lost` event
+        is set.
 
         - `value`: identifies you to other clients, which see it as `Holder.value`.
-        - `ttl`: how long the leadership lasts without a renewal, for example after your process has died. It is a
-          number of seconds or a `timedelta`, and defaults to 15 seconds.
+        - `ttl`: how long leadership lasts without a renewal, for example after your process has died. It is a number of
+          seconds or a `timedelta`, and defaults to 15 seconds.
         - `wait`: the maximum number of seconds to wait. By default, the client waits indefinitely.
 
         Raises: `LockHeld` on entering the block, if you are not elected within `wait` or this task is already the
@@ -377,7 +378,7 @@ class AsyncElection:
         return await driver.run(lock_holder(driver.core, self._name))
 
     async def observe(self) -> AsyncIterator[Holder | None]:
-        """Yields the current leader as a `Holder`, and then yields again each time the leader changes.
+        """Yields the current leader as a `Holder`, and then the new leader after each change.
 
         None means that there is no leader. The client polls for changes, so it can miss a leader that is elected and
         resigns between two polls.

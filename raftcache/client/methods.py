@@ -72,17 +72,18 @@ class SyncMethods:
         """Stores a value under a key, replacing any existing value, and returns a `PutResult`.
 
         - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. `math.inf`
-          means never. By default, the key gets the namespace's default TTL, or no TTL if the namespace has no default.
-        - `sliding`: if True, reading the key restarts its TTL. `ttl` must then be a duration.
-        - `keep_ttl`: if True, the key keeps its current TTL and lease. It cannot be combined with `ttl` or `sliding`.
+          means never. By default, the key loses its previous TTL and gets the namespace's default TTL, if there is one.
+        - `sliding`: if True, a `get` restarts the key's TTL once 10% of it has elapsed. `ttl` must then be a duration.
+        - `keep_ttl`: if True, an existing key keeps its TTL and lease. You cannot combine this option with `ttl` or
+          `sliding`.
         - `if_absent`, `if_exists`: write only if the key does not exist, or only if it exists.
         - `if_version`, `if_revision`: write only if the key's `Entry.version` or `Entry.revision` equals this number. Both
           are 0 for a key that does not exist.
         - `return_previous`: if True, `PutResult.previous` contains the entry that was replaced.
-        - `lease`: a `Lease` or a lease id. The key is deleted when that lease ends. By default, the key is detached from
-          any lease that it had.
-        - `guard`: the `guard` of a lock that you hold. It makes the write fail if a later holder of the lock has already
-          used its own guard in the key's hash slot.
+        - `lease`: a `Lease` or a lease id from the key's hash slot. The key is deleted when that lease ends and does not
+          get the namespace's default TTL. Without `lease` or `keep_ttl`, the key is detached from its current lease.
+        - `guard`: the `guard` of a lock that you hold. The write fails if a later lock holder has already used its own
+          guard in the key's hash slot.
 
         `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
@@ -124,8 +125,8 @@ class SyncMethods:
         - `if_absent`, `if_exists`: require that the key does not exist, or that it exists.
         - `if_version`, `if_revision`: delete only if the key's `Entry.version` or `Entry.revision` equals this number.
         - `return_previous`: if True, `DeleteResult.previous` contains the entry that was deleted.
-        - `guard`: the `guard` of a lock that you hold. It makes the write fail if a later holder of the lock has already
-          used its own guard in the key's hash slot.
+        - `guard`: the `guard` of a lock that you hold. The write fails if a later lock holder has already used its own
+          guard in the key's hash slot.
 
         `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
@@ -163,14 +164,17 @@ class SyncMethods:
         `CasResult` is then false and contains the current entry.
 
         - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. `math.inf`
-          means never. By default, the key gets the namespace's default TTL, or no TTL if the namespace has no default.
-        - `sliding`: if True, reading the key restarts its TTL. `ttl` must then be a duration.
-        - `keep_ttl`: if True, the key keeps its current TTL and lease. It cannot be combined with `ttl` or `sliding`.
-        - `lease`: a `Lease` or a lease id. The key is deleted when that lease ends.
+          means never. By default, the key loses its previous TTL and gets the namespace's default TTL, if there is one.
+        - `sliding`: if True, a `get` restarts the key's TTL once 10% of it has elapsed. `ttl` must then be a duration.
+        - `keep_ttl`: if True, an existing key keeps its TTL and lease. You cannot combine this option with `ttl` or
+          `sliding`.
+        - `lease`: a `Lease` or a lease id from the key's hash slot. The key is deleted when that lease ends and does not
+          get the namespace's default TTL. Without `lease` or `keep_ttl`, the key is detached from its current lease.
 
         `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
-        Raises: `LeaseExpired` if `lease` has ended; `AmbiguousResult` if the outcome of the write is unknown.
+        Raises: `WrongType` if the key holds a Redis collection; `LeaseExpired` if `lease` has ended; `AmbiguousResult` if
+        the outcome of the write is unknown.
         """
         return self._current_driver().run_operation(
             ops.cas(key, expected, value, ttl=ttl, sliding=sliding, keep_ttl=keep_ttl, lease=lease), timeout=timeout
@@ -191,20 +195,21 @@ class SyncMethods:
         """Atomically adds `delta` to a counter and returns the new value.
 
         A counter is a signed 64-bit integer that is stored as decimal text, such as `b"42"`. `delta` may be negative. For
-        example, `incr(key, maximum=100, ttl=60)` implements a rate limit of 100 calls per minute.
+        example, `incr(key, maximum=100, ttl=60)` allows 100 calls in the minute that begins with the first call.
 
         - `initial`: the value to which `delta` is added if the key does not exist.
-        - `minimum`, `maximum`: a negative `delta` must not take the value below `minimum`, and a positive one must not
-          take it above `maximum`. These limits are not supported in a transaction.
-        - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. It applies
-          only if this operation creates the key.
-        - `sliding`: if True, reading the key restarts its TTL. `ttl` must then be a duration.
+        - `minimum`, `maximum`: a decrement fails if the result would be below `minimum`, and an increment fails if it would
+          be above `maximum`. These limits are not supported in a transaction.
+        - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. `ttl` and
+          `sliding` apply only if this operation creates the key. Without `ttl`, a new key gets the namespace's default TTL,
+          if there is one.
+        - `sliding`: if True, a `get` restarts the key's TTL once 10% of it has elapsed. `ttl` must then be a duration.
 
         `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
-        Raises: `ConditionFailed`, which contains the current entry and its TTL, if the new value would be out of bounds;
-        `InvalidRequest` if the stored value is not an integer or the sum would overflow; `AmbiguousResult` if the outcome
-        of the write is unknown.
+        Raises: `ConditionFailed`, which contains the current entry and its TTL, if the operation would violate `minimum` or
+        `maximum`; `InvalidRequest` if the stored value is not an integer or the sum would overflow; `AmbiguousResult` if
+        the outcome of the write is unknown.
         """
         return self._current_driver().run_operation(
             ops.incr(key, delta, initial=initial, minimum=minimum, maximum=maximum, ttl=ttl, sliding=sliding),
@@ -220,11 +225,11 @@ class SyncMethods:
         sliding: bool = False,
         timeout: float | None = None,
     ) -> int:
-        """Appends bytes to the value of a key and returns the new length of the value in bytes.
+        """Appends bytes to a key's value and returns the value's new length in bytes.
 
         If the key does not exist, it is created. `ttl` and `sliding` apply only in that case. `ttl` is a number of seconds,
-        a `timedelta` or a `datetime` with a time zone. With `sliding=True`, `ttl` must be a duration, and reading the key
-        restarts the TTL.
+        a `timedelta` or a `datetime` with a time zone. With `sliding=True`, `ttl` must be a duration, and a `get` restarts
+        the TTL once 10% of it has elapsed.
 
         `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
@@ -237,7 +242,8 @@ class SyncMethods:
         """Sets a new time to live (TTL) on a key. Returns True if the key exists, and False otherwise.
 
         `ttl` is a number of seconds, a `timedelta` or a `datetime` with a time zone. With `sliding=True`, `ttl` must be a
-        duration, and reading the key restarts the TTL. The key's value, version and revision do not change.
+        duration, and a `get` restarts the TTL once 10% of it has elapsed. The key's value, version and revision do not
+        change.
 
         `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
@@ -246,7 +252,7 @@ class SyncMethods:
         return self._current_driver().run_operation(ops.touch(key, ttl, sliding=sliding), timeout=timeout)
 
     def persist(self, key: str | bytes, *, timeout: float | None = None) -> bool:
-        """Removes the time to live (TTL) of a key. Returns True if the key exists, and False otherwise.
+        """Removes a key's time to live (TTL). Returns True if the key exists, and False otherwise.
 
         `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
@@ -257,7 +263,7 @@ class SyncMethods:
     def ttl(
         self, key: str | bytes, *, consistency: Consistency | None = None, timeout: float | None = None
     ) -> float | None:
-        """Returns the remaining time to live (TTL) of a key in seconds.
+        """Returns a key's remaining time to live (TTL) in seconds.
 
         The result is `math.inf` if the key has no TTL, and None if the key does not exist. Checking a sliding TTL does not
         restart it.
@@ -280,9 +286,10 @@ class SyncMethods:
         """Atomically stores a value under a key and returns the previous `Entry`, or None if the key did not exist.
 
         - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. `math.inf`
-          means never. By default, the key gets the namespace's default TTL, or no TTL if the namespace has no default.
-        - `sliding`: if True, reading the key restarts its TTL. `ttl` must then be a duration.
-        - `keep_ttl`: if True, the key keeps its current TTL and lease. It cannot be combined with `ttl` or `sliding`.
+          means never. By default, the key loses its previous TTL and gets the namespace's default TTL, if there is one.
+        - `sliding`: if True, a `get` restarts the key's TTL once 10% of it has elapsed. `ttl` must then be a duration.
+        - `keep_ttl`: if True, an existing key keeps its TTL and lease. You cannot combine this option with `ttl` or
+          `sliding`.
 
         `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
@@ -296,7 +303,7 @@ class SyncMethods:
     def get_and_delete(self, key: str | bytes, *, timeout: float | None = None) -> Entry | None:
         """Atomically deletes a key and returns its last `Entry`, or None if the key did not exist.
 
-        If several clients call this for the same key at the same time, only one of them receives the entry.
+        If several clients call this method for the same key at the same time, only one of them receives the entry.
 
         `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
@@ -311,7 +318,8 @@ class SyncMethods:
         """Atomically reads a key and sets a new time to live (TTL). Returns the `Entry`, or None if the key does not exist.
 
         `ttl` is a number of seconds, a `timedelta` or a `datetime` with a time zone. With `sliding=True`, `ttl` must be a
-        duration, and reading the key restarts the TTL. The returned entry shows the TTL that the key had before the change.
+        duration, and a `get` restarts the TTL once 10% of it has elapsed. The returned entry shows the TTL that the key had
+        before the change.
 
         `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
@@ -357,13 +365,14 @@ class SyncMethods:
         instead. Build conditions with `raftcache.when` and operations with `raftcache.ops`. All keys must be in the same
         hash slot, so give them a common hash tag, as in `{cart:7}.items` and `{cart:7}.owner`, or use a pinned namespace.
 
-        To protect the transaction with a lock that you hold, pass `guard=lock.guard`. If a later holder of the lock has
-        already used its own guard in this slot, neither branch runs.
+        To protect the transaction with a lock that you hold, pass `guard=lock.guard`. If a later lock holder has already
+        used its own guard in the transaction's hash slot, neither branch runs.
 
         `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
         Raises: `CrossSlot` if the keys are in different slots; `Fenced` if `guard` is outdated; `InvalidRequest` if the
-        transaction is empty or contains another transaction; `AmbiguousResult` if its outcome is unknown.
+        transaction is empty, contains another transaction, writes a key twice in one branch, or contains an operation with
+        its own conditions, `guard` or bounds; `AmbiguousResult` if the outcome is unknown.
         """
         return self._current_driver().run_operation(ops.txn(conditions, then, otherwise, guard=guard), timeout=timeout)
 
@@ -395,10 +404,10 @@ class SyncMethods:
         """Runs a list of operations from `raftcache.ops` and returns their results in the same order.
 
         A batch is not atomic. Each operation succeeds or fails independently, and a failed operation has a `RaftCacheError`
-        in place of its result, so check the list for errors. The keys may belong to any shards.
+        in place of its result, so check the list for errors. The keys may belong to different shards.
 
-        Operations on the same key take effect in the order of the list, even if some have to be retried. The same is true
-        of writes to different keys in the same hash slot. Other operations may run concurrently.
+        Operations on the same key take effect in list order, even if some have to be retried. The same is true of writes to
+        different keys in the same hash slot. Other operations may run concurrently.
 
         `consistency` overrides the client's setting for this call. A `"stale"` read may return outdated data. `timeout`
         overrides the client's time limit for this call. It is in seconds and includes retries.
@@ -418,8 +427,8 @@ class SyncMethods:
     ) -> list[Entry | None]:
         """Reads several keys and returns a list with the `Entry` of each key, or None for a key that does not exist.
 
-        The results are in the order of `keys`. The keys may belong to any shards, and are not read at a single point in
-        time. With `max_age`, a number of seconds or a `timedelta`, the entries may be out of date by up to that much.
+        The results are in the order of `keys`. The keys may belong to different shards and are not read from a single
+        snapshot. With `max_age`, a number of seconds or a `timedelta`, the entries may be out of date by up to that much.
 
         `consistency` overrides the client's setting for this call. A `"stale"` read may return outdated data. `timeout`
         overrides the client's time limit for this call. It is in seconds and includes retries.
@@ -446,14 +455,14 @@ class SyncMethods:
         """Iterates over the entries in a range of keys, in key order.
 
         Select the keys either with `prefix`, or with `start` (inclusive) and `end` (exclusive). Without these arguments,
-        the scan covers the whole namespace. `limit` is the maximum number of entries to return. With `keys_only=True`, the
-        entries have empty values.
+        the scan covers every key in the namespace that you may read. `limit` is the maximum number of entries to return.
+        With `keys_only=True`, the entries have empty values.
 
         A scan is not a snapshot. A key that exists throughout the scan is returned exactly once, but a key that is created
         or deleted during the scan may or may not be returned.
 
-        Entries are fetched in pages of up to 1,000 as you iterate. `timeout` is the number of seconds allowed for each
-        page, and defaults to the client's timeout.
+        Entries are fetched in pages of up to 1,000 as you iterate. `timeout` is the number of seconds allowed for each page
+        and defaults to the client's timeout.
 
         `consistency` overrides the client's setting for this call. A `"stale"` read may return outdated data.
         """
@@ -485,10 +494,11 @@ class SyncMethods:
         """Returns the number of keys in a range.
 
         Select the keys either with `prefix`, or with `start` (inclusive) and `end` (exclusive). Without these arguments,
-        all keys in the namespace are counted. A key that is created or deleted during the call may or may not be counted.
+        every key in the namespace that you may read is counted. A key that is created or deleted during the call may or may
+        not be counted.
 
-        The keys are counted in pages. `timeout` is the number of seconds allowed for each page, and defaults to the
-        client's timeout.
+        The keys are counted in pages. `timeout` is the number of seconds allowed for each page and defaults to the client's
+        timeout.
 
         `consistency` overrides the client's setting for this call. A `"stale"` read may return outdated data.
         """
@@ -513,8 +523,8 @@ class SyncMethods:
         Select the keys either with `prefix`, or with `start` (inclusive) and `end` (exclusive). To prevent accidents, a
         range without any bound is rejected. Pass `start=bytes(1)` if you do want to delete every key.
 
-        The deletion is not atomic. It runs in small steps, and does not delete keys that are created after it began.
-        `timeout` is the number of seconds allowed for each step, and defaults to the client's timeout.
+        The deletion is not atomic. It runs in small steps and does not delete keys that are created after it began.
+        `timeout` is the number of seconds allowed for each step and defaults to the client's timeout.
 
         If you pass a function as `progress`, it is called after each step that deleted keys, with the total so far. This
         total and the return value can be too low, because they omit any step whose response was lost.
@@ -530,9 +540,9 @@ class SyncMethods:
         )
 
     def random_key(self, *, timeout: float | None = None) -> bytes | None:
-        """Returns a random key of the namespace, or None if the namespace is empty.
+        """Returns a random key from the namespace, or None if it contains no keys that you may read.
 
-        All keys are about equally likely to be chosen. The call queries every shard.
+        If you may read the whole namespace, all keys are about equally likely to be chosen. The call queries every shard.
 
         `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
         """
@@ -555,7 +565,7 @@ class SyncMethods:
         return driver.run(calls.invalidate_tag(driver.core, tag, timeout=timeout))
 
     def shard_map(self, *, timeout: float | None = None) -> ShardMap:
-        """Fetches the cluster's routing table from one of the nodes, and returns it as a `ShardMap`.
+        """Fetches the cluster's routing table from one of the nodes and returns it as a `ShardMap`.
 
         `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
         """
@@ -567,9 +577,9 @@ class SyncMethods:
     def grant_lease(self, key: str | bytes, ttl: Duration, *, timeout: float | None = None) -> int:
         """Creates a lease that expires after `ttl`, a number of seconds or a `timedelta`, and returns the lease's id.
 
-        Keys that you write with `lease=` set to this id are deleted when the lease ends. They must be in the same hash slot
-        as `key`. You have to renew the lease yourself with `keep_alive`. For a lease that is renewed automatically, use the
-        `lease` method instead.
+        Keys that you write with `lease=` set to this id are deleted when the lease ends. A lease can have up to 256 keys,
+        all in the same hash slot as `key`. You have to renew the lease yourself with `keep_alive`. For a lease that is
+        renewed automatically, use the `lease` method instead.
 
         `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
@@ -581,7 +591,7 @@ class SyncMethods:
         return driver.run(calls.grant_lease(driver.core, key, ttl, timeout=timeout))
 
     def keep_alive(self, lease: int, *, timeout: float | None = None) -> float:
-        """Renews the lease with the given id once, and returns its new time to live (TTL) in seconds.
+        """Renews the lease with the given id once and returns its new time to live (TTL) in seconds.
 
         `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
@@ -629,7 +639,9 @@ class SyncMethods:
         return driver.run(calls.lock_holder(driver.core, name, timeout=timeout))
 
     def ping(self, *, timeout: float | None = None) -> Pong:
-        """Checks that the cluster is reachable, and returns a `Pong` with the responding node and the response time.
+        """Checks that a node is reachable and returns a `Pong` with the responding node and the response time.
+
+        A successful ping does not mean that every shard is available.
 
         `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
         """
@@ -672,17 +684,18 @@ class AsyncMethods:
         """Stores a value under a key, replacing any existing value, and returns a `PutResult`.
 
         - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. `math.inf`
-          means never. By default, the key gets the namespace's default TTL, or no TTL if the namespace has no default.
-        - `sliding`: if True, reading the key restarts its TTL. `ttl` must then be a duration.
-        - `keep_ttl`: if True, the key keeps its current TTL and lease. It cannot be combined with `ttl` or `sliding`.
+          means never. By default, the key loses its previous TTL and gets the namespace's default TTL, if there is one.
+        - `sliding`: if True, a `get` restarts the key's TTL once 10% of it has elapsed. `ttl` must then be a duration.
+        - `keep_ttl`: if True, an existing key keeps its TTL and lease. You cannot combine this option with `ttl` or
+          `sliding`.
         - `if_absent`, `if_exists`: write only if the key does not exist, or only if it exists.
         - `if_version`, `if_revision`: write only if the key's `Entry.version` or `Entry.revision` equals this number. Both
           are 0 for a key that does not exist.
         - `return_previous`: if True, `PutResult.previous` contains the entry that was replaced.
-        - `lease`: a `Lease` or a lease id. The key is deleted when that lease ends. By default, the key is detached from
-          any lease that it had.
-        - `guard`: the `guard` of a lock that you hold. It makes the write fail if a later holder of the lock has already
-          used its own guard in the key's hash slot.
+        - `lease`: a `Lease` or a lease id from the key's hash slot. The key is deleted when that lease ends and does not
+          get the namespace's default TTL. Without `lease` or `keep_ttl`, the key is detached from its current lease.
+        - `guard`: the `guard` of a lock that you hold. The write fails if a later lock holder has already used its own
+          guard in the key's hash slot.
 
         `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
@@ -724,8 +737,8 @@ class AsyncMethods:
         - `if_absent`, `if_exists`: require that the key does not exist, or that it exists.
         - `if_version`, `if_revision`: delete only if the key's `Entry.version` or `Entry.revision` equals this number.
         - `return_previous`: if True, `DeleteResult.previous` contains the entry that was deleted.
-        - `guard`: the `guard` of a lock that you hold. It makes the write fail if a later holder of the lock has already
-          used its own guard in the key's hash slot.
+        - `guard`: the `guard` of a lock that you hold. The write fails if a later lock holder has already used its own
+          guard in the key's hash slot.
 
         `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
@@ -763,14 +776,17 @@ class AsyncMethods:
         `CasResult` is then false and contains the current entry.
 
         - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. `math.inf`
-          means never. By default, the key gets the namespace's default TTL, or no TTL if the namespace has no default.
-        - `sliding`: if True, reading the key restarts its TTL. `ttl` must then be a duration.
-        - `keep_ttl`: if True, the key keeps its current TTL and lease. It cannot be combined with `ttl` or `sliding`.
-        - `lease`: a `Lease` or a lease id. The key is deleted when that lease ends.
+          means never. By default, the key loses its previous TTL and gets the namespace's default TTL, if there is one.
+        - `sliding`: if True, a `get` restarts the key's TTL once 10% of it has elapsed. `ttl` must then be a duration.
+        - `keep_ttl`: if True, an existing key keeps its TTL and lease. You cannot combine this option with `ttl` or
+          `sliding`.
+        - `lease`: a `Lease` or a lease id from the key's hash slot. The key is deleted when that lease ends and does not
+          get the namespace's default TTL. Without `lease` or `keep_ttl`, the key is detached from its current lease.
 
         `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
-        Raises: `LeaseExpired` if `lease` has ended; `AmbiguousResult` if the outcome of the write is unknown.
+        Raises: `WrongType` if the key holds a Redis collection; `LeaseExpired` if `lease` has ended; `AmbiguousResult` if
+        the outcome of the write is unknown.
         """
         return await self._current_driver().run_operation(
             ops.cas(key, expected, value, ttl=ttl, sliding=sliding, keep_ttl=keep_ttl, lease=lease), timeout=timeout
@@ -791,20 +807,21 @@ class AsyncMethods:
         """Atomically adds `delta` to a counter and returns the new value.
 
         A counter is a signed 64-bit integer that is stored as decimal text, such as `b"42"`. `delta` may be negative. For
-        example, `incr(key, maximum=100, ttl=60)` implements a rate limit of 100 calls per minute.
+        example, `incr(key, maximum=100, ttl=60)` allows 100 calls in the minute that begins with the first call.
 
         - `initial`: the value to which `delta` is added if the key does not exist.
-        - `minimum`, `maximum`: a negative `delta` must not take the value below `minimum`, and a positive one must not
-          take it above `maximum`. These limits are not supported in a transaction.
-        - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. It applies
-          only if this operation creates the key.
-        - `sliding`: if True, reading the key restarts its TTL. `ttl` must then be a duration.
+        - `minimum`, `maximum`: a decrement fails if the result would be below `minimum`, and an increment fails if it would
+          be above `maximum`. These limits are not supported in a transaction.
+        - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. `ttl` and
+          `sliding` apply only if this operation creates the key. Without `ttl`, a new key gets the namespace's default TTL,
+          if there is one.
+        - `sliding`: if True, a `get` restarts the key's TTL once 10% of it has elapsed. `ttl` must then be a duration.
 
         `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
-        Raises: `ConditionFailed`, which contains the current entry and its TTL, if the new value would be out of bounds;
-        `InvalidRequest` if the stored value is not an integer or the sum would overflow; `AmbiguousResult` if the outcome
-        of the write is unknown.
+        Raises: `ConditionFailed`, which contains the current entry and its TTL, if the operation would violate `minimum` or
+        `maximum`; `InvalidRequest` if the stored value is not an integer or the sum would overflow; `AmbiguousResult` if
+        the outcome of the write is unknown.
         """
         return await self._current_driver().run_operation(
             ops.incr(key, delta, initial=initial, minimum=minimum, maximum=maximum, ttl=ttl, sliding=sliding),
@@ -820,11 +837,11 @@ class AsyncMethods:
         sliding: bool = False,
         timeout: float | None = None,
     ) -> int:
-        """Appends bytes to the value of a key and returns the new length of the value in bytes.
+        """Appends bytes to a key's value and returns the value's new length in bytes.
 
         If the key does not exist, it is created. `ttl` and `sliding` apply only in that case. `ttl` is a number of seconds,
-        a `timedelta` or a `datetime` with a time zone. With `sliding=True`, `ttl` must be a duration, and reading the key
-        restarts the TTL.
+        a `timedelta` or a `datetime` with a time zone. With `sliding=True`, `ttl` must be a duration, and a `get` restarts
+        the TTL once 10% of it has elapsed.
 
         `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
@@ -839,7 +856,8 @@ class AsyncMethods:
         """Sets a new time to live (TTL) on a key. Returns True if the key exists, and False otherwise.
 
         `ttl` is a number of seconds, a `timedelta` or a `datetime` with a time zone. With `sliding=True`, `ttl` must be a
-        duration, and reading the key restarts the TTL. The key's value, version and revision do not change.
+        duration, and a `get` restarts the TTL once 10% of it has elapsed. The key's value, version and revision do not
+        change.
 
         `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
@@ -848,7 +866,7 @@ class AsyncMethods:
         return await self._current_driver().run_operation(ops.touch(key, ttl, sliding=sliding), timeout=timeout)
 
     async def persist(self, key: str | bytes, *, timeout: float | None = None) -> bool:
-        """Removes the time to live (TTL) of a key. Returns True if the key exists, and False otherwise.
+        """Removes a key's time to live (TTL). Returns True if the key exists, and False otherwise.
 
         `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
@@ -859,7 +877,7 @@ class AsyncMethods:
     async def ttl(
         self, key: str | bytes, *, consistency: Consistency | None = None, timeout: float | None = None
     ) -> float | None:
-        """Returns the remaining time to live (TTL) of a key in seconds.
+        """Returns a key's remaining time to live (TTL) in seconds.
 
         The result is `math.inf` if the key has no TTL, and None if the key does not exist. Checking a sliding TTL does not
         restart it.
@@ -882,9 +900,10 @@ class AsyncMethods:
         """Atomically stores a value under a key and returns the previous `Entry`, or None if the key did not exist.
 
         - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. `math.inf`
-          means never. By default, the key gets the namespace's default TTL, or no TTL if the namespace has no default.
-        - `sliding`: if True, reading the key restarts its TTL. `ttl` must then be a duration.
-        - `keep_ttl`: if True, the key keeps its current TTL and lease. It cannot be combined with `ttl` or `sliding`.
+          means never. By default, the key loses its previous TTL and gets the namespace's default TTL, if there is one.
+        - `sliding`: if True, a `get` restarts the key's TTL once 10% of it has elapsed. `ttl` must then be a duration.
+        - `keep_ttl`: if True, an existing key keeps its TTL and lease. You cannot combine this option with `ttl` or
+          `sliding`.
 
         `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
@@ -898,7 +917,7 @@ class AsyncMethods:
     async def get_and_delete(self, key: str | bytes, *, timeout: float | None = None) -> Entry | None:
         """Atomically deletes a key and returns its last `Entry`, or None if the key did not exist.
 
-        If several clients call this for the same key at the same time, only one of them receives the entry.
+        If several clients call this method for the same key at the same time, only one of them receives the entry.
 
         `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
@@ -913,7 +932,8 @@ class AsyncMethods:
         """Atomically reads a key and sets a new time to live (TTL). Returns the `Entry`, or None if the key does not exist.
 
         `ttl` is a number of seconds, a `timedelta` or a `datetime` with a time zone. With `sliding=True`, `ttl` must be a
-        duration, and reading the key restarts the TTL. The returned entry shows the TTL that the key had before the change.
+        duration, and a `get` restarts the TTL once 10% of it has elapsed. The returned entry shows the TTL that the key had
+        before the change.
 
         `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
@@ -959,13 +979,14 @@ class AsyncMethods:
         instead. Build conditions with `raftcache.when` and operations with `raftcache.ops`. All keys must be in the same
         hash slot, so give them a common hash tag, as in `{cart:7}.items` and `{cart:7}.owner`, or use a pinned namespace.
 
-        To protect the transaction with a lock that you hold, pass `guard=lock.guard`. If a later holder of the lock has
-        already used its own guard in this slot, neither branch runs.
+        To protect the transaction with a lock that you hold, pass `guard=lock.guard`. If a later lock holder has already
+        used its own guard in the transaction's hash slot, neither branch runs.
 
         `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
         Raises: `CrossSlot` if the keys are in different slots; `Fenced` if `guard` is outdated; `InvalidRequest` if the
-        transaction is empty or contains another transaction; `AmbiguousResult` if its outcome is unknown.
+        transaction is empty, contains another transaction, writes a key twice in one branch, or contains an operation with
+        its own conditions, `guard` or bounds; `AmbiguousResult` if the outcome is unknown.
         """
         return await self._current_driver().run_operation(
             ops.txn(conditions, then, otherwise, guard=guard), timeout=timeout
@@ -999,10 +1020,10 @@ class AsyncMethods:
         """Runs a list of operations from `raftcache.ops` and returns their results in the same order.
 
         A batch is not atomic. Each operation succeeds or fails independently, and a failed operation has a `RaftCacheError`
-        in place of its result, so check the list for errors. The keys may belong to any shards.
+        in place of its result, so check the list for errors. The keys may belong to different shards.
 
-        Operations on the same key take effect in the order of the list, even if some have to be retried. The same is true
-        of writes to different keys in the same hash slot. Other operations may run concurrently.
+        Operations on the same key take effect in list order, even if some have to be retried. The same is true of writes to
+        different keys in the same hash slot. Other operations may run concurrently.
 
         `consistency` overrides the client's setting for this call. A `"stale"` read may return outdated data. `timeout`
         overrides the client's time limit for this call. It is in seconds and includes retries.
@@ -1022,8 +1043,8 @@ class AsyncMethods:
     ) -> list[Entry | None]:
         """Reads several keys and returns a list with the `Entry` of each key, or None for a key that does not exist.
 
-        The results are in the order of `keys`. The keys may belong to any shards, and are not read at a single point in
-        time. With `max_age`, a number of seconds or a `timedelta`, the entries may be out of date by up to that much.
+        The results are in the order of `keys`. The keys may belong to different shards and are not read from a single
+        snapshot. With `max_age`, a number of seconds or a `timedelta`, the entries may be out of date by up to that much.
 
         `consistency` overrides the client's setting for this call. A `"stale"` read may return outdated data. `timeout`
         overrides the client's time limit for this call. It is in seconds and includes retries.
@@ -1052,14 +1073,14 @@ class AsyncMethods:
         """Iterates over the entries in a range of keys, in key order.
 
         Select the keys either with `prefix`, or with `start` (inclusive) and `end` (exclusive). Without these arguments,
-        the scan covers the whole namespace. `limit` is the maximum number of entries to return. With `keys_only=True`, the
-        entries have empty values.
+        the scan covers every key in the namespace that you may read. `limit` is the maximum number of entries to return.
+        With `keys_only=True`, the entries have empty values.
 
         A scan is not a snapshot. A key that exists throughout the scan is returned exactly once, but a key that is created
         or deleted during the scan may or may not be returned.
 
-        Entries are fetched in pages of up to 1,000 as you iterate. `timeout` is the number of seconds allowed for each
-        page, and defaults to the client's timeout.
+        Entries are fetched in pages of up to 1,000 as you iterate. `timeout` is the number of seconds allowed for each page
+        and defaults to the client's timeout.
 
         `consistency` overrides the client's setting for this call. A `"stale"` read may return outdated data.
         """
@@ -1091,10 +1112,11 @@ class AsyncMethods:
         """Returns the number of keys in a range.
 
         Select the keys either with `prefix`, or with `start` (inclusive) and `end` (exclusive). Without these arguments,
-        all keys in the namespace are counted. A key that is created or deleted during the call may or may not be counted.
+        every key in the namespace that you may read is counted. A key that is created or deleted during the call may or may
+        not be counted.
 
-        The keys are counted in pages. `timeout` is the number of seconds allowed for each page, and defaults to the
-        client's timeout.
+        The keys are counted in pages. `timeout` is the number of seconds allowed for each page and defaults to the client's
+        timeout.
 
         `consistency` overrides the client's setting for this call. A `"stale"` read may return outdated data.
         """
@@ -1119,8 +1141,8 @@ class AsyncMethods:
         Select the keys either with `prefix`, or with `start` (inclusive) and `end` (exclusive). To prevent accidents, a
         range without any bound is rejected. Pass `start=bytes(1)` if you do want to delete every key.
 
-        The deletion is not atomic. It runs in small steps, and does not delete keys that are created after it began.
-        `timeout` is the number of seconds allowed for each step, and defaults to the client's timeout.
+        The deletion is not atomic. It runs in small steps and does not delete keys that are created after it began.
+        `timeout` is the number of seconds allowed for each step and defaults to the client's timeout.
 
         If you pass a function as `progress`, it is called after each step that deleted keys, with the total so far. This
         total and the return value can be too low, because they omit any step whose response was lost.
@@ -1136,9 +1158,9 @@ class AsyncMethods:
         )
 
     async def random_key(self, *, timeout: float | None = None) -> bytes | None:
-        """Returns a random key of the namespace, or None if the namespace is empty.
+        """Returns a random key from the namespace, or None if it contains no keys that you may read.
 
-        All keys are about equally likely to be chosen. The call queries every shard.
+        If you may read the whole namespace, all keys are about equally likely to be chosen. The call queries every shard.
 
         `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
         """
@@ -1161,7 +1183,7 @@ class AsyncMethods:
         return await driver.run(calls.invalidate_tag(driver.core, tag, timeout=timeout))
 
     async def shard_map(self, *, timeout: float | None = None) -> ShardMap:
-        """Fetches the cluster's routing table from one of the nodes, and returns it as a `ShardMap`.
+        """Fetches the cluster's routing table from one of the nodes and returns it as a `ShardMap`.
 
         `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
         """
@@ -1173,9 +1195,9 @@ class AsyncMethods:
     async def grant_lease(self, key: str | bytes, ttl: Duration, *, timeout: float | None = None) -> int:
         """Creates a lease that expires after `ttl`, a number of seconds or a `timedelta`, and returns the lease's id.
 
-        Keys that you write with `lease=` set to this id are deleted when the lease ends. They must be in the same hash slot
-        as `key`. You have to renew the lease yourself with `keep_alive`. For a lease that is renewed automatically, use the
-        `lease` method instead.
+        Keys that you write with `lease=` set to this id are deleted when the lease ends. A lease can have up to 256 keys,
+        all in the same hash slot as `key`. You have to renew the lease yourself with `keep_alive`. For a lease that is
+        renewed automatically, use the `lease` method instead.
 
         `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
@@ -1187,7 +1209,7 @@ class AsyncMethods:
         return await driver.run(calls.grant_lease(driver.core, key, ttl, timeout=timeout))
 
     async def keep_alive(self, lease: int, *, timeout: float | None = None) -> float:
-        """Renews the lease with the given id once, and returns its new time to live (TTL) in seconds.
+        """Renews the lease with the given id once and returns its new time to live (TTL) in seconds.
 
         `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
@@ -1235,7 +1257,9 @@ class AsyncMethods:
         return await driver.run(calls.lock_holder(driver.core, name, timeout=timeout))
 
     async def ping(self, *, timeout: float | None = None) -> Pong:
-        """Checks that the cluster is reachable, and returns a `Pong` with the responding node and the response time.
+        """Checks that a node is reachable and returns a `Pong` with the responding node and the response time.
+
+        A successful ping does not mean that every shard is available.
 
         `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
         """
@@ -1256,8 +1280,7 @@ class PipelineMethods:
         """Reads a key and returns its `Entry`, or None if the key does not exist.
 
         If a slightly outdated value is acceptable, set `max_age` to a number of seconds or a `timedelta`. The nearest
-        replica then serves the read, provided that it is no further behind than `max_age`. If it is further behind, the
-        leader serves the read.
+        replica then serves the read, provided that it is at most `max_age` behind. Otherwise, the leader serves the read.
 
         In a pipeline, this method queues the operation and returns a future, which receives the result or error.
 
@@ -1284,17 +1307,18 @@ class PipelineMethods:
         """Stores a value under a key, replacing any existing value, and returns a `PutResult`.
 
         - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. `math.inf`
-          means never. By default, the key gets the namespace's default TTL, or no TTL if the namespace has no default.
-        - `sliding`: if True, reading the key restarts its TTL. `ttl` must then be a duration.
-        - `keep_ttl`: if True, the key keeps its current TTL and lease. It cannot be combined with `ttl` or `sliding`.
+          means never. By default, the key loses its previous TTL and gets the namespace's default TTL, if there is one.
+        - `sliding`: if True, a `get` restarts the key's TTL once 10% of it has elapsed. `ttl` must then be a duration.
+        - `keep_ttl`: if True, an existing key keeps its TTL and lease. You cannot combine this option with `ttl` or
+          `sliding`.
         - `if_absent`, `if_exists`: write only if the key does not exist, or only if it exists.
         - `if_version`, `if_revision`: write only if the key's `Entry.version` or `Entry.revision` equals this number. Both
           are 0 for a key that does not exist.
         - `return_previous`: if True, `PutResult.previous` contains the entry that was replaced.
-        - `lease`: a `Lease` or a lease id. The key is deleted when that lease ends. By default, the key is detached from
-          any lease that it had.
-        - `guard`: the `guard` of a lock that you hold. It makes the write fail if a later holder of the lock has already
-          used its own guard in the key's hash slot.
+        - `lease`: a `Lease` or a lease id from the key's hash slot. The key is deleted when that lease ends and does not
+          get the namespace's default TTL. Without `lease` or `keep_ttl`, the key is detached from its current lease.
+        - `guard`: the `guard` of a lock that you hold. The write fails if a later lock holder has already used its own
+          guard in the key's hash slot.
 
         In a pipeline, this method queues the operation and returns a future, which receives the result or error.
 
@@ -1334,8 +1358,8 @@ class PipelineMethods:
         - `if_absent`, `if_exists`: require that the key does not exist, or that it exists.
         - `if_version`, `if_revision`: delete only if the key's `Entry.version` or `Entry.revision` equals this number.
         - `return_previous`: if True, `DeleteResult.previous` contains the entry that was deleted.
-        - `guard`: the `guard` of a lock that you hold. It makes the write fail if a later holder of the lock has already
-          used its own guard in the key's hash slot.
+        - `guard`: the `guard` of a lock that you hold. The write fails if a later lock holder has already used its own
+          guard in the key's hash slot.
 
         In a pipeline, this method queues the operation and returns a future, which receives the result or error.
 
@@ -1371,14 +1395,17 @@ class PipelineMethods:
         `CasResult` is then false and contains the current entry.
 
         - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. `math.inf`
-          means never. By default, the key gets the namespace's default TTL, or no TTL if the namespace has no default.
-        - `sliding`: if True, reading the key restarts its TTL. `ttl` must then be a duration.
-        - `keep_ttl`: if True, the key keeps its current TTL and lease. It cannot be combined with `ttl` or `sliding`.
-        - `lease`: a `Lease` or a lease id. The key is deleted when that lease ends.
+          means never. By default, the key loses its previous TTL and gets the namespace's default TTL, if there is one.
+        - `sliding`: if True, a `get` restarts the key's TTL once 10% of it has elapsed. `ttl` must then be a duration.
+        - `keep_ttl`: if True, an existing key keeps its TTL and lease. You cannot combine this option with `ttl` or
+          `sliding`.
+        - `lease`: a `Lease` or a lease id from the key's hash slot. The key is deleted when that lease ends and does not
+          get the namespace's default TTL. Without `lease` or `keep_ttl`, the key is detached from its current lease.
 
         In a pipeline, this method queues the operation and returns a future, which receives the result or error.
 
-        Raises: `LeaseExpired` if `lease` has ended; `AmbiguousResult` if the outcome of the write is unknown.
+        Raises: `WrongType` if the key holds a Redis collection; `LeaseExpired` if `lease` has ended; `AmbiguousResult` if
+        the outcome of the write is unknown.
         """
         return self._enqueue(ops.cas(key, expected, value, ttl=ttl, sliding=sliding, keep_ttl=keep_ttl, lease=lease))
 
@@ -1396,31 +1423,32 @@ class PipelineMethods:
         """Atomically adds `delta` to a counter and returns the new value.
 
         A counter is a signed 64-bit integer that is stored as decimal text, such as `b"42"`. `delta` may be negative. For
-        example, `incr(key, maximum=100, ttl=60)` implements a rate limit of 100 calls per minute.
+        example, `incr(key, maximum=100, ttl=60)` allows 100 calls in the minute that begins with the first call.
 
         - `initial`: the value to which `delta` is added if the key does not exist.
-        - `minimum`, `maximum`: a negative `delta` must not take the value below `minimum`, and a positive one must not
-          take it above `maximum`. These limits are not supported in a transaction.
-        - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. It applies
-          only if this operation creates the key.
-        - `sliding`: if True, reading the key restarts its TTL. `ttl` must then be a duration.
+        - `minimum`, `maximum`: a decrement fails if the result would be below `minimum`, and an increment fails if it would
+          be above `maximum`. These limits are not supported in a transaction.
+        - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. `ttl` and
+          `sliding` apply only if this operation creates the key. Without `ttl`, a new key gets the namespace's default TTL,
+          if there is one.
+        - `sliding`: if True, a `get` restarts the key's TTL once 10% of it has elapsed. `ttl` must then be a duration.
 
         In a pipeline, this method queues the operation and returns a future, which receives the result or error.
 
-        Raises: `ConditionFailed`, which contains the current entry and its TTL, if the new value would be out of bounds;
-        `InvalidRequest` if the stored value is not an integer or the sum would overflow; `AmbiguousResult` if the outcome
-        of the write is unknown.
+        Raises: `ConditionFailed`, which contains the current entry and its TTL, if the operation would violate `minimum` or
+        `maximum`; `InvalidRequest` if the stored value is not an integer or the sum would overflow; `AmbiguousResult` if
+        the outcome of the write is unknown.
         """
         return self._enqueue(
             ops.incr(key, delta, initial=initial, minimum=minimum, maximum=maximum, ttl=ttl, sliding=sliding)
         )
 
     def append(self, key: str | bytes, value: bytes, *, ttl: Ttl | None = None, sliding: bool = False) -> "Future[int]":
-        """Appends bytes to the value of a key and returns the new length of the value in bytes.
+        """Appends bytes to a key's value and returns the value's new length in bytes.
 
         If the key does not exist, it is created. `ttl` and `sliding` apply only in that case. `ttl` is a number of seconds,
-        a `timedelta` or a `datetime` with a time zone. With `sliding=True`, `ttl` must be a duration, and reading the key
-        restarts the TTL.
+        a `timedelta` or a `datetime` with a time zone. With `sliding=True`, `ttl` must be a duration, and a `get` restarts
+        the TTL once 10% of it has elapsed.
 
         In a pipeline, this method queues the operation and returns a future, which receives the result or error.
 
@@ -1433,7 +1461,8 @@ class PipelineMethods:
         """Sets a new time to live (TTL) on a key. Returns True if the key exists, and False otherwise.
 
         `ttl` is a number of seconds, a `timedelta` or a `datetime` with a time zone. With `sliding=True`, `ttl` must be a
-        duration, and reading the key restarts the TTL. The key's value, version and revision do not change.
+        duration, and a `get` restarts the TTL once 10% of it has elapsed. The key's value, version and revision do not
+        change.
 
         In a pipeline, this method queues the operation and returns a future, which receives the result or error.
 
@@ -1442,7 +1471,7 @@ class PipelineMethods:
         return self._enqueue(ops.touch(key, ttl, sliding=sliding))
 
     def persist(self, key: str | bytes) -> "Future[bool]":
-        """Removes the time to live (TTL) of a key. Returns True if the key exists, and False otherwise.
+        """Removes a key's time to live (TTL). Returns True if the key exists, and False otherwise.
 
         In a pipeline, this method queues the operation and returns a future, which receives the result or error.
 
@@ -1451,7 +1480,7 @@ class PipelineMethods:
         return self._enqueue(ops.persist(key))
 
     def ttl(self, key: str | bytes) -> "Future[float | None]":
-        """Returns the remaining time to live (TTL) of a key in seconds.
+        """Returns a key's remaining time to live (TTL) in seconds.
 
         The result is `math.inf` if the key has no TTL, and None if the key does not exist. Checking a sliding TTL does not
         restart it.
@@ -1466,9 +1495,10 @@ class PipelineMethods:
         """Atomically stores a value under a key and returns the previous `Entry`, or None if the key did not exist.
 
         - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. `math.inf`
-          means never. By default, the key gets the namespace's default TTL, or no TTL if the namespace has no default.
-        - `sliding`: if True, reading the key restarts its TTL. `ttl` must then be a duration.
-        - `keep_ttl`: if True, the key keeps its current TTL and lease. It cannot be combined with `ttl` or `sliding`.
+          means never. By default, the key loses its previous TTL and gets the namespace's default TTL, if there is one.
+        - `sliding`: if True, a `get` restarts the key's TTL once 10% of it has elapsed. `ttl` must then be a duration.
+        - `keep_ttl`: if True, an existing key keeps its TTL and lease. You cannot combine this option with `ttl` or
+          `sliding`.
 
         In a pipeline, this method queues the operation and returns a future, which receives the result or error.
 
@@ -1480,7 +1510,7 @@ class PipelineMethods:
     def get_and_delete(self, key: str | bytes) -> "Future[Entry | None]":
         """Atomically deletes a key and returns its last `Entry`, or None if the key did not exist.
 
-        If several clients call this for the same key at the same time, only one of them receives the entry.
+        If several clients call this method for the same key at the same time, only one of them receives the entry.
 
         In a pipeline, this method queues the operation and returns a future, which receives the result or error.
 
@@ -1493,7 +1523,8 @@ class PipelineMethods:
         """Atomically reads a key and sets a new time to live (TTL). Returns the `Entry`, or None if the key does not exist.
 
         `ttl` is a number of seconds, a `timedelta` or a `datetime` with a time zone. With `sliding=True`, `ttl` must be a
-        duration, and reading the key restarts the TTL. The returned entry shows the TTL that the key had before the change.
+        duration, and a `get` restarts the TTL once 10% of it has elapsed. The returned entry shows the TTL that the key had
+        before the change.
 
         In a pipeline, this method queues the operation and returns a future, which receives the result or error.
 
@@ -1536,13 +1567,14 @@ class PipelineMethods:
         instead. Build conditions with `raftcache.when` and operations with `raftcache.ops`. All keys must be in the same
         hash slot, so give them a common hash tag, as in `{cart:7}.items` and `{cart:7}.owner`, or use a pinned namespace.
 
-        To protect the transaction with a lock that you hold, pass `guard=lock.guard`. If a later holder of the lock has
-        already used its own guard in this slot, neither branch runs.
+        To protect the transaction with a lock that you hold, pass `guard=lock.guard`. If a later lock holder has already
+        used its own guard in the transaction's hash slot, neither branch runs.
 
         In a pipeline, this method queues the operation and returns a future, which receives the result or error.
 
         Raises: `CrossSlot` if the keys are in different slots; `Fenced` if `guard` is outdated; `InvalidRequest` if the
-        transaction is empty or contains another transaction; `AmbiguousResult` if its outcome is unknown.
+        transaction is empty, contains another transaction, writes a key twice in one branch, or contains an operation with
+        its own conditions, `guard` or bounds; `AmbiguousResult` if the outcome is unknown.
         """
         return self._enqueue(ops.txn(conditions, then, otherwise, guard=guard))
 
@@ -1558,8 +1590,7 @@ class AsyncPipelineMethods:
         """Reads a key and returns its `Entry`, or None if the key does not exist.
 
         If a slightly outdated value is acceptable, set `max_age` to a number of seconds or a `timedelta`. The nearest
-        replica then serves the read, provided that it is no further behind than `max_age`. If it is further behind, the
-        leader serves the read.
+        replica then serves the read, provided that it is at most `max_age` behind. Otherwise, the leader serves the read.
 
         In a pipeline, this method queues the operation and returns a future, which receives the result or error.
 
@@ -1586,17 +1617,18 @@ class AsyncPipelineMethods:
         """Stores a value under a key, replacing any existing value, and returns a `PutResult`.
 
         - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. `math.inf`
-          means never. By default, the key gets the namespace's default TTL, or no TTL if the namespace has no default.
-        - `sliding`: if True, reading the key restarts its TTL. `ttl` must then be a duration.
-        - `keep_ttl`: if True, the key keeps its current TTL and lease. It cannot be combined with `ttl` or `sliding`.
+          means never. By default, the key loses its previous TTL and gets the namespace's default TTL, if there is one.
+        - `sliding`: if True, a `get` restarts the key's TTL once 10% of it has elapsed. `ttl` must then be a duration.
+        - `keep_ttl`: if True, an existing key keeps its TTL and lease. You cannot combine this option with `ttl` or
+          `sliding`.
         - `if_absent`, `if_exists`: write only if the key does not exist, or only if it exists.
         - `if_version`, `if_revision`: write only if the key's `Entry.version` or `Entry.revision` equals this number. Both
           are 0 for a key that does not exist.
         - `return_previous`: if True, `PutResult.previous` contains the entry that was replaced.
-        - `lease`: a `Lease` or a lease id. The key is deleted when that lease ends. By default, the key is detached from
-          any lease that it had.
-        - `guard`: the `guard` of a lock that you hold. It makes the write fail if a later holder of the lock has already
-          used its own guard in the key's hash slot.
+        - `lease`: a `Lease` or a lease id from the key's hash slot. The key is deleted when that lease ends and does not
+          get the namespace's default TTL. Without `lease` or `keep_ttl`, the key is detached from its current lease.
+        - `guard`: the `guard` of a lock that you hold. The write fails if a later lock holder has already used its own
+          guard in the key's hash slot.
 
         In a pipeline, this method queues the operation and returns a future, which receives the result or error.
 
@@ -1636,8 +1668,8 @@ class AsyncPipelineMethods:
         - `if_absent`, `if_exists`: require that the key does not exist, or that it exists.
         - `if_version`, `if_revision`: delete only if the key's `Entry.version` or `Entry.revision` equals this number.
         - `return_previous`: if True, `DeleteResult.previous` contains the entry that was deleted.
-        - `guard`: the `guard` of a lock that you hold. It makes the write fail if a later holder of the lock has already
-          used its own guard in the key's hash slot.
+        - `guard`: the `guard` of a lock that you hold. The write fails if a later lock holder has already used its own
+          guard in the key's hash slot.
 
         In a pipeline, this method queues the operation and returns a future, which receives the result or error.
 
@@ -1673,14 +1705,17 @@ class AsyncPipelineMethods:
         `CasResult` is then false and contains the current entry.
 
         - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. `math.inf`
-          means never. By default, the key gets the namespace's default TTL, or no TTL if the namespace has no default.
-        - `sliding`: if True, reading the key restarts its TTL. `ttl` must then be a duration.
-        - `keep_ttl`: if True, the key keeps its current TTL and lease. It cannot be combined with `ttl` or `sliding`.
-        - `lease`: a `Lease` or a lease id. The key is deleted when that lease ends.
+          means never. By default, the key loses its previous TTL and gets the namespace's default TTL, if there is one.
+        - `sliding`: if True, a `get` restarts the key's TTL once 10% of it has elapsed. `ttl` must then be a duration.
+        - `keep_ttl`: if True, an existing key keeps its TTL and lease. You cannot combine this option with `ttl` or
+          `sliding`.
+        - `lease`: a `Lease` or a lease id from the key's hash slot. The key is deleted when that lease ends and does not
+          get the namespace's default TTL. Without `lease` or `keep_ttl`, the key is detached from its current lease.
 
         In a pipeline, this method queues the operation and returns a future, which receives the result or error.
 
-        Raises: `LeaseExpired` if `lease` has ended; `AmbiguousResult` if the outcome of the write is unknown.
+        Raises: `WrongType` if the key holds a Redis collection; `LeaseExpired` if `lease` has ended; `AmbiguousResult` if
+        the outcome of the write is unknown.
         """
         return await self._enqueue(
             ops.cas(key, expected, value, ttl=ttl, sliding=sliding, keep_ttl=keep_ttl, lease=lease)
@@ -1700,20 +1735,21 @@ class AsyncPipelineMethods:
         """Atomically adds `delta` to a counter and returns the new value.
 
         A counter is a signed 64-bit integer that is stored as decimal text, such as `b"42"`. `delta` may be negative. For
-        example, `incr(key, maximum=100, ttl=60)` implements a rate limit of 100 calls per minute.
+        example, `incr(key, maximum=100, ttl=60)` allows 100 calls in the minute that begins with the first call.
 
         - `initial`: the value to which `delta` is added if the key does not exist.
-        - `minimum`, `maximum`: a negative `delta` must not take the value below `minimum`, and a positive one must not
-          take it above `maximum`. These limits are not supported in a transaction.
-        - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. It applies
-          only if this operation creates the key.
-        - `sliding`: if True, reading the key restarts its TTL. `ttl` must then be a duration.
+        - `minimum`, `maximum`: a decrement fails if the result would be below `minimum`, and an increment fails if it would
+          be above `maximum`. These limits are not supported in a transaction.
+        - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. `ttl` and
+          `sliding` apply only if this operation creates the key. Without `ttl`, a new key gets the namespace's default TTL,
+          if there is one.
+        - `sliding`: if True, a `get` restarts the key's TTL once 10% of it has elapsed. `ttl` must then be a duration.
 
         In a pipeline, this method queues the operation and returns a future, which receives the result or error.
 
-        Raises: `ConditionFailed`, which contains the current entry and its TTL, if the new value would be out of bounds;
-        `InvalidRequest` if the stored value is not an integer or the sum would overflow; `AmbiguousResult` if the outcome
-        of the write is unknown.
+        Raises: `ConditionFailed`, which contains the current entry and its TTL, if the operation would violate `minimum` or
+        `maximum`; `InvalidRequest` if the stored value is not an integer or the sum would overflow; `AmbiguousResult` if
+        the outcome of the write is unknown.
         """
         return await self._enqueue(
             ops.incr(key, delta, initial=initial, minimum=minimum, maximum=maximum, ttl=ttl, sliding=sliding)
@@ -1722,11 +1758,11 @@ class AsyncPipelineMethods:
     async def append(
         self, key: str | bytes, value: bytes, *, ttl: Ttl | None = None, sliding: bool = False
     ) -> "asyncio.Future[int]":
-        """Appends bytes to the value of a key and returns the new length of the value in bytes.
+        """Appends bytes to a key's value and returns the value's new length in bytes.
 
         If the key does not exist, it is created. `ttl` and `sliding` apply only in that case. `ttl` is a number of seconds,
-        a `timedelta` or a `datetime` with a time zone. With `sliding=True`, `ttl` must be a duration, and reading the key
-        restarts the TTL.
+        a `timedelta` or a `datetime` with a time zone. With `sliding=True`, `ttl` must be a duration, and a `get` restarts
+        the TTL once 10% of it has elapsed.
 
         In a pipeline, this method queues the operation and returns a future, which receives the result or error.
 
@@ -1739,7 +1775,8 @@ class AsyncPipelineMethods:
         """Sets a new time to live (TTL) on a key. Returns True if the key exists, and False otherwise.
 
         `ttl` is a number of seconds, a `timedelta` or a `datetime` with a time zone. With `sliding=True`, `ttl` must be a
-        duration, and reading the key restarts the TTL. The key's value, version and revision do not change.
+        duration, and a `get` restarts the TTL once 10% of it has elapsed. The key's value, version and revision do not
+        change.
 
         In a pipeline, this method queues the operation and returns a future, which receives the result or error.
 
@@ -1748,7 +1785,7 @@ class AsyncPipelineMethods:
         return await self._enqueue(ops.touch(key, ttl, sliding=sliding))
 
     async def persist(self, key: str | bytes) -> "asyncio.Future[bool]":
-        """Removes the time to live (TTL) of a key. Returns True if the key exists, and False otherwise.
+        """Removes a key's time to live (TTL). Returns True if the key exists, and False otherwise.
 
         In a pipeline, this method queues the operation and returns a future, which receives the result or error.
 
@@ -1757,7 +1794,7 @@ class AsyncPipelineMethods:
         return await self._enqueue(ops.persist(key))
 
     async def ttl(self, key: str | bytes) -> "asyncio.Future[float | None]":
-        """Returns the remaining time to live (TTL) of a key in seconds.
+        """Returns a key's remaining time to live (TTL) in seconds.
 
         The result is `math.inf` if the key has no TTL, and None if the key does not exist. Checking a sliding TTL does not
         restart it.
@@ -1772,9 +1809,10 @@ class AsyncPipelineMethods:
         """Atomically stores a value under a key and returns the previous `Entry`, or None if the key did not exist.
 
         - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. `math.inf`
-          means never. By default, the key gets the namespace's default TTL, or no TTL if the namespace has no default.
-        - `sliding`: if True, reading the key restarts its TTL. `ttl` must then be a duration.
-        - `keep_ttl`: if True, the key keeps its current TTL and lease. It cannot be combined with `ttl` or `sliding`.
+          means never. By default, the key loses its previous TTL and gets the namespace's default TTL, if there is one.
+        - `sliding`: if True, a `get` restarts the key's TTL once 10% of it has elapsed. `ttl` must then be a duration.
+        - `keep_ttl`: if True, an existing key keeps its TTL and lease. You cannot combine this option with `ttl` or
+          `sliding`.
 
         In a pipeline, this method queues the operation and returns a future, which receives the result or error.
 
@@ -1786,7 +1824,7 @@ class AsyncPipelineMethods:
     async def get_and_delete(self, key: str | bytes) -> "asyncio.Future[Entry | None]":
         """Atomically deletes a key and returns its last `Entry`, or None if the key did not exist.
 
-        If several clients call this for the same key at the same time, only one of them receives the entry.
+        If several clients call this method for the same key at the same time, only one of them receives the entry.
 
         In a pipeline, this method queues the operation and returns a future, which receives the result or error.
 
@@ -1801,7 +1839,8 @@ class AsyncPipelineMethods:
         """Atomically reads a key and sets a new time to live (TTL). Returns the `Entry`, or None if the key does not exist.
 
         `ttl` is a number of seconds, a `timedelta` or a `datetime` with a time zone. With `sliding=True`, `ttl` must be a
-        duration, and reading the key restarts the TTL. The returned entry shows the TTL that the key had before the change.
+        duration, and a `get` restarts the TTL once 10% of it has elapsed. The returned entry shows the TTL that the key had
+        before the change.
 
         In a pipeline, this method queues the operation and returns a future, which receives the result or error.
 
@@ -1844,12 +1883,13 @@ class AsyncPipelineMethods:
         instead. Build conditions with `raftcache.when` and operations with `raftcache.ops`. All keys must be in the same
         hash slot, so give them a common hash tag, as in `{cart:7}.items` and `{cart:7}.owner`, or use a pinned namespace.
 
-        To protect the transaction with a lock that you hold, pass `guard=lock.guard`. If a later holder of the lock has
-        already used its own guard in this slot, neither branch runs.
+        To protect the transaction with a lock that you hold, pass `guard=lock.guard`. If a later lock holder has already
+        used its own guard in the transaction's hash slot, neither branch runs.
 
         In a pipeline, this method queues the operation and returns a future, which receives the result or error.
 
         Raises: `CrossSlot` if the keys are in different slots; `Fenced` if `guard` is outdated; `InvalidRequest` if the
-        transaction is empty or contains another transaction; `AmbiguousResult` if its outcome is unknown.
+        transaction is empty, contains another transaction, writes a key twice in one branch, or contains an operation with
+        its own conditions, `guard` or bounds; `AmbiguousResult` if the outcome is unknown.
         """
         return await self._enqueue(ops.txn(conditions, then, otherwise, guard=guard))

@@ -30,18 +30,18 @@ class Pipeline(PipelineMethods):
         print(get.result())
 
     A pipeline has a method for each function in `raftcache.ops`. The method queues the operation and returns a
-    `concurrent.futures.Future`, which receives the operation's result or error. If `window` operations are already
-    waiting for a response, the method blocks until one of them completes. Futures cannot be canceled.
+    `concurrent.futures.Future`, which receives the operation's result or error. If the pipeline already has `window`
+    unfinished operations, the method blocks until one of them completes. Futures cannot be canceled.
 
     A pipeline is not atomic. Operations on the same key take effect in the order in which you queue them, even if some
     have to be retried. The same is true of writes to different keys in the same hash slot.
 
-    A callback on a future may queue further operations, which never blocks. However, it must not wait for another
+    A future's callback can queue further operations without blocking. However, the callback must not wait for another
     future of the same pipeline, because a single thread completes all futures and would deadlock.
 
     Leaving the `with` block waits for all operations, including those that callbacks add. If the block ends with an
-    exception, it does not wait. Unfinished writes that may have been sent then fail with `AmbiguousResult`, and all
-    other unfinished operations fail with `ClientClosed`.
+    exception, the pipeline does not wait. Unfinished writes that may have been sent then fail with `AmbiguousResult`,
+    and all other unfinished operations fail with `ClientClosed`.
 
     Several threads can use a pipeline inside one `with` block. Entering a pipeline that is already open raises
     `RuntimeError`.
@@ -58,9 +58,7 @@ class Pipeline(PipelineMethods):
         """A lock that is held throughout a `with` block, to detect a second `with` on the open pipeline."""
 
     def __enter__(self) -> Self:
-        """Checks that the cluster is reachable, and opens the pipeline. Raises: `RuntimeError` if it is already
-        open.
-        """
+        """Checks that a node is reachable and opens the pipeline. Raises: `RuntimeError` if it is already open."""
         if not self._in_block.acquire(blocking=False):
             raise RuntimeError(_ALREADY_OPEN)
         driver = self._driver
@@ -138,8 +136,8 @@ class AsyncPipeline(AsyncPipelineMethods):
         print(await get)
 
     Each operation is awaited twice. Awaiting the method queues the operation and returns an `asyncio.Future`, and
-    awaiting that future returns the result. The method waits only if `window` operations are already waiting for a
-    response. Canceling a future discards the result, but does not stop the operation.
+    awaiting that future returns the result. Queuing waits only if the pipeline already has `window` unfinished
+    operations. Canceling a future discards the result but does not stop the operation.
 
     The order of operations and the behavior at the end of the block are the same as for `Pipeline`.
     """
@@ -153,9 +151,7 @@ class AsyncPipeline(AsyncPipelineMethods):
         self._in_block = False
 
     async def __aenter__(self) -> Self:
-        """Checks that the cluster is reachable, and opens the pipeline. Raises: `RuntimeError` if it is already
-        open.
-        """
+        """Checks that a node is reachable and opens the pipeline. Raises: `RuntimeError` if it is already open."""
         if self._in_block:
             raise RuntimeError(_ALREADY_OPEN)
         driver, self._in_block = self._driver, True

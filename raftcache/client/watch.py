@@ -46,7 +46,9 @@ class Event:
     shard: int
     """The id of the shard that contains the key."""
     entry: Entry | None
-    """The new entry if `kind` is `put`, and None otherwise. Its `ttl` is not filled in."""
+    """The new entry if `kind` is `put`, and None otherwise. Events do not report TTLs, so its `ttl` is always
+    `math.inf`.
+    """
     previous: Entry | None
     """The entry before the change. None unless the watch was created with `previous=True` and the key existed."""
 
@@ -143,12 +145,13 @@ class Watch(_EventBuffer):
             for event in watch:
                 print(event.kind, event.key, event.value)
 
-    The watch is active as soon as you enter the block. If you scan the keys inside the block, every write therefore
-    appears in the scan, in the events, or in both. To wait for an event with a time limit, call `get(timeout)`. To
-    resume later in a new watch, save `position`.
+    The watch is active as soon as you enter the block. If you scan the keys inside the block, any write that the scan
+    misses is reported as an event. Changing only a key's TTL does not produce an event. To wait for an event with a
+    time limit, call `get(timeout)`. To resume later in a new watch, save `position`.
 
     If a node fails, the watch resumes on another node without missing or repeating events. Reading raises `Unavailable`
-    if no node can serve the watch within its timeout, and `Compacted` if the watch has fallen too far behind.
+    if no node can serve the watch within its timeout, and `Compacted` if the next events are no longer available, for
+    example because the watch has fallen too far behind.
 
     Only one thread may read from a watch, but any thread may call `close()`.
     """
@@ -168,12 +171,12 @@ class Watch(_EventBuffer):
         return self._position()
 
     def get(self, timeout: float | None = None) -> Event | None:
-        """Waits up to `timeout` seconds for the next event, and returns None if none arrives. By default, it waits
-        indefinitely.
+        """Waits up to `timeout` seconds for the next event and returns it, or None if no event arrives. By default, it
+        waits indefinitely.
 
-        Raises: `Compacted` if the watch has fallen so far behind that events are no longer available; `Unavailable` if
-        no node has served the watch within the timeout that it was created with. After `Unavailable`, you can call this
-        method again to keep trying.
+        Raises: `Compacted` if the next events are no longer available, for example because the watch has fallen too far
+        behind; `Unavailable` if no node has served the watch within the timeout that it was created with. After
+        `Unavailable`, you can call this method again to keep trying.
         """
         until = math.inf if timeout is None else self._driver.core.clock.monotonic_ns() / NS_PER_SECOND + timeout
         with suppress(TimeoutError):
@@ -236,8 +239,8 @@ class AsyncWatch(_EventBuffer):
             async for event in watch:
                 print(event.kind, event.key, event.value)
 
-    It has the same methods, guarantees and errors as `Watch`. If a task is canceled while it waits for an event, no
-    event is lost.
+    `AsyncWatch` has the same methods, guarantees and errors as `Watch`. If a task is canceled while it waits for an
+    event, no event is lost.
     """
 
     def __init__(self, driver: AsyncDriver, create: watch_pb2.WatchCreate, timeout: float) -> None:
@@ -255,12 +258,12 @@ class AsyncWatch(_EventBuffer):
         return self._position()
 
     async def get(self, timeout: float | None = None) -> Event | None:  # noqa: ASYNC109 - as in `Watch`
-        """Waits up to `timeout` seconds for the next event, and returns None if none arrives. By default, it waits
-        indefinitely.
+        """Waits up to `timeout` seconds for the next event and returns it, or None if no event arrives. By default, it
+        waits indefinitely.
 
-        Raises: `Compacted` if the watch has fallen so far behind that events are no longer available; `Unavailable` if
-        no node has served the watch within the timeout that it was created with. After `Unavailable`, you can call this
-        method again to keep trying.
+        Raises: `Compacted` if the next events are no longer available, for example because the watch has fallen too far
+        behind; `Unavailable` if no node has served the watch within the timeout that it was created with. After
+        `Unavailable`, you can call this method again to keep trying.
         """
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout):

@@ -7,17 +7,18 @@ these messages only if you implement a client library.
 The client opens one stream to each node that leads a shard whose keys it wants to cache. On that stream it requests
 a *delegation*, which is the leader's permission to serve the keys of one shard from the cache for a limited time.
 
-Before the leader accepts a write to a cached key, it sends a *recall* to every client that has a copy. The write
-then waits until each of those clients has acknowledged the recall, or until that client's delegation has expired.
+Before the leader adds a write for a cached key to its log, it sends a *recall* (an invalidation) to every client
+that has cached the key. The write then waits until each of those clients has acknowledged the recall or its
+delegation has expired.
 
 To avoid stale reads, a client must follow these rules:
 
 1. Process responses in the order in which they arrive, and ignore responses for a delegation that you have ended.
 2. Check the time whenever you read from the cache. Use a monotonic clock that keeps running while the machine is
    suspended.
-3. Stop using a copy before you acknowledge its recall, report it as dropped, or release its delegation.
+3. Stop using a cached copy before you acknowledge its recall, report it as dropped, or release its delegation.
 4. Never report a key as dropped while you are waiting for the response to a fetch of that key.
-5. Use a copy only under the delegation with which you fetched it.
+5. Use a cached copy only under the delegation with which you fetched it.
 """
 
 from collections import abc as _abc
@@ -57,21 +58,21 @@ class CacheRequest(_message.Message):
     FETCH_FIELD_NUMBER: _builtins.int
     RELEASE_FIELD_NUMBER: _builtins.int
     delegation: _builtins.int
-    """The id of the delegation, which the client chooses. To start a new delegation, use an id that is higher than all
-    previous ids on this stream.
+    """A client-chosen id for the delegation, which is the permission to cache one shard's keys. To start a new
+    delegation, use an id that is higher than all previous ids on this stream.
     """
     shard: _builtins.int
     """The id of the shard, if this message starts a new delegation. A stream can have only one delegation per shard."""
     acknowledged: _builtins.int
-    """Acknowledges all recalls of this delegation up to and including this number."""
+    """Acknowledges the delegation's recalls (invalidations) up to and including this `CacheRecall.number`."""
     extend_at: _builtins.float
-    """Requests that the delegation be granted or extended. Set it to the time on the client's clock, in any unit, just
-    before sending the request. Request another extension after about a third of `CacheGrant.valid_ms`. The leader does
+    """Requests that the delegation be granted or extended. Set it to the client's clock reading, in any unit, taken just
+    before the request is sent. Request another extension after about a third of `CacheGrant.valid_ms`. The leader does
     not extend a delegation while one of its recalls is unacknowledged.
     """
     release: _builtins.bool
-    """If true, ends the delegation and gives up all of its copies. Closing the stream does not release a delegation, so
-    writes would have to wait until the delegation expires.
+    """If true, ends the delegation and gives up all of its cached copies. If you close the stream without releasing the
+    delegation, writes to those keys must wait until it expires.
     """
     @_builtins.property
     def hello(self) -> Global___CacheHello:
@@ -85,8 +86,8 @@ class CacheRequest(_message.Message):
 
     @_builtins.property
     def read(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """Keys that the client has read from its cache, so that the namespace's eviction policy counts them as recently used.
-        Send them only if `report_reads` was set in the `CacheGrant`.
+        """Keys that the client has read from its cache. Reporting them lets the namespace's eviction policy count them as
+        recently used. Send them only if `report_reads` was set in the `CacheGrant`.
         """
 
     @_builtins.property
@@ -134,7 +135,7 @@ class CacheHello(_message.Message):
     stream.
     """
     namespace: _builtins.str
-    """The name of the namespace. If empty, the namespace `default` is used."""
+    """The name of the namespace. If empty, the `default` namespace is used."""
     def __init__(
         self,
         *,
@@ -152,7 +153,9 @@ Global___CacheHello: _TypeAlias = CacheHello  # noqa: Y015
 
 @_typing.final
 class CacheResponse(_message.Message):
-    """A message from a shard's leader to a caching client about one delegation."""
+    """A message from a shard's leader to a caching client. Each message refers to one delegation, which is the client's
+    permission to cache that shard's keys.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -180,13 +183,13 @@ class CacheResponse(_message.Message):
 
     @_builtins.property
     def recall(self) -> Global___CacheRecall:
-        """A write is waiting for the client to drop these keys. Remove them from the cache, and then acknowledge the recall
-        immediately.
+        """A write is waiting for the client to invalidate these keys. Remove them from the cache and then acknowledge the
+        recall immediately.
         """
 
     @_builtins.property
     def ended(self) -> Global___CacheRefusal:
-        """The delegation was denied or has ended. Remove all of its keys from the cache, and then release the delegation
+        """The delegation was denied or has ended. Remove all of its keys from the cache and then release the delegation
         immediately.
         """
 
@@ -212,8 +215,9 @@ Global___CacheResponse: _TypeAlias = CacheResponse  # noqa: Y015
 
 @_typing.final
 class CacheGrant(_message.Message):
-    """Grants or extends a delegation in response to `extend_at`. The leader sends it only after a majority of the replicas
-    have confirmed, since the request arrived, that it is still the leader.
+    """Grants or extends a delegation (the permission to cache a shard's keys) in response to `CacheRequest.extend_at`.
+    Between receiving the request and sending the grant, the leader confirms its leadership with a majority of the
+    replicas.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -258,8 +262,8 @@ class CacheCopy(_message.Message):
     key: _builtins.bytes
     """The key that was fetched."""
     valid_ms: _builtins.int
-    """How long the copy may be used, in milliseconds, counted from when the client sent the fetch. It is 0 if the key has
-    no TTL.
+    """How long the cached copy may be used, in milliseconds, counted from when the client sent the fetch. It is 0 if the
+    key has no TTL.
     """
     @_builtins.property
     def entry(self) -> _types_pb2.KeyEntry:
@@ -289,8 +293,8 @@ class CacheRecall(_message.Message):
     NUMBER_FIELD_NUMBER: _builtins.int
     KEYS_FIELD_NUMBER: _builtins.int
     number: _builtins.int
-    """The number of this recall, which the client must send back in `CacheRequest.acknowledged`. The recalls of each
-    delegation are numbered from 1.
+    """The number of this recall, which the client must send back in `CacheRequest.acknowledged`. Each delegation's
+    recalls are numbered from 1.
     """
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:

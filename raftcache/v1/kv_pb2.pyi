@@ -3,25 +3,25 @@
 isort:skip_file
 The key-value service reads, writes and watches keys, and provides leases and locks.
 
-You can send any call to any node. If the node is not the leader of the key's shard, it forwards writes to the
-leader, and serves reads from its own replica when possible. The response header then contains the leader's address,
-so that you can send later calls there directly.
+You can send any call to any node. If the node is not the leader of the key's shard, it forwards writes to the leader
+and serves reads from its own replica when possible. The response header then contains the leader's address, so that
+you can send later calls there directly.
 
-When a call fails, the trailer `grpc-status-details-bin` contains a `google.rpc.Status` with an `ErrorInfo` in the
-domain `raftcache`. The error's reason tells you what went wrong and whether the request may still have taken effect.
+When a call fails, the `grpc-status-details-bin` trailer contains a `google.rpc.Status` with an `ErrorInfo` in the
+`raftcache` domain. The error's reason tells you what went wrong and whether the request may still have taken effect.
 For the list of reasons, see docs/reference/errors.md.
 
 A conditional write does not return an error if its condition is false. Instead, the response has `succeeded` set to
-false and contains the key's current entry.
+false and contains the key's current value and metadata.
 
 The cluster can split a shard in two while the shard is in use. Most calls are redirected to the new shards
 automatically, and the continuation tokens of `Scan` and `DeleteRange` remain valid. Only a call that refers to a
 particular shard, either by its id or through a session, can fail with `WRONG_SHARD`.
 
 If access control is enabled, every call must carry credentials, because there is no separate login call. Either
-connect with a client certificate that identifies a user, or send the metadata `authorization`. Its value is
-`Bearer TOKEN` or `Basic TEXT`, where TEXT is `user:password` encoded in base64. A call without valid credentials
-fails with `UNAUTHENTICATED`.
+connect with a client certificate that identifies a user, or send the `authorization` metadata. Its value is
+`Bearer TOKEN` or `Basic TEXT`, where TOKEN stands for an API token and TEXT for `user:password` encoded in base64. A
+call without valid credentials fails with `UNAUTHENTICATED`.
 
 A call fails with `PERMISSION_DENIED` if the user does not have the required permissions. Permission to write a key
 does not include permission to read it, so you need both for a write that reveals the key's contents through its
@@ -76,8 +76,8 @@ class GetRequest(_message.Message):
     consistency: _types_pb2.Consistency.ValueType
     """Whether the read must be linearizable, which is the default, or may return stale data."""
     namespace: _builtins.str
-    """The name of the namespace. If empty, the operation uses the namespace of the batch or transaction that contains it,
-    or otherwise the namespace `default`.
+    """The name of the namespace. If empty, the namespace of the enclosing batch or transaction is used, or else the
+    `default` namespace.
     """
     def __init__(
         self,
@@ -127,7 +127,7 @@ Global___GetResponse: _TypeAlias = GetResponse  # noqa: Y015
 
 @_typing.final
 class PutRequest(_message.Message):
-    """A request to write one key, optionally only if certain conditions are true.
+    """A request to write one key, with optional conditions.
 
     To control when the key expires, set at most one of `ttl_ms`, `sliding_ttl_ms`, `expire_at_ms`, `keep_ttl` and
     `no_ttl`. If you set none of them, the key loses its previous TTL. It then gets the namespace's default TTL, if there
@@ -154,12 +154,12 @@ class PutRequest(_message.Message):
     value: _builtins.bytes
     """The value to store."""
     return_previous: _builtins.bool
-    """If true, the response includes the entry that the key had before this write."""
+    """If true, the response includes the key's previous value and metadata."""
     ttl_ms: _builtins.int
     """Makes the key expire after this many milliseconds. The TTL must be between 1 ms and 100 years."""
     sliding_ttl_ms: _builtins.int
-    """Sets a sliding TTL in milliseconds, which restarts when the key is read. After each read, the key is kept for at
-    least 90% of this time.
+    """Sets a sliding TTL of this many milliseconds. The TTL restarts when the key is read, and the key is kept for at
+    least 90% of the TTL after each read.
     """
     expire_at_ms: _builtins.int
     """Makes the key expire at this time, in milliseconds since the Unix epoch."""
@@ -168,12 +168,13 @@ class PutRequest(_message.Message):
     no_ttl: _builtins.bool
     """If true, the key never expires, even if the namespace has a default TTL."""
     lease: _builtins.int
-    """The id of a lease to attach the key to, so that the key is deleted when the lease ends. The lease must be in the
-    same hash slot as the key. If 0, the key is detached from its current lease, unless `keep_ttl` is set.
+    """The id of a lease to attach the key to, so that the key is deleted when the lease expires or is revoked. The lease
+    must be in the same hash slot as the key. If 0, the key is detached from its current lease, unless `keep_ttl` is
+    set.
     """
     namespace: _builtins.str
-    """The name of the namespace. If empty, the operation uses the namespace of the batch or transaction that contains it,
-    or otherwise the namespace `default`.
+    """The name of the namespace. If empty, the namespace of the enclosing batch or transaction is used, or else the
+    `default` namespace.
     """
     @_builtins.property
     def conditions(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Condition]:
@@ -185,8 +186,8 @@ class PutRequest(_message.Message):
 
     @_builtins.property
     def guard(self) -> _types_pb2.Guard:
-        """The fencing token of a lock that you hold. The call fails with `FENCED` if the key's slot has already seen a higher
-        token for that lock.
+        """The fencing token of a lock that you hold. The call fails with `FENCED` if the key's hash slot has already seen a
+        higher token for that lock.
         """
 
     def __init__(
@@ -234,11 +235,11 @@ class PutResponse(_message.Message):
 
     @_builtins.property
     def previous(self) -> _types_pb2.KeyEntry:
-        """The key's entry before this write. Set only if the request had `return_previous` and the key existed."""
+        """The key's value and metadata before this write. Set only if the request had `return_previous` and the key existed."""
 
     @_builtins.property
     def current(self) -> _types_pb2.KeyEntry:
-        """The key's current entry, which is returned only if a condition was false. Unset if the key does not exist."""
+        """The key's current value and metadata. Set only if a condition was false and the key exists."""
 
     def __init__(
         self,
@@ -258,7 +259,7 @@ Global___PutResponse: _TypeAlias = PutResponse  # noqa: Y015
 
 @_typing.final
 class DeleteRequest(_message.Message):
-    """A request to delete one key, optionally only if certain conditions are true."""
+    """A request to delete one key, with optional conditions."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -271,10 +272,10 @@ class DeleteRequest(_message.Message):
     key: _builtins.bytes
     """The key to delete."""
     return_previous: _builtins.bool
-    """If true, the response includes the entry that was deleted."""
+    """If true, the response includes the deleted key's value and metadata."""
     namespace: _builtins.str
-    """The name of the namespace. If empty, the operation uses the namespace of the batch or transaction that contains it,
-    or otherwise the namespace `default`.
+    """The name of the namespace. If empty, the namespace of the enclosing batch or transaction is used, or else the
+    `default` namespace.
     """
     @_builtins.property
     def conditions(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Condition]:
@@ -286,8 +287,8 @@ class DeleteRequest(_message.Message):
 
     @_builtins.property
     def guard(self) -> _types_pb2.Guard:
-        """The fencing token of a lock that you hold. The call fails with `FENCED` if the key's slot has already seen a higher
-        token for that lock.
+        """The fencing token of a lock that you hold. The call fails with `FENCED` if the key's hash slot has already seen a
+        higher token for that lock.
         """
 
     def __init__(
@@ -329,11 +330,11 @@ class DeleteResponse(_message.Message):
 
     @_builtins.property
     def previous(self) -> _types_pb2.KeyEntry:
-        """The entry that was deleted. Set only if the request had `return_previous` and the key existed."""
+        """The deleted key's value and metadata. Set only if the request had `return_previous` and the key existed."""
 
     @_builtins.property
     def current(self) -> _types_pb2.KeyEntry:
-        """The key's current entry, which is returned only if a condition was false. Unset if the key does not exist."""
+        """The key's current value and metadata. Set only if a condition was false and the key exists."""
 
     def __init__(
         self,
@@ -378,15 +379,15 @@ class CompareAndSwapRequest(_message.Message):
     """The key to write."""
     expected: _builtins.bytes
     """The value that the key must currently have. Leave this field unset to require that the key does not exist. An empty
-    value is different from an unset field, and matches only an existing key whose value is empty.
+    value is different from an unset field and matches only an existing key whose value is empty.
     """
     value: _builtins.bytes
     """The value to store if the comparison succeeds."""
     ttl_ms: _builtins.int
     """Makes the key expire after this many milliseconds. The TTL must be between 1 ms and 100 years."""
     sliding_ttl_ms: _builtins.int
-    """Sets a sliding TTL in milliseconds, which restarts when the key is read. After each read, the key is kept for at
-    least 90% of this time.
+    """Sets a sliding TTL of this many milliseconds. The TTL restarts when the key is read, and the key is kept for at
+    least 90% of the TTL after each read.
     """
     expire_at_ms: _builtins.int
     """Makes the key expire at this time, in milliseconds since the Unix epoch."""
@@ -395,12 +396,13 @@ class CompareAndSwapRequest(_message.Message):
     no_ttl: _builtins.bool
     """If true, the key never expires, even if the namespace has a default TTL."""
     lease: _builtins.int
-    """The id of a lease to attach the key to, so that the key is deleted when the lease ends. The lease must be in the
-    same hash slot as the key. If 0, the key is detached from its current lease, unless `keep_ttl` is set.
+    """The id of a lease to attach the key to, so that the key is deleted when the lease expires or is revoked. The lease
+    must be in the same hash slot as the key. If 0, the key is detached from its current lease, unless `keep_ttl` is
+    set.
     """
     namespace: _builtins.str
-    """The name of the namespace. If empty, the operation uses the namespace of the batch or transaction that contains it,
-    or otherwise the namespace `default`.
+    """The name of the namespace. If empty, the namespace of the enclosing batch or transaction is used, or else the
+    `default` namespace.
     """
     @_builtins.property
     def stamp(self) -> _types_pb2.SessionStamp:
@@ -453,7 +455,7 @@ class CompareAndSwapResponse(_message.Message):
 
     @_builtins.property
     def current(self) -> _types_pb2.KeyEntry:
-        """The key's current entry, which is returned only if the comparison failed. Unset if the key does not exist."""
+        """The key's current value and metadata. Set only if the comparison failed and the key exists."""
 
     def __init__(
         self,
@@ -509,8 +511,8 @@ class IncrementRequest(_message.Message):
     years. An existing key keeps its current TTL.
     """
     sliding_ttl_ms: _builtins.int
-    """If this call creates the key, the key gets a sliding TTL of this many milliseconds, which restarts when the key
-    is read. After each read, the key is kept for at least 90% of this time.
+    """If this call creates the key, the key gets a sliding TTL of this many milliseconds. The TTL restarts when the key
+    is read, and the key is kept for at least 90% of the TTL after each read.
     """
     expire_at_ms: _builtins.int
     """If this call creates the key, the key expires at this time, in milliseconds since the Unix epoch."""
@@ -519,8 +521,8 @@ class IncrementRequest(_message.Message):
     no_ttl: _builtins.bool
     """If true and this call creates the key, the key never expires, even if the namespace has a default TTL."""
     namespace: _builtins.str
-    """The name of the namespace. If empty, the operation uses the namespace of the batch or transaction that contains it,
-    or otherwise the namespace `default`.
+    """The name of the namespace. If empty, the namespace of the enclosing batch or transaction is used, or else the
+    `default` namespace.
     """
     @_builtins.property
     def stamp(self) -> _types_pb2.SessionStamp:
@@ -587,8 +589,8 @@ class IncrementResponse(_message.Message):
 
     @_builtins.property
     def current(self) -> _types_pb2.KeyEntry:
-        """The key's current entry, including its remaining TTL, which is returned only if `out_of_bounds` is true. Unset if
-        the key does not exist.
+        """The key's current value and metadata, including its remaining TTL. Set only if `out_of_bounds` is true and the key
+        exists.
         """
 
     def __init__(
@@ -625,14 +627,14 @@ class AppendRequest(_message.Message):
     key: _builtins.bytes
     """The key to append to."""
     value: _builtins.bytes
-    """The bytes to append. The resulting value must not be larger than the setting `limits.value_bytes_max` allows."""
+    """The bytes to append. The resulting value must not exceed the `limits.value_bytes_max` setting."""
     ttl_ms: _builtins.int
     """If this call creates the key, the key expires after this many milliseconds. The TTL must be between 1 ms and 100
     years. An existing key keeps its current TTL.
     """
     sliding_ttl_ms: _builtins.int
-    """If this call creates the key, the key gets a sliding TTL of this many milliseconds, which restarts when the key
-    is read. After each read, the key is kept for at least 90% of this time.
+    """If this call creates the key, the key gets a sliding TTL of this many milliseconds. The TTL restarts when the key
+    is read, and the key is kept for at least 90% of the TTL after each read.
     """
     expire_at_ms: _builtins.int
     """If this call creates the key, the key expires at this time, in milliseconds since the Unix epoch."""
@@ -641,8 +643,8 @@ class AppendRequest(_message.Message):
     no_ttl: _builtins.bool
     """If true and this call creates the key, the key never expires, even if the namespace has a default TTL."""
     namespace: _builtins.str
-    """The name of the namespace. If empty, the operation uses the namespace of the batch or transaction that contains it,
-    or otherwise the namespace `default`.
+    """The name of the namespace. If empty, the namespace of the enclosing batch or transaction is used, or else the
+    `default` namespace.
     """
     @_builtins.property
     def stamp(self) -> _types_pb2.SessionStamp:
@@ -723,8 +725,8 @@ class TouchRequest(_message.Message):
     ttl_ms: _builtins.int
     """Makes the key expire after this many milliseconds. The TTL must be between 1 ms and 100 years."""
     sliding_ttl_ms: _builtins.int
-    """Sets a sliding TTL in milliseconds, which restarts when the key is read. After each read, the key is kept for at
-    least 90% of this time.
+    """Sets a sliding TTL of this many milliseconds. The TTL restarts when the key is read, and the key is kept for at
+    least 90% of the TTL after each read.
     """
     expire_at_ms: _builtins.int
     """Makes the key expire at this time, in milliseconds since the Unix epoch."""
@@ -733,8 +735,8 @@ class TouchRequest(_message.Message):
     no_ttl: _builtins.bool
     """If true, the key never expires, even if the namespace has a default TTL."""
     namespace: _builtins.str
-    """The name of the namespace. If empty, the operation uses the namespace of the batch or transaction that contains it,
-    or otherwise the namespace `default`.
+    """The name of the namespace. If empty, the namespace of the enclosing batch or transaction is used, or else the
+    `default` namespace.
     """
     @_builtins.property
     def stamp(self) -> _types_pb2.SessionStamp:
@@ -780,7 +782,9 @@ class TouchResponse(_message.Message):
 
     @_builtins.property
     def previous(self) -> _types_pb2.KeyEntry:
-        """The key's entry, with the TTL that it had before this call. Set only if the request had `return_previous`."""
+        """The key's value and metadata, with the TTL from before this call. Set only if the request had `return_previous` and
+        the key exists.
+        """
 
     def __init__(
         self,
@@ -813,8 +817,8 @@ class TimeToLiveRequest(_message.Message):
     consistency: _types_pb2.Consistency.ValueType
     """Whether the read must be linearizable, which is the default, or may return stale data."""
     namespace: _builtins.str
-    """The name of the namespace. If empty, the operation uses the namespace of the batch or transaction that contains it,
-    or otherwise the namespace `default`.
+    """The name of the namespace. If empty, the namespace of the enclosing batch or transaction is used, or else the
+    `default` namespace.
     """
     def __init__(
         self,
@@ -845,7 +849,7 @@ class TimeToLiveResponse(_message.Message):
 
     @_builtins.property
     def entry(self) -> _types_pb2.KeyEntry:
-        """The key's metadata, in which `ttl_ms` is the remaining TTL. Unset if the key does not exist."""
+        """The key's metadata, including the remaining TTL in `ttl_ms`. Unset if the key does not exist."""
 
     def __init__(
         self,
@@ -887,15 +891,15 @@ class ScanRequest(_message.Message):
     hi: _builtins.bytes
     """The end of the range, exclusive. If empty, the scan continues to the last key."""
     limit: _builtins.int
-    """The maximum number of entries in the page, or 0 for the server's default. A page may contain fewer entries or even
-    none although more keys follow, so continue until `next_page_token` is empty.
+    """The maximum number of keys in the page, or 0 for the server's default. A page can be short or even empty without
+    being the last one, so continue until `next_page_token` is empty.
     """
     bytes_max: _builtins.int
-    """The approximate maximum size of the page, in bytes. If 0, the server uses its default, or the metadata
-    `raftcache-reply-bytes-max` if you sent it.
+    """The approximate maximum size of the page, in bytes. If 0, the server uses the `raftcache-reply-bytes-max` metadata
+    if you sent it, and otherwise its default.
     """
     keys_only: _builtins.bool
-    """If true, the entries are returned without their values."""
+    """If true, the keys are returned without their values."""
     count_only: _builtins.bool
     """If true, only the number of keys is returned. `limit` then specifies the maximum number of keys to count per page."""
     shard: _builtins.int
@@ -910,7 +914,7 @@ class ScanRequest(_message.Message):
     consistency: _types_pb2.Consistency.ValueType
     """Whether the read must be linearizable, which is the default, or may return stale data."""
     namespace: _builtins.str
-    """The name of the namespace. If empty, the namespace `default` is used."""
+    """The name of the namespace. If empty, the `default` namespace is used."""
     def __init__(
         self,
         *,
@@ -957,7 +961,7 @@ class ScanResponse(_message.Message):
 
     @_builtins.property
     def entries(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.KeyEntry]:
-        """The entries of this page, sorted by key. Empty if the request had `count_only`."""
+        """The keys in this page with their values and metadata, sorted by key. Empty if the request had `count_only`."""
 
     def __init__(
         self,
@@ -977,12 +981,12 @@ Global___ScanResponse: _TypeAlias = ScanResponse  # noqa: Y015
 
 @_typing.final
 class DeleteRangeRequest(_message.Message):
-    """A request for one step of deleting the keys in the range `[lo, hi)`. A range delete is not atomic. Repeat the call
-    with the token from each response until `next_token` is empty.
+    """A request to run one step of a range delete, which deletes the keys in `[lo, hi)`. A range delete is not atomic.
+    Repeat the call with the token from each response until `next_token` is empty.
 
-    The first step deletes nothing and only records the current revision of each shard. The later steps delete all keys
-    that existed at that point, and keep any keys that were created afterwards. It is therefore safe to retry a step
-    after any error, on any node.
+    The first step deletes nothing and only records the current revision of each shard. Later steps delete the keys that
+    existed at that revision. Because a step never deletes a key that was created afterwards, you can safely retry it
+    after any error and on any node.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -993,8 +997,8 @@ class DeleteRangeRequest(_message.Message):
     TOKEN_FIELD_NUMBER: _builtins.int
     NAMESPACE_FIELD_NUMBER: _builtins.int
     lo: _builtins.bytes
-    """The start of the range, inclusive. If empty, the range starts at the first key. A request in which both `lo` and
-    `hi` are empty is rejected, so to delete all keys, set `lo` to a single zero byte.
+    """The start of the range, inclusive. If empty, the range starts at the first key. The request is rejected if both
+    `lo` and `hi` are empty. To delete all keys, set `lo` to a single zero byte.
     """
     hi: _builtins.bytes
     """The end of the range, exclusive. If empty, the range continues to the last key."""
@@ -1007,7 +1011,7 @@ class DeleteRangeRequest(_message.Message):
     previous request.
     """
     namespace: _builtins.str
-    """The name of the namespace. If empty, the namespace `default` is used."""
+    """The name of the namespace. If empty, the `default` namespace is used."""
     def __init__(
         self,
         *,
@@ -1067,7 +1071,7 @@ class RandomKeyRequest(_message.Message):
 
     NAMESPACE_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
-    """The name of the namespace. If empty, the namespace `default` is used."""
+    """The name of the namespace. If empty, the `default` namespace is used."""
     def __init__(
         self,
         *,
@@ -1089,7 +1093,7 @@ class RandomKeyResponse(_message.Message):
 
     KEY_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
-    """The key that was chosen, or empty if the namespace contains no keys."""
+    """The key that was chosen, or empty if the namespace has no keys that the user may read."""
     def __init__(
         self,
         *,
@@ -1121,9 +1125,7 @@ class TransactionRequest(_message.Message):
     GUARD_FIELD_NUMBER: _builtins.int
     NAMESPACE_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
-    """The name of the namespace. If empty, the transaction uses the namespace of the batch that contains it, or otherwise
-    the namespace `default`.
-    """
+    """The name of the namespace. If empty, the namespace of the enclosing batch is used, or else the `default` namespace."""
     @_builtins.property
     def conditions(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Condition]:
         """The conditions that determine which list of operations runs. If there are no conditions, `then` runs."""
@@ -1146,8 +1148,8 @@ class TransactionRequest(_message.Message):
 
     @_builtins.property
     def guard(self) -> _types_pb2.Guard:
-        """The fencing token of a lock that you hold. The call fails with `FENCED` if the transaction's slot has already seen
-        a higher token for that lock.
+        """The fencing token of a lock that you hold. The call fails with `FENCED` if the transaction's hash slot has already
+        seen a higher token for that lock.
         """
 
     def __init__(
@@ -1206,7 +1208,7 @@ Global___TransactionResponse: _TypeAlias = TransactionResponse  # noqa: Y015
 
 @_typing.final
 class OpenSessionRequest(_message.Message):
-    """A request to open a session with one shard. Specify the shard either by its id or by one of its keys."""
+    """A request to open a session with one shard. Specify the shard either by its id or by a key that belongs to it."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1218,12 +1220,12 @@ class OpenSessionRequest(_message.Message):
     `ShardMap` to find the new shards.
     """
     key: _builtins.bytes
-    """Any key of the shard. The session is opened in the shard that currently owns this key, so this field also works
-    after a split.
+    """Any key that belongs to the shard. The session is opened in the shard that currently owns this key, so this field
+    also works after a split.
     """
     namespace: _builtins.str
-    """The namespace of `key`, or empty for the namespace `default`. It affects the choice of shard only if the namespace
-    is pinned to one slot.
+    """The namespace of `key`, or empty for the `default` namespace. The namespace affects the choice of shard only if it
+    is pinned to one hash slot.
     """
     def __init__(
         self,
@@ -1452,8 +1454,8 @@ class OperationResult(_message.Message):
 
     @_builtins.property
     def error(self) -> _types_pb2.ErrorDetail:
-        """The error with which the operation failed. The operation may still have taken effect, unless the error's
-        `definite` field is true.
+        """The error, if the operation failed. The operation may still have taken effect, unless the error's `definite`
+        field is true.
         """
 
     def __init__(
@@ -1547,8 +1549,8 @@ class PipelineRequest(_message.Message):
     each batch.
     """
     timeout_ms: _builtins.int
-    """The timeout for this batch in milliseconds, or 0 for the server's default. Operations that have not started when it
-    expires are rejected. If the stream has a deadline, that deadline also applies.
+    """The timeout for this batch in milliseconds, or 0 for the server's default. Operations that have not started when
+    the timeout expires are rejected. If the stream has a deadline, that deadline also applies.
     """
     namespace: _builtins.str
     """The namespace for operations that do not specify their own."""

@@ -178,7 +178,7 @@ class KvServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Put(self, request, context):
-        """Sets the value of a key, and creates the key if it does not exist.
+        """Sets the value of a key, creating the key if it does not exist.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -227,23 +227,23 @@ class KvServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Scan(self, request, context):
-        """Returns one page of the keys in a range, sorted by key. Keys that the user may not read are omitted. Long keys that
-        share their first 448 bytes are not sorted among themselves.
+        """Returns one page of the keys in a range, sorted by key. Keys that the user may not read are omitted. Keys whose
+        first 448 bytes are identical are returned in no particular order relative to each other.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DeleteRange(self, request, context):
-        """Deletes the keys in a range, a few at a time. Call it repeatedly until the response has no `next_token`. It
-        requires read and write permission on the whole range.
+        """Deletes the keys in a range, up to 256 per call. Repeat the call until the response has no `next_token`. The user
+        needs read and write permission on the whole range, and also the `flush` permission if the range covers all keys.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RandomKey(self, request, context):
-        """Returns a random key from among those that the user may read.
+        """Returns a random key that the user may read.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -280,7 +280,7 @@ class KvServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def GetLease(self, request, context):
-        """Returns the remaining TTL of a lease and the keys attached to it.
+        """Returns a lease's remaining TTL and attached keys.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -318,18 +318,17 @@ class KvServiceServicer(object):
 
     def Batch(self, request, context):
         """Runs multiple operations, which may be in different shards, and returns a result for each. A batch is not atomic,
-        so some operations may fail while others succeed. Operations on the same hash slot take effect in the order in
-        which they are listed.
+        so some operations may fail while others succeed. Operations on the same hash slot take effect in the order listed.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Pipeline(self, request_iterator, context):
-        """Runs a stream of batches, so you can send a batch without waiting for the previous response. Operations on the same
-        hash slot take effect in the order in which you sent them, although responses may arrive out of order. While too
-        many batches are in flight, the server stops reading from the stream. Permissions are checked for each operation,
-        and the stream is closed if its credentials expire or are revoked.
+        """Runs a stream of batches, which lets you send a batch without waiting for the previous response. Operations on the
+        same hash slot take effect in the order in which you sent them, although responses may arrive out of order. While
+        too many batches are in flight, the server stops reading from the stream. Permissions are checked for each
+        operation, and the stream is closed if its credentials expire or are revoked.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -337,15 +336,16 @@ class KvServiceServicer(object):
 
     def Watch(self, request_iterator, context):
         """Streams changes to keys as they happen. One stream can carry multiple watchers. A watcher reports only keys that
-        the user may read, and ends with `PERMISSION_DENIED` if the user loses read permission on any of those keys.
+        the user could read when the watcher was created. It ends with `PERMISSION_DENIED` if the user loses read
+        permission on any of those keys.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Cache(self, request_iterator, context):
-        """Lets a client cache keys in its own memory while keeping its reads linearizable. A stream covers only the shards
-        that the connected node leads.
+        """Lets a client cache keys in its own memory while keeping its reads linearizable. A stream can be used only for
+        shards that the connected node leads.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -3,25 +3,25 @@
 isort:skip_file
 The key-value service reads, writes and watches keys, and provides leases and locks.
 
-You can send any call to any node. If the node is not the leader of the key's shard, it forwards writes to the
-leader, and serves reads from its own replica when possible. The response header then contains the leader's address,
-so that you can send later calls there directly.
+You can send any call to any node. If the node is not the leader of the key's shard, it forwards writes to the leader
+and serves reads from its own replica when possible. The response header then contains the leader's address, so that
+you can send later calls there directly.
 
-When a call fails, the trailer `grpc-status-details-bin` contains a `google.rpc.Status` with an `ErrorInfo` in the
-domain `raftcache`. The error's reason tells you what went wrong and whether the request may still have taken effect.
+When a call fails, the `grpc-status-details-bin` trailer contains a `google.rpc.Status` with an `ErrorInfo` in the
+`raftcache` domain. The error's reason tells you what went wrong and whether the request may still have taken effect.
 For the list of reasons, see docs/reference/errors.md.
 
 A conditional write does not return an error if its condition is false. Instead, the response has `succeeded` set to
-false and contains the key's current entry.
+false and contains the key's current value and metadata.
 
 The cluster can split a shard in two while the shard is in use. Most calls are redirected to the new shards
 automatically, and the continuation tokens of `Scan` and `DeleteRange` remain valid. Only a call that refers to a
 particular shard, either by its id or through a session, can fail with `WRONG_SHARD`.
 
 If access control is enabled, every call must carry credentials, because there is no separate login call. Either
-connect with a client certificate that identifies a user, or send the metadata `authorization`. Its value is
-`Bearer TOKEN` or `Basic TEXT`, where TEXT is `user:password` encoded in base64. A call without valid credentials
-fails with `UNAUTHENTICATED`.
+connect with a client certificate that identifies a user, or send the `authorization` metadata. Its value is
+`Bearer TOKEN` or `Basic TEXT`, where TOKEN stands for an API token and TEXT for `user:password` encoded in base64. A
+call without valid credentials fails with `UNAUTHENTICATED`.
 
 A call fails with `PERMISSION_DENIED` if the user does not have the required permissions. Permission to write a key
 does not include permission to read it, so you need both for a write that reveals the key's contents through its
@@ -77,7 +77,7 @@ class KvServiceStub:
     Get: _grpc.UnaryUnaryMultiCallable[_kv_pb2.GetRequest, _kv_pb2.GetResponse]
     """Returns the value and metadata of a key."""
     Put: _grpc.UnaryUnaryMultiCallable[_kv_pb2.PutRequest, _kv_pb2.PutResponse]
-    """Sets the value of a key, and creates the key if it does not exist."""
+    """Sets the value of a key, creating the key if it does not exist."""
     Delete: _grpc.UnaryUnaryMultiCallable[_kv_pb2.DeleteRequest, _kv_pb2.DeleteResponse]
     """Deletes a key."""
     CompareAndSwap: _grpc.UnaryUnaryMultiCallable[_kv_pb2.CompareAndSwapRequest, _kv_pb2.CompareAndSwapResponse]
@@ -91,15 +91,15 @@ class KvServiceStub:
     TimeToLive: _grpc.UnaryUnaryMultiCallable[_kv_pb2.TimeToLiveRequest, _kv_pb2.TimeToLiveResponse]
     """Returns how much time remains until a key expires."""
     Scan: _grpc.UnaryUnaryMultiCallable[_kv_pb2.ScanRequest, _kv_pb2.ScanResponse]
-    """Returns one page of the keys in a range, sorted by key. Keys that the user may not read are omitted. Long keys that
-    share their first 448 bytes are not sorted among themselves.
+    """Returns one page of the keys in a range, sorted by key. Keys that the user may not read are omitted. Keys whose
+    first 448 bytes are identical are returned in no particular order relative to each other.
     """
     DeleteRange: _grpc.UnaryUnaryMultiCallable[_kv_pb2.DeleteRangeRequest, _kv_pb2.DeleteRangeResponse]
-    """Deletes the keys in a range, a few at a time. Call it repeatedly until the response has no `next_token`. It
-    requires read and write permission on the whole range.
+    """Deletes the keys in a range, up to 256 per call. Repeat the call until the response has no `next_token`. The user
+    needs read and write permission on the whole range, and also the `flush` permission if the range covers all keys.
     """
     RandomKey: _grpc.UnaryUnaryMultiCallable[_kv_pb2.RandomKeyRequest, _kv_pb2.RandomKeyResponse]
-    """Returns a random key from among those that the user may read."""
+    """Returns a random key that the user may read."""
     Transaction: _grpc.UnaryUnaryMultiCallable[_kv_pb2.TransactionRequest, _kv_pb2.TransactionResponse]
     """Atomically evaluates a list of conditions and then runs one of two lists of operations, depending on the result.
     All keys must be in the same hash slot.
@@ -113,7 +113,7 @@ class KvServiceStub:
     RevokeLease: _grpc.UnaryUnaryMultiCallable[_lease_pb2.RevokeLeaseRequest, _lease_pb2.RevokeLeaseResponse]
     """Revokes a lease and deletes all keys attached to it. If the lease holds a lock, the lock is released."""
     GetLease: _grpc.UnaryUnaryMultiCallable[_lease_pb2.GetLeaseRequest, _lease_pb2.GetLeaseResponse]
-    """Returns the remaining TTL of a lease and the keys attached to it."""
+    """Returns a lease's remaining TTL and attached keys."""
     Lock: _grpc.UnaryUnaryMultiCallable[_lease_pb2.LockRequest, _lease_pb2.LockResponse]
     """Acquires a lock if it is free, and otherwise adds the caller to the queue of waiting clients. Candidates in an
     election use this call to campaign.
@@ -128,22 +128,22 @@ class KvServiceStub:
     """Closes a session that is no longer needed."""
     Batch: _grpc.UnaryUnaryMultiCallable[_kv_pb2.BatchRequest, _kv_pb2.BatchResponse]
     """Runs multiple operations, which may be in different shards, and returns a result for each. A batch is not atomic,
-    so some operations may fail while others succeed. Operations on the same hash slot take effect in the order in
-    which they are listed.
+    so some operations may fail while others succeed. Operations on the same hash slot take effect in the order listed.
     """
     Pipeline: _grpc.StreamStreamMultiCallable[_kv_pb2.PipelineRequest, _kv_pb2.PipelineResponse]
-    """Runs a stream of batches, so you can send a batch without waiting for the previous response. Operations on the same
-    hash slot take effect in the order in which you sent them, although responses may arrive out of order. While too
-    many batches are in flight, the server stops reading from the stream. Permissions are checked for each operation,
-    and the stream is closed if its credentials expire or are revoked.
+    """Runs a stream of batches, which lets you send a batch without waiting for the previous response. Operations on the
+    same hash slot take effect in the order in which you sent them, although responses may arrive out of order. While
+    too many batches are in flight, the server stops reading from the stream. Permissions are checked for each
+    operation, and the stream is closed if its credentials expire or are revoked.
     """
     Watch: _grpc.StreamStreamMultiCallable[_watch_pb2.WatchRequest, _watch_pb2.WatchResponse]
     """Streams changes to keys as they happen. One stream can carry multiple watchers. A watcher reports only keys that
-    the user may read, and ends with `PERMISSION_DENIED` if the user loses read permission on any of those keys.
+    the user could read when the watcher was created. It ends with `PERMISSION_DENIED` if the user loses read
+    permission on any of those keys.
     """
     Cache: _grpc.StreamStreamMultiCallable[_cache_pb2.CacheRequest, _cache_pb2.CacheResponse]
-    """Lets a client cache keys in its own memory while keeping its reads linearizable. A stream covers only the shards
-    that the connected node leads.
+    """Lets a client cache keys in its own memory while keeping its reads linearizable. A stream can be used only for
+    shards that the connected node leads.
     """
     ShardMap: _grpc.UnaryUnaryMultiCallable[_shard_map_pb2.ShardMapRequest, _shard_map_pb2.ShardMapResponse]
     """Returns the cluster's routing table, which a client can use to send each request directly to the leader of the
@@ -158,7 +158,7 @@ class KvServiceAsyncStub(KvServiceStub):
     Get: _aio.UnaryUnaryMultiCallable[_kv_pb2.GetRequest, _kv_pb2.GetResponse]  # type: ignore[assignment]
     """Returns the value and metadata of a key."""
     Put: _aio.UnaryUnaryMultiCallable[_kv_pb2.PutRequest, _kv_pb2.PutResponse]  # type: ignore[assignment]
-    """Sets the value of a key, and creates the key if it does not exist."""
+    """Sets the value of a key, creating the key if it does not exist."""
     Delete: _aio.UnaryUnaryMultiCallable[_kv_pb2.DeleteRequest, _kv_pb2.DeleteResponse]  # type: ignore[assignment]
     """Deletes a key."""
     CompareAndSwap: _aio.UnaryUnaryMultiCallable[_kv_pb2.CompareAndSwapRequest, _kv_pb2.CompareAndSwapResponse]  # type: ignore[assignment]
@@ -172,15 +172,15 @@ class KvServiceAsyncStub(KvServiceStub):
     TimeToLive: _aio.UnaryUnaryMultiCallable[_kv_pb2.TimeToLiveRequest, _kv_pb2.TimeToLiveResponse]  # type: ignore[assignment]
     """Returns how much time remains until a key expires."""
     Scan: _aio.UnaryUnaryMultiCallable[_kv_pb2.ScanRequest, _kv_pb2.ScanResponse]  # type: ignore[assignment]
-    """Returns one page of the keys in a range, sorted by key. Keys that the user may not read are omitted. Long keys that
-    share their first 448 bytes are not sorted among themselves.
+    """Returns one page of the keys in a range, sorted by key. Keys that the user may not read are omitted. Keys whose
+    first 448 bytes are identical are returned in no particular order relative to each other.
     """
     DeleteRange: _aio.UnaryUnaryMultiCallable[_kv_pb2.DeleteRangeRequest, _kv_pb2.DeleteRangeResponse]  # type: ignore[assignment]
-    """Deletes the keys in a range, a few at a time. Call it repeatedly until the response has no `next_token`. It
-    requires read and write permission on the whole range.
+    """Deletes the keys in a range, up to 256 per call. Repeat the call until the response has no `next_token`. The user
+    needs read and write permission on the whole range, and also the `flush` permission if the range covers all keys.
     """
     RandomKey: _aio.UnaryUnaryMultiCallable[_kv_pb2.RandomKeyRequest, _kv_pb2.RandomKeyResponse]  # type: ignore[assignment]
-    """Returns a random key from among those that the user may read."""
+    """Returns a random key that the user may read."""
     Transaction: _aio.UnaryUnaryMultiCallable[_kv_pb2.TransactionRequest, _kv_pb2.TransactionResponse]  # type: ignore[assignment]
     """Atomically evaluates a list of conditions and then runs one of two lists of operations, depending on the result.
     All keys must be in the same hash slot.
@@ -194,7 +194,7 @@ class KvServiceAsyncStub(KvServiceStub):
     RevokeLease: _aio.UnaryUnaryMultiCallable[_lease_pb2.RevokeLeaseRequest, _lease_pb2.RevokeLeaseResponse]  # type: ignore[assignment]
     """Revokes a lease and deletes all keys attached to it. If the lease holds a lock, the lock is released."""
     GetLease: _aio.UnaryUnaryMultiCallable[_lease_pb2.GetLeaseRequest, _lease_pb2.GetLeaseResponse]  # type: ignore[assignment]
-    """Returns the remaining TTL of a lease and the keys attached to it."""
+    """Returns a lease's remaining TTL and attached keys."""
     Lock: _aio.UnaryUnaryMultiCallable[_lease_pb2.LockRequest, _lease_pb2.LockResponse]  # type: ignore[assignment]
     """Acquires a lock if it is free, and otherwise adds the caller to the queue of waiting clients. Candidates in an
     election use this call to campaign.
@@ -209,22 +209,22 @@ class KvServiceAsyncStub(KvServiceStub):
     """Closes a session that is no longer needed."""
     Batch: _aio.UnaryUnaryMultiCallable[_kv_pb2.BatchRequest, _kv_pb2.BatchResponse]  # type: ignore[assignment]
     """Runs multiple operations, which may be in different shards, and returns a result for each. A batch is not atomic,
-    so some operations may fail while others succeed. Operations on the same hash slot take effect in the order in
-    which they are listed.
+    so some operations may fail while others succeed. Operations on the same hash slot take effect in the order listed.
     """
     Pipeline: _aio.StreamStreamMultiCallable[_kv_pb2.PipelineRequest, _kv_pb2.PipelineResponse]  # type: ignore[assignment]
-    """Runs a stream of batches, so you can send a batch without waiting for the previous response. Operations on the same
-    hash slot take effect in the order in which you sent them, although responses may arrive out of order. While too
-    many batches are in flight, the server stops reading from the stream. Permissions are checked for each operation,
-    and the stream is closed if its credentials expire or are revoked.
+    """Runs a stream of batches, which lets you send a batch without waiting for the previous response. Operations on the
+    same hash slot take effect in the order in which you sent them, although responses may arrive out of order. While
+    too many batches are in flight, the server stops reading from the stream. Permissions are checked for each
+    operation, and the stream is closed if its credentials expire or are revoked.
     """
     Watch: _aio.StreamStreamMultiCallable[_watch_pb2.WatchRequest, _watch_pb2.WatchResponse]  # type: ignore[assignment]
     """Streams changes to keys as they happen. One stream can carry multiple watchers. A watcher reports only keys that
-    the user may read, and ends with `PERMISSION_DENIED` if the user loses read permission on any of those keys.
+    the user could read when the watcher was created. It ends with `PERMISSION_DENIED` if the user loses read
+    permission on any of those keys.
     """
     Cache: _aio.StreamStreamMultiCallable[_cache_pb2.CacheRequest, _cache_pb2.CacheResponse]  # type: ignore[assignment]
-    """Lets a client cache keys in its own memory while keeping its reads linearizable. A stream covers only the shards
-    that the connected node leads.
+    """Lets a client cache keys in its own memory while keeping its reads linearizable. A stream can be used only for
+    shards that the connected node leads.
     """
     ShardMap: _aio.UnaryUnaryMultiCallable[_shard_map_pb2.ShardMapRequest, _shard_map_pb2.ShardMapResponse]  # type: ignore[assignment]
     """Returns the cluster's routing table, which a client can use to send each request directly to the leader of the
@@ -248,7 +248,7 @@ class KvServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _kv_pb2.PutRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_kv_pb2.PutResponse, _abc.Awaitable[_kv_pb2.PutResponse]]:
-        """Sets the value of a key, and creates the key if it does not exist."""
+        """Sets the value of a key, creating the key if it does not exist."""
 
     @_abc_1.abstractmethod
     def Delete(
@@ -304,8 +304,8 @@ class KvServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _kv_pb2.ScanRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_kv_pb2.ScanResponse, _abc.Awaitable[_kv_pb2.ScanResponse]]:
-        """Returns one page of the keys in a range, sorted by key. Keys that the user may not read are omitted. Long keys that
-        share their first 448 bytes are not sorted among themselves.
+        """Returns one page of the keys in a range, sorted by key. Keys that the user may not read are omitted. Keys whose
+        first 448 bytes are identical are returned in no particular order relative to each other.
         """
 
     @_abc_1.abstractmethod
@@ -314,8 +314,8 @@ class KvServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _kv_pb2.DeleteRangeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_kv_pb2.DeleteRangeResponse, _abc.Awaitable[_kv_pb2.DeleteRangeResponse]]:
-        """Deletes the keys in a range, a few at a time. Call it repeatedly until the response has no `next_token`. It
-        requires read and write permission on the whole range.
+        """Deletes the keys in a range, up to 256 per call. Repeat the call until the response has no `next_token`. The user
+        needs read and write permission on the whole range, and also the `flush` permission if the range covers all keys.
         """
 
     @_abc_1.abstractmethod
@@ -324,7 +324,7 @@ class KvServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _kv_pb2.RandomKeyRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_kv_pb2.RandomKeyResponse, _abc.Awaitable[_kv_pb2.RandomKeyResponse]]:
-        """Returns a random key from among those that the user may read."""
+        """Returns a random key that the user may read."""
 
     @_abc_1.abstractmethod
     def Transaction(
@@ -368,7 +368,7 @@ class KvServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _lease_pb2.GetLeaseRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_lease_pb2.GetLeaseResponse, _abc.Awaitable[_lease_pb2.GetLeaseResponse]]:
-        """Returns the remaining TTL of a lease and the keys attached to it."""
+        """Returns a lease's remaining TTL and attached keys."""
 
     @_abc_1.abstractmethod
     def Lock(
@@ -413,8 +413,7 @@ class KvServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_kv_pb2.BatchResponse, _abc.Awaitable[_kv_pb2.BatchResponse]]:
         """Runs multiple operations, which may be in different shards, and returns a result for each. A batch is not atomic,
-        so some operations may fail while others succeed. Operations on the same hash slot take effect in the order in
-        which they are listed.
+        so some operations may fail while others succeed. Operations on the same hash slot take effect in the order listed.
         """
 
     @_abc_1.abstractmethod
@@ -423,10 +422,10 @@ class KvServiceServicer(metaclass=_abc_1.ABCMeta):
         request_iterator: _MaybeAsyncIterator[_kv_pb2.PipelineRequest],
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_kv_pb2.PipelineResponse], _abc.AsyncIterator[_kv_pb2.PipelineResponse]]:
-        """Runs a stream of batches, so you can send a batch without waiting for the previous response. Operations on the same
-        hash slot take effect in the order in which you sent them, although responses may arrive out of order. While too
-        many batches are in flight, the server stops reading from the stream. Permissions are checked for each operation,
-        and the stream is closed if its credentials expire or are revoked.
+        """Runs a stream of batches, which lets you send a batch without waiting for the previous response. Operations on the
+        same hash slot take effect in the order in which you sent them, although responses may arrive out of order. While
+        too many batches are in flight, the server stops reading from the stream. Permissions are checked for each
+        operation, and the stream is closed if its credentials expire or are revoked.
         """
 
     @_abc_1.abstractmethod
@@ -436,7 +435,8 @@ class KvServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_watch_pb2.WatchResponse], _abc.AsyncIterator[_watch_pb2.WatchResponse]]:
         """Streams changes to keys as they happen. One stream can carry multiple watchers. A watcher reports only keys that
-        the user may read, and ends with `PERMISSION_DENIED` if the user loses read permission on any of those keys.
+        the user could read when the watcher was created. It ends with `PERMISSION_DENIED` if the user loses read
+        permission on any of those keys.
         """
 
     @_abc_1.abstractmethod
@@ -445,8 +445,8 @@ class KvServiceServicer(metaclass=_abc_1.ABCMeta):
         request_iterator: _MaybeAsyncIterator[_cache_pb2.CacheRequest],
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_cache_pb2.CacheResponse], _abc.AsyncIterator[_cache_pb2.CacheResponse]]:
-        """Lets a client cache keys in its own memory while keeping its reads linearizable. A stream covers only the shards
-        that the connected node leads.
+        """Lets a client cache keys in its own memory while keeping its reads linearizable. A stream can be used only for
+        shards that the connected node leads.
         """
 
     @_abc_1.abstractmethod

@@ -4,24 +4,24 @@ isort:skip_file
 These messages are used for leases, and for the locks and elections that are built on leases.
 
 A lease expires unless a client renews it with `KeepAlive` before its TTL has elapsed. When a lease expires or is
-revoked, all keys attached to it are deleted atomically. A lease and its keys must be in the same hash slot, whose
+revoked, all keys attached to it are deleted atomically. A lease and its keys must be in the same hash slot. The slot
 number is the lease id modulo 16384.
 
-If access control is enabled, a lease belongs to the user who created it, and is invisible to all other users except
+If access control is enabled, a lease belongs to the user who created it and is invisible to all other users except
 administrators. To use a lock, a user needs the same permissions as for a key with the lock's name.
 
 To acquire and hold a lock:
 
 1. Call `Lock`. The response contains a `lease`, which represents your place in the lock's queue.
 2. Renew the lease with `KeepAlive` three times per TTL, both while you wait for the lock and while you hold it.
-3. If the response to `Lock` had no `token`, call `ObserveLock` with your lease until the response has one. You then
-   hold the lock.
+3. If the response to `Lock` had no `token`, call `ObserveLock` with your lease until the response has a fencing
+   token, which means that you hold the lock.
 4. If renewals fail, stop your work when 90% of the TTL has elapsed since you *sent* the last successful `KeepAlive`,
    because the lock may be about to expire.
 5. Call `RevokeLease` to release the lock.
 
-An election works in the same way. Each candidate requests the same lock with its own name as the `value`, and the
-holder of the lock is the leader.
+An election uses the same steps as a lock. Each candidate requests the same lock with its own name as the `value`,
+and the holder of the lock is the leader.
 """
 
 from collections import abc as _abc
@@ -51,15 +51,15 @@ class GrantLeaseRequest(_message.Message):
     STAMP_FIELD_NUMBER: _builtins.int
     NAMESPACE_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
-    """A key that determines the hash slot of the lease. Only keys in the same slot can be attached to the lease. This
-    call does not write the key, but it requires write permission on it.
+    """A key that determines the hash slot of the lease. Only keys in the same slot can be attached to the lease. The call
+    requires write permission on this key but does not write it.
     """
     ttl_ms: _builtins.int
-    """The TTL of the lease in milliseconds, between 1 ms and 100 years. The lease expires if this much time passes after
-    it was created or last renewed.
+    """The lease's TTL in milliseconds, between 1 ms and 100 years. The lease expires if this much time passes after it
+    was created or last renewed.
     """
     namespace: _builtins.str
-    """The name of the namespace. If empty, the namespace `default` is used."""
+    """The name of the namespace. If empty, the `default` namespace is used."""
     @_builtins.property
     def stamp(self) -> _types_pb2.SessionStamp:
         """The session id and sequence number of this request. If you retry with the same stamp, only one lease is created."""
@@ -149,7 +149,7 @@ class KeepAliveResponse(_message.Message):
     HEADER_FIELD_NUMBER: _builtins.int
     TTL_MS_FIELD_NUMBER: _builtins.int
     ttl_ms: _builtins.int
-    """The full TTL of the lease in milliseconds, as specified when the lease was created."""
+    """The lease's full TTL in milliseconds, as specified when the lease was created."""
     @_builtins.property
     def header(self) -> _types_pb2.ResponseHeader:
         """Identifies the shard that served the request, and its revision at that time."""
@@ -228,7 +228,7 @@ Global___RevokeLeaseResponse: _TypeAlias = RevokeLeaseResponse  # noqa: Y015
 
 @_typing.final
 class GetLeaseRequest(_message.Message):
-    """A request for the remaining TTL and the keys of a lease. This read is always linearizable."""
+    """A request for a lease's remaining TTL and attached keys. This read is always linearizable."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -259,9 +259,9 @@ class GetLeaseResponse(_message.Message):
     GRANTED_TTL_MS_FIELD_NUMBER: _builtins.int
     KEYS_FIELD_NUMBER: _builtins.int
     ttl_ms: _builtins.int
-    """The remaining TTL of the lease in milliseconds, or 0 if the lease has expired or been revoked."""
+    """The lease's remaining TTL in milliseconds, or 0 if the lease has expired or been revoked."""
     granted_ttl_ms: _builtins.int
-    """The full TTL of the lease in milliseconds, as specified when the lease was created."""
+    """The lease's full TTL in milliseconds, as specified when the lease was created."""
     @_builtins.property
     def header(self) -> _types_pb2.ResponseHeader:
         """Identifies the shard that served the request, and its revision at that time."""
@@ -291,7 +291,7 @@ Global___GetLeaseResponse: _TypeAlias = GetLeaseResponse  # noqa: Y015
 @_typing.final
 class LockRequest(_message.Message):
     """A request to acquire a lock, or to join the queue of waiting clients if the lock is already held. The call creates a
-    lease in the hash slot of `name`, and you keep the lock or your place in the queue only as long as you renew that
+    lease in the same hash slot as `name`. You keep the lock, or your place in the queue, for as long as you renew that
     lease.
     """
 
@@ -314,11 +314,11 @@ class LockRequest(_message.Message):
     if_free: _builtins.bool
     """If true, the call acquires the lock only if it is free, and never joins the queue."""
     namespace: _builtins.str
-    """The name of the namespace. If empty, the namespace `default` is used."""
+    """The name of the namespace. If empty, the `default` namespace is used."""
     @_builtins.property
     def stamp(self) -> _types_pb2.SessionStamp:
-        """The session id and sequence number of this request, which make it safe to retry. If you retry without a stamp after
-        a response was lost, the lease from the first attempt stays in the queue until it expires.
+        """The session id and sequence number of this request, which make it safe to retry. If a response is lost and you
+        retry without a stamp, the lease from the first attempt stays in the queue until it expires.
         """
 
     def __init__(
@@ -350,9 +350,9 @@ class LockResponse(_message.Message):
     TOKEN_FIELD_NUMBER: _builtins.int
     HOLDER_FIELD_NUMBER: _builtins.int
     lease: _builtins.int
-    """The id of the lease that represents your hold on the lock or your place in the queue. It is 0 if you were not added
-    to the queue, either because you set `if_free` or because 1,024 clients are already holding or waiting for the
-    lock.
+    """The id of the lease that represents your hold on the lock or your place in the queue. It is 0 if no lease was
+    created, either because you set `if_free` and the lock is held, or because 1,024 clients are already holding or
+    waiting for the lock.
     """
     token: _builtins.int
     """Your fencing token if you now hold the lock, and otherwise 0."""
@@ -400,14 +400,14 @@ class ObserveLockRequest(_message.Message):
     the lock.
     """
     wait_ms: _builtins.int
-    """The maximum time to wait in milliseconds, up to one second. If you set `lease`, the call waits until that lease
-    holds the lock. Otherwise it waits until the holder's token differs from `known_token`. The call may return early
-    even if nothing has changed, so call it in a loop.
+    """The maximum time to wait, in milliseconds (up to 1,000). If you set `lease`, the call waits until that lease holds
+    the lock. Otherwise it waits until the holder's token differs from `known_token`. The call may return early even if
+    nothing has changed, so call it in a loop.
     """
     known_token: _builtins.int
     """The fencing token of the last holder that you observed, or 0 if the lock was free."""
     namespace: _builtins.str
-    """The name of the namespace. If empty, the namespace `default` is used."""
+    """The name of the namespace. If empty, the `default` namespace is used."""
     def __init__(
         self,
         *,
@@ -436,7 +436,7 @@ class ObserveLockResponse(_message.Message):
     TOKEN_FIELD_NUMBER: _builtins.int
     HOLDER_FIELD_NUMBER: _builtins.int
     lease: _builtins.int
-    """The id of your lease, or 0 if the lease has expired or been revoked. In that case, call `Lock` to join the queue
+    """The id of your lease. If it is 0, the lease has expired or been revoked, and you must call `Lock` to join the queue
     again.
     """
     token: _builtins.int

@@ -4,13 +4,12 @@ isort:skip_file
 The shard map is the cluster's routing table. Each key belongs to one of 16,384 hash slots, and the map shows which
 shard owns each slot and which node leads that shard.
 
-The slot of a key is `CRC16(key) mod 16384`, using the XMODEM variant of CRC-16, as in Redis Cluster. If the key
-contains a hash tag, only the tag is hashed. The hash tag is the text between the first `{` and the next `}`,
-provided that this text is not empty. You can check your implementation against the test vectors in
-`proto/slot_vectors.json`.
+A key's slot is `CRC16(key) mod 16384`, using the XMODEM variant of CRC-16, as in Redis Cluster. If the key contains
+a hash tag, only the tag is hashed. The hash tag is the text between the first `{` and the next `}`, provided that
+this text is not empty. You can check your implementation against the test vectors in `proto/slot_vectors.json`.
 
-A pinned namespace is an exception, because it stores all of its keys in a single slot regardless of their names.
-That slot is returned in `ShardMapResponse.pinned_slot`.
+A pinned namespace does not hash its keys, and instead stores all of them in a single slot. That slot is returned in
+`ShardMapResponse.pinned_slot`.
 """
 
 from collections import abc as _abc
@@ -36,8 +35,8 @@ class ShardMapRequest(_message.Message):
 
     NAMESPACE_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
-    """The namespace that the client uses, so that the response can report whether it is pinned to one slot. If empty, the
-    namespace `default` is used, which is never pinned.
+    """The namespace that the client uses. The response reports whether this namespace is pinned to one slot. If empty,
+    the `default` namespace is used, which is never pinned.
     """
     def __init__(
         self,
@@ -66,21 +65,21 @@ class ShardMapResponse(_message.Message):
     NAMESPACE_FOUND_FIELD_NUMBER: _builtins.int
     PINNED_SLOT_FIELD_NUMBER: _builtins.int
     epoch: _builtins.int
-    """The version of the shard map. If you have two maps, use the one with the higher epoch. A split can appear in the
-    map before the epoch increases, so if the epochs are equal, use the map with more shards.
+    """The version of the shard map. If you have two maps, use the one with the higher epoch. A shard split can appear in
+    the map before the epoch increases, so if the epochs are equal, use the map with more shards.
     """
     cluster: _builtins.int
-    """The id of the cluster, which never changes. If you receive a different id than before, the address now belongs to
-    another cluster.
+    """The id of the cluster, which never changes. If you receive a different id than before, the address that you
+    connected to now belongs to another cluster.
     """
     answered_by: _builtins.int
     """The id of the node that sent this response."""
     namespace_found: _builtins.bool
     """True if the namespace in the request exists and the user has at least one permission in it."""
     pinned_slot: _builtins.int
-    """The slot that contains all keys of the namespace. Set only if the namespace was found and is pinned. Flushing the
-    namespace moves it to another slot in the same shard, whereas dropping and recreating it may move it to a different
-    shard.
+    """The hash slot that contains all of the namespace's keys. Set only if the namespace was found and is pinned to one
+    slot. Flushing the namespace moves it to another slot in the same shard, whereas dropping and recreating it may
+    move it to a different shard.
     """
     @_builtins.property
     def shards(self) -> _containers.RepeatedCompositeFieldContainer[Global___ShardRoute]:
@@ -125,8 +124,8 @@ class ShardRoute(_message.Message):
     shard: _builtins.int
     """The id of the shard. A shard's slots never change, because a split replaces it with two shards that have new ids."""
     leader_node: _builtins.int
-    """The id of the shard's leader node, or 0 if the responding node does not know the leader. A change of leader does
-    not increase the epoch of the map.
+    """The id of the shard's leader node, or 0 if the responding node does not know the leader. A leader change does not
+    increase the map's `epoch`.
     """
     leader_address: _builtins.str
     """The client address of the shard's leader, or empty if the leader is unknown."""

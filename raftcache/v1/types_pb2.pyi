@@ -35,7 +35,7 @@ class _ConsistencyEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Consisten
     """The default, which is the same as `CONSISTENCY_LINEARIZABLE`."""
     CONSISTENCY_LINEARIZABLE: _Consistency.ValueType  # 1
     """The read sees every write that was acknowledged before the read was sent. This requires one round trip between the
-    replicas, which concurrent reads share.
+    replicas, and concurrent reads share that round trip.
     """
     CONSISTENCY_STALE: _Consistency.ValueType  # 2
     """A single replica serves the read from its local data, which may be out of date. `ResponseHeader.age_ms` reports how
@@ -49,7 +49,7 @@ CONSISTENCY_UNSPECIFIED: Consistency.ValueType  # 0
 """The default, which is the same as `CONSISTENCY_LINEARIZABLE`."""
 CONSISTENCY_LINEARIZABLE: Consistency.ValueType  # 1
 """The read sees every write that was acknowledged before the read was sent. This requires one round trip between the
-replicas, which concurrent reads share.
+replicas, and concurrent reads share that round trip.
 """
 CONSISTENCY_STALE: Consistency.ValueType  # 2
 """A single replica serves the read from its local data, which may be out of date. `ResponseHeader.age_ms` reports how
@@ -75,7 +75,9 @@ class _ComparisonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Comparison
     """The stored value is less than the value in the condition."""
 
 class Comparison(_Comparison, metaclass=_ComparisonEnumTypeWrapper):
-    """The operator with which a condition compares a property of a key to the value in the condition."""
+    """The operator that a condition uses to compare a key's stored value, version or revision with the value that you
+    specify.
+    """
 
 COMPARISON_UNSPECIFIED: Comparison.ValueType  # 0
 """The default, which is the same as `COMPARISON_EQUAL`."""
@@ -140,8 +142,8 @@ class Condition(_message.Message):
     """A test of one property of a key: its existence, version, revision or value. Set exactly one of `exists`, `version`,
     `mod_revision`, `create_revision` and `value`.
 
-    If the key does not exist, its version and both of its revisions are 0. A comparison of the value is always false if
-    the key does not exist or holds a Redis collection.
+    If the key does not exist, its version and both of its revisions are 0. A `value` comparison is always false if the
+    key does not exist or holds a Redis collection.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -154,8 +156,8 @@ class Condition(_message.Message):
     CREATE_REVISION_FIELD_NUMBER: _builtins.int
     VALUE_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
-    """The key to test, which is required in a transaction. In a `Put` or `Delete`, you can leave it empty to test the key
-    that is being written.
+    """The key to test. This field is required in a transaction. In a `Put` or `Delete`, you can leave it empty to test
+    the key that is being written.
     """
     comparison: Global___Comparison.ValueType
     """The comparison operator. It is ignored if the condition uses `exists`."""
@@ -192,12 +194,12 @@ Global___Condition: _TypeAlias = Condition  # noqa: Y015
 
 @_typing.final
 class Guard(_message.Message):
-    """The fencing token of a lock, attached to a write. It prevents a client that has lost the lock without noticing from
+    """A lock's fencing token, attached to a write. It prevents a client that has lost the lock without noticing from
     overwriting the data of the next holder.
 
-    For each lock, a slot remembers the highest token that it has seen and rejects requests with a lower token. The slot
-    forgets the token after 30 days without a guarded request for that lock. The lock does not have to be in the same
-    slot as the keys that it protects.
+    Each hash slot remembers the highest token that it has seen for each lock and rejects requests with a lower token.
+    The slot forgets the token after 30 days without a request that carries a `Guard` for that lock. The lock does not
+    have to be in the same slot as the keys that it protects.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -226,17 +228,16 @@ Global___Guard: _TypeAlias = Guard  # noqa: Y015
 
 @_typing.final
 class SessionStamp(_message.Message):
-    """Identifies a write by its session and sequence number, which makes the write safe to retry. A shard applies each
-    stamp only once, and responds to a retry with the result of the first attempt.
+    """Identifies a write by its session and sequence number, which makes the write safe to retry. A shard applies a write
+    with a given stamp only once and responds to a retry with the result of the first attempt.
 
     Use `OpenSession` to open a session. A session belongs to one shard and to the user who opened it. Any other user who
     tries to use it gets `SESSION_EXPIRED`.
 
-    A write with a stamp is always sent to the shard of its session, even if that shard has been split or does not own
-    the key. In those cases, the shard returns the result of an earlier attempt if it has one, and otherwise fails with
-    `WRONG_SHARD`. This error guarantees that no attempt with this stamp took effect, so you can open a new session for
-    the key and send the write with a new stamp. Never change the stamp of a write while its outcome is unknown, because
-    the write could then be applied twice.
+    A write with a stamp is always sent to its session's shard. If the shard has been split or does not own the key, it
+    returns the result of an earlier attempt if it has one, and otherwise fails with `WRONG_SHARD`. This error guarantees
+    that no attempt with this stamp took effect, so you can open a new session for the key and send the write with a new
+    stamp. Never change the stamp of a write while its outcome is unknown, because the write could then be applied twice.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -254,9 +255,9 @@ class SessionStamp(_message.Message):
     responses for all lower numbers.
     """
     after: _builtins.int
-    """The sequence number of an earlier write in this session that this write must not overtake, or 0 if the order does
-    not matter. The shard rejects this write with `SESSION_WINDOW` until it has a result for the earlier write, or
-    until `first_unacked` is greater than `after`. If the earlier write failed with `WRONG_SHARD` or
+    """The sequence number of an earlier write in this session that must not take effect after this write, or 0 if the
+    order does not matter. The shard rejects this write with `SESSION_WINDOW` until it has a result for the earlier
+    write, or until `first_unacked` is greater than `after`. If the earlier write failed with `WRONG_SHARD` or
     `NAMESPACE_CHANGED`, this write fails with the same error. You may change this field when you retry a write.
     """
     def __init__(
@@ -294,24 +295,26 @@ class KeyEntry(_message.Message):
     key: _builtins.bytes
     """The key."""
     value: _builtins.bytes
-    """The key's value. Empty if `type` is set, or if the call returns entries without their values."""
+    """The key's value. Empty if `type` is set, or if the call omits values, as `TimeToLive` does."""
     version: _builtins.int
     """The number of times the key has been written since it was created. A new key has version 1."""
     create_revision: _builtins.int
-    """The revision of the shard when the key was created."""
+    """The shard's revision when the key was created."""
     mod_revision: _builtins.int
-    """The revision of the shard when the key was last written."""
+    """The shard's revision when the key was last written."""
     lease: _builtins.int
-    """The id of the lease that the key is attached to, or 0 if it has no lease. The key is deleted when the lease ends."""
+    """The id of the lease that the key is attached to, or 0 if it has no lease. The key is deleted when the lease expires
+    or is revoked.
+    """
     expiry_ms: _builtins.int
     """The time at which the key expires, or 0 if it never expires. This time is measured by the shard's internal clock
-    and cannot be compared with wall-clock time, so use `ttl_ms` to find out how much time remains.
+    and cannot be compared with wall-clock time. Use `ttl_ms` to find out how much time remains.
     """
     ttl_ms: _builtins.int
     """The key's remaining TTL at the time of the read, in milliseconds, or 0 if the key never expires."""
     sliding_ttl_ms: _builtins.int
-    """The length of the key's sliding TTL in milliseconds, which restarts when the key is read. It is 0 if the key does
-    not have a sliding TTL.
+    """The length of the key's sliding TTL in milliseconds, or 0 if it has none. A sliding TTL restarts when the key is
+    read.
     """
     type: Global___ValueType.ValueType
     """The type of the collection, if the key holds a Redis collection instead of a plain value."""
@@ -353,7 +356,7 @@ class ResponseHeader(_message.Message):
     """The id of the shard that served the request."""
     index: _builtins.int
     """A position in the shard's Raft log. For a write, it is the index of the write's log entry. For a read, it is the
-    index of the last entry that the replica had applied.
+    index of the last log entry that the replica had applied.
     """
     revision: _builtins.int
     """The shard's revision when the request was served. Revisions from different shards are unrelated. After a split,
@@ -366,12 +369,12 @@ class ResponseHeader(_message.Message):
     the key, it returns `UNAVAILABLE` instead of reporting that the key does not exist.
     """
     leader_address: _builtins.str
-    """The client address of the shard's leader, which is set only if the leader is a different node. Send later calls to
+    """The client address of the shard's leader. Set only if the responding node is not the leader. Send later calls to
     this address to avoid forwarding.
     """
     epoch: _builtins.int
-    """The version of the node's shard map, which is set together with `leader_address`. Call `ShardMap` again if your own
-    map has a lower epoch or does not contain `shard`.
+    """The version of the responding node's shard map. Set only together with `leader_address`. Call `ShardMap` again if
+    your own map has a lower epoch or does not contain `shard`.
     """
     def __init__(
         self,

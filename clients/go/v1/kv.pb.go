@@ -1,24 +1,24 @@
 // The key-value service reads, writes and watches keys, and provides leases and locks.
 //
-// You can send any call to any node. If the node is not the leader of the key's shard, it forwards writes to the
-// leader, and serves reads from its own replica when possible. The response header then contains the leader's address,
-// so that you can send later calls there directly.
+// You can send any call to any node. If the node is not the leader of the key's shard, it forwards writes to the leader
+// and serves reads from its own replica when possible. The response header then contains the leader's address, so that
+// you can send later calls there directly.
 //
-// When a call fails, the trailer `grpc-status-details-bin` contains a `google.rpc.Status` with an `ErrorInfo` in the
-// domain `raftcache`. The error's reason tells you what went wrong and whether the request may still have taken effect.
+// When a call fails, the `grpc-status-details-bin` trailer contains a `google.rpc.Status` with an `ErrorInfo` in the
+// `raftcache` domain. The error's reason tells you what went wrong and whether the request may still have taken effect.
 // For the list of reasons, see docs/reference/errors.md.
 //
 // A conditional write does not return an error if its condition is false. Instead, the response has `succeeded` set to
-// false and contains the key's current entry.
+// false and contains the key's current value and metadata.
 //
 // The cluster can split a shard in two while the shard is in use. Most calls are redirected to the new shards
 // automatically, and the continuation tokens of `Scan` and `DeleteRange` remain valid. Only a call that refers to a
 // particular shard, either by its id or through a session, can fail with `WRONG_SHARD`.
 //
 // If access control is enabled, every call must carry credentials, because there is no separate login call. Either
-// connect with a client certificate that identifies a user, or send the metadata `authorization`. Its value is
-// `Bearer TOKEN` or `Basic TEXT`, where TEXT is `user:password` encoded in base64. A call without valid credentials
-// fails with `UNAUTHENTICATED`.
+// connect with a client certificate that identifies a user, or send the `authorization` metadata. Its value is
+// `Bearer TOKEN` or `Basic TEXT`, where TOKEN stands for an API token and TEXT for `user:password` encoded in base64. A
+// call without valid credentials fails with `UNAUTHENTICATED`.
 //
 // A call fails with `PERMISSION_DENIED` if the user does not have the required permissions. Permission to write a key
 // does not include permission to read it, so you need both for a write that reveals the key's contents through its
@@ -72,8 +72,8 @@ type GetRequest struct {
 	MaxAgeMs uint32 `protobuf:"varint,2,opt,name=max_age_ms,json=maxAgeMs,proto3" json:"max_age_ms,omitempty"`
 	// Whether the read must be linearizable, which is the default, or may return stale data.
 	Consistency Consistency `protobuf:"varint,14,opt,name=consistency,proto3,enum=raftcache.v1.Consistency" json:"consistency,omitempty"`
-	// The name of the namespace. If empty, the operation uses the namespace of the batch or transaction that contains it,
-	// or otherwise the namespace `default`.
+	// The name of the namespace. If empty, the namespace of the enclosing batch or transaction is used, or else the
+	// `default` namespace.
 	Namespace string `protobuf:"bytes,35,opt,name=namespace,proto3" json:"namespace,omitempty"`
 }
 
@@ -195,7 +195,7 @@ func (x *GetResponse) GetEntry() *KeyEntry {
 	return nil
 }
 
-// A request to write one key, optionally only if certain conditions are true.
+// A request to write one key, with optional conditions.
 //
 // To control when the key expires, set at most one of `ttl_ms`, `sliding_ttl_ms`, `expire_at_ms`, `keep_ttl` and
 // `no_ttl`. If you set none of them, the key loses its previous TTL. It then gets the namespace's default TTL, if there
@@ -211,7 +211,7 @@ type PutRequest struct {
 	Value []byte `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
 	// Conditions on the key's current state. The key is written only if all of them are true.
 	Conditions []*Condition `protobuf:"bytes,3,rep,name=conditions,proto3" json:"conditions,omitempty"`
-	// If true, the response includes the entry that the key had before this write.
+	// If true, the response includes the key's previous value and metadata.
 	ReturnPrevious bool `protobuf:"varint,4,opt,name=return_previous,json=returnPrevious,proto3" json:"return_previous,omitempty"`
 	// When the key expires. If none of these fields is set, the key loses its previous TTL.
 	//
@@ -223,16 +223,17 @@ type PutRequest struct {
 	//	*PutRequest_KeepTtl
 	//	*PutRequest_NoTtl
 	Expiry isPutRequest_Expiry `protobuf_oneof:"expiry"`
-	// The id of a lease to attach the key to, so that the key is deleted when the lease ends. The lease must be in the
-	// same hash slot as the key. If 0, the key is detached from its current lease, unless `keep_ttl` is set.
+	// The id of a lease to attach the key to, so that the key is deleted when the lease expires or is revoked. The lease
+	// must be in the same hash slot as the key. If 0, the key is detached from its current lease, unless `keep_ttl` is
+	// set.
 	Lease uint64 `protobuf:"varint,11,opt,name=lease,proto3" json:"lease,omitempty"`
 	// The session id and sequence number of this write. If you retry with the same stamp, the write is applied only once.
 	Stamp *SessionStamp `protobuf:"bytes,13,opt,name=stamp,proto3" json:"stamp,omitempty"`
-	// The fencing token of a lock that you hold. The call fails with `FENCED` if the key's slot has already seen a higher
-	// token for that lock.
+	// The fencing token of a lock that you hold. The call fails with `FENCED` if the key's hash slot has already seen a
+	// higher token for that lock.
 	Guard *Guard `protobuf:"bytes,25,opt,name=guard,proto3" json:"guard,omitempty"`
-	// The name of the namespace. If empty, the operation uses the namespace of the batch or transaction that contains it,
-	// or otherwise the namespace `default`.
+	// The name of the namespace. If empty, the namespace of the enclosing batch or transaction is used, or else the
+	// `default` namespace.
 	Namespace string `protobuf:"bytes,35,opt,name=namespace,proto3" json:"namespace,omitempty"`
 }
 
@@ -376,8 +377,8 @@ type PutRequest_TtlMs struct {
 }
 
 type PutRequest_SlidingTtlMs struct {
-	// Sets a sliding TTL in milliseconds, which restarts when the key is read. After each read, the key is kept for at
-	// least 90% of this time.
+	// Sets a sliding TTL of this many milliseconds. The TTL restarts when the key is read, and the key is kept for at
+	// least 90% of the TTL after each read.
 	SlidingTtlMs uint64 `protobuf:"varint,16,opt,name=sliding_ttl_ms,json=slidingTtlMs,proto3,oneof"`
 }
 
@@ -416,9 +417,9 @@ type PutResponse struct {
 	Header *ResponseHeader `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
 	// True if the key was written, and false if a condition prevented the write.
 	Succeeded bool `protobuf:"varint,2,opt,name=succeeded,proto3" json:"succeeded,omitempty"`
-	// The key's entry before this write. Set only if the request had `return_previous` and the key existed.
+	// The key's value and metadata before this write. Set only if the request had `return_previous` and the key existed.
 	Previous *KeyEntry `protobuf:"bytes,3,opt,name=previous,proto3" json:"previous,omitempty"`
-	// The key's current entry, which is returned only if a condition was false. Unset if the key does not exist.
+	// The key's current value and metadata. Set only if a condition was false and the key exists.
 	Current *KeyEntry `protobuf:"bytes,4,opt,name=current,proto3" json:"current,omitempty"`
 }
 
@@ -482,7 +483,7 @@ func (x *PutResponse) GetCurrent() *KeyEntry {
 	return nil
 }
 
-// A request to delete one key, optionally only if certain conditions are true.
+// A request to delete one key, with optional conditions.
 type DeleteRequest struct {
 	state         protoimpl.MessageState
 	sizeCache     protoimpl.SizeCache
@@ -492,15 +493,15 @@ type DeleteRequest struct {
 	Key []byte `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	// Conditions on the key's current state. The key is deleted only if all of them are true.
 	Conditions []*Condition `protobuf:"bytes,2,rep,name=conditions,proto3" json:"conditions,omitempty"`
-	// If true, the response includes the entry that was deleted.
+	// If true, the response includes the deleted key's value and metadata.
 	ReturnPrevious bool `protobuf:"varint,3,opt,name=return_previous,json=returnPrevious,proto3" json:"return_previous,omitempty"`
 	// The session id and sequence number of this write. If you retry with the same stamp, the write is applied only once.
 	Stamp *SessionStamp `protobuf:"bytes,13,opt,name=stamp,proto3" json:"stamp,omitempty"`
-	// The fencing token of a lock that you hold. The call fails with `FENCED` if the key's slot has already seen a higher
-	// token for that lock.
+	// The fencing token of a lock that you hold. The call fails with `FENCED` if the key's hash slot has already seen a
+	// higher token for that lock.
 	Guard *Guard `protobuf:"bytes,25,opt,name=guard,proto3" json:"guard,omitempty"`
-	// The name of the namespace. If empty, the operation uses the namespace of the batch or transaction that contains it,
-	// or otherwise the namespace `default`.
+	// The name of the namespace. If empty, the namespace of the enclosing batch or transaction is used, or else the
+	// `default` namespace.
 	Namespace string `protobuf:"bytes,35,opt,name=namespace,proto3" json:"namespace,omitempty"`
 }
 
@@ -590,9 +591,9 @@ type DeleteResponse struct {
 	Succeeded bool `protobuf:"varint,2,opt,name=succeeded,proto3" json:"succeeded,omitempty"`
 	// True if the key existed and was deleted.
 	Deleted bool `protobuf:"varint,3,opt,name=deleted,proto3" json:"deleted,omitempty"`
-	// The entry that was deleted. Set only if the request had `return_previous` and the key existed.
+	// The deleted key's value and metadata. Set only if the request had `return_previous` and the key existed.
 	Previous *KeyEntry `protobuf:"bytes,4,opt,name=previous,proto3" json:"previous,omitempty"`
-	// The key's current entry, which is returned only if a condition was false. Unset if the key does not exist.
+	// The key's current value and metadata. Set only if a condition was false and the key exists.
 	Current *KeyEntry `protobuf:"bytes,5,opt,name=current,proto3" json:"current,omitempty"`
 }
 
@@ -676,7 +677,7 @@ type CompareAndSwapRequest struct {
 	// The key to write.
 	Key []byte `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	// The value that the key must currently have. Leave this field unset to require that the key does not exist. An empty
-	// value is different from an unset field, and matches only an existing key whose value is empty.
+	// value is different from an unset field and matches only an existing key whose value is empty.
 	Expected []byte `protobuf:"bytes,2,opt,name=expected,proto3,oneof" json:"expected,omitempty"`
 	// The value to store if the comparison succeeds.
 	Value []byte `protobuf:"bytes,3,opt,name=value,proto3" json:"value,omitempty"`
@@ -690,13 +691,14 @@ type CompareAndSwapRequest struct {
 	//	*CompareAndSwapRequest_KeepTtl
 	//	*CompareAndSwapRequest_NoTtl
 	Expiry isCompareAndSwapRequest_Expiry `protobuf_oneof:"expiry"`
-	// The id of a lease to attach the key to, so that the key is deleted when the lease ends. The lease must be in the
-	// same hash slot as the key. If 0, the key is detached from its current lease, unless `keep_ttl` is set.
+	// The id of a lease to attach the key to, so that the key is deleted when the lease expires or is revoked. The lease
+	// must be in the same hash slot as the key. If 0, the key is detached from its current lease, unless `keep_ttl` is
+	// set.
 	Lease uint64 `protobuf:"varint,11,opt,name=lease,proto3" json:"lease,omitempty"`
 	// The session id and sequence number of this write. If you retry with the same stamp, the write is applied only once.
 	Stamp *SessionStamp `protobuf:"bytes,13,opt,name=stamp,proto3" json:"stamp,omitempty"`
-	// The name of the namespace. If empty, the operation uses the namespace of the batch or transaction that contains it,
-	// or otherwise the namespace `default`.
+	// The name of the namespace. If empty, the namespace of the enclosing batch or transaction is used, or else the
+	// `default` namespace.
 	Namespace string `protobuf:"bytes,35,opt,name=namespace,proto3" json:"namespace,omitempty"`
 }
 
@@ -826,8 +828,8 @@ type CompareAndSwapRequest_TtlMs struct {
 }
 
 type CompareAndSwapRequest_SlidingTtlMs struct {
-	// Sets a sliding TTL in milliseconds, which restarts when the key is read. After each read, the key is kept for at
-	// least 90% of this time.
+	// Sets a sliding TTL of this many milliseconds. The TTL restarts when the key is read, and the key is kept for at
+	// least 90% of the TTL after each read.
 	SlidingTtlMs uint64 `protobuf:"varint,16,opt,name=sliding_ttl_ms,json=slidingTtlMs,proto3,oneof"`
 }
 
@@ -866,7 +868,7 @@ type CompareAndSwapResponse struct {
 	Header *ResponseHeader `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
 	// True if the key had the expected value and the new value was written.
 	Succeeded bool `protobuf:"varint,2,opt,name=succeeded,proto3" json:"succeeded,omitempty"`
-	// The key's current entry, which is returned only if the comparison failed. Unset if the key does not exist.
+	// The key's current value and metadata. Set only if the comparison failed and the key exists.
 	Current *KeyEntry `protobuf:"bytes,3,opt,name=current,proto3" json:"current,omitempty"`
 }
 
@@ -954,8 +956,8 @@ type IncrementRequest struct {
 	Expiry isIncrementRequest_Expiry `protobuf_oneof:"expiry"`
 	// The session id and sequence number of this write. If you retry with the same stamp, the write is applied only once.
 	Stamp *SessionStamp `protobuf:"bytes,13,opt,name=stamp,proto3" json:"stamp,omitempty"`
-	// The name of the namespace. If empty, the operation uses the namespace of the batch or transaction that contains it,
-	// or otherwise the namespace `default`.
+	// The name of the namespace. If empty, the namespace of the enclosing batch or transaction is used, or else the
+	// `default` namespace.
 	Namespace string `protobuf:"bytes,35,opt,name=namespace,proto3" json:"namespace,omitempty"`
 }
 
@@ -1093,8 +1095,8 @@ type IncrementRequest_TtlMs struct {
 }
 
 type IncrementRequest_SlidingTtlMs struct {
-	// If this call creates the key, the key gets a sliding TTL of this many milliseconds, which restarts when the key
-	// is read. After each read, the key is kept for at least 90% of this time.
+	// If this call creates the key, the key gets a sliding TTL of this many milliseconds. The TTL restarts when the key
+	// is read, and the key is kept for at least 90% of the TTL after each read.
 	SlidingTtlMs uint64 `protobuf:"varint,16,opt,name=sliding_ttl_ms,json=slidingTtlMs,proto3,oneof"`
 }
 
@@ -1136,8 +1138,8 @@ type IncrementResponse struct {
 	// True if the result would have been below `minimum` or above `maximum`. In that case the key is unchanged and
 	// `value` is 0.
 	OutOfBounds bool `protobuf:"varint,3,opt,name=out_of_bounds,json=outOfBounds,proto3" json:"out_of_bounds,omitempty"`
-	// The key's current entry, including its remaining TTL, which is returned only if `out_of_bounds` is true. Unset if
-	// the key does not exist.
+	// The key's current value and metadata, including its remaining TTL. Set only if `out_of_bounds` is true and the key
+	// exists.
 	Current *KeyEntry `protobuf:"bytes,4,opt,name=current,proto3" json:"current,omitempty"`
 }
 
@@ -1209,7 +1211,7 @@ type AppendRequest struct {
 
 	// The key to append to.
 	Key []byte `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	// The bytes to append. The resulting value must not be larger than the setting `limits.value_bytes_max` allows.
+	// The bytes to append. The resulting value must not exceed the `limits.value_bytes_max` setting.
 	Value []byte `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
 	// When the key expires, if this call creates it. An existing key keeps its current TTL.
 	//
@@ -1223,8 +1225,8 @@ type AppendRequest struct {
 	Expiry isAppendRequest_Expiry `protobuf_oneof:"expiry"`
 	// The session id and sequence number of this write. If you retry with the same stamp, the write is applied only once.
 	Stamp *SessionStamp `protobuf:"bytes,13,opt,name=stamp,proto3" json:"stamp,omitempty"`
-	// The name of the namespace. If empty, the operation uses the namespace of the batch or transaction that contains it,
-	// or otherwise the namespace `default`.
+	// The name of the namespace. If empty, the namespace of the enclosing batch or transaction is used, or else the
+	// `default` namespace.
 	Namespace string `protobuf:"bytes,35,opt,name=namespace,proto3" json:"namespace,omitempty"`
 }
 
@@ -1341,8 +1343,8 @@ type AppendRequest_TtlMs struct {
 }
 
 type AppendRequest_SlidingTtlMs struct {
-	// If this call creates the key, the key gets a sliding TTL of this many milliseconds, which restarts when the key
-	// is read. After each read, the key is kept for at least 90% of this time.
+	// If this call creates the key, the key gets a sliding TTL of this many milliseconds. The TTL restarts when the key
+	// is read, and the key is kept for at least 90% of the TTL after each read.
 	SlidingTtlMs uint64 `protobuf:"varint,16,opt,name=sliding_ttl_ms,json=slidingTtlMs,proto3,oneof"`
 }
 
@@ -1452,8 +1454,8 @@ type TouchRequest struct {
 	Expiry isTouchRequest_Expiry `protobuf_oneof:"expiry"`
 	// The session id and sequence number of this write. If you retry with the same stamp, the write is applied only once.
 	Stamp *SessionStamp `protobuf:"bytes,13,opt,name=stamp,proto3" json:"stamp,omitempty"`
-	// The name of the namespace. If empty, the operation uses the namespace of the batch or transaction that contains it,
-	// or otherwise the namespace `default`.
+	// The name of the namespace. If empty, the namespace of the enclosing batch or transaction is used, or else the
+	// `default` namespace.
 	Namespace string `protobuf:"bytes,35,opt,name=namespace,proto3" json:"namespace,omitempty"`
 }
 
@@ -1569,8 +1571,8 @@ type TouchRequest_TtlMs struct {
 }
 
 type TouchRequest_SlidingTtlMs struct {
-	// Sets a sliding TTL in milliseconds, which restarts when the key is read. After each read, the key is kept for at
-	// least 90% of this time.
+	// Sets a sliding TTL of this many milliseconds. The TTL restarts when the key is read, and the key is kept for at
+	// least 90% of the TTL after each read.
 	SlidingTtlMs uint64 `protobuf:"varint,16,opt,name=sliding_ttl_ms,json=slidingTtlMs,proto3,oneof"`
 }
 
@@ -1609,7 +1611,8 @@ type TouchResponse struct {
 	Header *ResponseHeader `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
 	// True if the key exists.
 	Found bool `protobuf:"varint,2,opt,name=found,proto3" json:"found,omitempty"`
-	// The key's entry, with the TTL that it had before this call. Set only if the request had `return_previous`.
+	// The key's value and metadata, with the TTL from before this call. Set only if the request had `return_previous` and
+	// the key exists.
 	Previous *KeyEntry `protobuf:"bytes,3,opt,name=previous,proto3" json:"previous,omitempty"`
 }
 
@@ -1677,8 +1680,8 @@ type TimeToLiveRequest struct {
 	Key []byte `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	// Whether the read must be linearizable, which is the default, or may return stale data.
 	Consistency Consistency `protobuf:"varint,14,opt,name=consistency,proto3,enum=raftcache.v1.Consistency" json:"consistency,omitempty"`
-	// The name of the namespace. If empty, the operation uses the namespace of the batch or transaction that contains it,
-	// or otherwise the namespace `default`.
+	// The name of the namespace. If empty, the namespace of the enclosing batch or transaction is used, or else the
+	// `default` namespace.
 	Namespace string `protobuf:"bytes,35,opt,name=namespace,proto3" json:"namespace,omitempty"`
 }
 
@@ -1743,7 +1746,7 @@ type TimeToLiveResponse struct {
 
 	// Identifies the shard that served the request, and its revision at that time.
 	Header *ResponseHeader `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
-	// The key's metadata, in which `ttl_ms` is the remaining TTL. Unset if the key does not exist.
+	// The key's metadata, including the remaining TTL in `ttl_ms`. Unset if the key does not exist.
 	Entry *KeyEntry `protobuf:"bytes,2,opt,name=entry,proto3" json:"entry,omitempty"`
 }
 
@@ -1807,13 +1810,13 @@ type ScanRequest struct {
 	Lo []byte `protobuf:"bytes,1,opt,name=lo,proto3" json:"lo,omitempty"`
 	// The end of the range, exclusive. If empty, the scan continues to the last key.
 	Hi []byte `protobuf:"bytes,2,opt,name=hi,proto3" json:"hi,omitempty"`
-	// The maximum number of entries in the page, or 0 for the server's default. A page may contain fewer entries or even
-	// none although more keys follow, so continue until `next_page_token` is empty.
+	// The maximum number of keys in the page, or 0 for the server's default. A page can be short or even empty without
+	// being the last one, so continue until `next_page_token` is empty.
 	Limit uint32 `protobuf:"varint,3,opt,name=limit,proto3" json:"limit,omitempty"`
-	// The approximate maximum size of the page, in bytes. If 0, the server uses its default, or the metadata
-	// `raftcache-reply-bytes-max` if you sent it.
+	// The approximate maximum size of the page, in bytes. If 0, the server uses the `raftcache-reply-bytes-max` metadata
+	// if you sent it, and otherwise its default.
 	BytesMax uint64 `protobuf:"varint,4,opt,name=bytes_max,json=bytesMax,proto3" json:"bytes_max,omitempty"`
-	// If true, the entries are returned without their values.
+	// If true, the keys are returned without their values.
 	KeysOnly bool `protobuf:"varint,5,opt,name=keys_only,json=keysOnly,proto3" json:"keys_only,omitempty"`
 	// If true, only the number of keys is returned. `limit` then specifies the maximum number of keys to count per page.
 	CountOnly bool `protobuf:"varint,6,opt,name=count_only,json=countOnly,proto3" json:"count_only,omitempty"`
@@ -1826,7 +1829,7 @@ type ScanRequest struct {
 	PageToken []byte `protobuf:"bytes,8,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
 	// Whether the read must be linearizable, which is the default, or may return stale data.
 	Consistency Consistency `protobuf:"varint,14,opt,name=consistency,proto3,enum=raftcache.v1.Consistency" json:"consistency,omitempty"`
-	// The name of the namespace. If empty, the namespace `default` is used.
+	// The name of the namespace. If empty, the `default` namespace is used.
 	Namespace string `protobuf:"bytes,35,opt,name=namespace,proto3" json:"namespace,omitempty"`
 }
 
@@ -1940,7 +1943,7 @@ type ScanResponse struct {
 
 	// One header for each shard that was read.
 	Headers []*ResponseHeader `protobuf:"bytes,1,rep,name=headers,proto3" json:"headers,omitempty"`
-	// The entries of this page, sorted by key. Empty if the request had `count_only`.
+	// The keys in this page with their values and metadata, sorted by key. Empty if the request had `count_only`.
 	Entries []*KeyEntry `protobuf:"bytes,2,rep,name=entries,proto3" json:"entries,omitempty"`
 	// The number of keys in this page. With `count_only`, this is the number of keys that were counted for this page.
 	Count uint64 `protobuf:"varint,3,opt,name=count,proto3" json:"count,omitempty"`
@@ -2009,19 +2012,19 @@ func (x *ScanResponse) GetNextPageToken() []byte {
 	return nil
 }
 
-// A request for one step of deleting the keys in the range `[lo, hi)`. A range delete is not atomic. Repeat the call
-// with the token from each response until `next_token` is empty.
+// A request to run one step of a range delete, which deletes the keys in `[lo, hi)`. A range delete is not atomic.
+// Repeat the call with the token from each response until `next_token` is empty.
 //
-// The first step deletes nothing and only records the current revision of each shard. The later steps delete all keys
-// that existed at that point, and keep any keys that were created afterwards. It is therefore safe to retry a step
-// after any error, on any node.
+// The first step deletes nothing and only records the current revision of each shard. Later steps delete the keys that
+// existed at that revision. Because a step never deletes a key that was created afterwards, you can safely retry it
+// after any error and on any node.
 type DeleteRangeRequest struct {
 	state         protoimpl.MessageState
 	sizeCache     protoimpl.SizeCache
 	unknownFields protoimpl.UnknownFields
 
-	// The start of the range, inclusive. If empty, the range starts at the first key. A request in which both `lo` and
-	// `hi` are empty is rejected, so to delete all keys, set `lo` to a single zero byte.
+	// The start of the range, inclusive. If empty, the range starts at the first key. The request is rejected if both
+	// `lo` and `hi` are empty. To delete all keys, set `lo` to a single zero byte.
 	Lo []byte `protobuf:"bytes,1,opt,name=lo,proto3" json:"lo,omitempty"`
 	// The end of the range, exclusive. If empty, the range continues to the last key.
 	Hi []byte `protobuf:"bytes,2,opt,name=hi,proto3" json:"hi,omitempty"`
@@ -2031,7 +2034,7 @@ type DeleteRangeRequest struct {
 	// The `next_token` from the previous response, or empty for the first step. The range must be the same as in the
 	// previous request.
 	Token []byte `protobuf:"bytes,4,opt,name=token,proto3" json:"token,omitempty"`
-	// The name of the namespace. If empty, the namespace `default` is used.
+	// The name of the namespace. If empty, the `default` namespace is used.
 	Namespace string `protobuf:"bytes,35,opt,name=namespace,proto3" json:"namespace,omitempty"`
 }
 
@@ -2177,7 +2180,7 @@ type RandomKeyRequest struct {
 	sizeCache     protoimpl.SizeCache
 	unknownFields protoimpl.UnknownFields
 
-	// The name of the namespace. If empty, the namespace `default` is used.
+	// The name of the namespace. If empty, the `default` namespace is used.
 	Namespace string `protobuf:"bytes,35,opt,name=namespace,proto3" json:"namespace,omitempty"`
 }
 
@@ -2226,7 +2229,7 @@ type RandomKeyResponse struct {
 	sizeCache     protoimpl.SizeCache
 	unknownFields protoimpl.UnknownFields
 
-	// The key that was chosen, or empty if the namespace contains no keys.
+	// The key that was chosen, or empty if the namespace has no keys that the user may read.
 	Key []byte `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 }
 
@@ -2289,11 +2292,10 @@ type TransactionRequest struct {
 	// The session id and sequence number of this transaction. If you retry with the same stamp, the transaction is
 	// applied only once.
 	Stamp *SessionStamp `protobuf:"bytes,13,opt,name=stamp,proto3" json:"stamp,omitempty"`
-	// The fencing token of a lock that you hold. The call fails with `FENCED` if the transaction's slot has already seen
-	// a higher token for that lock.
+	// The fencing token of a lock that you hold. The call fails with `FENCED` if the transaction's hash slot has already
+	// seen a higher token for that lock.
 	Guard *Guard `protobuf:"bytes,25,opt,name=guard,proto3" json:"guard,omitempty"`
-	// The name of the namespace. If empty, the transaction uses the namespace of the batch that contains it, or otherwise
-	// the namespace `default`.
+	// The name of the namespace. If empty, the namespace of the enclosing batch is used, or else the `default` namespace.
 	Namespace string `protobuf:"bytes,35,opt,name=namespace,proto3" json:"namespace,omitempty"`
 }
 
@@ -2439,7 +2441,7 @@ func (x *TransactionResponse) GetResults() []*OperationResult {
 	return nil
 }
 
-// A request to open a session with one shard. Specify the shard either by its id or by one of its keys.
+// A request to open a session with one shard. Specify the shard either by its id or by a key that belongs to it.
 type OpenSessionRequest struct {
 	state         protoimpl.MessageState
 	sizeCache     protoimpl.SizeCache
@@ -2452,8 +2454,8 @@ type OpenSessionRequest struct {
 	//	*OpenSessionRequest_Shard
 	//	*OpenSessionRequest_Key
 	Target isOpenSessionRequest_Target `protobuf_oneof:"target"`
-	// The namespace of `key`, or empty for the namespace `default`. It affects the choice of shard only if the namespace
-	// is pinned to one slot.
+	// The namespace of `key`, or empty for the `default` namespace. The namespace affects the choice of shard only if it
+	// is pinned to one hash slot.
 	Namespace string `protobuf:"bytes,35,opt,name=namespace,proto3" json:"namespace,omitempty"`
 }
 
@@ -2528,8 +2530,8 @@ type OpenSessionRequest_Shard struct {
 }
 
 type OpenSessionRequest_Key struct {
-	// Any key of the shard. The session is opened in the shard that currently owns this key, so this field also works
-	// after a split.
+	// Any key that belongs to the shard. The session is opened in the shard that currently owns this key, so this field
+	// also works after a split.
 	Key []byte `protobuf:"bytes,2,opt,name=key,proto3,oneof"`
 }
 
@@ -3077,8 +3079,8 @@ type OperationResult_TimeToLive struct {
 }
 
 type OperationResult_Error struct {
-	// The error with which the operation failed. The operation may still have taken effect, unless the error's
-	// `definite` field is true.
+	// The error, if the operation failed. The operation may still have taken effect, unless the error's `definite`
+	// field is true.
 	Error *ErrorDetail `protobuf:"bytes,15,opt,name=error,proto3,oneof"`
 }
 
@@ -3220,8 +3222,8 @@ type PipelineRequest struct {
 	RequestId uint64 `protobuf:"varint,1,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	// The operations to run. The same limits apply as in `BatchRequest`.
 	Operations []*Operation `protobuf:"bytes,2,rep,name=operations,proto3" json:"operations,omitempty"`
-	// The timeout for this batch in milliseconds, or 0 for the server's default. Operations that have not started when it
-	// expires are rejected. If the stream has a deadline, that deadline also applies.
+	// The timeout for this batch in milliseconds, or 0 for the server's default. Operations that have not started when
+	// the timeout expires are rejected. If the stream has a deadline, that deadline also applies.
 	TimeoutMs uint32 `protobuf:"varint,3,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
 	// The namespace for operations that do not specify their own.
 	Namespace string `protobuf:"bytes,35,opt,name=namespace,proto3" json:"namespace,omitempty"`

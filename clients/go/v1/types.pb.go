@@ -34,7 +34,7 @@ const (
 	// The default, which is the same as `CONSISTENCY_LINEARIZABLE`.
 	Consistency_CONSISTENCY_UNSPECIFIED Consistency = 0
 	// The read sees every write that was acknowledged before the read was sent. This requires one round trip between the
-	// replicas, which concurrent reads share.
+	// replicas, and concurrent reads share that round trip.
 	Consistency_CONSISTENCY_LINEARIZABLE Consistency = 1
 	// A single replica serves the read from its local data, which may be out of date. `ResponseHeader.age_ms` reports how
 	// old the data may be.
@@ -82,7 +82,8 @@ func (Consistency) EnumDescriptor() ([]byte, []int) {
 	return file_raftcache_v1_types_proto_rawDescGZIP(), []int{0}
 }
 
-// The operator with which a condition compares a property of a key to the value in the condition.
+// The operator that a condition uses to compare a key's stored value, version or revision with the value that you
+// specify.
 type Comparison int32
 
 const (
@@ -217,15 +218,15 @@ func (ValueType) EnumDescriptor() ([]byte, []int) {
 // A test of one property of a key: its existence, version, revision or value. Set exactly one of `exists`, `version`,
 // `mod_revision`, `create_revision` and `value`.
 //
-// If the key does not exist, its version and both of its revisions are 0. A comparison of the value is always false if
-// the key does not exist or holds a Redis collection.
+// If the key does not exist, its version and both of its revisions are 0. A `value` comparison is always false if the
+// key does not exist or holds a Redis collection.
 type Condition struct {
 	state         protoimpl.MessageState
 	sizeCache     protoimpl.SizeCache
 	unknownFields protoimpl.UnknownFields
 
-	// The key to test, which is required in a transaction. In a `Put` or `Delete`, you can leave it empty to test the key
-	// that is being written.
+	// The key to test. This field is required in a transaction. In a `Put` or `Delete`, you can leave it empty to test
+	// the key that is being written.
 	Key []byte `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	// The comparison operator. It is ignored if the condition uses `exists`.
 	Comparison Comparison `protobuf:"varint,2,opt,name=comparison,proto3,enum=raftcache.v1.Comparison" json:"comparison,omitempty"`
@@ -368,12 +369,12 @@ func (*Condition_CreateRevision) isCondition_Target() {}
 
 func (*Condition_Value) isCondition_Target() {}
 
-// The fencing token of a lock, attached to a write. It prevents a client that has lost the lock without noticing from
+// A lock's fencing token, attached to a write. It prevents a client that has lost the lock without noticing from
 // overwriting the data of the next holder.
 //
-// For each lock, a slot remembers the highest token that it has seen and rejects requests with a lower token. The slot
-// forgets the token after 30 days without a guarded request for that lock. The lock does not have to be in the same
-// slot as the keys that it protects.
+// Each hash slot remembers the highest token that it has seen for each lock and rejects requests with a lower token.
+// The slot forgets the token after 30 days without a request that carries a `Guard` for that lock. The lock does not
+// have to be in the same slot as the keys that it protects.
 type Guard struct {
 	state         protoimpl.MessageState
 	sizeCache     protoimpl.SizeCache
@@ -432,17 +433,16 @@ func (x *Guard) GetToken() uint64 {
 	return 0
 }
 
-// Identifies a write by its session and sequence number, which makes the write safe to retry. A shard applies each
-// stamp only once, and responds to a retry with the result of the first attempt.
+// Identifies a write by its session and sequence number, which makes the write safe to retry. A shard applies a write
+// with a given stamp only once and responds to a retry with the result of the first attempt.
 //
 // Use `OpenSession` to open a session. A session belongs to one shard and to the user who opened it. Any other user who
 // tries to use it gets `SESSION_EXPIRED`.
 //
-// A write with a stamp is always sent to the shard of its session, even if that shard has been split or does not own
-// the key. In those cases, the shard returns the result of an earlier attempt if it has one, and otherwise fails with
-// `WRONG_SHARD`. This error guarantees that no attempt with this stamp took effect, so you can open a new session for
-// the key and send the write with a new stamp. Never change the stamp of a write while its outcome is unknown, because
-// the write could then be applied twice.
+// A write with a stamp is always sent to its session's shard. If the shard has been split or does not own the key, it
+// returns the result of an earlier attempt if it has one, and otherwise fails with `WRONG_SHARD`. This error guarantees
+// that no attempt with this stamp took effect, so you can open a new session for the key and send the write with a new
+// stamp. Never change the stamp of a write while its outcome is unknown, because the write could then be applied twice.
 type SessionStamp struct {
 	state         protoimpl.MessageState
 	sizeCache     protoimpl.SizeCache
@@ -455,9 +455,9 @@ type SessionStamp struct {
 	// The lowest sequence number for which you have not yet received a response. The shard may discard its stored
 	// responses for all lower numbers.
 	FirstUnacked uint64 `protobuf:"varint,3,opt,name=first_unacked,json=firstUnacked,proto3" json:"first_unacked,omitempty"`
-	// The sequence number of an earlier write in this session that this write must not overtake, or 0 if the order does
-	// not matter. The shard rejects this write with `SESSION_WINDOW` until it has a result for the earlier write, or
-	// until `first_unacked` is greater than `after`. If the earlier write failed with `WRONG_SHARD` or
+	// The sequence number of an earlier write in this session that must not take effect after this write, or 0 if the
+	// order does not matter. The shard rejects this write with `SESSION_WINDOW` until it has a result for the earlier
+	// write, or until `first_unacked` is greater than `after`. If the earlier write failed with `WRONG_SHARD` or
 	// `NAMESPACE_CHANGED`, this write fails with the same error. You may change this field when you retry a write.
 	After uint64 `protobuf:"varint,4,opt,name=after,proto3" json:"after,omitempty"`
 }
@@ -530,23 +530,24 @@ type KeyEntry struct {
 
 	// The key.
 	Key []byte `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	// The key's value. Empty if `type` is set, or if the call returns entries without their values.
+	// The key's value. Empty if `type` is set, or if the call omits values, as `TimeToLive` does.
 	Value []byte `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
 	// The number of times the key has been written since it was created. A new key has version 1.
 	Version uint64 `protobuf:"varint,3,opt,name=version,proto3" json:"version,omitempty"`
-	// The revision of the shard when the key was created.
+	// The shard's revision when the key was created.
 	CreateRevision uint64 `protobuf:"varint,4,opt,name=create_revision,json=createRevision,proto3" json:"create_revision,omitempty"`
-	// The revision of the shard when the key was last written.
+	// The shard's revision when the key was last written.
 	ModRevision uint64 `protobuf:"varint,5,opt,name=mod_revision,json=modRevision,proto3" json:"mod_revision,omitempty"`
-	// The id of the lease that the key is attached to, or 0 if it has no lease. The key is deleted when the lease ends.
+	// The id of the lease that the key is attached to, or 0 if it has no lease. The key is deleted when the lease expires
+	// or is revoked.
 	Lease uint64 `protobuf:"varint,6,opt,name=lease,proto3" json:"lease,omitempty"`
 	// The time at which the key expires, or 0 if it never expires. This time is measured by the shard's internal clock
-	// and cannot be compared with wall-clock time, so use `ttl_ms` to find out how much time remains.
+	// and cannot be compared with wall-clock time. Use `ttl_ms` to find out how much time remains.
 	ExpiryMs uint64 `protobuf:"varint,7,opt,name=expiry_ms,json=expiryMs,proto3" json:"expiry_ms,omitempty"`
 	// The key's remaining TTL at the time of the read, in milliseconds, or 0 if the key never expires.
 	TtlMs uint64 `protobuf:"varint,8,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
-	// The length of the key's sliding TTL in milliseconds, which restarts when the key is read. It is 0 if the key does
-	// not have a sliding TTL.
+	// The length of the key's sliding TTL in milliseconds, or 0 if it has none. A sliding TTL restarts when the key is
+	// read.
 	SlidingTtlMs uint64 `protobuf:"varint,9,opt,name=sliding_ttl_ms,json=slidingTtlMs,proto3" json:"sliding_ttl_ms,omitempty"`
 	// The type of the collection, if the key holds a Redis collection instead of a plain value.
 	Type ValueType `protobuf:"varint,10,opt,name=type,proto3,enum=raftcache.v1.ValueType" json:"type,omitempty"`
@@ -663,7 +664,7 @@ type ResponseHeader struct {
 	// The id of the shard that served the request.
 	Shard uint32 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
 	// A position in the shard's Raft log. For a write, it is the index of the write's log entry. For a read, it is the
-	// index of the last entry that the replica had applied.
+	// index of the last log entry that the replica had applied.
 	Index uint64 `protobuf:"varint,2,opt,name=index,proto3" json:"index,omitempty"`
 	// The shard's revision when the request was served. Revisions from different shards are unrelated. After a split,
 	// both new shards continue counting from the last revision of the old shard, so revisions from the same hash slot
@@ -673,11 +674,11 @@ type ResponseHeader struct {
 	// means that the replica has not been known to be up to date since its node started. If such a replica does not have
 	// the key, it returns `UNAVAILABLE` instead of reporting that the key does not exist.
 	AgeMs uint64 `protobuf:"varint,4,opt,name=age_ms,json=ageMs,proto3" json:"age_ms,omitempty"`
-	// The client address of the shard's leader, which is set only if the leader is a different node. Send later calls to
+	// The client address of the shard's leader. Set only if the responding node is not the leader. Send later calls to
 	// this address to avoid forwarding.
 	LeaderAddress string `protobuf:"bytes,5,opt,name=leader_address,json=leaderAddress,proto3" json:"leader_address,omitempty"`
-	// The version of the node's shard map, which is set together with `leader_address`. Call `ShardMap` again if your own
-	// map has a lower epoch or does not contain `shard`.
+	// The version of the responding node's shard map. Set only together with `leader_address`. Call `ShardMap` again if
+	// your own map has a lower epoch or does not contain `shard`.
 	Epoch uint64 `protobuf:"varint,6,opt,name=epoch,proto3" json:"epoch,omitempty"`
 }
 

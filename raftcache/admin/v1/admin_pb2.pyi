@@ -5,7 +5,7 @@ The admin service lets operators monitor and change a cluster. You can send any 
 covers the whole cluster. All calls except `RunRedisCommands` are safe to retry.
 
 Errors are reported in the same way as in the key-value service, as described in docs/reference/errors.md. If a
-change would be unsafe, the call fails with the status `FAILED_PRECONDITION` and a message that explains why.
+change would be unsafe, the call fails with the `FAILED_PRECONDITION` status and a message that explains why.
 
 Several calls refer to the *catalog*, which is shard 0 and stores the cluster's metadata instead of keys. Changes
 that take time, such as moving a replica, run in the background as *jobs*, whose progress you can follow with
@@ -13,12 +13,13 @@ that take time, such as moving a replica, run in the background as *jobs*, whose
 
 If access control is enabled, the calls require the following permissions:
 
-- Calls that only read the state of the cluster require the privilege `monitor`.
-- Calls that change the cluster require the privilege `operate`.
-- Calls that save a backup require the privilege `backup`.
-- `Init` and the calls that restore a backup require the privilege `admin`.
-- Calls that manage a namespace require the `admin` permission on that namespace. The privilege `operate` is
-  sufficient to create a namespace, or to change its limits in a way that deletes no keys.
+- Calls that only read the state of the cluster require the `monitor` privilege.
+- Calls that change the cluster require the `operate` privilege.
+- Calls that save a backup require the `backup` privilege.
+- `Init`, the calls that restore a backup, and canceling a restore require the `admin` privilege.
+- Calls that manage a namespace require the `admin` permission on that namespace. The `operate` privilege is
+  sufficient to create a namespace, or to change its settings in a way that cannot cause keys to be evicted or to
+  expire.
 """
 
 from collections import abc as _abc
@@ -46,8 +47,8 @@ class _ReplicaActionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Replica
     REPLICA_ACTION_UNSPECIFIED: _ReplicaAction.ValueType  # 0
     """Not allowed in a request."""
     REPLICA_ACTION_ADD: _ReplicaAction.ValueType  # 1
-    """Adds a replica on `node`. The replica starts as a non-voting learner, and becomes a voter when it has caught up
-    with the leader.
+    """Adds a replica on `node`. The replica starts as a non-voting learner and becomes a voter when it has caught up with
+    the leader.
     """
     REPLICA_ACTION_REMOVE: _ReplicaAction.ValueType  # 2
     """Removes the replica on `node`."""
@@ -64,8 +65,8 @@ class ReplicaAction(_ReplicaAction, metaclass=_ReplicaActionEnumTypeWrapper):
 REPLICA_ACTION_UNSPECIFIED: ReplicaAction.ValueType  # 0
 """Not allowed in a request."""
 REPLICA_ACTION_ADD: ReplicaAction.ValueType  # 1
-"""Adds a replica on `node`. The replica starts as a non-voting learner, and becomes a voter when it has caught up
-with the leader.
+"""Adds a replica on `node`. The replica starts as a non-voting learner and becomes a voter when it has caught up with
+the leader.
 """
 REPLICA_ACTION_REMOVE: ReplicaAction.ValueType  # 2
 """Removes the replica on `node`."""
@@ -86,11 +87,11 @@ class _NodeActionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_NodeAction
     NODE_ACTION_UNSPECIFIED: _NodeAction.ValueType  # 0
     """Not allowed in a request."""
     NODE_ACTION_DRAIN: _NodeAction.ValueType  # 1
-    """Transfers all leaderships away from the nodes, and stops placing new replicas on them."""
+    """Moves all shard leaders off the nodes and stops placing new replicas on them."""
     NODE_ACTION_UNDRAIN: _NodeAction.ValueType  # 2
     """Makes drained nodes active again."""
     NODE_ACTION_DECOMMISSION: _NodeAction.ValueType  # 3
-    """Moves all replicas off the nodes, and then removes the nodes from the cluster."""
+    """Moves all replicas off the nodes and then removes the nodes from the cluster."""
     NODE_ACTION_LABEL: _NodeAction.ValueType  # 4
     """Applies the request's `labels` to the nodes."""
 
@@ -100,11 +101,11 @@ class NodeAction(_NodeAction, metaclass=_NodeActionEnumTypeWrapper):
 NODE_ACTION_UNSPECIFIED: NodeAction.ValueType  # 0
 """Not allowed in a request."""
 NODE_ACTION_DRAIN: NodeAction.ValueType  # 1
-"""Transfers all leaderships away from the nodes, and stops placing new replicas on them."""
+"""Moves all shard leaders off the nodes and stops placing new replicas on them."""
 NODE_ACTION_UNDRAIN: NodeAction.ValueType  # 2
 """Makes drained nodes active again."""
 NODE_ACTION_DECOMMISSION: NodeAction.ValueType  # 3
-"""Moves all replicas off the nodes, and then removes the nodes from the cluster."""
+"""Moves all replicas off the nodes and then removes the nodes from the cluster."""
 NODE_ACTION_LABEL: NodeAction.ValueType  # 4
 """Applies the request's `labels` to the nodes."""
 Global___NodeAction: _TypeAlias = NodeAction  # noqa: Y015
@@ -120,19 +121,23 @@ class _RollingRestartStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_R
     ROLLING_RESTART_STATE_RUNNING: _RollingRestartState.ValueType  # 1
     """The command is still running."""
     ROLLING_RESTART_STATE_PAUSED: _RollingRestartState.ValueType  # 2
-    """The command is exiting before all hosts have been restarted. A later command can resume the job."""
+    """The command is exiting before all hosts have been restarted. You can resume the restart or upgrade by running the
+    command again.
+    """
     ROLLING_RESTART_STATE_FINISHED: _RollingRestartState.ValueType  # 3
     """All hosts have been restarted."""
 
 class RollingRestartState(_RollingRestartState, metaclass=_RollingRestartStateEnumTypeWrapper):
-    """The state of the command that is running a rolling restart or upgrade."""
+    """The state of the `raftcache` command that runs a rolling restart or upgrade."""
 
 ROLLING_RESTART_STATE_UNSPECIFIED: RollingRestartState.ValueType  # 0
 """Not allowed in a request."""
 ROLLING_RESTART_STATE_RUNNING: RollingRestartState.ValueType  # 1
 """The command is still running."""
 ROLLING_RESTART_STATE_PAUSED: RollingRestartState.ValueType  # 2
-"""The command is exiting before all hosts have been restarted. A later command can resume the job."""
+"""The command is exiting before all hosts have been restarted. You can resume the restart or upgrade by running the
+command again.
+"""
 ROLLING_RESTART_STATE_FINISHED: RollingRestartState.ValueType  # 3
 """All hosts have been restarted."""
 Global___RollingRestartState: _TypeAlias = RollingRestartState  # noqa: Y015
@@ -146,7 +151,7 @@ class _EvictionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Eviction.Val
     EVICTION_UNSPECIFIED: _Eviction.ValueType  # 0
     """Leaves the current policy unchanged. For a new namespace, this is the same as `EVICTION_NONE`."""
     EVICTION_NONE: _Eviction.ValueType  # 1
-    """Evicts nothing, and instead rejects writes that would add keys or bytes."""
+    """Evicts nothing and instead rejects writes that would add keys or bytes."""
     EVICTION_LRU: _Eviction.ValueType  # 2
     """Evicts the least recently used keys."""
     EVICTION_TTL: _Eviction.ValueType  # 4
@@ -156,12 +161,12 @@ class _EvictionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Eviction.Val
     written. This is the best policy for most caches.
     """
     EVICTION_VOLATILE_LRU: _Eviction.ValueType  # 6
-    """Like `EVICTION_LRU`, but evicts only keys that have a TTL. If the cluster's feature level is below 2,
-    `EVICTION_TTL` is used instead.
+    """Like `EVICTION_LRU`, but evicts only keys that have a TTL. If the cluster's feature level
+    (`GetClusterResponse.feature_level`) is below 2, `EVICTION_TTL` is used instead.
     """
     EVICTION_VOLATILE_S3FIFO: _Eviction.ValueType  # 7
-    """Like `EVICTION_S3FIFO`, but evicts only keys that have a TTL. If the cluster's feature level is below 2,
-    `EVICTION_TTL` is used instead.
+    """Like `EVICTION_S3FIFO`, but evicts only keys that have a TTL. If the cluster's feature level
+    (`GetClusterResponse.feature_level`) is below 2, `EVICTION_TTL` is used instead.
     """
 
 class Eviction(_Eviction, metaclass=_EvictionEnumTypeWrapper):
@@ -170,7 +175,7 @@ class Eviction(_Eviction, metaclass=_EvictionEnumTypeWrapper):
 EVICTION_UNSPECIFIED: Eviction.ValueType  # 0
 """Leaves the current policy unchanged. For a new namespace, this is the same as `EVICTION_NONE`."""
 EVICTION_NONE: Eviction.ValueType  # 1
-"""Evicts nothing, and instead rejects writes that would add keys or bytes."""
+"""Evicts nothing and instead rejects writes that would add keys or bytes."""
 EVICTION_LRU: Eviction.ValueType  # 2
 """Evicts the least recently used keys."""
 EVICTION_TTL: Eviction.ValueType  # 4
@@ -180,12 +185,12 @@ EVICTION_S3FIFO: Eviction.ValueType  # 5
 written. This is the best policy for most caches.
 """
 EVICTION_VOLATILE_LRU: Eviction.ValueType  # 6
-"""Like `EVICTION_LRU`, but evicts only keys that have a TTL. If the cluster's feature level is below 2,
-`EVICTION_TTL` is used instead.
+"""Like `EVICTION_LRU`, but evicts only keys that have a TTL. If the cluster's feature level
+(`GetClusterResponse.feature_level`) is below 2, `EVICTION_TTL` is used instead.
 """
 EVICTION_VOLATILE_S3FIFO: Eviction.ValueType  # 7
-"""Like `EVICTION_S3FIFO`, but evicts only keys that have a TTL. If the cluster's feature level is below 2,
-`EVICTION_TTL` is used instead.
+"""Like `EVICTION_S3FIFO`, but evicts only keys that have a TTL. If the cluster's feature level
+(`GetClusterResponse.feature_level`) is below 2, `EVICTION_TTL` is used instead.
 """
 Global___Eviction: _TypeAlias = Eviction  # noqa: Y015
 
@@ -196,28 +201,28 @@ class _NamespaceKind:
 class _NamespaceKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_NamespaceKind.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     NAMESPACE_KIND_UNSPECIFIED: _NamespaceKind.ValueType  # 0
-    """Leaves the current kind unchanged. A new namespace is sharded, unless it is a Redis database, which gets the kind
-    that is configured for new databases.
+    """Leaves the current kind unchanged. A new Redis database gets the kind that is configured for new databases, and any
+    other new namespace is sharded.
     """
     NAMESPACE_KIND_SHARDED: _NamespaceKind.ValueType  # 1
     """Each key is assigned to a slot by its hash, so the namespace is spread over all shards."""
     NAMESPACE_KIND_PINNED: _NamespaceKind.ValueType  # 2
-    """All keys are stored in a single slot, so a transaction can use any combination of keys. The size and throughput of
-    the namespace are limited to those of one shard.
+    """All keys are stored in a single slot, so a transaction can use any combination of keys. The namespace's size and
+    throughput are limited to what one shard can handle.
     """
 
 class NamespaceKind(_NamespaceKind, metaclass=_NamespaceKindEnumTypeWrapper):
-    """Specifies how the keys of a namespace are distributed over the shards."""
+    """Specifies how a namespace's keys are distributed over the shards."""
 
 NAMESPACE_KIND_UNSPECIFIED: NamespaceKind.ValueType  # 0
-"""Leaves the current kind unchanged. A new namespace is sharded, unless it is a Redis database, which gets the kind
-that is configured for new databases.
+"""Leaves the current kind unchanged. A new Redis database gets the kind that is configured for new databases, and any
+other new namespace is sharded.
 """
 NAMESPACE_KIND_SHARDED: NamespaceKind.ValueType  # 1
 """Each key is assigned to a slot by its hash, so the namespace is spread over all shards."""
 NAMESPACE_KIND_PINNED: NamespaceKind.ValueType  # 2
-"""All keys are stored in a single slot, so a transaction can use any combination of keys. The size and throughput of
-the namespace are limited to those of one shard.
+"""All keys are stored in a single slot, so a transaction can use any combination of keys. The namespace's size and
+throughput are limited to what one shard can handle.
 """
 Global___NamespaceKind: _TypeAlias = NamespaceKind  # noqa: Y015
 
@@ -307,7 +312,9 @@ class GetClusterResponse(_message.Message):
     epoch: _builtins.int
     """The version of the cluster metadata, which increases by one with each change."""
     failure_tolerance: _builtins.int
-    """The number of additional nodes that can fail, in the worst case, without any shard becoming unavailable."""
+    """The number of additional nodes that can fail without any shard becoming unavailable, regardless of which nodes
+    fail.
+    """
     healthy: _builtins.bool
     """True if the cluster has no problems."""
     maintenance: _builtins.bool
@@ -330,7 +337,7 @@ class GetClusterResponse(_message.Message):
 
     @_builtins.property
     def jobs(self) -> _containers.RepeatedCompositeFieldContainer[Global___Job]:
-        """The jobs that have not finished yet."""
+        """The unfinished jobs. A job is a cluster change that runs in the background."""
 
     @_builtins.property
     def snapshots(self) -> _containers.RepeatedCompositeFieldContainer[Global___Snapshot]:
@@ -338,7 +345,7 @@ class GetClusterResponse(_message.Message):
 
     @_builtins.property
     def restores(self) -> _containers.RepeatedCompositeFieldContainer[Global___NamespaceRestore]:
-        """The progress of each namespace that is being restored or converted."""
+        """The progress of each namespace that is being restored from a backup or converted between sharded and pinned."""
 
     @_builtins.property
     def problems(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -352,7 +359,9 @@ class GetClusterResponse(_message.Message):
 
     @_builtins.property
     def findings(self) -> _containers.RepeatedCompositeFieldContainer[Global___Finding]:
-        """The same problems and notices in structured form, each with a code, a start time and a recommended action."""
+        """The contents of `problems` and `notices` in structured form, each with a code, a start time and a recommended
+        action.
+        """
 
     @_builtins.property
     def settings(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
@@ -414,8 +423,8 @@ class Finding(_message.Message):
     advice: _builtins.str
     """The recommended action. Empty if `text` already includes it."""
     since_ms: _builtins.int
-    """When the finding was first observed by any of the nodes that are still running, in milliseconds since the Unix
-    epoch. It is 0 if the time is unknown.
+    """The earliest time at which a node that is still running observed the finding, in milliseconds since the Unix epoch,
+    or 0 if unknown.
     """
     node: _builtins.int
     """The id of the affected node, or 0 if the finding is not about a particular node."""
@@ -477,8 +486,8 @@ class ListEventsRequest(_message.Message):
     """
     repeats_max: _builtins.int
     """The maximum number of similar events to return, or 0 for no limit. Events are similar if they have the same name,
-    `peer`, `namespace` and `user`. This field also affects which events are omitted when more than `limit` match. If
-    it is set, the most frequent kinds of event are omitted first, and otherwise the oldest events are.
+    `peer`, `namespace` and `user`. When more than `limit` events match, the oldest are normally omitted. If this field
+    is set, events with the most frequent names are omitted first instead.
     """
     @_builtins.property
     def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -624,8 +633,8 @@ class ClusterEvent(_message.Message):
 
     @_builtins.property
     def fields(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """The details of the event, such as `reason`. If several events were combined, only the details that they have in
-        common are included.
+        """The details of the event, such as `reason`. If several events were combined, only their common details are
+        included.
         """
 
     def __init__(
@@ -770,8 +779,8 @@ class GetLoadResponse(_message.Message):
 
     @_builtins.property
     def replica_rooms(self) -> _containers.RepeatedCompositeFieldContainer[Global___ReplicaRoom]:
-        """The reusable space inside the database file of each replica. This space is included in the node's
-        `disk_room_bytes`, but only the replica's own shard can use it.
+        """The reusable space inside each replica's database file. This space is included in the node's `disk_room_bytes`, but
+        only the replica's own shard can use it.
         """
 
     def __init__(
@@ -792,7 +801,7 @@ Global___GetLoadResponse: _TypeAlias = GetLoadResponse  # noqa: Y015
 
 @_typing.final
 class ReplicaRoom(_message.Message):
-    """The space that deleted and flushed keys have freed inside the database file of one replica."""
+    """The space inside one replica's database file that was freed by deleting or flushing keys."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -850,10 +859,10 @@ class NodeRates(_message.Message):
     request_p50_ms: _builtins.float
     """The median request latency on the node, in milliseconds. Unset if there were no requests."""
     request_p99_ms: _builtins.float
-    """The 99th percentile of the request latency on the node, in milliseconds. Unset if there were no requests."""
+    """The 99th percentile request latency on the node, in milliseconds. Unset if there were no requests."""
     fsync_p99_ms: _builtins.float
-    """The 99th percentile of the time needed to sync the log to disk, in milliseconds. Unset if the log was not synced
-    during the interval.
+    """The 99th percentile of the time needed to sync the Raft log to disk, in milliseconds. Unset if the log was not
+    synced during the interval.
     """
     cpu_cores: _builtins.float
     """The node's CPU usage, where 1 means one fully used core."""
@@ -1058,7 +1067,7 @@ class Shard(_message.Message):
     term: _builtins.int
     """The shard's current Raft term."""
     commit_index: _builtins.int
-    """The index of the last committed entry in the shard's Raft log."""
+    """The index of the shard's last committed Raft log entry."""
     applied_index: _builtins.int
     """The index of the last log entry that the leader has applied."""
     failure_tolerance: _builtins.int
@@ -1072,15 +1081,15 @@ class Shard(_message.Message):
     used_bytes: _builtins.int
     """The total size of the shard's keys and values, as counted toward quotas. Unset if unknown."""
     state_bytes: _builtins.int
-    """The disk space that the shard's keys and values occupy in the database of one replica. The most recent writes and
+    """The disk space that the shard's keys and values occupy in one replica's database. The most recent writes and
     deletes are not reflected yet. Unset if unknown.
     """
     closed: _builtins.bool
     """True if a split has replaced this shard with two new shards. A closed shard is deleted after ten minutes."""
     @_builtins.property
     def ranges(self) -> _containers.RepeatedCompositeFieldContainer[Global___SlotRange]:
-        """The ranges of hash slots that the shard owns. Empty for a new shard that is still being filled by a split, and for
-        an old shard that a split has replaced.
+        """The ranges of hash slots that the shard owns. Empty for a new shard that a split is still filling, for an old shard
+        that a split has replaced, and for the catalog.
         """
 
     @_builtins.property
@@ -1271,7 +1280,7 @@ Global___InitResponse: _TypeAlias = InitResponse  # noqa: Y015
 
 @_typing.final
 class JoinNodeRequest(_message.Message):
-    """A request to add an empty node, or all nodes of a new host, to the cluster."""
+    """A request to add a new node, or all nodes on a new host, to the cluster."""
 
     DESCRIPTOR: _descriptor.Descriptor
     _response_type: JoinNodeResponse
@@ -1303,8 +1312,8 @@ class JoinNodeResponse(_message.Message):
     node: _builtins.int
     """The id of the node at the specified address."""
     description: _builtins.str
-    """A human-readable result with one line for each node of the host, which reports whether the node was newly added and
-    whether it will receive replicas.
+    """A human-readable result with one line for each node on the host. Each line reports whether the node was newly added
+    and whether it will receive replicas.
     """
     def __init__(
         self,
@@ -1322,7 +1331,7 @@ Global___JoinNodeResponse: _TypeAlias = JoinNodeResponse  # noqa: Y015
 
 @_typing.final
 class ReplaceNodeRequest(_message.Message):
-    """A request to replace a node, or all nodes of a host, with new ones."""
+    """A request to replace a node, or all nodes on a host, with new ones."""
 
     DESCRIPTOR: _descriptor.Descriptor
     _response_type: ReplaceNodeResponse
@@ -1334,9 +1343,9 @@ class ReplaceNodeRequest(_message.Message):
     REASON_FIELD_NUMBER: _builtins.int
     FORCE_FIELD_NUMBER: _builtins.int
     peer_address: _builtins.str
-    """The peer address of the new, empty node or host."""
+    """The peer address of the new node or host, which must not have any data yet."""
     dry_run: _builtins.bool
-    """If true, the change is only validated and described, and is not carried out."""
+    """If true, the call validates and describes the change without making it."""
     key: _builtins.str
     """An idempotency key that you choose to make the call safe to retry. If the job history already contains a job with
     this key, no new job is submitted.
@@ -1347,7 +1356,7 @@ class ReplaceNodeRequest(_message.Message):
     """If true, the nodes are replaced even if they are still responding and have replicas."""
     @_builtins.property
     def nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The ids of the nodes to replace, which must be either a single node or the nodes of one host."""
+        """The ids of the nodes to replace, which must be either a single node or the nodes on one host."""
 
     def __init__(
         self,
@@ -1369,7 +1378,7 @@ Global___ReplaceNodeRequest: _TypeAlias = ReplaceNodeRequest  # noqa: Y015
 
 @_typing.final
 class ReplaceNodeResponse(_message.Message):
-    """Describes the replacements that were started, or that would be started if the request were not a dry run."""
+    """Describes the node replacements that were started or, in a dry run, would be started."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1435,7 +1444,7 @@ class RemoveNodeRequest(_message.Message):
     node: _builtins.int
     """The id of the node to remove."""
     dry_run: _builtins.bool
-    """If true, the change is only validated and described, and is not carried out."""
+    """If true, the call validates and describes the change without making it."""
     def __init__(
         self,
         *,
@@ -1495,7 +1504,7 @@ class ChangeReplicasRequest(_message.Message):
     target_node: _builtins.int
     """The id of the node to move the replica to. Set it only for `REPLICA_ACTION_MOVE`."""
     dry_run: _builtins.bool
-    """If true, the change is only validated and described, and is not carried out."""
+    """If true, the call validates and describes the change without making it."""
     key: _builtins.str
     """An idempotency key that you choose to make the call safe to retry. If the job history already contains a job with
     this key, no new job is submitted.
@@ -1573,7 +1582,7 @@ class SplitShardRequest(_message.Message):
     combine this field with `at`.
     """
     dry_run: _builtins.bool
-    """If true, the change is only validated and described, and is not carried out."""
+    """If true, the call validates and describes the change without making it."""
     key: _builtins.str
     """An idempotency key that you choose to make the call safe to retry. If the job history already contains a job with
     this key, no new job is submitted.
@@ -1666,7 +1675,7 @@ class ChangeNodesRequest(_message.Message):
     action: Global___NodeAction.ValueType
     """The change to make."""
     dry_run: _builtins.bool
-    """If true, the change is only validated and described, and is not carried out."""
+    """If true, the call validates and describes the change without making it."""
     key: _builtins.str
     """An idempotency key that you choose to make the call safe to retry. If the job history already contains a job with
     this key, no new job is submitted.
@@ -1771,14 +1780,14 @@ class Job(_message.Message):
     ended_ms: _builtins.int
     """When the job finished, in milliseconds since the Unix epoch, or 0 if it has not finished."""
     done: _builtins.int
-    """The number of parts of the job that are complete. Depending on the kind of job, the parts are replicas, shards,
-    leaderships or stages.
+    """The number of completed work items. Depending on the kind of job, the items are replicas, shards, leader transfers
+    or stages.
     """
     total: _builtins.int
-    """The total number of parts of the job."""
+    """The total number of work items in the job."""
     note: _builtins.str
-    """For a queued or running job, what the job is waiting for. For a canceled or failed job, the reason why it was
-    canceled or failed.
+    """For a queued or running job, what the job is waiting for. Otherwise, the reason for the cancellation or failure, if
+    any.
     """
     user: _builtins.str
     """The user who submitted the job. Empty if the cluster submitted the job automatically, or if access control was
@@ -1842,7 +1851,7 @@ class Snapshot(_message.Message):
     node: _builtins.int
     """The id of the node that is receiving the snapshot."""
     received_bytes: _builtins.int
-    """The number of bytes that have been received so far."""
+    """The number of bytes received so far."""
     total_bytes: _builtins.int
     """The total size of the snapshot, in bytes."""
     seconds_left: _builtins.int
@@ -1868,7 +1877,7 @@ Global___Snapshot: _TypeAlias = Snapshot  # noqa: Y015
 
 @_typing.final
 class NamespaceRestore(_message.Message):
-    """The progress of restoring or converting one namespace."""
+    """The progress of restoring one namespace from a backup, or of converting it between sharded and pinned."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2055,7 +2064,7 @@ Global___CancelJobResponse: _TypeAlias = CancelJobResponse  # noqa: Y015
 
 @_typing.final
 class TransferLeaderRequest(_message.Message):
-    """A request to transfer the leadership of a shard to another node."""
+    """A request to transfer a shard's leadership to another node."""
 
     DESCRIPTOR: _descriptor.Descriptor
     _response_type: TransferLeaderResponse
@@ -2117,7 +2126,7 @@ class RecordRollingRestartRequest(_message.Message):
     NOTE_FIELD_NUMBER: _builtins.int
     STATE_FIELD_NUMBER: _builtins.int
     runner: _builtins.int
-    """A random number that identifies this run of the command."""
+    """A random number that identifies this run of the `raftcache cluster upgrade` or `raftcache cluster restart` command."""
     release: _builtins.str
     """The version that the nodes are being upgraded to, or empty for a restart without an upgrade."""
     note: _builtins.str
@@ -2177,14 +2186,16 @@ Global___RecordRollingRestartResponse: _TypeAlias = RecordRollingRestartResponse
 
 @_typing.final
 class RaiseFeatureLevelRequest(_message.Message):
-    """A request to raise the cluster's feature level to the highest level that the responding node supports."""
+    """A request to raise the cluster's feature level, which determines the features that nodes may use, to the highest
+    level that the responding node supports.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
     _response_type: RaiseFeatureLevelResponse
 
     DRY_RUN_FIELD_NUMBER: _builtins.int
     dry_run: _builtins.bool
-    """If true, the change is only validated and described, and is not carried out."""
+    """If true, the call validates and describes the change without making it."""
     def __init__(
         self,
         *,
@@ -2258,7 +2269,7 @@ class ChangeSettingResponse(_message.Message):
     description: _builtins.str
     """A human-readable description of the result."""
     job: _builtins.int
-    """If you changed the setting `replicas`, the id of the job that adds or removes replicas accordingly. It is 0 if no
+    """If you changed the `replicas` setting, the id of the job that adds or removes replicas accordingly. It is 0 if no
     job is needed.
     """
     def __init__(
@@ -2287,8 +2298,8 @@ class LocateKeyRequest(_message.Message):
     key: _builtins.bytes
     """The key to locate."""
     namespace: _builtins.str
-    """The namespace of the key, or empty for the namespace `default`. It affects the result only if the namespace is
-    pinned to one slot.
+    """The namespace of the key, or empty for the `default` namespace. The namespace affects the result only if it is
+    pinned to one hash slot.
     """
     def __init__(
         self,
@@ -2395,13 +2406,14 @@ class CreateNamespaceRequest(_message.Message):
     PINNED_SLOT_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The name of the namespace. It must consist of 1 to 64 characters from `a-z 0-9 _ . -` and begin with a letter or
-    digit. Restores and conversions append a reserved suffix, which is `.old`, `.replaced-ID`, `.restoring-ID` or
-    `.converting-ID`, where ID is eight hexadecimal digits. Permissions on such a namespace are determined by the name
-    without the suffix.
+    digit. The name may be followed by one of the suffixes that are reserved for restores and conversions: `.old`,
+    `.replaced-ID`, `.restoring-ID` or `.converting-ID`, where ID stands for eight hexadecimal digits. Permissions are
+    determined by the name without the suffix.
     """
     pinned_slot: _builtins.int
-    """The hash slot for a pinned namespace. A restore uses this field to put the namespace back into its original slot.
-    If unset, the namespace is placed in one of the shards that have the fewest pinned namespaces.
+    """The hash slot in which a pinned namespace stores all of its keys. A restore uses this field to put the namespace
+    back into its original slot. If unset, the namespace is placed in one of the shards that have the fewest pinned
+    namespaces.
     """
     @_builtins.property
     def settings(self) -> Global___NamespaceSettings:
@@ -2620,9 +2632,7 @@ class Namespace(_message.Message):
     keys: _builtins.int
     """The number of keys in the namespace, including expired keys that have not been removed yet."""
     hits: _builtins.int
-    """The number of reads that found their key. Each replica's contribution to this count is reset when the replica
-    restarts.
-    """
+    """The number of reads that found their key. Each node's contribution to this count is reset when the node restarts."""
     misses: _builtins.int
     """The number of reads that did not find their key."""
     evictions: _builtins.int
@@ -2630,11 +2640,11 @@ class Namespace(_message.Message):
     expirations: _builtins.int
     """The number of expired keys that have been removed since the namespace was created."""
     statistics_hidden: _builtins.bool
-    """True if the statistics were omitted because the caller has neither the privilege `monitor` nor read permission on
-    all keys of the namespace. Only the name, settings and slot are returned in that case.
+    """True if the statistics were omitted because the caller has neither the `monitor` privilege nor read permission on
+    all of the namespace's keys. Only the name, settings and slot are returned in that case.
     """
     pinned_slot: _builtins.int
-    """The hash slot that contains all keys of the namespace. Set only if the namespace is pinned."""
+    """The hash slot that contains all of the namespace's keys. Set only if the namespace is pinned to one slot."""
     version: _builtins.str
     """An opaque token that changes whenever a key in the namespace changes, except when a key expires. Pass it as
     `if_version` to `ReplaceNamespace`.
@@ -2657,9 +2667,7 @@ class Namespace(_message.Message):
 
     @_builtins.property
     def limited_by(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The resources that are running low and are causing the namespace to evict keys, such as `disk of n2` or
-        `memory of n1`.
-        """
+        """The resource shortages that are causing the namespace to evict keys, such as `disk of n2` or `memory of n1`."""
 
     @_builtins.property
     def sampled_on(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -2748,7 +2756,7 @@ Global___NamespaceShare: _TypeAlias = NamespaceShare  # noqa: Y015
 
 @_typing.final
 class CopyOf(_message.Message):
-    """Identifies the copy of a shard that one node keeps for one backup."""
+    """Identifies the point-in-time copy of a shard that a node keeps for a backup."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2760,8 +2768,8 @@ class CopyOf(_message.Message):
     shard: _builtins.int
     """The id of the shard."""
     node: _builtins.int
-    """The id of the node that keeps the copy, which must have a replica of the shard. If you send the call to a different
-    node, it is forwarded.
+    """The id of the node that keeps the copy, which must have a replica of the shard. Any other node forwards the call to
+    this node.
     """
     def __init__(
         self,
@@ -2790,7 +2798,7 @@ class CopyShardRequest(_message.Message):
     OF_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def of(self) -> Global___CopyOf:
-        """Identifies the copy to create."""
+        """Identifies the shard copy to create."""
 
     def __init__(
         self,
@@ -2814,9 +2822,9 @@ class CopyShardResponse(_message.Message):
     COPY_FIELD_NUMBER: _builtins.int
     AGE_MS_FIELD_NUMBER: _builtins.int
     copy: _builtins.int
-    """The id of the copy, or 0 if the copy is not ready yet."""
+    """The id of the shard copy, or 0 if the copy is not ready yet."""
     age_ms: _builtins.int
-    """The time since the copy was made, in milliseconds."""
+    """The time since the shard copy was made, in milliseconds."""
     def __init__(
         self,
         *,
@@ -2833,8 +2841,8 @@ Global___CopyShardResponse: _TypeAlias = CopyShardResponse  # noqa: Y015
 
 @_typing.final
 class ReadCopyRequest(_message.Message):
-    """A request for the next chunk of a shard's copy. The copy is a stream of compressed blocks, and its last block marks
-    the end of the stream.
+    """A request for the next chunk of a shard copy created by `CopyShard`. The copy is a stream of compressed blocks, the
+    last of which marks the end.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -2844,14 +2852,14 @@ class ReadCopyRequest(_message.Message):
     COPY_FIELD_NUMBER: _builtins.int
     OFFSET_FIELD_NUMBER: _builtins.int
     copy: _builtins.int
-    """The id of the copy, as returned by `CopyShard`."""
+    """The id of the shard copy, as returned by `CopyShard`."""
     offset: _builtins.int
-    """The byte offset in the stream at which to start reading. Read sequentially if possible, because it is slow to start
-    anywhere other than at the end of the previous response.
+    """The byte offset in the stream at which to start reading. Read sequentially if possible, because seeking to any
+    other offset is slow.
     """
     @_builtins.property
     def of(self) -> Global___CopyOf:
-        """Identifies the copy to read."""
+        """Identifies the shard copy to read."""
 
     def __init__(
         self,
@@ -2878,11 +2886,11 @@ class ReadCopyResponse(_message.Message):
     CRC32C_FIELD_NUMBER: _builtins.int
     SLOWS_WRITES_FIELD_NUMBER: _builtins.int
     data: _builtins.bytes
-    """The next chunk of the copy. If it is empty, no data is ready yet, so wait briefly and repeat the request."""
+    """The next chunk of the shard copy. If it is empty, no data is ready yet, so wait briefly and repeat the request."""
     crc32c: _builtins.int
     """The CRC-32C checksum of `data`."""
     slows_writes: _builtins.bool
-    """True if the node is throttling writes because it is running out of disk space while it keeps the copy. The
+    """True if the node is throttling writes because it is running out of disk space while it keeps the shard copy. The
     throttling lasts until the copy has been read.
     """
     def __init__(
@@ -2910,7 +2918,7 @@ class ReleaseCopyRequest(_message.Message):
     OF_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def of(self) -> Global___CopyOf:
-        """Identifies the copy to delete."""
+        """Identifies the shard copy to delete."""
 
     def __init__(
         self,
@@ -3011,7 +3019,7 @@ class ReportBackupRequest(_message.Message):
     INTERVAL_MS_FIELD_NUMBER: _builtins.int
     UNDELETED_FIELD_NUMBER: _builtins.int
     age_ms: _builtins.int
-    """Reports a successful backup. The value is the time since that backup started, in milliseconds."""
+    """To report a successful backup, set this field to the time since the backup started, in milliseconds."""
     interval_ms: _builtins.int
     """The expected interval between backups in milliseconds, from one second to one year. Set it to 0 if no regular
     backups are expected.
@@ -3115,14 +3123,14 @@ class BeginRestoreResponse(_message.Message):
     ACCESS_CONTROL_FIELD_NUMBER: _builtins.int
     NOTES_FIELD_NUMBER: _builtins.int
     revision: _builtins.int
-    """The revision at which the shards of the restored cluster start counting."""
+    """The initial revision of the restored cluster's shards."""
     loaded: _builtins.bool
     """True if `FinishRestore` has already been called for this restore. In that case, do not send any more keys."""
     access_control: _builtins.bool
     """True if clients must authenticate from now on. In that case, access control is already in effect on all nodes."""
     @_builtins.property
     def notes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Messages for the operator about users and tokens in the backup that were not restored."""
+        """Messages for the operator about any users and API tokens that were not restored."""
 
     def __init__(
         self,
@@ -3142,9 +3150,7 @@ Global___BeginRestoreResponse: _TypeAlias = BeginRestoreResponse  # noqa: Y015
 
 @_typing.final
 class RestoreKeysRequest(_message.Message):
-    """A request to write a batch of keys from a backup. The keys may belong to different shards, and keys that have already
-    expired are skipped.
-    """
+    """A request to write a batch of keys from a backup. The keys may belong to different shards. Expired keys are skipped."""
 
     DESCRIPTOR: _descriptor.Descriptor
     _response_type: RestoreKeysResponse
@@ -3166,7 +3172,7 @@ class RestoreKeysRequest(_message.Message):
     to a namespace.
     """
     garbage: _builtins.bool
-    """True if `keys` contains internal lists of pages that are no longer used by any collection. These lists do not
+    """True if `keys` contains internal lists of storage pages that no Redis collection uses anymore. These lists do not
     belong to a namespace.
     """
     @_builtins.property
@@ -3258,7 +3264,7 @@ class LoadRecordsRequest(_message.Message):
     or have already been loaded are skipped, so the call is safe to retry.
 
     A large Redis collection is stored as a key and a number of *pages* that contain its elements. You must load the key
-    before its pages. To check whether loading is allowed without writing anything, send a request with no keys.
+    before its pages. A request with no keys writes nothing and only checks that loading is allowed.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -3301,8 +3307,8 @@ class LoadRecordsRequest(_message.Message):
 
     @_builtins.property
     def owners(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """If the records are pages of collections, the key of the collection that each page belongs to, in the same format as
-        `keys`.
+        """For each record that is a page of a Redis collection, the collection's key, in the same format as `keys`. Empty if
+        the records are not pages.
         """
 
     def __init__(
@@ -3350,7 +3356,7 @@ Global___LoadRecordsResponse: _TypeAlias = LoadRecordsResponse  # noqa: Y015
 @_typing.final
 class ReportRestoreProgressRequest(_message.Message):
     """A report on the progress of a restore. The report is ignored unless this backup is currently being restored into the
-    cluster, or `namespace` refers to an existing namespace.
+    cluster or `namespace` refers to an existing namespace.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -3444,8 +3450,8 @@ class ReplaceNamespaceRequest(_message.Message):
     """A request to rename the namespace `replacement` to `name`. If a namespace called `name` already exists, it is renamed
     to `old_name`, and the replacement inherits its limits, eviction policy and default TTL.
 
-    The call does not delete any keys, but it ends the locks, leases and watches of both namespaces. It requires the
-    `admin` permission on all three names.
+    Replacing a namespace does not delete any keys, but it ends all locks, leases and watches in both namespaces. The
+    caller needs the `admin` permission on `name`, `replacement` and `old_name`.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -3458,19 +3464,20 @@ class ReplaceNamespaceRequest(_message.Message):
     IGNORE_RETRIES_FIELD_NUMBER: _builtins.int
     REPLACEMENT_NUMBER_FIELD_NUMBER: _builtins.int
     name: _builtins.str
-    """The name of the namespace to replace, which becomes the new name of `replacement`."""
+    """The name of the namespace to replace. The `replacement` namespace takes over this name."""
     replacement: _builtins.str
     """The current name of the namespace that takes over `name`."""
     old_name: _builtins.str
     """The new name for the namespace that is being replaced. This name must not be in use."""
     if_version: _builtins.str
     """A `version` that `ListNamespaces` returned for the namespace `name`. If set, the call fails with
-    `PRECONDITION_FAILED` if the namespace has changed since then or if any of its locks is held.
+    `PRECONDITION_FAILED` when the namespace no longer has this version or one of its locks is held.
     """
     ignore_retries: _builtins.bool
     """If true, the call proceeds even if a client might still retry a recent write to `name` with an idempotency key. The
-    replacement would not recognize such a retry and could apply the write a second time. By default, the call
-    therefore fails with `PRECONDITION_FAILED`, and `wait_ms` in the error's metadata tells you how long to wait.
+    replacement would not recognize such a retry and could apply the write a second time. If false, the call fails with
+    `PRECONDITION_FAILED` while such a retry is possible, and `wait_ms` in the error's metadata tells you how long to
+    wait.
     """
     replacement_number: _builtins.int
     """The expected internal id (`Namespace.number`) of the replacement. Setting it makes the call safe to retry, because
@@ -3526,9 +3533,9 @@ class RunRedisCommandsRequest(_message.Message):
     The caller needs the same permissions on the keys as a Redis client would. The call works even if the node's Redis
     port is disabled.
 
-    If all keys are in one slot and the transaction is rejected or has an unknown outcome, the whole call fails with that
-    error. If the keys are in several slots, the error is instead returned as the reply to each command on the affected
-    slot.
+    The commands on each hash slot form one transaction. If a transaction is rejected or has an unknown outcome, the
+    error is returned as the reply to each of its commands. If all keys are in one slot, the whole call fails with that
+    error instead.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -3537,7 +3544,7 @@ class RunRedisCommandsRequest(_message.Message):
     NAMESPACE_FIELD_NUMBER: _builtins.int
     COMMANDS_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
-    """The name of the namespace, which does not have to be a Redis database. If empty, the namespace `default` is used."""
+    """The name of the namespace, which does not have to be a Redis database. If empty, the `default` namespace is used."""
     @_builtins.property
     def commands(self) -> _containers.RepeatedCompositeFieldContainer[Global___RedisCommand]:
         """Between 1 and 512 commands that operate on keys, with up to 50,000 arguments in total. Scripts are not allowed, and

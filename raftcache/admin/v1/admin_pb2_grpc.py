@@ -231,8 +231,8 @@ class AdminServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ExamineNode(self, request, context):
-        """Returns diagnostic information about the settings and the machine of one node, without any secrets. This call works
-        even if the cluster has lost its quorum.
+        """Returns diagnostic information about one node's settings and machine, without any secrets. This call works even if
+        the cluster has lost its quorum.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -247,23 +247,23 @@ class AdminServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Init(self, request, context):
-        """Creates a new cluster from a set of empty nodes. The call is rejected if any of the nodes already belongs to a
-        cluster.
+        """Creates a new cluster from a set of newly started nodes. The call is rejected if any of the nodes already belongs
+        to a cluster.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def JoinNode(self, request, context):
-        """Adds an empty node to the cluster, or adds all nodes of a new host.
+        """Adds a new node, or all nodes on a new host, to the cluster.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReplaceNode(self, request, context):
-        """Starts moving all replicas from existing nodes to a new, empty node or host. Each old node is removed from the
-        cluster after its replicas have been moved.
+        """Starts moving all replicas from existing nodes to a new node or host that has no data yet. Each old node is removed
+        from the cluster after its replicas have been moved.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -320,15 +320,15 @@ class AdminServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def TransferLeader(self, request, context):
-        """Transfers the leadership of a shard to another voting replica.
+        """Transfers a shard's leadership to another voting replica.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RecordRollingRestart(self, request, context):
-        """Records the progress of `raftcache cluster upgrade` or `raftcache cluster restart` in a job. The call is rejected
-        if that job was canceled, or if another command is already running a rolling restart.
+        """Updates the job that tracks the progress of `raftcache cluster upgrade` or `raftcache cluster restart`. The call is
+        rejected if that job was canceled, or if another command is already running a rolling restart.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -393,7 +393,8 @@ class AdminServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ListNamespaces(self, request, context):
-        """Returns the namespaces with their settings and statistics.
+        """Returns the namespaces with their settings and statistics. Any user can make this call, but a user without the
+        `monitor` privilege sees only namespaces in which they have a permission.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -408,15 +409,15 @@ class AdminServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ReadCopy(self, request, context):
-        """Reads the next chunk of a copy that was created with `CopyShard`.
+        """Reads the next chunk of a shard copy created by `CopyShard`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReleaseCopy(self, request, context):
-        """Deletes a copy that was created with `CopyShard`. Otherwise, the node deletes the copy automatically ten minutes
-        after the backup's last call.
+        """Deletes a shard copy created by `CopyShard`. If you do not make this call, the node deletes the copy ten minutes
+        after the last request for that backup.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -424,7 +425,7 @@ class AdminServiceServicer(object):
 
     def CopyAuthTable(self, request, context):
         """Returns all users, roles and API tokens, including the hashes of their secrets, so that they can be saved in a
-        backup. A majority of the catalog's replicas must be available.
+        backup. The catalog (shard 0, which stores the cluster metadata) must have a quorum.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -439,17 +440,16 @@ class AdminServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def BeginRestore(self, request, context):
-        """Starts or resumes restoring a backup into an empty cluster. The call adds the users from the backup, and the
-        cluster rejects client requests until the restore is finished. The call fails if the cluster already contains keys
-        or leases.
+        """Starts or resumes restoring a backup into an empty cluster. The call adds the backup's users, and fails if the
+        cluster already contains keys or leases. The cluster rejects client requests until the restore is finished.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RestoreKeys(self, request, context):
-        """Writes a batch of keys from a backup. Only the command line of release 0.5 uses this call, and later releases use
-        `LoadRecords` instead.
+        """Writes a batch of keys from a backup. This call exists for the `raftcache` command in release 0.5. Later releases
+        use `LoadRecords` instead.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

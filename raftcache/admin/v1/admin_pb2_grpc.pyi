@@ -5,7 +5,7 @@ The admin service lets operators monitor and change a cluster. You can send any 
 covers the whole cluster. All calls except `RunRedisCommands` are safe to retry.
 
 Errors are reported in the same way as in the key-value service, as described in docs/reference/errors.md. If a
-change would be unsafe, the call fails with the status `FAILED_PRECONDITION` and a message that explains why.
+change would be unsafe, the call fails with the `FAILED_PRECONDITION` status and a message that explains why.
 
 Several calls refer to the *catalog*, which is shard 0 and stores the cluster's metadata instead of keys. Changes
 that take time, such as moving a replica, run in the background as *jobs*, whose progress you can follow with
@@ -13,12 +13,13 @@ that take time, such as moving a replica, run in the background as *jobs*, whose
 
 If access control is enabled, the calls require the following permissions:
 
-- Calls that only read the state of the cluster require the privilege `monitor`.
-- Calls that change the cluster require the privilege `operate`.
-- Calls that save a backup require the privilege `backup`.
-- `Init` and the calls that restore a backup require the privilege `admin`.
-- Calls that manage a namespace require the `admin` permission on that namespace. The privilege `operate` is
-  sufficient to create a namespace, or to change its limits in a way that deletes no keys.
+- Calls that only read the state of the cluster require the `monitor` privilege.
+- Calls that change the cluster require the `operate` privilege.
+- Calls that save a backup require the `backup` privilege.
+- `Init`, the calls that restore a backup, and canceling a restore require the `admin` privilege.
+- Calls that manage a namespace require the `admin` permission on that namespace. The `operate` privilege is
+  sufficient to create a namespace, or to change its settings in a way that cannot cause keys to be evicted or to
+  expire.
 """
 
 from collections import abc as _abc
@@ -56,22 +57,22 @@ class AdminServiceStub:
     ListEvents: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListEventsRequest, _admin_pb2.ListEventsResponse]
     """Returns the most recent events in the cluster. This call works even if the cluster has lost its quorum."""
     ExamineNode: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ExamineNodeRequest, _admin_pb2.ExamineNodeResponse]
-    """Returns diagnostic information about the settings and the machine of one node, without any secrets. This call works
-    even if the cluster has lost its quorum.
+    """Returns diagnostic information about one node's settings and machine, without any secrets. This call works even if
+    the cluster has lost its quorum.
     """
     GetLoad: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetLoadRequest, _admin_pb2.GetLoadResponse]
     """Returns the current load on each node, namespace and shard. This call works even if the cluster has lost its
     quorum.
     """
     Init: _grpc.UnaryUnaryMultiCallable[_admin_pb2.InitRequest, _admin_pb2.InitResponse]
-    """Creates a new cluster from a set of empty nodes. The call is rejected if any of the nodes already belongs to a
-    cluster.
+    """Creates a new cluster from a set of newly started nodes. The call is rejected if any of the nodes already belongs
+    to a cluster.
     """
     JoinNode: _grpc.UnaryUnaryMultiCallable[_admin_pb2.JoinNodeRequest, _admin_pb2.JoinNodeResponse]
-    """Adds an empty node to the cluster, or adds all nodes of a new host."""
+    """Adds a new node, or all nodes on a new host, to the cluster."""
     ReplaceNode: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ReplaceNodeRequest, _admin_pb2.ReplaceNodeResponse]
-    """Starts moving all replicas from existing nodes to a new, empty node or host. Each old node is removed from the
-    cluster after its replicas have been moved.
+    """Starts moving all replicas from existing nodes to a new node or host that has no data yet. Each old node is removed
+    from the cluster after its replicas have been moved.
     """
     RemoveNode: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RemoveNodeRequest, _admin_pb2.RemoveNodeResponse]
     """Removes a node from the cluster. The node must not have any replicas."""
@@ -90,10 +91,10 @@ class AdminServiceStub:
     CancelJob: _grpc.UnaryUnaryMultiCallable[_admin_pb2.CancelJobRequest, _admin_pb2.CancelJobResponse]
     """Cancels a job. The call is rejected if the job has already finished or has reached its last step."""
     TransferLeader: _grpc.UnaryUnaryMultiCallable[_admin_pb2.TransferLeaderRequest, _admin_pb2.TransferLeaderResponse]
-    """Transfers the leadership of a shard to another voting replica."""
+    """Transfers a shard's leadership to another voting replica."""
     RecordRollingRestart: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RecordRollingRestartRequest, _admin_pb2.RecordRollingRestartResponse]
-    """Records the progress of `raftcache cluster upgrade` or `raftcache cluster restart` in a job. The call is rejected
-    if that job was canceled, or if another command is already running a rolling restart.
+    """Updates the job that tracks the progress of `raftcache cluster upgrade` or `raftcache cluster restart`. The call is
+    rejected if that job was canceled, or if another command is already running a rolling restart.
     """
     RaiseFeatureLevel: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RaiseFeatureLevelRequest, _admin_pb2.RaiseFeatureLevelResponse]
     """Completes an upgrade by enabling the features of the new release. The call is rejected if any node is down or still
@@ -116,33 +117,34 @@ class AdminServiceStub:
     collections.
     """
     ListNamespaces: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListNamespacesRequest, _admin_pb2.ListNamespacesResponse]
-    """Returns the namespaces with their settings and statistics."""
+    """Returns the namespaces with their settings and statistics. Any user can make this call, but a user without the
+    `monitor` privilege sees only namespaces in which they have a permission.
+    """
     CopyShard: _grpc.UnaryUnaryMultiCallable[_admin_pb2.CopyShardRequest, _admin_pb2.CopyShardResponse]
     """Asks a node to keep a point-in-time copy of a shard for a backup. Repeat the call until the response reports that
     the copy is ready.
     """
     ReadCopy: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ReadCopyRequest, _admin_pb2.ReadCopyResponse]
-    """Reads the next chunk of a copy that was created with `CopyShard`."""
+    """Reads the next chunk of a shard copy created by `CopyShard`."""
     ReleaseCopy: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ReleaseCopyRequest, _admin_pb2.ReleaseCopyResponse]
-    """Deletes a copy that was created with `CopyShard`. Otherwise, the node deletes the copy automatically ten minutes
-    after the backup's last call.
+    """Deletes a shard copy created by `CopyShard`. If you do not make this call, the node deletes the copy ten minutes
+    after the last request for that backup.
     """
     CopyAuthTable: _grpc.UnaryUnaryMultiCallable[_admin_pb2.CopyAuthTableRequest, _admin_pb2.CopyAuthTableResponse]
     """Returns all users, roles and API tokens, including the hashes of their secrets, so that they can be saved in a
-    backup. A majority of the catalog's replicas must be available.
+    backup. The catalog (shard 0, which stores the cluster metadata) must have a quorum.
     """
     ReportBackup: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ReportBackupRequest, _admin_pb2.ReportBackupResponse]
     """Records that a backup has succeeded, or how often backups are expected. This information appears in the metrics and
     in `raftcache status`.
     """
     BeginRestore: _grpc.UnaryUnaryMultiCallable[_admin_pb2.BeginRestoreRequest, _admin_pb2.BeginRestoreResponse]
-    """Starts or resumes restoring a backup into an empty cluster. The call adds the users from the backup, and the
-    cluster rejects client requests until the restore is finished. The call fails if the cluster already contains keys
-    or leases.
+    """Starts or resumes restoring a backup into an empty cluster. The call adds the backup's users, and fails if the
+    cluster already contains keys or leases. The cluster rejects client requests until the restore is finished.
     """
     RestoreKeys: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RestoreKeysRequest, _admin_pb2.RestoreKeysResponse]
-    """Writes a batch of keys from a backup. Only the command line of release 0.5 uses this call, and later releases use
-    `LoadRecords` instead.
+    """Writes a batch of keys from a backup. This call exists for the `raftcache` command in release 0.5. Later releases
+    use `LoadRecords` instead.
     """
     LoadRecords: _grpc.UnaryUnaryMultiCallable[_admin_pb2.LoadRecordsRequest, _admin_pb2.LoadRecordsResponse]
     """Writes records from a backup, in their storage format, into a temporary namespace or into a cluster that is being
@@ -165,22 +167,22 @@ class AdminServiceAsyncStub(AdminServiceStub):
     ListEvents: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListEventsRequest, _admin_pb2.ListEventsResponse]  # type: ignore[assignment]
     """Returns the most recent events in the cluster. This call works even if the cluster has lost its quorum."""
     ExamineNode: _aio.UnaryUnaryMultiCallable[_admin_pb2.ExamineNodeRequest, _admin_pb2.ExamineNodeResponse]  # type: ignore[assignment]
-    """Returns diagnostic information about the settings and the machine of one node, without any secrets. This call works
-    even if the cluster has lost its quorum.
+    """Returns diagnostic information about one node's settings and machine, without any secrets. This call works even if
+    the cluster has lost its quorum.
     """
     GetLoad: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetLoadRequest, _admin_pb2.GetLoadResponse]  # type: ignore[assignment]
     """Returns the current load on each node, namespace and shard. This call works even if the cluster has lost its
     quorum.
     """
     Init: _aio.UnaryUnaryMultiCallable[_admin_pb2.InitRequest, _admin_pb2.InitResponse]  # type: ignore[assignment]
-    """Creates a new cluster from a set of empty nodes. The call is rejected if any of the nodes already belongs to a
-    cluster.
+    """Creates a new cluster from a set of newly started nodes. The call is rejected if any of the nodes already belongs
+    to a cluster.
     """
     JoinNode: _aio.UnaryUnaryMultiCallable[_admin_pb2.JoinNodeRequest, _admin_pb2.JoinNodeResponse]  # type: ignore[assignment]
-    """Adds an empty node to the cluster, or adds all nodes of a new host."""
+    """Adds a new node, or all nodes on a new host, to the cluster."""
     ReplaceNode: _aio.UnaryUnaryMultiCallable[_admin_pb2.ReplaceNodeRequest, _admin_pb2.ReplaceNodeResponse]  # type: ignore[assignment]
-    """Starts moving all replicas from existing nodes to a new, empty node or host. Each old node is removed from the
-    cluster after its replicas have been moved.
+    """Starts moving all replicas from existing nodes to a new node or host that has no data yet. Each old node is removed
+    from the cluster after its replicas have been moved.
     """
     RemoveNode: _aio.UnaryUnaryMultiCallable[_admin_pb2.RemoveNodeRequest, _admin_pb2.RemoveNodeResponse]  # type: ignore[assignment]
     """Removes a node from the cluster. The node must not have any replicas."""
@@ -199,10 +201,10 @@ class AdminServiceAsyncStub(AdminServiceStub):
     CancelJob: _aio.UnaryUnaryMultiCallable[_admin_pb2.CancelJobRequest, _admin_pb2.CancelJobResponse]  # type: ignore[assignment]
     """Cancels a job. The call is rejected if the job has already finished or has reached its last step."""
     TransferLeader: _aio.UnaryUnaryMultiCallable[_admin_pb2.TransferLeaderRequest, _admin_pb2.TransferLeaderResponse]  # type: ignore[assignment]
-    """Transfers the leadership of a shard to another voting replica."""
+    """Transfers a shard's leadership to another voting replica."""
     RecordRollingRestart: _aio.UnaryUnaryMultiCallable[_admin_pb2.RecordRollingRestartRequest, _admin_pb2.RecordRollingRestartResponse]  # type: ignore[assignment]
-    """Records the progress of `raftcache cluster upgrade` or `raftcache cluster restart` in a job. The call is rejected
-    if that job was canceled, or if another command is already running a rolling restart.
+    """Updates the job that tracks the progress of `raftcache cluster upgrade` or `raftcache cluster restart`. The call is
+    rejected if that job was canceled, or if another command is already running a rolling restart.
     """
     RaiseFeatureLevel: _aio.UnaryUnaryMultiCallable[_admin_pb2.RaiseFeatureLevelRequest, _admin_pb2.RaiseFeatureLevelResponse]  # type: ignore[assignment]
     """Completes an upgrade by enabling the features of the new release. The call is rejected if any node is down or still
@@ -225,33 +227,34 @@ class AdminServiceAsyncStub(AdminServiceStub):
     collections.
     """
     ListNamespaces: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListNamespacesRequest, _admin_pb2.ListNamespacesResponse]  # type: ignore[assignment]
-    """Returns the namespaces with their settings and statistics."""
+    """Returns the namespaces with their settings and statistics. Any user can make this call, but a user without the
+    `monitor` privilege sees only namespaces in which they have a permission.
+    """
     CopyShard: _aio.UnaryUnaryMultiCallable[_admin_pb2.CopyShardRequest, _admin_pb2.CopyShardResponse]  # type: ignore[assignment]
     """Asks a node to keep a point-in-time copy of a shard for a backup. Repeat the call until the response reports that
     the copy is ready.
     """
     ReadCopy: _aio.UnaryUnaryMultiCallable[_admin_pb2.ReadCopyRequest, _admin_pb2.ReadCopyResponse]  # type: ignore[assignment]
-    """Reads the next chunk of a copy that was created with `CopyShard`."""
+    """Reads the next chunk of a shard copy created by `CopyShard`."""
     ReleaseCopy: _aio.UnaryUnaryMultiCallable[_admin_pb2.ReleaseCopyRequest, _admin_pb2.ReleaseCopyResponse]  # type: ignore[assignment]
-    """Deletes a copy that was created with `CopyShard`. Otherwise, the node deletes the copy automatically ten minutes
-    after the backup's last call.
+    """Deletes a shard copy created by `CopyShard`. If you do not make this call, the node deletes the copy ten minutes
+    after the last request for that backup.
     """
     CopyAuthTable: _aio.UnaryUnaryMultiCallable[_admin_pb2.CopyAuthTableRequest, _admin_pb2.CopyAuthTableResponse]  # type: ignore[assignment]
     """Returns all users, roles and API tokens, including the hashes of their secrets, so that they can be saved in a
-    backup. A majority of the catalog's replicas must be available.
+    backup. The catalog (shard 0, which stores the cluster metadata) must have a quorum.
     """
     ReportBackup: _aio.UnaryUnaryMultiCallable[_admin_pb2.ReportBackupRequest, _admin_pb2.ReportBackupResponse]  # type: ignore[assignment]
     """Records that a backup has succeeded, or how often backups are expected. This information appears in the metrics and
     in `raftcache status`.
     """
     BeginRestore: _aio.UnaryUnaryMultiCallable[_admin_pb2.BeginRestoreRequest, _admin_pb2.BeginRestoreResponse]  # type: ignore[assignment]
-    """Starts or resumes restoring a backup into an empty cluster. The call adds the users from the backup, and the
-    cluster rejects client requests until the restore is finished. The call fails if the cluster already contains keys
-    or leases.
+    """Starts or resumes restoring a backup into an empty cluster. The call adds the backup's users, and fails if the
+    cluster already contains keys or leases. The cluster rejects client requests until the restore is finished.
     """
     RestoreKeys: _aio.UnaryUnaryMultiCallable[_admin_pb2.RestoreKeysRequest, _admin_pb2.RestoreKeysResponse]  # type: ignore[assignment]
-    """Writes a batch of keys from a backup. Only the command line of release 0.5 uses this call, and later releases use
-    `LoadRecords` instead.
+    """Writes a batch of keys from a backup. This call exists for the `raftcache` command in release 0.5. Later releases
+    use `LoadRecords` instead.
     """
     LoadRecords: _aio.UnaryUnaryMultiCallable[_admin_pb2.LoadRecordsRequest, _admin_pb2.LoadRecordsResponse]  # type: ignore[assignment]
     """Writes records from a backup, in their storage format, into a temporary namespace or into a cluster that is being
@@ -289,8 +292,8 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.ExamineNodeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.ExamineNodeResponse, _abc.Awaitable[_admin_pb2.ExamineNodeResponse]]:
-        """Returns diagnostic information about the settings and the machine of one node, without any secrets. This call works
-        even if the cluster has lost its quorum.
+        """Returns diagnostic information about one node's settings and machine, without any secrets. This call works even if
+        the cluster has lost its quorum.
         """
 
     @_abc_1.abstractmethod
@@ -309,8 +312,8 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.InitRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.InitResponse, _abc.Awaitable[_admin_pb2.InitResponse]]:
-        """Creates a new cluster from a set of empty nodes. The call is rejected if any of the nodes already belongs to a
-        cluster.
+        """Creates a new cluster from a set of newly started nodes. The call is rejected if any of the nodes already belongs
+        to a cluster.
         """
 
     @_abc_1.abstractmethod
@@ -319,7 +322,7 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.JoinNodeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.JoinNodeResponse, _abc.Awaitable[_admin_pb2.JoinNodeResponse]]:
-        """Adds an empty node to the cluster, or adds all nodes of a new host."""
+        """Adds a new node, or all nodes on a new host, to the cluster."""
 
     @_abc_1.abstractmethod
     def ReplaceNode(
@@ -327,8 +330,8 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.ReplaceNodeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.ReplaceNodeResponse, _abc.Awaitable[_admin_pb2.ReplaceNodeResponse]]:
-        """Starts moving all replicas from existing nodes to a new, empty node or host. Each old node is removed from the
-        cluster after its replicas have been moved.
+        """Starts moving all replicas from existing nodes to a new node or host that has no data yet. Each old node is removed
+        from the cluster after its replicas have been moved.
         """
 
     @_abc_1.abstractmethod
@@ -395,7 +398,7 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.TransferLeaderRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.TransferLeaderResponse, _abc.Awaitable[_admin_pb2.TransferLeaderResponse]]:
-        """Transfers the leadership of a shard to another voting replica."""
+        """Transfers a shard's leadership to another voting replica."""
 
     @_abc_1.abstractmethod
     def RecordRollingRestart(
@@ -403,8 +406,8 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.RecordRollingRestartRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.RecordRollingRestartResponse, _abc.Awaitable[_admin_pb2.RecordRollingRestartResponse]]:
-        """Records the progress of `raftcache cluster upgrade` or `raftcache cluster restart` in a job. The call is rejected
-        if that job was canceled, or if another command is already running a rolling restart.
+        """Updates the job that tracks the progress of `raftcache cluster upgrade` or `raftcache cluster restart`. The call is
+        rejected if that job was canceled, or if another command is already running a rolling restart.
         """
 
     @_abc_1.abstractmethod
@@ -481,7 +484,9 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.ListNamespacesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.ListNamespacesResponse, _abc.Awaitable[_admin_pb2.ListNamespacesResponse]]:
-        """Returns the namespaces with their settings and statistics."""
+        """Returns the namespaces with their settings and statistics. Any user can make this call, but a user without the
+        `monitor` privilege sees only namespaces in which they have a permission.
+        """
 
     @_abc_1.abstractmethod
     def CopyShard(
@@ -499,7 +504,7 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.ReadCopyRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.ReadCopyResponse, _abc.Awaitable[_admin_pb2.ReadCopyResponse]]:
-        """Reads the next chunk of a copy that was created with `CopyShard`."""
+        """Reads the next chunk of a shard copy created by `CopyShard`."""
 
     @_abc_1.abstractmethod
     def ReleaseCopy(
@@ -507,8 +512,8 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.ReleaseCopyRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.ReleaseCopyResponse, _abc.Awaitable[_admin_pb2.ReleaseCopyResponse]]:
-        """Deletes a copy that was created with `CopyShard`. Otherwise, the node deletes the copy automatically ten minutes
-        after the backup's last call.
+        """Deletes a shard copy created by `CopyShard`. If you do not make this call, the node deletes the copy ten minutes
+        after the last request for that backup.
         """
 
     @_abc_1.abstractmethod
@@ -518,7 +523,7 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.CopyAuthTableResponse, _abc.Awaitable[_admin_pb2.CopyAuthTableResponse]]:
         """Returns all users, roles and API tokens, including the hashes of their secrets, so that they can be saved in a
-        backup. A majority of the catalog's replicas must be available.
+        backup. The catalog (shard 0, which stores the cluster metadata) must have a quorum.
         """
 
     @_abc_1.abstractmethod
@@ -537,9 +542,8 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.BeginRestoreRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.BeginRestoreResponse, _abc.Awaitable[_admin_pb2.BeginRestoreResponse]]:
-        """Starts or resumes restoring a backup into an empty cluster. The call adds the users from the backup, and the
-        cluster rejects client requests until the restore is finished. The call fails if the cluster already contains keys
-        or leases.
+        """Starts or resumes restoring a backup into an empty cluster. The call adds the backup's users, and fails if the
+        cluster already contains keys or leases. The cluster rejects client requests until the restore is finished.
         """
 
     @_abc_1.abstractmethod
@@ -548,8 +552,8 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.RestoreKeysRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.RestoreKeysResponse, _abc.Awaitable[_admin_pb2.RestoreKeysResponse]]:
-        """Writes a batch of keys from a backup. Only the command line of release 0.5 uses this call, and later releases use
-        `LoadRecords` instead.
+        """Writes a batch of keys from a backup. This call exists for the `raftcache` command in release 0.5. Later releases
+        use `LoadRecords` instead.
         """
 
     @_abc_1.abstractmethod

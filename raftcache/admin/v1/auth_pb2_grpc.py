@@ -134,8 +134,8 @@ class AuthServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def GetAuthStatus(self, request, context):
-        """Returns whether access control is enabled, and its status on each node. This call requires only the privilege
-        `monitor`, and works even if the cluster has lost its quorum.
+        """Returns whether access control is enabled, and its status on each node. This call requires only the `monitor`
+        privilege and works even if the cluster has lost its quorum.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -166,8 +166,8 @@ class AuthServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ChangeUser(self, request, context):
-        """Grants or revokes the roles of a user, or changes the user's certificate name. The call is rejected if it would
-        leave the cluster without an administrator.
+        """Grants or revokes a user's roles, or changes the name that the user's client certificate must contain. The call is
+        rejected if it would leave the cluster without an administrator.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

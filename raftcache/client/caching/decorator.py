@@ -74,8 +74,8 @@ class CacheInfo:
 
 
 class CachedFunction(Protocol[P, T_co]):
-    """A function decorated with `@cached`. Call it like the original function. It also has the methods `invalidate` and
-    `cache_info`.
+    """A function decorated with `@cached`. Call it like the original function. It also has `invalidate` and
+    `cache_info` methods.
     """
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T_co:
@@ -84,8 +84,8 @@ class CachedFunction(Protocol[P, T_co]):
     def invalidate(self, *args: P.args, **kwargs: P.kwargs) -> Any:
         """Invalidates the cached result for these arguments, so that the next call computes it again.
 
-        For an `async def` function, you must await this method. If the cluster fails, it raises a `RaftCacheError` even
-        with `fail_open=True`, and you must repeat the invalidation.
+        For an `async def` function, you must await this method. If the request fails, the method raises a
+        `RaftCacheError` even with `fail_open=True`, and you must repeat the invalidation.
         """
 
     def cache_info(self) -> CacheInfo:
@@ -117,13 +117,13 @@ def cached(
         def user_name(user_id):
             return database.get(user_id)
 
-    If several callers miss the same result, only one of them runs the function, even if they are in different
-    processes. The other callers wait for its result. Exceptions are not cached.
+    If several callers have a cache miss for the same key, normally only one of them runs the function, even if they are
+    in different processes. The other callers wait for its result. Exceptions are not cached.
 
     The decorated function has two additional methods. `invalidate(...)` discards the result for the given arguments,
     and `cache_info()` returns statistics as a `CacheInfo`.
 
-    All durations are a number of seconds or a `timedelta`.
+    Each duration is a number of seconds or a `timedelta`.
 
     - `client`: a `Client` for a `def` function, or an `AsyncClient` for an `async def` function.
     - `ttl`: how long a result is used before it is computed again.
@@ -136,23 +136,24 @@ def cached(
       default, old results are not returned.
     - `refresh`: who computes the new result. With `"caller"`, the first caller that finds an old result runs the
       function and waits for it. With `"background"`, that caller gets the old result, and the client runs the function
-      in a background thread or task, whose errors are logged but not raised. If `stale_ttl` is not set, a hit in the
-      last 25% of the TTL starts the background refresh.
-    - `jitter`: each TTL is shortened by a random fraction of up to this much, so that results that were computed
-      together do not expire together. It must be at least 0 and less than 1.
+      in a background thread or task, whose errors are logged but not raised. If `stale_ttl` is not set, a hit in
+      roughly the last 25% of the TTL starts the background refresh.
+    - `jitter`: the maximum fraction by which each TTL is randomly shortened, so that results computed together do not
+      expire together. It must be at least 0 and less than 1.
     - `codec`: the `Codec` that converts results to bytes. The default uses plain JSON where possible, and also supports
       pydantic models, dataclasses, tuples, `datetime`, `Decimal` and similar types.
     - `compute_timeout`: how long other callers wait for a running computation before one of them also runs the
       function. No caller waits for more than twice this time. If the computing process dies, another caller takes over
       within 5 seconds regardless of this setting.
-    - `fail_open`: what happens if the cluster fails. If True, the call logs a warning and runs the function without the
-      cache. If False, the call raises the error. Once a request has timed out, calls stop waiting for the cluster until
-      it responds again, and immediately run the function or raise `DeadlineExceeded`. A failed invalidation always
-      raises its error.
+    - `fail_open`: what happens if a request to the cluster fails. If True, the call logs a warning and runs the
+      function without the cache. If False, the call raises the error. Once a request has timed out, later calls
+      immediately run the function or raise `DeadlineExceeded`, except that one call every few seconds probes whether
+      the cluster has recovered. A failed invalidation always raises its error.
 
     Raises: `TypeError` if no unambiguous key can be derived from the function or from one of its arguments, in which
-    case you must pass `key`. A call also raises `TypeError` if the codec cannot restore an equal copy of the result. If
-    the return annotation reveals this problem in advance, the decorator issues a `RuntimeWarning`.
+    case you must pass `key`. A call also raises `TypeError` if the codec cannot restore an equal copy of the result,
+    unless the codec is `trusted`. With the default codec, an unsupported return annotation makes the decorator issue a
+    `RuntimeWarning`.
     """
     if not 0 <= jitter < 1:
         raise InvalidRequest(f"jitter must be at least 0 and below 1, not {jitter!r}", metadata={"field": "jitter"})

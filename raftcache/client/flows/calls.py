@@ -84,10 +84,10 @@ def batch(
     """Runs a list of operations from `raftcache.ops` and returns their results in the same order.
 
     A batch is not atomic. Each operation succeeds or fails independently, and a failed operation has a `RaftCacheError`
-    in place of its result, so check the list for errors. The keys may belong to any shards.
+    in place of its result, so check the list for errors. The keys may belong to different shards.
 
-    Operations on the same key take effect in the order of the list, even if some have to be retried. The same is true
-    of writes to different keys in the same hash slot. Other operations may run concurrently.
+    Operations on the same key take effect in list order, even if some have to be retried. The same is true of writes to
+    different keys in the same hash slot. Other operations may run concurrently.
     """
     return run_batch(core, operations, timeout, consistency)
 
@@ -102,8 +102,8 @@ def get_many(
 ) -> Flow[list[Entry | None]]:
     """Reads several keys and returns a list with the `Entry` of each key, or None for a key that does not exist.
 
-    The results are in the order of `keys`. The keys may belong to any shards, and are not read at a single point in
-    time. With `max_age`, a number of seconds or a `timedelta`, the entries may be out of date by up to that much.
+    The results are in the order of `keys`. The keys may belong to different shards and are not read from a single
+    snapshot. With `max_age`, a number of seconds or a `timedelta`, the entries may be out of date by up to that much.
 
     Raises: the error of the first key that could not be read. To get a separate result or error for each key, use
     `batch`.
@@ -138,14 +138,14 @@ def scan(
     """Iterates over the entries in a range of keys, in key order.
 
     Select the keys either with `prefix`, or with `start` (inclusive) and `end` (exclusive). Without these arguments,
-    the scan covers the whole namespace. `limit` is the maximum number of entries to return. With `keys_only=True`, the
-    entries have empty values.
+    the scan covers every key in the namespace that you may read. `limit` is the maximum number of entries to return.
+    With `keys_only=True`, the entries have empty values.
 
     A scan is not a snapshot. A key that exists throughout the scan is returned exactly once, but a key that is created
     or deleted during the scan may or may not be returned.
 
-    Entries are fetched in pages of up to 1,000 as you iterate. `timeout` is the number of seconds allowed for each
-    page, and defaults to the client's timeout.
+    Entries are fetched in pages of up to 1,000 as you iterate. `timeout` is the number of seconds allowed for each page
+    and defaults to the client's timeout.
     """
     lo, hi = range_bounds(prefix, start, end)
     request = kv_pb2.ScanRequest(lo=lo, hi=hi, keys_only=keys_only)
@@ -165,10 +165,11 @@ def count(
     """Returns the number of keys in a range.
 
     Select the keys either with `prefix`, or with `start` (inclusive) and `end` (exclusive). Without these arguments,
-    all keys in the namespace are counted. A key that is created or deleted during the call may or may not be counted.
+    every key in the namespace that you may read is counted. A key that is created or deleted during the call may or may
+    not be counted.
 
-    The keys are counted in pages. `timeout` is the number of seconds allowed for each page, and defaults to the
-    client's timeout.
+    The keys are counted in pages. `timeout` is the number of seconds allowed for each page and defaults to the client's
+    timeout.
     """
     lo, hi = range_bounds(prefix, start, end)
     request, stale = kv_pb2.ScanRequest(lo=lo, hi=hi, count_only=True), allows_stale(core, consistency)
@@ -201,8 +202,8 @@ def delete_range(
     Select the keys either with `prefix`, or with `start` (inclusive) and `end` (exclusive). To prevent accidents, a
     range without any bound is rejected. Pass `start=bytes(1)` if you do want to delete every key.
 
-    The deletion is not atomic. It runs in small steps, and does not delete keys that are created after it began.
-    `timeout` is the number of seconds allowed for each step, and defaults to the client's timeout.
+    The deletion is not atomic. It runs in small steps and does not delete keys that are created after it began.
+    `timeout` is the number of seconds allowed for each step and defaults to the client's timeout.
 
     If you pass a function as `progress`, it is called after each step that deleted keys, with the total so far. This
     total and the return value can be too low, because they omit any step whose response was lost.
@@ -237,9 +238,9 @@ def delete_range(
 
 
 def random_key(core: ClientCore, *, timeout: float | None = None) -> Flow[bytes | None]:
-    """Returns a random key of the namespace, or None if the namespace is empty.
+    """Returns a random key from the namespace, or None if it contains no keys that you may read.
 
-    All keys are about equally likely to be chosen. The call queries every shard.
+    If you may read the whole namespace, all keys are about equally likely to be chosen. The call queries every shard.
     """
     request = kv_pb2.RandomKeyRequest()
     response = yield from send_with_retries(
@@ -258,7 +259,7 @@ def invalidate_tag(core: ClientCore, tag: str, *, timeout: float | None = None) 
 
 
 def shard_map(core: ClientCore, *, timeout: float | None = None) -> Flow[ShardMap]:
-    """Fetches the cluster's routing table from one of the nodes, and returns it as a `ShardMap`."""
+    """Fetches the cluster's routing table from one of the nodes and returns it as a `ShardMap`."""
     response = yield from _fetch_shard_map(core, RetryState(core, timeout))
     return parse_shard_map(response)
 
@@ -266,9 +267,9 @@ def shard_map(core: ClientCore, *, timeout: float | None = None) -> Flow[ShardMa
 def grant_lease(core: ClientCore, key: str | bytes, ttl: Duration, *, timeout: float | None = None) -> Flow[int]:
     """Creates a lease that expires after `ttl`, a number of seconds or a `timedelta`, and returns the lease's id.
 
-    Keys that you write with `lease=` set to this id are deleted when the lease ends. They must be in the same hash slot
-    as `key`. You have to renew the lease yourself with `keep_alive`. For a lease that is renewed automatically, use the
-    `lease` method instead.
+    Keys that you write with `lease=` set to this id are deleted when the lease ends. A lease can have up to 256 keys,
+    all in the same hash slot as `key`. You have to renew the lease yourself with `keep_alive`. For a lease that is
+    renewed automatically, use the `lease` method instead.
 
     Raises: `AmbiguousResult` if it is unknown whether the lease was created.
     """
@@ -277,7 +278,7 @@ def grant_lease(core: ClientCore, key: str | bytes, ttl: Duration, *, timeout: f
 
 
 def keep_alive(core: ClientCore, lease: int, *, timeout: float | None = None) -> Flow[float]:
-    """Renews the lease with the given id once, and returns its new time to live (TTL) in seconds.
+    """Renews the lease with the given id once and returns its new time to live (TTL) in seconds.
 
     Raises: `LeaseExpired` if the lease has already ended; `AmbiguousResult` if it is unknown whether the lease was
     renewed.
@@ -317,7 +318,10 @@ def lock_holder(core: ClientCore, name: str | bytes, *, timeout: float | None = 
 
 
 def ping(core: ClientCore, *, timeout: float | None = None) -> Flow[Pong]:
-    """Checks that the cluster is reachable, and returns a `Pong` with the responding node and the response time."""
+    """Checks that a node is reachable and returns a `Pong` with the responding node and the response time.
+
+    A successful ping does not mean that every shard is available.
+    """
     started_ns = core.clock.monotonic_ns()
     retry = RetryState(core, timeout)
     response = yield from _fetch_shard_map(core, retry)

@@ -130,9 +130,9 @@ class Lease(Generic[Signal]):
     def lost(self) -> Signal:
         """An event that is set when you can no longer rely on the lease or lock.
 
-        The event is set when 90% of the TTL has passed without a successful renewal, when a renewal is rejected, or
-        when the `with` block ends. Each access to this property also checks the clock, so the event is up to date even
-        immediately after the process was paused.
+        The event is set when 90% of the TTL has passed without a successful renewal, when a renewal fails because the
+        lease has ended or access is denied, or when the `with` block ends. Each access to this property also checks the
+        clock, so the event is up to date even immediately after the process was paused.
         """
         if self._seconds_left() <= 0:
             self._lost.set()
@@ -256,8 +256,7 @@ class Lock(Lease[Signal]):
     def guard(self) -> Guard:
         """The lock's name and fencing token, to pass as `guard=` to `put`, `delete` or `txn`.
 
-        The write then raises `Fenced` if a later holder of the lock has already used its own guard in the same hash
-        slot.
+        A guarded write raises `Fenced` if a later lock holder has already used its own guard in the same hash slot.
         """
         return Guard(self._key, self.token)
 

@@ -12,9 +12,9 @@ class AmbiguousResult(RaftCacheError):
     """The outcome of a write is unknown. The write may have been applied, may still be applied later, or may never be
     applied.
 
-    Read the key to find out, or repeat the write if applying it twice would do no harm. With the default
-    `sessions=True`, this error is rare, because the client safely retries a write until its timeout. `__cause__` is the
-    last error that the client encountered.
+    Read the key to see whether the write has been applied so far, or repeat the write if applying it twice would do no
+    harm. With the default `sessions=True`, this error is rare, because the client safely retries a write until its
+    timeout. `__cause__` is the last error that the client encountered.
     """
 
     reason = "AMBIGUOUS_RESULT"
@@ -36,7 +36,7 @@ class ConditionFailed(RaftCacheError):
     """A condition of `put` or `delete` was false, or `incr` would have gone beyond its minimum or maximum. Nothing was
     changed.
 
-    The attribute `current` contains the key's current entry, or None if the key does not exist.
+    The `current` attribute contains the key's current entry, or None if the key does not exist.
     """
 
     reason = "CONDITION_FAILED"
@@ -48,10 +48,10 @@ class ConditionFailed(RaftCacheError):
 
 
 class LockHeld(RaftCacheError):
-    """The lock was not acquired, either because another client held it for the whole `wait` time, or because the
+    """The lock was not acquired, either because it did not become available within `wait` seconds or because the
     calling thread or task already holds it.
 
-    The attribute `holder` contains the last known `Holder` of the lock, or None.
+    The `holder` attribute contains the lock's last known `Holder`, or None.
     """
 
     reason = "LOCK_HELD"
@@ -74,7 +74,7 @@ class LockLost(RaftCacheError):
 
 
 class ClientClosed(RaftCacheError):
-    """The client, pipeline or watch is closed or has not been opened. The request was not sent."""
+    """The client, pipeline or watch is closed or has not been opened. The request had no effect."""
 
     reason = "CLIENT_CLOSED"
     definite = True

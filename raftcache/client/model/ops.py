@@ -126,8 +126,7 @@ def get(key: str | bytes, *, max_age: Duration | None = None) -> Operation[Entry
     """Reads a key and returns its `Entry`, or None if the key does not exist.
 
     If a slightly outdated value is acceptable, set `max_age` to a number of seconds or a `timedelta`. The nearest
-    replica then serves the read, provided that it is no further behind than `max_age`. If it is further behind, the
-    leader serves the read.
+    replica then serves the read, provided that it is at most `max_age` behind. Otherwise, the leader serves the read.
 
     Raises: `WrongType` if the key holds a Redis collection, such as a hash or list.
     """
@@ -170,17 +169,18 @@ def put(
     """Stores a value under a key, replacing any existing value, and returns a `PutResult`.
 
     - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. `math.inf`
-      means never. By default, the key gets the namespace's default TTL, or no TTL if the namespace has no default.
-    - `sliding`: if True, reading the key restarts its TTL. `ttl` must then be a duration.
-    - `keep_ttl`: if True, the key keeps its current TTL and lease. It cannot be combined with `ttl` or `sliding`.
+      means never. By default, the key loses its previous TTL and gets the namespace's default TTL, if there is one.
+    - `sliding`: if True, a `get` restarts the key's TTL once 10% of it has elapsed. `ttl` must then be a duration.
+    - `keep_ttl`: if True, an existing key keeps its TTL and lease. You cannot combine this option with `ttl` or
+      `sliding`.
     - `if_absent`, `if_exists`: write only if the key does not exist, or only if it exists.
     - `if_version`, `if_revision`: write only if the key's `Entry.version` or `Entry.revision` equals this number. Both
       are 0 for a key that does not exist.
     - `return_previous`: if True, `PutResult.previous` contains the entry that was replaced.
-    - `lease`: a `Lease` or a lease id. The key is deleted when that lease ends. By default, the key is detached from
-      any lease that it had.
-    - `guard`: the `guard` of a lock that you hold. It makes the write fail if a later holder of the lock has already
-      used its own guard in the key's hash slot.
+    - `lease`: a `Lease` or a lease id from the key's hash slot. The key is deleted when that lease ends and does not
+      get the namespace's default TTL. Without `lease` or `keep_ttl`, the key is detached from its current lease.
+    - `guard`: the `guard` of a lock that you hold. The write fails if a later lock holder has already used its own
+      guard in the key's hash slot.
 
     Raises: `ConditionFailed`, which contains the current entry, if an `if_` condition is false; `LeaseExpired` if
     `lease` has ended; `Fenced` if `guard` is outdated; `AmbiguousResult` if the outcome of the write is unknown.
@@ -227,8 +227,8 @@ def delete(
     - `if_absent`, `if_exists`: require that the key does not exist, or that it exists.
     - `if_version`, `if_revision`: delete only if the key's `Entry.version` or `Entry.revision` equals this number.
     - `return_previous`: if True, `DeleteResult.previous` contains the entry that was deleted.
-    - `guard`: the `guard` of a lock that you hold. It makes the write fail if a later holder of the lock has already
-      used its own guard in the key's hash slot.
+    - `guard`: the `guard` of a lock that you hold. The write fails if a later lock holder has already used its own
+      guard in the key's hash slot.
 
     Raises: `ConditionFailed`, which contains the current entry, if an `if_` condition is false; `Fenced` if `guard` is
     outdated; `AmbiguousResult` if the outcome of the write is unknown.
@@ -319,12 +319,15 @@ def cas(
     `CasResult` is then false and contains the current entry.
 
     - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. `math.inf`
-      means never. By default, the key gets the namespace's default TTL, or no TTL if the namespace has no default.
-    - `sliding`: if True, reading the key restarts its TTL. `ttl` must then be a duration.
-    - `keep_ttl`: if True, the key keeps its current TTL and lease. It cannot be combined with `ttl` or `sliding`.
-    - `lease`: a `Lease` or a lease id. The key is deleted when that lease ends.
+      means never. By default, the key loses its previous TTL and gets the namespace's default TTL, if there is one.
+    - `sliding`: if True, a `get` restarts the key's TTL once 10% of it has elapsed. `ttl` must then be a duration.
+    - `keep_ttl`: if True, an existing key keeps its TTL and lease. You cannot combine this option with `ttl` or
+      `sliding`.
+    - `lease`: a `Lease` or a lease id from the key's hash slot. The key is deleted when that lease ends and does not
+      get the namespace's default TTL. Without `lease` or `keep_ttl`, the key is detached from its current lease.
 
-    Raises: `LeaseExpired` if `lease` has ended; `AmbiguousResult` if the outcome of the write is unknown.
+    Raises: `WrongType` if the key holds a Redis collection; `LeaseExpired` if `lease` has ended; `AmbiguousResult` if
+    the outcome of the write is unknown.
     """
     data, content = encode_key(key), encode_value(value)
     message = kv_pb2.CompareAndSwapRequest(key=data, value=content)
@@ -367,18 +370,19 @@ def incr(
     """Atomically adds `delta` to a counter and returns the new value.
 
     A counter is a signed 64-bit integer that is stored as decimal text, such as `b"42"`. `delta` may be negative. For
-    example, `incr(key, maximum=100, ttl=60)` implements a rate limit of 100 calls per minute.
+    example, `incr(key, maximum=100, ttl=60)` allows 100 calls in the minute that begins with the first call.
 
     - `initial`: the value to which `delta` is added if the key does not exist.
-    - `minimum`, `maximum`: a negative `delta` must not take the value below `minimum`, and a positive one must not
-      take it above `maximum`. These limits are not supported in a transaction.
-    - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. It applies
-      only if this operation creates the key.
-    - `sliding`: if True, reading the key restarts its TTL. `ttl` must then be a duration.
+    - `minimum`, `maximum`: a decrement fails if the result would be below `minimum`, and an increment fails if it would
+      be above `maximum`. These limits are not supported in a transaction.
+    - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. `ttl` and
+      `sliding` apply only if this operation creates the key. Without `ttl`, a new key gets the namespace's default TTL,
+      if there is one.
+    - `sliding`: if True, a `get` restarts the key's TTL once 10% of it has elapsed. `ttl` must then be a duration.
 
-    Raises: `ConditionFailed`, which contains the current entry and its TTL, if the new value would be out of bounds;
-    `InvalidRequest` if the stored value is not an integer or the sum would overflow; `AmbiguousResult` if the outcome
-    of the write is unknown.
+    Raises: `ConditionFailed`, which contains the current entry and its TTL, if the operation would violate `minimum` or
+    `maximum`; `InvalidRequest` if the stored value is not an integer or the sum would overflow; `AmbiguousResult` if
+    the outcome of the write is unknown.
     """
     data = encode_key(key)
     message = kv_pb2.IncrementRequest(
@@ -410,11 +414,11 @@ INCR = OperationKind(
 
 
 def append(key: str | bytes, value: bytes, *, ttl: Ttl | None = None, sliding: bool = False) -> Operation[int]:
-    """Appends bytes to the value of a key and returns the new length of the value in bytes.
+    """Appends bytes to a key's value and returns the value's new length in bytes.
 
     If the key does not exist, it is created. `ttl` and `sliding` apply only in that case. `ttl` is a number of seconds,
-    a `timedelta` or a `datetime` with a time zone. With `sliding=True`, `ttl` must be a duration, and reading the key
-    restarts the TTL.
+    a `timedelta` or a `datetime` with a time zone. With `sliding=True`, `ttl` must be a duration, and a `get` restarts
+    the TTL once 10% of it has elapsed.
 
     Raises: `ValueTooLarge` if the new value would exceed the size limit; `AmbiguousResult` if the outcome of the write
     is unknown.
@@ -440,7 +444,8 @@ def touch(key: str | bytes, ttl: Ttl, *, sliding: bool = False) -> Operation[boo
     """Sets a new time to live (TTL) on a key. Returns True if the key exists, and False otherwise.
 
     `ttl` is a number of seconds, a `timedelta` or a `datetime` with a time zone. With `sliding=True`, `ttl` must be a
-    duration, and reading the key restarts the TTL. The key's value, version and revision do not change.
+    duration, and a `get` restarts the TTL once 10% of it has elapsed. The key's value, version and revision do not
+    change.
 
     Raises: `AmbiguousResult` if the outcome of the write is unknown.
     """
@@ -451,7 +456,7 @@ def touch(key: str | bytes, ttl: Ttl, *, sliding: bool = False) -> Operation[boo
 
 
 def persist(key: str | bytes) -> Operation[bool]:
-    """Removes the time to live (TTL) of a key. Returns True if the key exists, and False otherwise.
+    """Removes a key's time to live (TTL). Returns True if the key exists, and False otherwise.
 
     Raises: `AmbiguousResult` if the outcome of the write is unknown.
     """
@@ -464,7 +469,7 @@ TOUCH = PERSIST = OperationKind(
 
 
 def ttl(key: str | bytes) -> Operation[float | None]:
-    """Returns the remaining time to live (TTL) of a key in seconds.
+    """Returns a key's remaining time to live (TTL) in seconds.
 
     The result is `math.inf` if the key has no TTL, and None if the key does not exist. Checking a sliding TTL does not
     restart it.
@@ -492,9 +497,10 @@ def get_and_set(
     """Atomically stores a value under a key and returns the previous `Entry`, or None if the key did not exist.
 
     - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. `math.inf`
-      means never. By default, the key gets the namespace's default TTL, or no TTL if the namespace has no default.
-    - `sliding`: if True, reading the key restarts its TTL. `ttl` must then be a duration.
-    - `keep_ttl`: if True, the key keeps its current TTL and lease. It cannot be combined with `ttl` or `sliding`.
+      means never. By default, the key loses its previous TTL and gets the namespace's default TTL, if there is one.
+    - `sliding`: if True, a `get` restarts the key's TTL once 10% of it has elapsed. `ttl` must then be a duration.
+    - `keep_ttl`: if True, an existing key keeps its TTL and lease. You cannot combine this option with `ttl` or
+      `sliding`.
 
     Raises: `WrongType` if the key holds a Redis collection, such as a hash or list; `AmbiguousResult` if the outcome of
     the write is unknown.
@@ -505,7 +511,7 @@ def get_and_set(
 def get_and_delete(key: str | bytes) -> Operation[Entry | None]:
     """Atomically deletes a key and returns its last `Entry`, or None if the key did not exist.
 
-    If several clients call this for the same key at the same time, only one of them receives the entry.
+    If several clients call this method for the same key at the same time, only one of them receives the entry.
 
     Raises: `WrongType` if the key holds a Redis collection, such as a hash or list; `AmbiguousResult` if the outcome of
     the write is unknown.
@@ -517,7 +523,8 @@ def get_and_touch(key: str | bytes, ttl: Ttl, *, sliding: bool = False) -> Opera
     """Atomically reads a key and sets a new time to live (TTL). Returns the `Entry`, or None if the key does not exist.
 
     `ttl` is a number of seconds, a `timedelta` or a `datetime` with a time zone. With `sliding=True`, `ttl` must be a
-    duration, and reading the key restarts the TTL. The returned entry shows the TTL that the key had before the change.
+    duration, and a `get` restarts the TTL once 10% of it has elapsed. The returned entry shows the TTL that the key had
+    before the change.
 
     Raises: `WrongType` if the key holds a Redis collection, such as a hash or list; `AmbiguousResult` if the outcome of
     the write is unknown.
@@ -589,11 +596,12 @@ def txn(
     instead. Build conditions with `raftcache.when` and operations with `raftcache.ops`. All keys must be in the same
     hash slot, so give them a common hash tag, as in `{cart:7}.items` and `{cart:7}.owner`, or use a pinned namespace.
 
-    To protect the transaction with a lock that you hold, pass `guard=lock.guard`. If a later holder of the lock has
-    already used its own guard in this slot, neither branch runs.
+    To protect the transaction with a lock that you hold, pass `guard=lock.guard`. If a later lock holder has already
+    used its own guard in the transaction's hash slot, neither branch runs.
 
     Raises: `CrossSlot` if the keys are in different slots; `Fenced` if `guard` is outdated; `InvalidRequest` if the
-    transaction is empty or contains another transaction; `AmbiguousResult` if its outcome is unknown.
+    transaction is empty, contains another transaction, writes a key twice in one branch, or contains an operation with
+    its own conditions, `guard` or bounds; `AmbiguousResult` if the outcome is unknown.
     """
     message = kv_pb2.TransactionRequest()
     keys: dict[bytes, None] = {}

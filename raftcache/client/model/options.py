@@ -66,8 +66,8 @@ class Tls:
     """
 
     ca: str | None = None
-    """The certificate of the certificate authority (CA) that signed the nodes' certificates. By default, the client
-    trusts the system's CAs.
+    """The certificate authority (CA) certificate that is used to verify the nodes. By default, the client trusts the
+    system's CAs.
     """
     cert: str | None = None
     """The client's certificate. It is needed only if the cluster requires client certificates (mutual TLS)."""
@@ -88,11 +88,13 @@ class Tls:
 class Cache:
     """Enables a cache in the client's own memory, as in `Client(endpoints, cache=Cache(max_bytes=64 << 20))`.
 
-    With a cache, `get`, `get_many` and `@cached` functions serve frequently read keys without sending a request. They
-    still always return the latest value, because a write to a cached key waits until the client has discarded its copy.
-    This delays the write by one round trip, or by up to two seconds if the caching client has crashed.
+    With a cache, `get`, `get_many` and `@cached` functions serve frequently read keys without sending a request. A
+    cache hit always returns the latest value, because a write to a cached key waits until the client has discarded its
+    cached copy. The write is delayed by one round trip, or by about two seconds if the caching client has crashed or is
+    unreachable.
 
-    Each client has its own cache, which is not shared with forked processes.
+    Each client has its own cache, which is not shared with forked processes. Nothing is cached with `routing="gateway"`
+    or in a pinned namespace, which includes Redis databases by default.
     """
 
     max_bytes: int = 64 << 20
@@ -333,15 +335,17 @@ class ConfiguredClient:
           began. A `"stale"` read can be served by any replica and may return outdated data.
         - `sessions`: if True, the client numbers its writes so that it can retry them without applying any of them
           twice. If False, a write whose response is lost is not retried and raises `AmbiguousResult`.
-        - `tls`: a `Tls` object, which enables TLS. By default, connections are not encrypted.
+        - `tls`: a `Tls` object, which enables TLS. By default, connections are not encrypted unless the URL enables
+          TLS.
         - `user` and `password`, or `token`: the credentials. To rotate a password or token without a restart, pass a
-          function that returns the current secret. By default, the client uses the environment variables
-          `RAFTCACHE_USER` and `RAFTCACHE_PASSWORD`, or `RAFTCACHE_TOKEN`. Pass `token=""` to ignore these variables.
+          function that returns the current secret. By default, the client uses the `RAFTCACHE_USER` and
+          `RAFTCACHE_PASSWORD` environment variables, or `RAFTCACHE_TOKEN`. These variables are ignored if you pass
+          `token=""`, or if `RAFTCACHE_ENDPOINTS` is set and does not list all of `endpoints`.
         - `allow_plaintext`: if True, the client may send its password or token to other machines without TLS. It
-          defaults to the value of `RAFTCACHE_ALLOW_PLAINTEXT`, or to False if that is not set.
+          defaults to False unless the URL or `RAFTCACHE_ALLOW_PLAINTEXT` enables it.
         - `cache_prefix`: a prefix for the keys that `@cached` creates. Set it if your user may only access keys with a
           certain prefix.
-        - `cache`: a `Cache` object, which lets the client serve frequently read keys from its own memory. These reads
+        - `cache`: a `Cache` object, which lets the client serve frequently read keys from its own memory. Cache hits
           are still linearizable. By default, the client has no cache.
 
         Raises: `ConfigError` if an argument is invalid.
@@ -372,7 +376,7 @@ class ConfiguredClient:
 
     @classmethod
     def from_env(cls, environ: Mapping[str, str] | None = None, *, cache: Cache | None = None) -> Self:
-        """Creates a client that is configured by environment variables. Only `RAFTCACHE_ENDPOINTS` is required.
+        """Creates a client from environment variables. Only `RAFTCACHE_ENDPOINTS` is required.
 
         - `RAFTCACHE_ENDPOINTS`: the addresses of the nodes, as `host:port,host:port` or as a `raftcache://` URL.
         - `RAFTCACHE_TIMEOUT`: the time limit for each call, such as `500ms` or `5s`. The default is 5 seconds.

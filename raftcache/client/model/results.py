@@ -18,7 +18,7 @@ else:
     V_co = TypeVar("V_co")  # a default needs Python 3.13; only type checkers read it
 
 EntryType: TypeAlias = Literal["string", "hash", "set", "list", "zset", "stream", "bitmap", "unknown"]
-"""The type of data that a key holds, using the names of the Redis command TYPE."""
+"""The type of data that a key holds, named as in the Redis TYPE command, plus `bitmap` and `unknown`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,7 +32,7 @@ class Entry:
     version: int
     """The number of times that the key has been written since it was created. A new key has version 1."""
     revision: int
-    """The shard's revision, a counter of its changes, at the key's last write. Pass it as `if_revision` to write only
+    """The shard's revision (its change counter) when the key was last written. Pass it as `if_revision` to write only
     if the key has not changed since.
     """
     create_revision: int
@@ -68,7 +68,7 @@ class CacheStats:
     bytes: int = 0
     """The memory that the cached keys use, in bytes."""
     recalls: int = 0
-    """The number of times that a key was removed from the cache because a client was about to write it."""
+    """The number of key invalidations that the client has received from the cluster."""
     evictions: int = 0
     """The number of times that a key was removed from the cache to stay within `Cache.max_bytes`."""
 
@@ -132,7 +132,7 @@ class TxnResult(Generic[V_co]):
     succeeded: bool
     """True if all conditions held and the `then` branch ran, and False if the `otherwise` branch ran."""
     results: tuple[V_co, ...]
-    """The results of the operations in the branch that ran, in the order of the operations."""
+    """One result for each operation in the branch that ran, in order."""
     revision: int
     """The shard's revision after the transaction."""
     shard: int
@@ -186,7 +186,8 @@ class Guard:
     """A lock's name and fencing token, which protect data from a former holder of the lock.
 
     Get it from `Lock.guard`, and pass it as `guard=` to `put`, `delete` or `txn`. Each hash slot remembers the highest
-    token that it has seen for the lock, and rejects a request with a lower token with `Fenced`.
+    token that it has seen for the lock, until 30 days after the last guarded request. A request with a lower token
+    raises `Fenced`.
     """
 
     lock: str | bytes
@@ -246,7 +247,7 @@ class ShardMap:
     """
 
     epoch: int
-    """The version of the routing table. It increases with every change, except for a change of leader."""
+    """The routing table's version. It increases with every change except a leader change."""
     cluster: int
     """The id of the cluster."""
     shards: tuple[ShardInfo, ...]

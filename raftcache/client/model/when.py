@@ -134,6 +134,6 @@ def value(key: str | bytes) -> _ValueOperand:
     """Builds a transaction condition on a key's value, as in `when.value(key) == b"1"`.
 
     You can compare the value with bytes using `==`, `!=`, `<` or `>`. Values are compared byte by byte, so `b"10"` is
-    less than `b"9"`. If the key does not exist, the condition is false for every operator.
+    less than `b"9"`. If the key does not exist or holds a Redis collection, the condition is false for every operator.
     """
     return _ValueOperand(encode_key(key))
