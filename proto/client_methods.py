@@ -43,7 +43,10 @@ T = TypeVar("T")
 '''
 
 NOTES = {
-    "consistency": '`consistency` overrides the client\'s setting for this call. A `"stale"` read may return outdated data.',
+    "consistency": (
+        '`consistency` overrides the client\'s default for this call. A `"linearizable"` read sees every write that '
+        'was acknowledged before it began, and a `"stale"` read may return outdated data.'
+    ),
     "timeout": "`timeout` overrides the client's time limit for this call. It is in seconds and includes retries.",
 }
 """The documentation of the parameters that many methods share. A docstring that mentions the parameter gets no note."""

@@ -53,13 +53,14 @@ class AsyncClient(AsyncMethods, ConfiguredClient):
         """Reads a key and returns its `Entry`, or None if the key does not exist.
 
         If a slightly outdated value is acceptable, set `max_age` to a number of seconds or a `timedelta`. The nearest
-        replica then serves the read, provided that it is at most `max_age` behind. Otherwise, the leader serves the
-        read.
+        replica then serves the read. If that replica's data may be more than `max_age` out of date, the shard's leader
+        serves the read instead.
 
         If the client has a `Cache`, it serves frequently read keys from its own memory.
 
-        `consistency` overrides the client's setting for this call. A `"stale"` read may return outdated data. `timeout`
-        overrides the client's time limit for this call. It is in seconds and includes retries.
+        `consistency` overrides the client's default for this call. A `"linearizable"` read sees every write that was
+        acknowledged before it began, and a `"stale"` read may return outdated data. `timeout` overrides the client's
+        time limit for this call. It is in seconds and includes retries.
 
         Raises: `WrongType` if the key holds a Redis collection, such as a hash or list.
         """
@@ -135,8 +136,9 @@ class AsyncClient(AsyncMethods, ConfiguredClient):
         Entering the block creates a `Lease`, which the client renews in the background and revokes when the block ends.
         Keys that you write with `lease=lease` are deleted when the lease ends.
 
-        - `key`: selects the hash slot of the lease. You can attach up to 256 keys, all of which must be in that slot,
-          so give them a common hash tag such as `{worker1}`.
+        - `key`: a key name that determines which hash slot the lease belongs to. You can attach up to 256 keys to the
+          lease. They must all be in the same slot as `key`, so give them and `key` a common hash tag such as
+          `{worker1}`.
         - `ttl`: how long the lease lasts without a renewal, for example after your process has died. It is a number of
           seconds or a `timedelta`, and defaults to 15 seconds.
         """
@@ -157,8 +159,10 @@ class AsyncClient(AsyncMethods, ConfiguredClient):
         `async def` function.
 
         Entering the block waits for the lock and gives you a `Lock`, which the client renews in the background and
-        releases when the block ends. The first 1,024 waiting clients acquire the lock in arrival order. Locks are not
-        reentrant.
+        releases when the block ends. Locks are not reentrant.
+
+        Waiting clients join a queue and acquire the lock in arrival order. The queue holds up to 1,024 clients. While
+        it is full, additional clients try to join it every second, in no particular order.
 
         - `name`: the name of the lock. Lock names are separate from keys.
         - `ttl`: how long the lock stays held without a renewal, for example after your process has died. It is a number
@@ -189,8 +193,8 @@ class AsyncClient(AsyncMethods, ConfiguredClient):
     async def close(self) -> None:
         """Closes the client's connections and aborts any calls that are in progress.
 
-        An aborted write may still be applied. Later requests raise `ClientClosed`. It is safe to close a client more
-        than once.
+        A write that is in progress when you close the client may still be applied. Requests that you make after closing
+        the client raise `ClientClosed`. It is safe to close a client more than once.
         """
         self._closed = True
         driver = self._driver

@@ -66,9 +66,9 @@ class LeaseContext(_MisuseGuard, Generic[Held]):
     `with` block and each call of a decorated function acquires the lease or lock separately, so you can reuse the
     object and share it between threads.
 
-    A `with` block gives you the `Lease` or `Lock`, whose `lost` event you can check. A decorated function has no access
-    to that event. If the lock or lease is lost while the function runs, the call raises `LockLost` or `LeaseExpired`
-    after the function has returned.
+    To notice a lost lock or lease while your code is still running, use a `with` block and check the `lost` event of
+    the `Lock` or `Lease` that it gives you. A decorated function does not receive that object, so it keeps running
+    after a loss. When the function returns, the call raises `LockLost` for a lock or `LeaseExpired` for a lease.
     """
 
     def __init__(

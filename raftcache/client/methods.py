@@ -73,22 +73,25 @@ class SyncMethods:
 
         - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. `math.inf`
           means never. By default, the key loses its previous TTL and gets the namespace's default TTL, if there is one.
-        - `sliding`: if True, a `get` restarts the key's TTL once 10% of it has elapsed. `ttl` must then be a duration.
+        - `sliding`: if True, reads keep the key alive. A `get` restarts the key's TTL, unless less than 10% of the TTL has
+          elapsed. A sliding `ttl` must be a duration, not a `datetime`.
         - `keep_ttl`: if True, an existing key keeps its TTL and lease. You cannot combine this option with `ttl` or
           `sliding`.
         - `if_absent`, `if_exists`: write only if the key does not exist, or only if it exists.
         - `if_version`, `if_revision`: write only if the key's `Entry.version` or `Entry.revision` equals this number. Both
           are 0 for a key that does not exist.
         - `return_previous`: if True, `PutResult.previous` contains the entry that was replaced.
-        - `lease`: a `Lease` or a lease id from the key's hash slot. The key is deleted when that lease ends and does not
-          get the namespace's default TTL. Without `lease` or `keep_ttl`, the key is detached from its current lease.
-        - `guard`: the `guard` of a lock that you hold. The write fails if a later lock holder has already used its own
-          guard in the key's hash slot.
+        - `lease`: a `Lease` or a lease id to attach the key to. The key is then deleted when the lease ends, and it does
+          not get the namespace's default TTL. It must be in the same hash slot as the key for which the lease was created.
+          Without `lease` or `keep_ttl`, the key is detached from its current lease.
+        - `guard`: the `guard` of a lock that you hold. The write fails if the lock has passed to a new holder who has
+          already sent a guarded request to the key's hash slot.
 
         `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
         Raises: `ConditionFailed`, which contains the current entry, if an `if_` condition is false; `LeaseExpired` if
-        `lease` has ended; `Fenced` if `guard` is outdated; `AmbiguousResult` if the outcome of the write is unknown.
+        `lease` has ended; `Fenced` if the key's hash slot has seen a newer `guard` for the same lock; `AmbiguousResult` if
+        the outcome of the write is unknown.
         """
         return self._current_driver().run_operation(
             ops.put(
@@ -125,13 +128,13 @@ class SyncMethods:
         - `if_absent`, `if_exists`: require that the key does not exist, or that it exists.
         - `if_version`, `if_revision`: delete only if the key's `Entry.version` or `Entry.revision` equals this number.
         - `return_previous`: if True, `DeleteResult.previous` contains the entry that was deleted.
-        - `guard`: the `guard` of a lock that you hold. The write fails if a later lock holder has already used its own
-          guard in the key's hash slot.
+        - `guard`: the `guard` of a lock that you hold. The write fails if the lock has passed to a new holder who has
+          already sent a guarded request to the key's hash slot.
 
         `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
-        Raises: `ConditionFailed`, which contains the current entry, if an `if_` condition is false; `Fenced` if `guard` is
-        outdated; `AmbiguousResult` if the outcome of the write is unknown.
+        Raises: `ConditionFailed`, which contains the current entry, if an `if_` condition is false; `Fenced` if the key's
+        hash slot has seen a newer `guard` for the same lock; `AmbiguousResult` if the outcome of the write is unknown.
         """
         return self._current_driver().run_operation(
             ops.delete(
@@ -165,11 +168,13 @@ class SyncMethods:
 
         - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. `math.inf`
           means never. By default, the key loses its previous TTL and gets the namespace's default TTL, if there is one.
-        - `sliding`: if True, a `get` restarts the key's TTL once 10% of it has elapsed. `ttl` must then be a duration.
+        - `sliding`: if True, reads keep the key alive. A `get` restarts the key's TTL, unless less than 10% of the TTL has
+          elapsed. A sliding `ttl` must be a duration, not a `datetime`.
         - `keep_ttl`: if True, an existing key keeps its TTL and lease. You cannot combine this option with `ttl` or
           `sliding`.
-        - `lease`: a `Lease` or a lease id from the key's hash slot. The key is deleted when that lease ends and does not
-          get the namespace's default TTL. Without `lease` or `keep_ttl`, the key is detached from its current lease.
+        - `lease`: a `Lease` or a lease id to attach the key to. The key is then deleted when the lease ends, and it does
+          not get the namespace's default TTL. It must be in the same hash slot as the key for which the lease was created.
+          Without `lease` or `keep_ttl`, the key is detached from its current lease.
 
         `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
@@ -194,8 +199,10 @@ class SyncMethods:
     ) -> int:
         """Atomically adds `delta` to a counter and returns the new value.
 
-        A counter is a signed 64-bit integer that is stored as decimal text, such as `b"42"`. `delta` may be negative. For
-        example, `incr(key, maximum=100, ttl=60)` allows 100 calls in the minute that begins with the first call.
+        A counter is a signed 64-bit integer that is stored as decimal text, such as `b"42"`. `delta` may be negative.
+
+        You can use a counter as a rate limit. For example, `incr(key, maximum=100, ttl=60)` succeeds 100 times and then
+        raises `ConditionFailed` until the key expires, one minute after the first call.
 
         - `initial`: the value to which `delta` is added if the key does not exist.
         - `minimum`, `maximum`: a decrement fails if the result would be below `minimum`, and an increment fails if it would
@@ -203,7 +210,8 @@ class SyncMethods:
         - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. `ttl` and
           `sliding` apply only if this operation creates the key. Without `ttl`, a new key gets the namespace's default TTL,
           if there is one.
-        - `sliding`: if True, a `get` restarts the key's TTL once 10% of it has elapsed. `ttl` must then be a duration.
+        - `sliding`: if True, reads keep the key alive. A `get` restarts the key's TTL, unless less than 10% of the TTL has
+          elapsed. A sliding `ttl` must be a duration, not a `datetime`.
 
         `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
@@ -228,8 +236,10 @@ class SyncMethods:
         """Appends bytes to a key's value and returns the value's new length in bytes.
 
         If the key does not exist, it is created. `ttl` and `sliding` apply only in that case. `ttl` is a number of seconds,
-        a `timedelta` or a `datetime` with a time zone. With `sliding=True`, `ttl` must be a duration, and a `get` restarts
-        the TTL once 10% of it has elapsed.
+        a `timedelta` or a `datetime` with a time zone.
+
+        With `sliding=True`, reads keep the key alive. A `get` restarts the TTL, unless less than 10% of the TTL has
+        elapsed. A sliding `ttl` must be a duration, not a `datetime`.
 
         `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
@@ -241,9 +251,11 @@ class SyncMethods:
     def touch(self, key: str | bytes, ttl: Ttl, *, sliding: bool = False, timeout: float | None = None) -> bool:
         """Sets a new time to live (TTL) on a key. Returns True if the key exists, and False otherwise.
 
-        `ttl` is a number of seconds, a `timedelta` or a `datetime` with a time zone. With `sliding=True`, `ttl` must be a
-        duration, and a `get` restarts the TTL once 10% of it has elapsed. The key's value, version and revision do not
-        change.
+        `ttl` is a number of seconds, a `timedelta` or a `datetime` with a time zone. Setting the TTL does not change the
+        key's value, version or revision.
+
+        With `sliding=True`, reads keep the key alive. A `get` restarts the TTL, unless less than 10% of the TTL has
+        elapsed. A sliding `ttl` must be a duration, not a `datetime`.
 
         `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
@@ -268,8 +280,9 @@ class SyncMethods:
         The result is `math.inf` if the key has no TTL, and None if the key does not exist. Checking a sliding TTL does not
         restart it.
 
-        `consistency` overrides the client's setting for this call. A `"stale"` read may return outdated data. `timeout`
-        overrides the client's time limit for this call. It is in seconds and includes retries.
+        `consistency` overrides the client's default for this call. A `"linearizable"` read sees every write that was
+        acknowledged before it began, and a `"stale"` read may return outdated data. `timeout` overrides the client's
+        time limit for this call. It is in seconds and includes retries.
         """
         return self._current_driver().run_operation(ops.ttl(key), consistency=consistency, timeout=timeout)
 
@@ -287,7 +300,8 @@ class SyncMethods:
 
         - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. `math.inf`
           means never. By default, the key loses its previous TTL and gets the namespace's default TTL, if there is one.
-        - `sliding`: if True, a `get` restarts the key's TTL once 10% of it has elapsed. `ttl` must then be a duration.
+        - `sliding`: if True, reads keep the key alive. A `get` restarts the key's TTL, unless less than 10% of the TTL has
+          elapsed. A sliding `ttl` must be a duration, not a `datetime`.
         - `keep_ttl`: if True, an existing key keeps its TTL and lease. You cannot combine this option with `ttl` or
           `sliding`.
 
@@ -317,9 +331,11 @@ class SyncMethods:
     ) -> Entry | None:
         """Atomically reads a key and sets a new time to live (TTL). Returns the `Entry`, or None if the key does not exist.
 
-        `ttl` is a number of seconds, a `timedelta` or a `datetime` with a time zone. With `sliding=True`, `ttl` must be a
-        duration, and a `get` restarts the TTL once 10% of it has elapsed. The returned entry shows the TTL that the key had
-        before the change.
+        `ttl` is a number of seconds, a `timedelta` or a `datetime` with a time zone. The returned entry shows the TTL that
+        the key had before the change.
+
+        With `sliding=True`, reads keep the key alive. A `get` restarts the TTL, unless less than 10% of the TTL has
+        elapsed. A sliding `ttl` must be a duration, not a `datetime`.
 
         `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
@@ -362,17 +378,21 @@ class SyncMethods:
         """Runs an atomic transaction and returns a `TxnResult`, which is true if all conditions held.
 
         If all `conditions` hold, the operations in `then` run. If any condition is false, the operations in `otherwise` run
-        instead. Build conditions with `raftcache.when` and operations with `raftcache.ops`. All keys must be in the same
-        hash slot, so give them a common hash tag, as in `{cart:7}.items` and `{cart:7}.owner`, or use a pinned namespace.
+        instead. Build conditions with `raftcache.when` and operations with `raftcache.ops`.
 
-        To protect the transaction with a lock that you hold, pass `guard=lock.guard`. If a later lock holder has already
-        used its own guard in the transaction's hash slot, neither branch runs.
+        All keys in a transaction must be in the same hash slot. Give them a common hash tag (the part in braces), as in
+        `{cart:7}.items` and `{cart:7}.owner`, or use a pinned namespace, which keeps all of its keys in one slot.
+
+        To protect the transaction with a lock that you hold, pass `guard=lock.guard`. If the lock has passed to a new
+        holder who has already sent a guarded request to the transaction's hash slot, the transaction fails with `Fenced`,
+        and neither `then` nor `otherwise` runs.
 
         `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
-        Raises: `CrossSlot` if the keys are in different slots; `Fenced` if `guard` is outdated; `InvalidRequest` if the
-        transaction is empty, contains another transaction, writes a key twice in one branch, or contains an operation with
-        its own conditions, `guard` or bounds; `AmbiguousResult` if the outcome is unknown.
+        Raises: `CrossSlot` if the keys are in different slots; `Fenced` if the slot has seen a newer `guard` for the same
+        lock; `AmbiguousResult` if the outcome is unknown; `InvalidRequest` if the transaction is empty, contains another
+        transaction or writes a key twice in one branch. An operation in the transaction also causes `InvalidRequest` if it
+        has its own `if_` condition, `guard`, `minimum` or `maximum`.
         """
         return self._current_driver().run_operation(ops.txn(conditions, then, otherwise, guard=guard), timeout=timeout)
 
@@ -406,11 +426,13 @@ class SyncMethods:
         A batch is not atomic. Each operation succeeds or fails independently, and a failed operation has a `RaftCacheError`
         in place of its result, so check the list for errors. The keys may belong to different shards.
 
-        Operations on the same key take effect in list order, even if some have to be retried. The same is true of writes to
-        different keys in the same hash slot. Other operations may run concurrently.
+        Operations on the same key take effect in list order, even if some have to be retried. Writes to different keys also
+        take effect in list order if the keys are in the same hash slot. All other operations in a batch may run
+        concurrently.
 
-        `consistency` overrides the client's setting for this call. A `"stale"` read may return outdated data. `timeout`
-        overrides the client's time limit for this call. It is in seconds and includes retries.
+        `consistency` overrides the client's default for this call. A `"linearizable"` read sees every write that was
+        acknowledged before it began, and a `"stale"` read may return outdated data. `timeout` overrides the client's
+        time limit for this call. It is in seconds and includes retries.
         """
         from raftcache.client.flows import calls
 
@@ -430,8 +452,9 @@ class SyncMethods:
         The results are in the order of `keys`. The keys may belong to different shards and are not read from a single
         snapshot. With `max_age`, a number of seconds or a `timedelta`, the entries may be out of date by up to that much.
 
-        `consistency` overrides the client's setting for this call. A `"stale"` read may return outdated data. `timeout`
-        overrides the client's time limit for this call. It is in seconds and includes retries.
+        `consistency` overrides the client's default for this call. A `"linearizable"` read sees every write that was
+        acknowledged before it began, and a `"stale"` read may return outdated data. `timeout` overrides the client's
+        time limit for this call. It is in seconds and includes retries.
 
         Raises: the error of the first key that could not be read. To get a separate result or error for each key, use
         `batch`.
@@ -464,7 +487,8 @@ class SyncMethods:
         Entries are fetched in pages of up to 1,000 as you iterate. `timeout` is the number of seconds allowed for each page
         and defaults to the client's timeout.
 
-        `consistency` overrides the client's setting for this call. A `"stale"` read may return outdated data.
+        `consistency` overrides the client's default for this call. A `"linearizable"` read sees every write that was
+        acknowledged before it began, and a `"stale"` read may return outdated data.
         """
         from raftcache.client.flows import calls
 
@@ -500,7 +524,8 @@ class SyncMethods:
         The keys are counted in pages. `timeout` is the number of seconds allowed for each page and defaults to the client's
         timeout.
 
-        `consistency` overrides the client's setting for this call. A `"stale"` read may return outdated data.
+        `consistency` overrides the client's default for this call. A `"linearizable"` read sees every write that was
+        acknowledged before it began, and a `"stale"` read may return outdated data.
         """
         from raftcache.client.flows import calls
 
@@ -521,16 +546,18 @@ class SyncMethods:
         """Deletes all keys in a range and returns the number of deleted keys.
 
         Select the keys either with `prefix`, or with `start` (inclusive) and `end` (exclusive). To prevent accidents, a
-        range without any bound is rejected. Pass `start=bytes(1)` if you do want to delete every key.
+        call without any of these arguments is rejected. If you do want to delete every key, pass `start=bytes(1)`, a single
+        zero byte, which is the lowest possible key.
 
         The deletion is not atomic. It runs in small steps and does not delete keys that are created after it began.
         `timeout` is the number of seconds allowed for each step and defaults to the client's timeout.
 
-        If you pass a function as `progress`, it is called after each step that deleted keys, with the total so far. This
-        total and the return value can be too low, because they omit any step whose response was lost.
+        To follow a long deletion, pass a function as `progress`. Each time a group of keys has been deleted, the function
+        is called with the total so far. If a response from the cluster is lost, the keys that it reported are not counted,
+        so both this total and the return value of `delete_range` can be too low.
 
-        Raises: `InvalidRequest` if the range has no bound; `AmbiguousResult` if the deletion stops partway. In that case,
-        call the method again to delete the remaining keys.
+        Raises: `InvalidRequest` if you specify none of `prefix`, `start` and `end`; `AmbiguousResult` if the deletion stops
+        partway. After `AmbiguousResult`, call the method again to delete the remaining keys.
         """
         from raftcache.client.flows import calls
 
@@ -542,7 +569,11 @@ class SyncMethods:
     def random_key(self, *, timeout: float | None = None) -> bytes | None:
         """Returns a random key from the namespace, or None if it contains no keys that you may read.
 
-        If you may read the whole namespace, all keys are about equally likely to be chosen. The call queries every shard.
+        All keys are about equally likely to be chosen if you have permission to read the whole namespace. If you may read
+        only certain key ranges, the call first picks one of the nonempty ranges at random, so keys in small ranges are
+        chosen more often.
+
+        Each call queries every shard.
 
         `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
         """
@@ -685,22 +716,25 @@ class AsyncMethods:
 
         - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. `math.inf`
           means never. By default, the key loses its previous TTL and gets the namespace's default TTL, if there is one.
-        - `sliding`: if True, a `get` restarts the key's TTL once 10% of it has elapsed. `ttl` must then be a duration.
+        - `sliding`: if True, reads keep the key alive. A `get` restarts the key's TTL, unless less than 10% of the TTL has
+          elapsed. A sliding `ttl` must be a duration, not a `datetime`.
         - `keep_ttl`: if True, an existing key keeps its TTL and lease. You cannot combine this option with `ttl` or
           `sliding`.
         - `if_absent`, `if_exists`: write only if the key does not exist, or only if it exists.
         - `if_version`, `if_revision`: write only if the key's `Entry.version` or `Entry.revision` equals this number. Both
           are 0 for a key that does not exist.
         - `return_previous`: if True, `PutResult.previous` contains the entry that was replaced.
-        - `lease`: a `Lease` or a lease id from the key's hash slot. The key is deleted when that lease ends and does not
-          get the namespace's default TTL. Without `lease` or `keep_ttl`, the key is detached from its current lease.
-        - `guard`: the `guard` of a lock that you hold. The write fails if a later lock holder has already used its own
-          guard in the key's hash slot.
+        - `lease`: a `Lease` or a lease id to attach the key to. The key is then deleted when the lease ends, and it does
+          not get the namespace's default TTL. It must be in the same hash slot as the key for which the lease was created.
+          Without `lease` or `keep_ttl`, the key is detached from its current lease.
+        - `guard`: the `guard` of a lock that you hold. The write fails if the lock has passed to a new holder who has
+          already sent a guarded request to the key's hash slot.
 
         `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
         Raises: `ConditionFailed`, which contains the current entry, if an `if_` condition is false; `LeaseExpired` if
-        `lease` has ended; `Fenced` if `guard` is outdated; `AmbiguousResult` if the outcome of the write is unknown.
+        `lease` has ended; `Fenced` if the key's hash slot has seen a newer `guard` for the same lock; `AmbiguousResult` if
+        the outcome of the write is unknown.
         """
         return await self._current_driver().run_operation(
             ops.put(
@@ -737,13 +771,13 @@ class AsyncMethods:
         - `if_absent`, `if_exists`: require that the key does not exist, or that it exists.
         - `if_version`, `if_revision`: delete only if the key's `Entry.version` or `Entry.revision` equals this number.
         - `return_previous`: if True, `DeleteResult.previous` contains the entry that was deleted.
-        - `guard`: the `guard` of a lock that you hold. The write fails if a later lock holder has already used its own
-          guard in the key's hash slot.
+        - `guard`: the `guard` of a lock that you hold. The write fails if the lock has passed to a new holder who has
+          already sent a guarded request to the key's hash slot.
 
         `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
-        Raises: `ConditionFailed`, which contains the current entry, if an `if_` condition is false; `Fenced` if `guard` is
-        outdated; `AmbiguousResult` if the outcome of the write is unknown.
+        Raises: `ConditionFailed`, which contains the current entry, if an `if_` condition is false; `Fenced` if the key's
+        hash slot has seen a newer `guard` for the same lock; `AmbiguousResult` if the outcome of the write is unknown.
         """
         return await self._current_driver().run_operation(
             ops.delete(
@@ -777,11 +811,13 @@ class AsyncMethods:
 
         - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. `math.inf`
           means never. By default, the key loses its previous TTL and gets the namespace's default TTL, if there is one.
-        - `sliding`: if True, a `get` restarts the key's TTL once 10% of it has elapsed. `ttl` must then be a duration.
+        - `sliding`: if True, reads keep the key alive. A `get` restarts the key's TTL, unless less than 10% of the TTL has
+          elapsed. A sliding `ttl` must be a duration, not a `datetime`.
         - `keep_ttl`: if True, an existing key keeps its TTL and lease. You cannot combine this option with `ttl` or
           `sliding`.
-        - `lease`: a `Lease` or a lease id from the key's hash slot. The key is deleted when that lease ends and does not
-          get the namespace's default TTL. Without `lease` or `keep_ttl`, the key is detached from its current lease.
+        - `lease`: a `Lease` or a lease id to attach the key to. The key is then deleted when the lease ends, and it does
+          not get the namespace's default TTL. It must be in the same hash slot as the key for which the lease was created.
+          Without `lease` or `keep_ttl`, the key is detached from its current lease.
 
         `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
@@ -806,8 +842,10 @@ class AsyncMethods:
     ) -> int:
         """Atomically adds `delta` to a counter and returns the new value.
 
-        A counter is a signed 64-bit integer that is stored as decimal text, such as `b"42"`. `delta` may be negative. For
-        example, `incr(key, maximum=100, ttl=60)` allows 100 calls in the minute that begins with the first call.
+        A counter is a signed 64-bit integer that is stored as decimal text, such as `b"42"`. `delta` may be negative.
+
+        You can use a counter as a rate limit. For example, `incr(key, maximum=100, ttl=60)` succeeds 100 times and then
+        raises `ConditionFailed` until the key expires, one minute after the first call.
 
         - `initial`: the value to which `delta` is added if the key does not exist.
         - `minimum`, `maximum`: a decrement fails if the result would be below `minimum`, and an increment fails if it would
@@ -815,7 +853,8 @@ class AsyncMethods:
         - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. `ttl` and
           `sliding` apply only if this operation creates the key. Without `ttl`, a new key gets the namespace's default TTL,
           if there is one.
-        - `sliding`: if True, a `get` restarts the key's TTL once 10% of it has elapsed. `ttl` must then be a duration.
+        - `sliding`: if True, reads keep the key alive. A `get` restarts the key's TTL, unless less than 10% of the TTL has
+          elapsed. A sliding `ttl` must be a duration, not a `datetime`.
 
         `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
@@ -840,8 +879,10 @@ class AsyncMethods:
         """Appends bytes to a key's value and returns the value's new length in bytes.
 
         If the key does not exist, it is created. `ttl` and `sliding` apply only in that case. `ttl` is a number of seconds,
-        a `timedelta` or a `datetime` with a time zone. With `sliding=True`, `ttl` must be a duration, and a `get` restarts
-        the TTL once 10% of it has elapsed.
+        a `timedelta` or a `datetime` with a time zone.
+
+        With `sliding=True`, reads keep the key alive. A `get` restarts the TTL, unless less than 10% of the TTL has
+        elapsed. A sliding `ttl` must be a duration, not a `datetime`.
 
         `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
@@ -855,9 +896,11 @@ class AsyncMethods:
     async def touch(self, key: str | bytes, ttl: Ttl, *, sliding: bool = False, timeout: float | None = None) -> bool:
         """Sets a new time to live (TTL) on a key. Returns True if the key exists, and False otherwise.
 
-        `ttl` is a number of seconds, a `timedelta` or a `datetime` with a time zone. With `sliding=True`, `ttl` must be a
-        duration, and a `get` restarts the TTL once 10% of it has elapsed. The key's value, version and revision do not
-        change.
+        `ttl` is a number of seconds, a `timedelta` or a `datetime` with a time zone. Setting the TTL does not change the
+        key's value, version or revision.
+
+        With `sliding=True`, reads keep the key alive. A `get` restarts the TTL, unless less than 10% of the TTL has
+        elapsed. A sliding `ttl` must be a duration, not a `datetime`.
 
         `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
@@ -882,8 +925,9 @@ class AsyncMethods:
         The result is `math.inf` if the key has no TTL, and None if the key does not exist. Checking a sliding TTL does not
         restart it.
 
-        `consistency` overrides the client's setting for this call. A `"stale"` read may return outdated data. `timeout`
-        overrides the client's time limit for this call. It is in seconds and includes retries.
+        `consistency` overrides the client's default for this call. A `"linearizable"` read sees every write that was
+        acknowledged before it began, and a `"stale"` read may return outdated data. `timeout` overrides the client's
+        time limit for this call. It is in seconds and includes retries.
         """
         return await self._current_driver().run_operation(ops.ttl(key), consistency=consistency, timeout=timeout)
 
@@ -901,7 +945,8 @@ class AsyncMethods:
 
         - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. `math.inf`
           means never. By default, the key loses its previous TTL and gets the namespace's default TTL, if there is one.
-        - `sliding`: if True, a `get` restarts the key's TTL once 10% of it has elapsed. `ttl` must then be a duration.
+        - `sliding`: if True, reads keep the key alive. A `get` restarts the key's TTL, unless less than 10% of the TTL has
+          elapsed. A sliding `ttl` must be a duration, not a `datetime`.
         - `keep_ttl`: if True, an existing key keeps its TTL and lease. You cannot combine this option with `ttl` or
           `sliding`.
 
@@ -931,9 +976,11 @@ class AsyncMethods:
     ) -> Entry | None:
         """Atomically reads a key and sets a new time to live (TTL). Returns the `Entry`, or None if the key does not exist.
 
-        `ttl` is a number of seconds, a `timedelta` or a `datetime` with a time zone. With `sliding=True`, `ttl` must be a
-        duration, and a `get` restarts the TTL once 10% of it has elapsed. The returned entry shows the TTL that the key had
-        before the change.
+        `ttl` is a number of seconds, a `timedelta` or a `datetime` with a time zone. The returned entry shows the TTL that
+        the key had before the change.
+
+        With `sliding=True`, reads keep the key alive. A `get` restarts the TTL, unless less than 10% of the TTL has
+        elapsed. A sliding `ttl` must be a duration, not a `datetime`.
 
         `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
@@ -976,17 +1023,21 @@ class AsyncMethods:
         """Runs an atomic transaction and returns a `TxnResult`, which is true if all conditions held.
 
         If all `conditions` hold, the operations in `then` run. If any condition is false, the operations in `otherwise` run
-        instead. Build conditions with `raftcache.when` and operations with `raftcache.ops`. All keys must be in the same
-        hash slot, so give them a common hash tag, as in `{cart:7}.items` and `{cart:7}.owner`, or use a pinned namespace.
+        instead. Build conditions with `raftcache.when` and operations with `raftcache.ops`.
 
-        To protect the transaction with a lock that you hold, pass `guard=lock.guard`. If a later lock holder has already
-        used its own guard in the transaction's hash slot, neither branch runs.
+        All keys in a transaction must be in the same hash slot. Give them a common hash tag (the part in braces), as in
+        `{cart:7}.items` and `{cart:7}.owner`, or use a pinned namespace, which keeps all of its keys in one slot.
+
+        To protect the transaction with a lock that you hold, pass `guard=lock.guard`. If the lock has passed to a new
+        holder who has already sent a guarded request to the transaction's hash slot, the transaction fails with `Fenced`,
+        and neither `then` nor `otherwise` runs.
 
         `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
 
-        Raises: `CrossSlot` if the keys are in different slots; `Fenced` if `guard` is outdated; `InvalidRequest` if the
-        transaction is empty, contains another transaction, writes a key twice in one branch, or contains an operation with
-        its own conditions, `guard` or bounds; `AmbiguousResult` if the outcome is unknown.
+        Raises: `CrossSlot` if the keys are in different slots; `Fenced` if the slot has seen a newer `guard` for the same
+        lock; `AmbiguousResult` if the outcome is unknown; `InvalidRequest` if the transaction is empty, contains another
+        transaction or writes a key twice in one branch. An operation in the transaction also causes `InvalidRequest` if it
+        has its own `if_` condition, `guard`, `minimum` or `maximum`.
         """
         return await self._current_driver().run_operation(
             ops.txn(conditions, then, otherwise, guard=guard), timeout=timeout
@@ -1022,11 +1073,13 @@ class AsyncMethods:
         A batch is not atomic. Each operation succeeds or fails independently, and a failed operation has a `RaftCacheError`
         in place of its result, so check the list for errors. The keys may belong to different shards.
 
-        Operations on the same key take effect in list order, even if some have to be retried. The same is true of writes to
-        different keys in the same hash slot. Other operations may run concurrently.
+        Operations on the same key take effect in list order, even if some have to be retried. Writes to different keys also
+        take effect in list order if the keys are in the same hash slot. All other operations in a batch may run
+        concurrently.
 
-        `consistency` overrides the client's setting for this call. A `"stale"` read may return outdated data. `timeout`
-        overrides the client's time limit for this call. It is in seconds and includes retries.
+        `consistency` overrides the client's default for this call. A `"linearizable"` read sees every write that was
+        acknowledged before it began, and a `"stale"` read may return outdated data. `timeout` overrides the client's
+        time limit for this call. It is in seconds and includes retries.
         """
         from raftcache.client.flows import calls
 
@@ -1046,8 +1099,9 @@ class AsyncMethods:
         The results are in the order of `keys`. The keys may belong to different shards and are not read from a single
         snapshot. With `max_age`, a number of seconds or a `timedelta`, the entries may be out of date by up to that much.
 
-        `consistency` overrides the client's setting for this call. A `"stale"` read may return outdated data. `timeout`
-        overrides the client's time limit for this call. It is in seconds and includes retries.
+        `consistency` overrides the client's default for this call. A `"linearizable"` read sees every write that was
+        acknowledged before it began, and a `"stale"` read may return outdated data. `timeout` overrides the client's
+        time limit for this call. It is in seconds and includes retries.
 
         Raises: the error of the first key that could not be read. To get a separate result or error for each key, use
         `batch`.
@@ -1082,7 +1136,8 @@ class AsyncMethods:
         Entries are fetched in pages of up to 1,000 as you iterate. `timeout` is the number of seconds allowed for each page
         and defaults to the client's timeout.
 
-        `consistency` overrides the client's setting for this call. A `"stale"` read may return outdated data.
+        `consistency` overrides the client's default for this call. A `"linearizable"` read sees every write that was
+        acknowledged before it began, and a `"stale"` read may return outdated data.
         """
         from raftcache.client.flows import calls
 
@@ -1118,7 +1173,8 @@ class AsyncMethods:
         The keys are counted in pages. `timeout` is the number of seconds allowed for each page and defaults to the client's
         timeout.
 
-        `consistency` overrides the client's setting for this call. A `"stale"` read may return outdated data.
+        `consistency` overrides the client's default for this call. A `"linearizable"` read sees every write that was
+        acknowledged before it began, and a `"stale"` read may return outdated data.
         """
         from raftcache.client.flows import calls
 
@@ -1139,16 +1195,18 @@ class AsyncMethods:
         """Deletes all keys in a range and returns the number of deleted keys.
 
         Select the keys either with `prefix`, or with `start` (inclusive) and `end` (exclusive). To prevent accidents, a
-        range without any bound is rejected. Pass `start=bytes(1)` if you do want to delete every key.
+        call without any of these arguments is rejected. If you do want to delete every key, pass `start=bytes(1)`, a single
+        zero byte, which is the lowest possible key.
 
         The deletion is not atomic. It runs in small steps and does not delete keys that are created after it began.
         `timeout` is the number of seconds allowed for each step and defaults to the client's timeout.
 
-        If you pass a function as `progress`, it is called after each step that deleted keys, with the total so far. This
-        total and the return value can be too low, because they omit any step whose response was lost.
+        To follow a long deletion, pass a function as `progress`. Each time a group of keys has been deleted, the function
+        is called with the total so far. If a response from the cluster is lost, the keys that it reported are not counted,
+        so both this total and the return value of `delete_range` can be too low.
 
-        Raises: `InvalidRequest` if the range has no bound; `AmbiguousResult` if the deletion stops partway. In that case,
-        call the method again to delete the remaining keys.
+        Raises: `InvalidRequest` if you specify none of `prefix`, `start` and `end`; `AmbiguousResult` if the deletion stops
+        partway. After `AmbiguousResult`, call the method again to delete the remaining keys.
         """
         from raftcache.client.flows import calls
 
@@ -1160,7 +1218,11 @@ class AsyncMethods:
     async def random_key(self, *, timeout: float | None = None) -> bytes | None:
         """Returns a random key from the namespace, or None if it contains no keys that you may read.
 
-        If you may read the whole namespace, all keys are about equally likely to be chosen. The call queries every shard.
+        All keys are about equally likely to be chosen if you have permission to read the whole namespace. If you may read
+        only certain key ranges, the call first picks one of the nonempty ranges at random, so keys in small ranges are
+        chosen more often.
+
+        Each call queries every shard.
 
         `timeout` overrides the client's time limit for this call. It is in seconds and includes retries.
         """
@@ -1280,7 +1342,8 @@ class PipelineMethods:
         """Reads a key and returns its `Entry`, or None if the key does not exist.
 
         If a slightly outdated value is acceptable, set `max_age` to a number of seconds or a `timedelta`. The nearest
-        replica then serves the read, provided that it is at most `max_age` behind. Otherwise, the leader serves the read.
+        replica then serves the read. If that replica's data may be more than `max_age` out of date, the shard's leader
+        serves the read instead.
 
         In a pipeline, this method queues the operation and returns a future, which receives the result or error.
 
@@ -1308,22 +1371,25 @@ class PipelineMethods:
 
         - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. `math.inf`
           means never. By default, the key loses its previous TTL and gets the namespace's default TTL, if there is one.
-        - `sliding`: if True, a `get` restarts the key's TTL once 10% of it has elapsed. `ttl` must then be a duration.
+        - `sliding`: if True, reads keep the key alive. A `get` restarts the key's TTL, unless less than 10% of the TTL has
+          elapsed. A sliding `ttl` must be a duration, not a `datetime`.
         - `keep_ttl`: if True, an existing key keeps its TTL and lease. You cannot combine this option with `ttl` or
           `sliding`.
         - `if_absent`, `if_exists`: write only if the key does not exist, or only if it exists.
         - `if_version`, `if_revision`: write only if the key's `Entry.version` or `Entry.revision` equals this number. Both
           are 0 for a key that does not exist.
         - `return_previous`: if True, `PutResult.previous` contains the entry that was replaced.
-        - `lease`: a `Lease` or a lease id from the key's hash slot. The key is deleted when that lease ends and does not
-          get the namespace's default TTL. Without `lease` or `keep_ttl`, the key is detached from its current lease.
-        - `guard`: the `guard` of a lock that you hold. The write fails if a later lock holder has already used its own
-          guard in the key's hash slot.
+        - `lease`: a `Lease` or a lease id to attach the key to. The key is then deleted when the lease ends, and it does
+          not get the namespace's default TTL. It must be in the same hash slot as the key for which the lease was created.
+          Without `lease` or `keep_ttl`, the key is detached from its current lease.
+        - `guard`: the `guard` of a lock that you hold. The write fails if the lock has passed to a new holder who has
+          already sent a guarded request to the key's hash slot.
 
         In a pipeline, this method queues the operation and returns a future, which receives the result or error.
 
         Raises: `ConditionFailed`, which contains the current entry, if an `if_` condition is false; `LeaseExpired` if
-        `lease` has ended; `Fenced` if `guard` is outdated; `AmbiguousResult` if the outcome of the write is unknown.
+        `lease` has ended; `Fenced` if the key's hash slot has seen a newer `guard` for the same lock; `AmbiguousResult` if
+        the outcome of the write is unknown.
         """
         return self._enqueue(
             ops.put(
@@ -1358,13 +1424,13 @@ class PipelineMethods:
         - `if_absent`, `if_exists`: require that the key does not exist, or that it exists.
         - `if_version`, `if_revision`: delete only if the key's `Entry.version` or `Entry.revision` equals this number.
         - `return_previous`: if True, `DeleteResult.previous` contains the entry that was deleted.
-        - `guard`: the `guard` of a lock that you hold. The write fails if a later lock holder has already used its own
-          guard in the key's hash slot.
+        - `guard`: the `guard` of a lock that you hold. The write fails if the lock has passed to a new holder who has
+          already sent a guarded request to the key's hash slot.
 
         In a pipeline, this method queues the operation and returns a future, which receives the result or error.
 
-        Raises: `ConditionFailed`, which contains the current entry, if an `if_` condition is false; `Fenced` if `guard` is
-        outdated; `AmbiguousResult` if the outcome of the write is unknown.
+        Raises: `ConditionFailed`, which contains the current entry, if an `if_` condition is false; `Fenced` if the key's
+        hash slot has seen a newer `guard` for the same lock; `AmbiguousResult` if the outcome of the write is unknown.
         """
         return self._enqueue(
             ops.delete(
@@ -1396,11 +1462,13 @@ class PipelineMethods:
 
         - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. `math.inf`
           means never. By default, the key loses its previous TTL and gets the namespace's default TTL, if there is one.
-        - `sliding`: if True, a `get` restarts the key's TTL once 10% of it has elapsed. `ttl` must then be a duration.
+        - `sliding`: if True, reads keep the key alive. A `get` restarts the key's TTL, unless less than 10% of the TTL has
+          elapsed. A sliding `ttl` must be a duration, not a `datetime`.
         - `keep_ttl`: if True, an existing key keeps its TTL and lease. You cannot combine this option with `ttl` or
           `sliding`.
-        - `lease`: a `Lease` or a lease id from the key's hash slot. The key is deleted when that lease ends and does not
-          get the namespace's default TTL. Without `lease` or `keep_ttl`, the key is detached from its current lease.
+        - `lease`: a `Lease` or a lease id to attach the key to. The key is then deleted when the lease ends, and it does
+          not get the namespace's default TTL. It must be in the same hash slot as the key for which the lease was created.
+          Without `lease` or `keep_ttl`, the key is detached from its current lease.
 
         In a pipeline, this method queues the operation and returns a future, which receives the result or error.
 
@@ -1422,8 +1490,10 @@ class PipelineMethods:
     ) -> "Future[int]":
         """Atomically adds `delta` to a counter and returns the new value.
 
-        A counter is a signed 64-bit integer that is stored as decimal text, such as `b"42"`. `delta` may be negative. For
-        example, `incr(key, maximum=100, ttl=60)` allows 100 calls in the minute that begins with the first call.
+        A counter is a signed 64-bit integer that is stored as decimal text, such as `b"42"`. `delta` may be negative.
+
+        You can use a counter as a rate limit. For example, `incr(key, maximum=100, ttl=60)` succeeds 100 times and then
+        raises `ConditionFailed` until the key expires, one minute after the first call.
 
         - `initial`: the value to which `delta` is added if the key does not exist.
         - `minimum`, `maximum`: a decrement fails if the result would be below `minimum`, and an increment fails if it would
@@ -1431,7 +1501,8 @@ class PipelineMethods:
         - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. `ttl` and
           `sliding` apply only if this operation creates the key. Without `ttl`, a new key gets the namespace's default TTL,
           if there is one.
-        - `sliding`: if True, a `get` restarts the key's TTL once 10% of it has elapsed. `ttl` must then be a duration.
+        - `sliding`: if True, reads keep the key alive. A `get` restarts the key's TTL, unless less than 10% of the TTL has
+          elapsed. A sliding `ttl` must be a duration, not a `datetime`.
 
         In a pipeline, this method queues the operation and returns a future, which receives the result or error.
 
@@ -1447,8 +1518,10 @@ class PipelineMethods:
         """Appends bytes to a key's value and returns the value's new length in bytes.
 
         If the key does not exist, it is created. `ttl` and `sliding` apply only in that case. `ttl` is a number of seconds,
-        a `timedelta` or a `datetime` with a time zone. With `sliding=True`, `ttl` must be a duration, and a `get` restarts
-        the TTL once 10% of it has elapsed.
+        a `timedelta` or a `datetime` with a time zone.
+
+        With `sliding=True`, reads keep the key alive. A `get` restarts the TTL, unless less than 10% of the TTL has
+        elapsed. A sliding `ttl` must be a duration, not a `datetime`.
 
         In a pipeline, this method queues the operation and returns a future, which receives the result or error.
 
@@ -1460,9 +1533,11 @@ class PipelineMethods:
     def touch(self, key: str | bytes, ttl: Ttl, *, sliding: bool = False) -> "Future[bool]":
         """Sets a new time to live (TTL) on a key. Returns True if the key exists, and False otherwise.
 
-        `ttl` is a number of seconds, a `timedelta` or a `datetime` with a time zone. With `sliding=True`, `ttl` must be a
-        duration, and a `get` restarts the TTL once 10% of it has elapsed. The key's value, version and revision do not
-        change.
+        `ttl` is a number of seconds, a `timedelta` or a `datetime` with a time zone. Setting the TTL does not change the
+        key's value, version or revision.
+
+        With `sliding=True`, reads keep the key alive. A `get` restarts the TTL, unless less than 10% of the TTL has
+        elapsed. A sliding `ttl` must be a duration, not a `datetime`.
 
         In a pipeline, this method queues the operation and returns a future, which receives the result or error.
 
@@ -1496,7 +1571,8 @@ class PipelineMethods:
 
         - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. `math.inf`
           means never. By default, the key loses its previous TTL and gets the namespace's default TTL, if there is one.
-        - `sliding`: if True, a `get` restarts the key's TTL once 10% of it has elapsed. `ttl` must then be a duration.
+        - `sliding`: if True, reads keep the key alive. A `get` restarts the key's TTL, unless less than 10% of the TTL has
+          elapsed. A sliding `ttl` must be a duration, not a `datetime`.
         - `keep_ttl`: if True, an existing key keeps its TTL and lease. You cannot combine this option with `ttl` or
           `sliding`.
 
@@ -1522,9 +1598,11 @@ class PipelineMethods:
     def get_and_touch(self, key: str | bytes, ttl: Ttl, *, sliding: bool = False) -> "Future[Entry | None]":
         """Atomically reads a key and sets a new time to live (TTL). Returns the `Entry`, or None if the key does not exist.
 
-        `ttl` is a number of seconds, a `timedelta` or a `datetime` with a time zone. With `sliding=True`, `ttl` must be a
-        duration, and a `get` restarts the TTL once 10% of it has elapsed. The returned entry shows the TTL that the key had
-        before the change.
+        `ttl` is a number of seconds, a `timedelta` or a `datetime` with a time zone. The returned entry shows the TTL that
+        the key had before the change.
+
+        With `sliding=True`, reads keep the key alive. A `get` restarts the TTL, unless less than 10% of the TTL has
+        elapsed. A sliding `ttl` must be a duration, not a `datetime`.
 
         In a pipeline, this method queues the operation and returns a future, which receives the result or error.
 
@@ -1564,17 +1642,21 @@ class PipelineMethods:
         """Runs an atomic transaction and returns a `TxnResult`, which is true if all conditions held.
 
         If all `conditions` hold, the operations in `then` run. If any condition is false, the operations in `otherwise` run
-        instead. Build conditions with `raftcache.when` and operations with `raftcache.ops`. All keys must be in the same
-        hash slot, so give them a common hash tag, as in `{cart:7}.items` and `{cart:7}.owner`, or use a pinned namespace.
+        instead. Build conditions with `raftcache.when` and operations with `raftcache.ops`.
 
-        To protect the transaction with a lock that you hold, pass `guard=lock.guard`. If a later lock holder has already
-        used its own guard in the transaction's hash slot, neither branch runs.
+        All keys in a transaction must be in the same hash slot. Give them a common hash tag (the part in braces), as in
+        `{cart:7}.items` and `{cart:7}.owner`, or use a pinned namespace, which keeps all of its keys in one slot.
+
+        To protect the transaction with a lock that you hold, pass `guard=lock.guard`. If the lock has passed to a new
+        holder who has already sent a guarded request to the transaction's hash slot, the transaction fails with `Fenced`,
+        and neither `then` nor `otherwise` runs.
 
         In a pipeline, this method queues the operation and returns a future, which receives the result or error.
 
-        Raises: `CrossSlot` if the keys are in different slots; `Fenced` if `guard` is outdated; `InvalidRequest` if the
-        transaction is empty, contains another transaction, writes a key twice in one branch, or contains an operation with
-        its own conditions, `guard` or bounds; `AmbiguousResult` if the outcome is unknown.
+        Raises: `CrossSlot` if the keys are in different slots; `Fenced` if the slot has seen a newer `guard` for the same
+        lock; `AmbiguousResult` if the outcome is unknown; `InvalidRequest` if the transaction is empty, contains another
+        transaction or writes a key twice in one branch. An operation in the transaction also causes `InvalidRequest` if it
+        has its own `if_` condition, `guard`, `minimum` or `maximum`.
         """
         return self._enqueue(ops.txn(conditions, then, otherwise, guard=guard))
 
@@ -1590,7 +1672,8 @@ class AsyncPipelineMethods:
         """Reads a key and returns its `Entry`, or None if the key does not exist.
 
         If a slightly outdated value is acceptable, set `max_age` to a number of seconds or a `timedelta`. The nearest
-        replica then serves the read, provided that it is at most `max_age` behind. Otherwise, the leader serves the read.
+        replica then serves the read. If that replica's data may be more than `max_age` out of date, the shard's leader
+        serves the read instead.
 
         In a pipeline, this method queues the operation and returns a future, which receives the result or error.
 
@@ -1618,22 +1701,25 @@ class AsyncPipelineMethods:
 
         - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. `math.inf`
           means never. By default, the key loses its previous TTL and gets the namespace's default TTL, if there is one.
-        - `sliding`: if True, a `get` restarts the key's TTL once 10% of it has elapsed. `ttl` must then be a duration.
+        - `sliding`: if True, reads keep the key alive. A `get` restarts the key's TTL, unless less than 10% of the TTL has
+          elapsed. A sliding `ttl` must be a duration, not a `datetime`.
         - `keep_ttl`: if True, an existing key keeps its TTL and lease. You cannot combine this option with `ttl` or
           `sliding`.
         - `if_absent`, `if_exists`: write only if the key does not exist, or only if it exists.
         - `if_version`, `if_revision`: write only if the key's `Entry.version` or `Entry.revision` equals this number. Both
           are 0 for a key that does not exist.
         - `return_previous`: if True, `PutResult.previous` contains the entry that was replaced.
-        - `lease`: a `Lease` or a lease id from the key's hash slot. The key is deleted when that lease ends and does not
-          get the namespace's default TTL. Without `lease` or `keep_ttl`, the key is detached from its current lease.
-        - `guard`: the `guard` of a lock that you hold. The write fails if a later lock holder has already used its own
-          guard in the key's hash slot.
+        - `lease`: a `Lease` or a lease id to attach the key to. The key is then deleted when the lease ends, and it does
+          not get the namespace's default TTL. It must be in the same hash slot as the key for which the lease was created.
+          Without `lease` or `keep_ttl`, the key is detached from its current lease.
+        - `guard`: the `guard` of a lock that you hold. The write fails if the lock has passed to a new holder who has
+          already sent a guarded request to the key's hash slot.
 
         In a pipeline, this method queues the operation and returns a future, which receives the result or error.
 
         Raises: `ConditionFailed`, which contains the current entry, if an `if_` condition is false; `LeaseExpired` if
-        `lease` has ended; `Fenced` if `guard` is outdated; `AmbiguousResult` if the outcome of the write is unknown.
+        `lease` has ended; `Fenced` if the key's hash slot has seen a newer `guard` for the same lock; `AmbiguousResult` if
+        the outcome of the write is unknown.
         """
         return await self._enqueue(
             ops.put(
@@ -1668,13 +1754,13 @@ class AsyncPipelineMethods:
         - `if_absent`, `if_exists`: require that the key does not exist, or that it exists.
         - `if_version`, `if_revision`: delete only if the key's `Entry.version` or `Entry.revision` equals this number.
         - `return_previous`: if True, `DeleteResult.previous` contains the entry that was deleted.
-        - `guard`: the `guard` of a lock that you hold. The write fails if a later lock holder has already used its own
-          guard in the key's hash slot.
+        - `guard`: the `guard` of a lock that you hold. The write fails if the lock has passed to a new holder who has
+          already sent a guarded request to the key's hash slot.
 
         In a pipeline, this method queues the operation and returns a future, which receives the result or error.
 
-        Raises: `ConditionFailed`, which contains the current entry, if an `if_` condition is false; `Fenced` if `guard` is
-        outdated; `AmbiguousResult` if the outcome of the write is unknown.
+        Raises: `ConditionFailed`, which contains the current entry, if an `if_` condition is false; `Fenced` if the key's
+        hash slot has seen a newer `guard` for the same lock; `AmbiguousResult` if the outcome of the write is unknown.
         """
         return await self._enqueue(
             ops.delete(
@@ -1706,11 +1792,13 @@ class AsyncPipelineMethods:
 
         - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. `math.inf`
           means never. By default, the key loses its previous TTL and gets the namespace's default TTL, if there is one.
-        - `sliding`: if True, a `get` restarts the key's TTL once 10% of it has elapsed. `ttl` must then be a duration.
+        - `sliding`: if True, reads keep the key alive. A `get` restarts the key's TTL, unless less than 10% of the TTL has
+          elapsed. A sliding `ttl` must be a duration, not a `datetime`.
         - `keep_ttl`: if True, an existing key keeps its TTL and lease. You cannot combine this option with `ttl` or
           `sliding`.
-        - `lease`: a `Lease` or a lease id from the key's hash slot. The key is deleted when that lease ends and does not
-          get the namespace's default TTL. Without `lease` or `keep_ttl`, the key is detached from its current lease.
+        - `lease`: a `Lease` or a lease id to attach the key to. The key is then deleted when the lease ends, and it does
+          not get the namespace's default TTL. It must be in the same hash slot as the key for which the lease was created.
+          Without `lease` or `keep_ttl`, the key is detached from its current lease.
 
         In a pipeline, this method queues the operation and returns a future, which receives the result or error.
 
@@ -1734,8 +1822,10 @@ class AsyncPipelineMethods:
     ) -> "asyncio.Future[int]":
         """Atomically adds `delta` to a counter and returns the new value.
 
-        A counter is a signed 64-bit integer that is stored as decimal text, such as `b"42"`. `delta` may be negative. For
-        example, `incr(key, maximum=100, ttl=60)` allows 100 calls in the minute that begins with the first call.
+        A counter is a signed 64-bit integer that is stored as decimal text, such as `b"42"`. `delta` may be negative.
+
+        You can use a counter as a rate limit. For example, `incr(key, maximum=100, ttl=60)` succeeds 100 times and then
+        raises `ConditionFailed` until the key expires, one minute after the first call.
 
         - `initial`: the value to which `delta` is added if the key does not exist.
         - `minimum`, `maximum`: a decrement fails if the result would be below `minimum`, and an increment fails if it would
@@ -1743,7 +1833,8 @@ class AsyncPipelineMethods:
         - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. `ttl` and
           `sliding` apply only if this operation creates the key. Without `ttl`, a new key gets the namespace's default TTL,
           if there is one.
-        - `sliding`: if True, a `get` restarts the key's TTL once 10% of it has elapsed. `ttl` must then be a duration.
+        - `sliding`: if True, reads keep the key alive. A `get` restarts the key's TTL, unless less than 10% of the TTL has
+          elapsed. A sliding `ttl` must be a duration, not a `datetime`.
 
         In a pipeline, this method queues the operation and returns a future, which receives the result or error.
 
@@ -1761,8 +1852,10 @@ class AsyncPipelineMethods:
         """Appends bytes to a key's value and returns the value's new length in bytes.
 
         If the key does not exist, it is created. `ttl` and `sliding` apply only in that case. `ttl` is a number of seconds,
-        a `timedelta` or a `datetime` with a time zone. With `sliding=True`, `ttl` must be a duration, and a `get` restarts
-        the TTL once 10% of it has elapsed.
+        a `timedelta` or a `datetime` with a time zone.
+
+        With `sliding=True`, reads keep the key alive. A `get` restarts the TTL, unless less than 10% of the TTL has
+        elapsed. A sliding `ttl` must be a duration, not a `datetime`.
 
         In a pipeline, this method queues the operation and returns a future, which receives the result or error.
 
@@ -1774,9 +1867,11 @@ class AsyncPipelineMethods:
     async def touch(self, key: str | bytes, ttl: Ttl, *, sliding: bool = False) -> "asyncio.Future[bool]":
         """Sets a new time to live (TTL) on a key. Returns True if the key exists, and False otherwise.
 
-        `ttl` is a number of seconds, a `timedelta` or a `datetime` with a time zone. With `sliding=True`, `ttl` must be a
-        duration, and a `get` restarts the TTL once 10% of it has elapsed. The key's value, version and revision do not
-        change.
+        `ttl` is a number of seconds, a `timedelta` or a `datetime` with a time zone. Setting the TTL does not change the
+        key's value, version or revision.
+
+        With `sliding=True`, reads keep the key alive. A `get` restarts the TTL, unless less than 10% of the TTL has
+        elapsed. A sliding `ttl` must be a duration, not a `datetime`.
 
         In a pipeline, this method queues the operation and returns a future, which receives the result or error.
 
@@ -1810,7 +1905,8 @@ class AsyncPipelineMethods:
 
         - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. `math.inf`
           means never. By default, the key loses its previous TTL and gets the namespace's default TTL, if there is one.
-        - `sliding`: if True, a `get` restarts the key's TTL once 10% of it has elapsed. `ttl` must then be a duration.
+        - `sliding`: if True, reads keep the key alive. A `get` restarts the key's TTL, unless less than 10% of the TTL has
+          elapsed. A sliding `ttl` must be a duration, not a `datetime`.
         - `keep_ttl`: if True, an existing key keeps its TTL and lease. You cannot combine this option with `ttl` or
           `sliding`.
 
@@ -1838,9 +1934,11 @@ class AsyncPipelineMethods:
     ) -> "asyncio.Future[Entry | None]":
         """Atomically reads a key and sets a new time to live (TTL). Returns the `Entry`, or None if the key does not exist.
 
-        `ttl` is a number of seconds, a `timedelta` or a `datetime` with a time zone. With `sliding=True`, `ttl` must be a
-        duration, and a `get` restarts the TTL once 10% of it has elapsed. The returned entry shows the TTL that the key had
-        before the change.
+        `ttl` is a number of seconds, a `timedelta` or a `datetime` with a time zone. The returned entry shows the TTL that
+        the key had before the change.
+
+        With `sliding=True`, reads keep the key alive. A `get` restarts the TTL, unless less than 10% of the TTL has
+        elapsed. A sliding `ttl` must be a duration, not a `datetime`.
 
         In a pipeline, this method queues the operation and returns a future, which receives the result or error.
 
@@ -1880,16 +1978,20 @@ class AsyncPipelineMethods:
         """Runs an atomic transaction and returns a `TxnResult`, which is true if all conditions held.
 
         If all `conditions` hold, the operations in `then` run. If any condition is false, the operations in `otherwise` run
-        instead. Build conditions with `raftcache.when` and operations with `raftcache.ops`. All keys must be in the same
-        hash slot, so give them a common hash tag, as in `{cart:7}.items` and `{cart:7}.owner`, or use a pinned namespace.
+        instead. Build conditions with `raftcache.when` and operations with `raftcache.ops`.
 
-        To protect the transaction with a lock that you hold, pass `guard=lock.guard`. If a later lock holder has already
-        used its own guard in the transaction's hash slot, neither branch runs.
+        All keys in a transaction must be in the same hash slot. Give them a common hash tag (the part in braces), as in
+        `{cart:7}.items` and `{cart:7}.owner`, or use a pinned namespace, which keeps all of its keys in one slot.
+
+        To protect the transaction with a lock that you hold, pass `guard=lock.guard`. If the lock has passed to a new
+        holder who has already sent a guarded request to the transaction's hash slot, the transaction fails with `Fenced`,
+        and neither `then` nor `otherwise` runs.
 
         In a pipeline, this method queues the operation and returns a future, which receives the result or error.
 
-        Raises: `CrossSlot` if the keys are in different slots; `Fenced` if `guard` is outdated; `InvalidRequest` if the
-        transaction is empty, contains another transaction, writes a key twice in one branch, or contains an operation with
-        its own conditions, `guard` or bounds; `AmbiguousResult` if the outcome is unknown.
+        Raises: `CrossSlot` if the keys are in different slots; `Fenced` if the slot has seen a newer `guard` for the same
+        lock; `AmbiguousResult` if the outcome is unknown; `InvalidRequest` if the transaction is empty, contains another
+        transaction or writes a key twice in one branch. An operation in the transaction also causes `InvalidRequest` if it
+        has its own `if_` condition, `guard`, `minimum` or `maximum`.
         """
         return await self._enqueue(ops.txn(conditions, then, otherwise, guard=guard))

@@ -34,14 +34,14 @@ class Pipeline(PipelineMethods):
     unfinished operations, the method blocks until one of them completes. Futures cannot be canceled.
 
     A pipeline is not atomic. Operations on the same key take effect in the order in which you queue them, even if some
-    have to be retried. The same is true of writes to different keys in the same hash slot.
+    have to be retried. Writes to different keys also take effect in that order if the keys are in the same hash slot.
 
     A future's callback can queue further operations without blocking. However, the callback must not wait for another
     future of the same pipeline, because a single thread completes all futures and would deadlock.
 
-    Leaving the `with` block waits for all operations, including those that callbacks add. If the block ends with an
-    exception, the pipeline does not wait. Unfinished writes that may have been sent then fail with `AmbiguousResult`,
-    and all other unfinished operations fail with `ClientClosed`.
+    When its `with` block ends normally, a pipeline waits for all operations to finish, including any that a future's
+    callback has queued. If the block ends with an exception, unfinished operations fail immediately instead. A write
+    that may already have been sent fails with `AmbiguousResult`, and any other operation fails with `ClientClosed`.
 
     Several threads can use a pipeline inside one `with` block. Entering a pipeline that is already open raises
     `RuntimeError`.

@@ -7,15 +7,15 @@ these messages only if you implement a client library.
 The client opens one stream to each node that leads a shard whose keys it wants to cache. On that stream it requests
 a *delegation*, which is the leader's permission to serve the keys of one shard from the cache for a limited time.
 
-Before the leader adds a write for a cached key to its log, it sends a *recall* (an invalidation) to every client
-that has cached the key. The write then waits until each of those clients has acknowledged the recall or its
-delegation has expired.
+A write to a key has to wait if any client has cached the key. Before the shard's leader adds the write to its log,
+it sends a *recall* (an invalidation) to each of those clients. It then waits for each client until the client
+acknowledges the recall or the client's delegation (its permission to cache the shard's keys) expires.
 
 To avoid stale reads, a client must follow these rules:
 
 1. Process responses in the order in which they arrive, and ignore responses for a delegation that you have ended.
-2. Check the time whenever you read from the cache. Use a monotonic clock that keeps running while the machine is
-   suspended.
+2. Whenever you read from the cache, check that neither the delegation nor the cached copy has expired. Use a
+   monotonic clock that keeps running while the machine is suspended.
 3. Stop using a cached copy before you acknowledge its recall, report it as dropped, or release its delegation.
 4. Never report a key as dropped while you are waiting for the response to a fetch of that key.
 5. Use a cached copy only under the delegation with which you fetched it.
@@ -42,8 +42,8 @@ class CacheRequest(_message.Message):
     """A message from a caching client to a node. The first message on a stream must contain only `hello`, and every later
     message must specify a `delegation`.
 
-    The node processes the fields of a message in the order in which they are listed here. Each list can contain up to
-    512 keys, and each key can be up to 448 bytes long.
+    If you set several fields in one `CacheRequest`, the node processes them in the order in which they are listed here.
+    The `dropped`, `read` and `fetch` lists can each contain up to 512 keys, and each key can be up to 448 bytes long.
     """
 
     DESCRIPTOR: _descriptor.Descriptor

@@ -15,8 +15,8 @@ A conditional write does not return an error if its condition is false. Instead,
 false and contains the key's current value and metadata.
 
 The cluster can split a shard in two while the shard is in use. Most calls are redirected to the new shards
-automatically, and the continuation tokens of `Scan` and `DeleteRange` remain valid. Only a call that refers to a
-particular shard, either by its id or through a session, can fail with `WRONG_SHARD`.
+automatically, and the continuation tokens of `Scan` and `DeleteRange` remain valid. A call can fail with
+`WRONG_SHARD` only if it specifies a shard id or uses a session, which always belongs to one shard.
 
 If access control is enabled, every call must carry credentials, because there is no separate login call. Either
 connect with a client certificate that identifies a user, or send the `authorization` metadata. Its value is
@@ -24,20 +24,21 @@ connect with a client certificate that identifies a user, or send the `authoriza
 call without valid credentials fails with `UNAUTHENTICATED`.
 
 A call fails with `PERMISSION_DENIED` if the user does not have the required permissions. Permission to write a key
-does not include permission to read it, so you need both for a write that reveals the key's contents through its
-result or its conditions. For the permissions that each call requires, see docs/reference/errors.md.
+does not include permission to read it. You need both for a write that can reveal the key's contents, such as an
+`Increment` or a `Put` with conditions. For the permissions that each call requires, see docs/reference/errors.md.
 
 You can add the following optional metadata to a call:
 
 - `idempotency-key` makes a unary write safe to retry. Generate a new random string, such as a UUID, for each write.
-  For two minutes, you can then resend the write to any node, and it is applied only once. Never retry a write that
-  has neither an idempotency key nor a `SessionStamp`. For details, see docs/how-to/applications/other-languages.md.
+  For two minutes after the first attempt, you can resend the write with the same string to any node, and it is
+  applied only once. Never retry a write that has neither an idempotency key nor a `SessionStamp`. For details, see
+  docs/how-to/applications/other-languages.md.
 - `raftcache-cluster` protects you from writing to the wrong cluster after an address has been reassigned. Set it to
   the cluster id from `ShardMapResponse.cluster`, as a decimal number. Any other cluster then rejects the call with
   `IDENTITY_MISMATCH`.
-- `raftcache-reply-bytes-max` is the size in bytes of the largest response that your client accepts. Without it, the
-  responses to scans, batches and transactions are kept within gRPC's default limit of 4 MiB. A result that does not
-  fit is replaced by an error and is never truncated.
+- `raftcache-reply-bytes-max` is the size in bytes of the largest response that your client accepts. If you omit this
+  metadata or send a value below gRPC's default limit of 4 MiB, the responses to scans, batches and transactions are
+  kept within 4 MiB. A result that does not fit is replaced by an error and is never truncated.
 """
 
 from collections import abc as _abc
@@ -130,8 +131,8 @@ class PutRequest(_message.Message):
     """A request to write one key, with optional conditions.
 
     To control when the key expires, set at most one of `ttl_ms`, `sliding_ttl_ms`, `expire_at_ms`, `keep_ttl` and
-    `no_ttl`. If you set none of them, the key loses its previous TTL. It then gets the namespace's default TTL, if there
-    is one and the key is not attached to a lease.
+    `no_ttl`. If you set none of them, the key loses its previous TTL and gets the namespace's default TTL, if there is
+    one. The default TTL does not apply to a key that is attached to a lease.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -358,8 +359,8 @@ class CompareAndSwapRequest(_message.Message):
     """A request to write a key only if its current value equals an expected value.
 
     To control when the key expires, set at most one of `ttl_ms`, `sliding_ttl_ms`, `expire_at_ms`, `keep_ttl` and
-    `no_ttl`. If you set none of them, the key loses its previous TTL. It then gets the namespace's default TTL, if there
-    is one and the key is not attached to a lease.
+    `no_ttl`. If you set none of them, the key loses its previous TTL and gets the namespace's default TTL, if there is
+    one. The default TTL does not apply to a key that is attached to a lease.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -869,9 +870,9 @@ Global___TimeToLiveResponse: _TypeAlias = TimeToLiveResponse  # noqa: Y015
 class ScanRequest(_message.Message):
     """A request for one page of the keys in the range `[lo, hi)`, in ascending order.
 
-    A scan does not read from a single snapshot. Each page is a separate read, and unless you set `shard`, it combines
-    results from all shards. The results from one shard are consistent with each other, but a page may include a
-    concurrent write to one shard and miss a concurrent write to another.
+    A scan does not read from a single snapshot, because each page is a separate read. Unless you set `shard`, a page
+    combines results from all shards. Within a page, the results from one shard are consistent with each other, but the
+    page may include a concurrent write to one shard and miss a concurrent write to another.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -984,9 +985,9 @@ class DeleteRangeRequest(_message.Message):
     """A request to run one step of a range delete, which deletes the keys in `[lo, hi)`. A range delete is not atomic.
     Repeat the call with the token from each response until `next_token` is empty.
 
-    The first step deletes nothing and only records the current revision of each shard. Later steps delete the keys that
-    existed at that revision. Because a step never deletes a key that was created afterwards, you can safely retry it
-    after any error and on any node.
+    The first `DeleteRange` call of a range delete only records the current revision of each shard and deletes nothing.
+    The following calls delete the keys that existed at the recorded revisions. Because they never delete a key that was
+    created later, you can safely retry a call after any error and on any node.
     """
 
     DESCRIPTOR: _descriptor.Descriptor

@@ -15,8 +15,8 @@ A conditional write does not return an error if its condition is false. Instead,
 false and contains the key's current value and metadata.
 
 The cluster can split a shard in two while the shard is in use. Most calls are redirected to the new shards
-automatically, and the continuation tokens of `Scan` and `DeleteRange` remain valid. Only a call that refers to a
-particular shard, either by its id or through a session, can fail with `WRONG_SHARD`.
+automatically, and the continuation tokens of `Scan` and `DeleteRange` remain valid. A call can fail with
+`WRONG_SHARD` only if it specifies a shard id or uses a session, which always belongs to one shard.
 
 If access control is enabled, every call must carry credentials, because there is no separate login call. Either
 connect with a client certificate that identifies a user, or send the `authorization` metadata. Its value is
@@ -24,20 +24,21 @@ connect with a client certificate that identifies a user, or send the `authoriza
 call without valid credentials fails with `UNAUTHENTICATED`.
 
 A call fails with `PERMISSION_DENIED` if the user does not have the required permissions. Permission to write a key
-does not include permission to read it, so you need both for a write that reveals the key's contents through its
-result or its conditions. For the permissions that each call requires, see docs/reference/errors.md.
+does not include permission to read it. You need both for a write that can reveal the key's contents, such as an
+`Increment` or a `Put` with conditions. For the permissions that each call requires, see docs/reference/errors.md.
 
 You can add the following optional metadata to a call:
 
 - `idempotency-key` makes a unary write safe to retry. Generate a new random string, such as a UUID, for each write.
-  For two minutes, you can then resend the write to any node, and it is applied only once. Never retry a write that
-  has neither an idempotency key nor a `SessionStamp`. For details, see docs/how-to/applications/other-languages.md.
+  For two minutes after the first attempt, you can resend the write with the same string to any node, and it is
+  applied only once. Never retry a write that has neither an idempotency key nor a `SessionStamp`. For details, see
+  docs/how-to/applications/other-languages.md.
 - `raftcache-cluster` protects you from writing to the wrong cluster after an address has been reassigned. Set it to
   the cluster id from `ShardMapResponse.cluster`, as a decimal number. Any other cluster then rejects the call with
   `IDENTITY_MISMATCH`.
-- `raftcache-reply-bytes-max` is the size in bytes of the largest response that your client accepts. Without it, the
-  responses to scans, batches and transactions are kept within gRPC's default limit of 4 MiB. A result that does not
-  fit is replaced by an error and is never truncated.
+- `raftcache-reply-bytes-max` is the size in bytes of the largest response that your client accepts. If you omit this
+  metadata or send a value below gRPC's default limit of 4 MiB, the responses to scans, batches and transactions are
+  kept within 4 MiB. A result that does not fit is replaced by an error and is never truncated.
 """
 
 from collections import abc as _abc

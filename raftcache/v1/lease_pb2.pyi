@@ -4,8 +4,10 @@ isort:skip_file
 These messages are used for leases, and for the locks and elections that are built on leases.
 
 A lease expires unless a client renews it with `KeepAlive` before its TTL has elapsed. When a lease expires or is
-revoked, all keys attached to it are deleted atomically. A lease and its keys must be in the same hash slot. The slot
-number is the lease id modulo 16384.
+revoked, all keys attached to it are deleted atomically.
+
+A lease and its keys must be in the same hash slot. You choose the slot by passing a key to `GrantLease`. To find the
+slot of an existing lease, take the lease id modulo 16384.
 
 If access control is enabled, a lease belongs to the user who created it and is invisible to all other users except
 administrators. To use a lock, a user needs the same permissions as for a key with the lock's name.
@@ -382,8 +384,8 @@ Global___LockResponse: _TypeAlias = LockResponse  # noqa: Y015
 
 @_typing.final
 class ObserveLockRequest(_message.Message):
-    """A request for the current holder of a lock, optionally after waiting for the holder to change. This read is always
-    linearizable.
+    """A request for the current holder of a lock. If you set `wait_ms`, the call can wait for the holder to change before
+    it returns. This read is always linearizable.
     """
 
     DESCRIPTOR: _descriptor.Descriptor

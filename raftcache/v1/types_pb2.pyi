@@ -142,8 +142,8 @@ class Condition(_message.Message):
     """A test of one property of a key: its existence, version, revision or value. Set exactly one of `exists`, `version`,
     `mod_revision`, `create_revision` and `value`.
 
-    If the key does not exist, its version and both of its revisions are 0. A `value` comparison is always false if the
-    key does not exist or holds a Redis collection.
+    If the key does not exist, a condition treats its `version`, `mod_revision` and `create_revision` as 0. A `value`
+    comparison is always false if the key does not exist or holds a Redis collection.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -197,9 +197,11 @@ class Guard(_message.Message):
     """A lock's fencing token, attached to a write. It prevents a client that has lost the lock without noticing from
     overwriting the data of the next holder.
 
-    Each hash slot remembers the highest token that it has seen for each lock and rejects requests with a lower token.
-    The slot forgets the token after 30 days without a request that carries a `Guard` for that lock. The lock does not
-    have to be in the same slot as the keys that it protects.
+    A request with a `Guard` is rejected if the hash slot of its keys has already seen a higher fencing token for the
+    same lock. Each slot remembers the highest token for each lock, and forgets it after 30 days without a request that
+    carries a `Guard` for that lock.
+
+    The lock does not have to be in the same slot as the keys that it protects.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -234,10 +236,13 @@ class SessionStamp(_message.Message):
     Use `OpenSession` to open a session. A session belongs to one shard and to the user who opened it. Any other user who
     tries to use it gets `SESSION_EXPIRED`.
 
-    A write with a stamp is always sent to its session's shard. If the shard has been split or does not own the key, it
-    returns the result of an earlier attempt if it has one, and otherwise fails with `WRONG_SHARD`. This error guarantees
-    that no attempt with this stamp took effect, so you can open a new session for the key and send the write with a new
-    stamp. Never change the stamp of a write while its outcome is unknown, because the write could then be applied twice.
+    A write with a `SessionStamp` is always sent to the shard that its session belongs to, even if that shard has been
+    split or does not own the key. In those two cases, the shard does not apply the write. It returns the stored result
+    of an earlier attempt, or fails with `WRONG_SHARD` if there is none.
+
+    `WRONG_SHARD` guarantees that no attempt with the same stamp took effect, so you can open a new session for the key
+    and send the write with a new stamp. Never change the stamp of a write while its outcome is unknown, because the
+    write could then be applied twice.
     """
 
     DESCRIPTOR: _descriptor.Descriptor

@@ -168,7 +168,9 @@ Global___WatchCreate: _TypeAlias = WatchCreate  # noqa: Y015
 
 @_typing.final
 class WatchResponse(_message.Message):
-    """A message for one watcher. A response that contains a position but no events or flags is a progress notification."""
+    """A message for one watcher on a `Watch` stream. If a response has a `position` but no events, and none of `created`,
+    `fragment` and `ended` is set, it is a progress notification, which only tells you where you can resume the watch.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -326,7 +326,8 @@ func (x *WatchCreate) GetNamespace() string {
 	return ""
 }
 
-// A message for one watcher. A response that contains a position but no events or flags is a progress notification.
+// A message for one watcher on a `Watch` stream. If a response has a `position` but no events, and none of `created`,
+// `fragment` and `ended` is set, it is a progress notification, which only tells you where you can resume the watch.
 type WatchResponse struct {
 	state         protoimpl.MessageState
 	sizeCache     protoimpl.SizeCache

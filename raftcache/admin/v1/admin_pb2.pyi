@@ -17,9 +17,9 @@ If access control is enabled, the calls require the following permissions:
 - Calls that change the cluster require the `operate` privilege.
 - Calls that save a backup require the `backup` privilege.
 - `Init`, the calls that restore a backup, and canceling a restore require the `admin` privilege.
-- Calls that manage a namespace require the `admin` permission on that namespace. The `operate` privilege is
-  sufficient to create a namespace, or to change its settings in a way that cannot cause keys to be evicted or to
-  expire.
+- Calls that manage a namespace require the `admin` permission on that namespace. However, a user with the `operate`
+  privilege can create a namespace and change its settings, unless the change could cause keys to be evicted or to
+  expire. For example, shortening the default TTL requires the `admin` permission.
 """
 
 from collections import abc as _abc
@@ -128,7 +128,7 @@ class _RollingRestartStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_R
     """All hosts have been restarted."""
 
 class RollingRestartState(_RollingRestartState, metaclass=_RollingRestartStateEnumTypeWrapper):
-    """The state of the `raftcache` command that runs a rolling restart or upgrade."""
+    """Indicates whether the `raftcache` command that performs a rolling restart or upgrade is running, paused or finished."""
 
 ROLLING_RESTART_STATE_UNSPECIFIED: RollingRestartState.ValueType  # 0
 """Not allowed in a request."""
@@ -801,7 +801,9 @@ Global___GetLoadResponse: _TypeAlias = GetLoadResponse  # noqa: Y015
 
 @_typing.final
 class ReplicaRoom(_message.Message):
-    """The space inside one replica's database file that was freed by deleting or flushing keys."""
+    """The reusable space inside one replica's database file. Deleting or flushing keys frees this space, and new keys can
+    fill it before the file has to grow.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1256,8 +1258,8 @@ Global___InitRequest: _TypeAlias = InitRequest  # noqa: Y015
 
 @_typing.final
 class InitResponse(_message.Message):
-    """The response to `Init`. If the same nodes have already formed a cluster in an earlier call, the response describes
-    that cluster.
+    """The response to `Init`. If an earlier `Init` call has already formed a cluster from the nodes in your request, the
+    response describes that cluster.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -2186,8 +2188,8 @@ Global___RecordRollingRestartResponse: _TypeAlias = RecordRollingRestartResponse
 
 @_typing.final
 class RaiseFeatureLevelRequest(_message.Message):
-    """A request to raise the cluster's feature level, which determines the features that nodes may use, to the highest
-    level that the responding node supports.
+    """A request to raise the cluster's feature level to the highest level that the responding node supports. The feature
+    level determines which features the nodes may use.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -2788,8 +2790,8 @@ Global___CopyOf: _TypeAlias = CopyOf  # noqa: Y015
 
 @_typing.final
 class CopyShardRequest(_message.Message):
-    """A request to create a copy of a shard for a backup. The copy contains every write that was acknowledged before the
-    first request for this copy.
+    """A request to create a copy of a shard for a backup. Repeat the request until the response reports that the copy is
+    ready. The copy contains every write that was acknowledged before you first sent the request.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -3263,8 +3265,10 @@ class LoadRecordsRequest(_message.Message):
     """A request to write up to 2,000 records from a backup, which may belong to different shards. Records that have expired
     or have already been loaded are skipped, so the call is safe to retry.
 
-    A large Redis collection is stored as a key and a number of *pages* that contain its elements. You must load the key
-    before its pages. A request with no keys writes nothing and only checks that loading is allowed.
+    A large Redis collection is stored as several records: one for its key, and a number of *pages* that contain its
+    elements. You must load the key before its pages.
+
+    To check that loading is allowed without writing anything, send a `LoadRecords` request with no keys.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -3355,8 +3359,9 @@ Global___LoadRecordsResponse: _TypeAlias = LoadRecordsResponse  # noqa: Y015
 
 @_typing.final
 class ReportRestoreProgressRequest(_message.Message):
-    """A report on the progress of a restore. The report is ignored unless this backup is currently being restored into the
-    cluster or `namespace` refers to an existing namespace.
+    """A report on the progress of a restore. A report for a whole cluster is ignored unless the backup specified in
+    `backup` is currently being restored. A report for one namespace is ignored unless the namespace specified in
+    `namespace` exists.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -3448,10 +3453,11 @@ Global___FinishRestoreResponse: _TypeAlias = FinishRestoreResponse  # noqa: Y015
 @_typing.final
 class ReplaceNamespaceRequest(_message.Message):
     """A request to rename the namespace `replacement` to `name`. If a namespace called `name` already exists, it is renamed
-    to `old_name`, and the replacement inherits its limits, eviction policy and default TTL.
+    to `old_name`, and the replacement inherits the old namespace's limits, eviction policy and default TTL.
 
-    Replacing a namespace does not delete any keys, but it ends all locks, leases and watches in both namespaces. The
-    caller needs the `admin` permission on `name`, `replacement` and `old_name`.
+    Replacing a namespace does not delete any keys, but it ends all locks, leases and watches in both the old namespace
+    and its replacement. The caller needs the `admin` permission on all three namespace names in the request: `name`,
+    `replacement` and `old_name`.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -3530,12 +3536,13 @@ class RunRedisCommandsRequest(_message.Message):
     """A request to run Redis commands as if they were in a MULTI block. Commands on the same hash slot run atomically and
     in order, and an error in one command does not prevent the other commands from running.
 
-    The caller needs the same permissions on the keys as a Redis client would. The call works even if the node's Redis
-    port is disabled.
+    `RunRedisCommands` requires the same key permissions as sending the commands from a Redis client. It works even if
+    the node's Redis port is disabled.
 
-    The commands on each hash slot form one transaction. If a transaction is rejected or has an unknown outcome, the
-    error is returned as the reply to each of its commands. If all keys are in one slot, the whole call fails with that
-    error instead.
+    `RunRedisCommands` runs one transaction for each hash slot that its commands use. If a transaction is rejected or has
+    an unknown outcome, the way in which you receive the error depends on the number of slots. If all keys in the request
+    are in one slot, the whole call fails with the error. If they are in several slots, the error is returned as the
+    reply to each command in the affected transaction.
     """
 
     DESCRIPTOR: _descriptor.Descriptor

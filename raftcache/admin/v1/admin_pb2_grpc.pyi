@@ -17,9 +17,9 @@ If access control is enabled, the calls require the following permissions:
 - Calls that change the cluster require the `operate` privilege.
 - Calls that save a backup require the `backup` privilege.
 - `Init`, the calls that restore a backup, and canceling a restore require the `admin` privilege.
-- Calls that manage a namespace require the `admin` permission on that namespace. The `operate` privilege is
-  sufficient to create a namespace, or to change its settings in a way that cannot cause keys to be evicted or to
-  expire.
+- Calls that manage a namespace require the `admin` permission on that namespace. However, a user with the `operate`
+  privilege can create a namespace and change its settings, unless the change could cause keys to be evicted or to
+  expire. For example, shortening the default TTL requires the `admin` permission.
 """
 
 from collections import abc as _abc

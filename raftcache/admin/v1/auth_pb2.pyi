@@ -61,7 +61,9 @@ Global___PasswordAction: _TypeAlias = PasswordAction  # noqa: Y015
 
 @_typing.final
 class AuthChange(_message.Message):
-    """The outcome of a change to access control. A call returns only after all reachable nodes have received the change."""
+    """The outcome of a change to access control. The call that makes the change returns only after all reachable nodes have
+    received it.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 

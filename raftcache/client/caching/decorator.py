@@ -134,10 +134,10 @@ def cached(
     - `negative_ttl`: the TTL for a result of None. It defaults to `ttl`.
     - `stale_ttl`: how long after its TTL an old result may still be returned while a new one is being computed. By
       default, old results are not returned.
-    - `refresh`: who computes the new result. With `"caller"`, the first caller that finds an old result runs the
-      function and waits for it. With `"background"`, that caller gets the old result, and the client runs the function
-      in a background thread or task, whose errors are logged but not raised. If `stale_ttl` is not set, a hit in
-      roughly the last 25% of the TTL starts the background refresh.
+    - `refresh`: who recomputes a result that is past its TTL but within `stale_ttl`. With `"caller"`, the first caller
+      that finds the old result runs the function and waits for it. With `"background"`, that caller gets the old
+      result, and the client runs the function in a background thread or task, whose errors are logged but not raised.
+      If you use `"background"` without `stale_ttl`, a hit in roughly the last 25% of the TTL starts the refresh.
     - `jitter`: the maximum fraction by which each TTL is randomly shortened, so that results computed together do not
       expire together. It must be at least 0 and less than 1.
     - `codec`: the `Codec` that converts results to bytes. The default uses plain JSON where possible, and also supports
@@ -146,14 +146,17 @@ def cached(
       function. No caller waits for more than twice this time. If the computing process dies, another caller takes over
       within 5 seconds regardless of this setting.
     - `fail_open`: what happens if a request to the cluster fails. If True, the call logs a warning and runs the
-      function without the cache. If False, the call raises the error. Once a request has timed out, later calls
-      immediately run the function or raise `DeadlineExceeded`, except that one call every few seconds probes whether
-      the cluster has recovered. A failed invalidation always raises its error.
+      function without the cache. If False, the call raises the error. A failed invalidation raises its error with
+      either setting. After a request has timed out, later calls do not wait for the cluster. They immediately run the
+      function (if True) or raise `DeadlineExceeded` (if False). Every few seconds, one call checks whether the cluster
+      has recovered.
 
-    Raises: `TypeError` if no unambiguous key can be derived from the function or from one of its arguments, in which
-    case you must pass `key`. A call also raises `TypeError` if the codec cannot restore an equal copy of the result,
-    unless the codec is `trusted`. With the default codec, an unsupported return annotation makes the decorator issue a
-    `RuntimeWarning`.
+    Raises: `TypeError` if the decorator cannot build a unique cache key, for example because the function is a lambda
+    or an argument has an unsupported type. To fix this, pass `key`.
+
+    A call also raises `TypeError` if encoding and then decoding its result does not produce an equal value. A `Codec`
+    with `trusted=True` skips this comparison. If the function's return annotation names a type that the default codec
+    cannot store, a `RuntimeWarning` alerts you as soon as the function is decorated.
     """
     if not 0 <= jitter < 1:
         raise InvalidRequest(f"jitter must be at least 0 and below 1, not {jitter!r}", metadata={"field": "jitter"})

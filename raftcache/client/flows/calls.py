@@ -86,8 +86,9 @@ def batch(
     A batch is not atomic. Each operation succeeds or fails independently, and a failed operation has a `RaftCacheError`
     in place of its result, so check the list for errors. The keys may belong to different shards.
 
-    Operations on the same key take effect in list order, even if some have to be retried. The same is true of writes to
-    different keys in the same hash slot. Other operations may run concurrently.
+    Operations on the same key take effect in list order, even if some have to be retried. Writes to different keys also
+    take effect in list order if the keys are in the same hash slot. All other operations in a batch may run
+    concurrently.
     """
     return run_batch(core, operations, timeout, consistency)
 
@@ -200,16 +201,18 @@ def delete_range(
     """Deletes all keys in a range and returns the number of deleted keys.
 
     Select the keys either with `prefix`, or with `start` (inclusive) and `end` (exclusive). To prevent accidents, a
-    range without any bound is rejected. Pass `start=bytes(1)` if you do want to delete every key.
+    call without any of these arguments is rejected. If you do want to delete every key, pass `start=bytes(1)`, a single
+    zero byte, which is the lowest possible key.
 
     The deletion is not atomic. It runs in small steps and does not delete keys that are created after it began.
     `timeout` is the number of seconds allowed for each step and defaults to the client's timeout.
 
-    If you pass a function as `progress`, it is called after each step that deleted keys, with the total so far. This
-    total and the return value can be too low, because they omit any step whose response was lost.
+    To follow a long deletion, pass a function as `progress`. Each time a group of keys has been deleted, the function
+    is called with the total so far. If a response from the cluster is lost, the keys that it reported are not counted,
+    so both this total and the return value of `delete_range` can be too low.
 
-    Raises: `InvalidRequest` if the range has no bound; `AmbiguousResult` if the deletion stops partway. In that case,
-    call the method again to delete the remaining keys.
+    Raises: `InvalidRequest` if you specify none of `prefix`, `start` and `end`; `AmbiguousResult` if the deletion stops
+    partway. After `AmbiguousResult`, call the method again to delete the remaining keys.
     """
     lo, hi = range_bounds(prefix, start, end)
     request, deleted = kv_pb2.DeleteRangeRequest(lo=lo, hi=hi), 0
@@ -240,7 +243,11 @@ def delete_range(
 def random_key(core: ClientCore, *, timeout: float | None = None) -> Flow[bytes | None]:
     """Returns a random key from the namespace, or None if it contains no keys that you may read.
 
-    If you may read the whole namespace, all keys are about equally likely to be chosen. The call queries every shard.
+    All keys are about equally likely to be chosen if you have permission to read the whole namespace. If you may read
+    only certain key ranges, the call first picks one of the nonempty ranges at random, so keys in small ranges are
+    chosen more often.
+
+    Each call queries every shard.
     """
     request = kv_pb2.RandomKeyRequest()
     response = yield from send_with_retries(

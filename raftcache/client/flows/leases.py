@@ -102,8 +102,9 @@ class Lease(Generic[Signal]):
     To attach a key to the lease, write the key with `lease=lease`. Attached keys are deleted when the lease ends.
 
     - `id`: the lease's numeric id.
-    - `lost`: a `threading.Event`, or an `asyncio.Event` with `AsyncClient`. If renewals fail, it is set before the
-      lease can expire in the cluster. It is also set when the `with` block ends.
+    - `lost`: an event that is set when you can no longer rely on the lease. If renewals fail, the client sets it before
+      the lease can expire in the cluster. It is also set when the `with` block ends. The event is a `threading.Event`,
+      or an `asyncio.Event` with `AsyncClient`.
     - `ensure()`: raises `LeaseExpired` if `lost` is set.
     """
 
@@ -233,13 +234,17 @@ class Lock(Lease[Signal]):
     """A distributed lock that you hold. You get it from the `with` block of `Client.lock` or `Election.campaign`.
 
     The client does not interrupt your code if the lock is lost, so check `lost` or call `ensure()` between the steps of
-    your work. A lock is also a `Lease`, to which you can attach keys from the same hash slot as the lock's name.
+    your work.
+
+    A lock is also a `Lease`, so a key that you write with `lease=lock` is deleted when the lock is released or expires.
+    The key must be in the same hash slot as the lock's name.
 
     - `token`: the fencing token, a number that is higher than the token of every previous holder.
     - `guard`: the lock's name and token. Pass it as `guard=` to a write, so that the write cannot overwrite the guarded
       writes of a later holder.
-    - `lost`: a `threading.Event`, or an `asyncio.Event` with `AsyncClient`. If renewals fail, it is set before the lock
-      can pass to another client. It is also set when the `with` block ends.
+    - `lost`: an event that is set when you can no longer rely on holding the lock. If renewals fail, the client sets it
+      before the lock can pass to another client. It is also set when the `with` block ends. The event is a
+      `threading.Event`, or an `asyncio.Event` with `AsyncClient`.
     - `ensure()`: raises `LockLost` if `lost` is set.
     """
 

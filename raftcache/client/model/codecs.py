@@ -100,8 +100,8 @@ def signed_pickle(secret: bytes, *older: bytes) -> Codec:
     signed with them remain readable. Each secret must be at least 32 bytes long, such as the result of
     `secrets.token_bytes()`.
 
-    Values are not encrypted. The signature does not cover the key, so anyone who can write keys can copy a signed value
-    from one key to another.
+    Signed values are not encrypted. They are also not tied to the cache key under which they are stored. If someone
+    with write access copies a signed value to another key, its signature remains valid.
 
     Raises: `ConfigError` if a secret is not `bytes` or is too short.
     """

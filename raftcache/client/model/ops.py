@@ -126,7 +126,8 @@ def get(key: str | bytes, *, max_age: Duration | None = None) -> Operation[Entry
     """Reads a key and returns its `Entry`, or None if the key does not exist.
 
     If a slightly outdated value is acceptable, set `max_age` to a number of seconds or a `timedelta`. The nearest
-    replica then serves the read, provided that it is at most `max_age` behind. Otherwise, the leader serves the read.
+    replica then serves the read. If that replica's data may be more than `max_age` out of date, the shard's leader
+    serves the read instead.
 
     Raises: `WrongType` if the key holds a Redis collection, such as a hash or list.
     """
@@ -170,20 +171,23 @@ def put(
 
     - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. `math.inf`
       means never. By default, the key loses its previous TTL and gets the namespace's default TTL, if there is one.
-    - `sliding`: if True, a `get` restarts the key's TTL once 10% of it has elapsed. `ttl` must then be a duration.
+    - `sliding`: if True, reads keep the key alive. A `get` restarts the key's TTL, unless less than 10% of the TTL has
+      elapsed. A sliding `ttl` must be a duration, not a `datetime`.
     - `keep_ttl`: if True, an existing key keeps its TTL and lease. You cannot combine this option with `ttl` or
       `sliding`.
     - `if_absent`, `if_exists`: write only if the key does not exist, or only if it exists.
     - `if_version`, `if_revision`: write only if the key's `Entry.version` or `Entry.revision` equals this number. Both
       are 0 for a key that does not exist.
     - `return_previous`: if True, `PutResult.previous` contains the entry that was replaced.
-    - `lease`: a `Lease` or a lease id from the key's hash slot. The key is deleted when that lease ends and does not
-      get the namespace's default TTL. Without `lease` or `keep_ttl`, the key is detached from its current lease.
-    - `guard`: the `guard` of a lock that you hold. The write fails if a later lock holder has already used its own
-      guard in the key's hash slot.
+    - `lease`: a `Lease` or a lease id to attach the key to. The key is then deleted when the lease ends, and it does
+      not get the namespace's default TTL. It must be in the same hash slot as the key for which the lease was created.
+      Without `lease` or `keep_ttl`, the key is detached from its current lease.
+    - `guard`: the `guard` of a lock that you hold. The write fails if the lock has passed to a new holder who has
+      already sent a guarded request to the key's hash slot.
 
     Raises: `ConditionFailed`, which contains the current entry, if an `if_` condition is false; `LeaseExpired` if
-    `lease` has ended; `Fenced` if `guard` is outdated; `AmbiguousResult` if the outcome of the write is unknown.
+    `lease` has ended; `Fenced` if the key's hash slot has seen a newer `guard` for the same lock; `AmbiguousResult` if
+    the outcome of the write is unknown.
     """
     data, content = encode_key(key), encode_value(value)
     message = kv_pb2.PutRequest(key=data, value=content)
@@ -227,11 +231,11 @@ def delete(
     - `if_absent`, `if_exists`: require that the key does not exist, or that it exists.
     - `if_version`, `if_revision`: delete only if the key's `Entry.version` or `Entry.revision` equals this number.
     - `return_previous`: if True, `DeleteResult.previous` contains the entry that was deleted.
-    - `guard`: the `guard` of a lock that you hold. The write fails if a later lock holder has already used its own
-      guard in the key's hash slot.
+    - `guard`: the `guard` of a lock that you hold. The write fails if the lock has passed to a new holder who has
+      already sent a guarded request to the key's hash slot.
 
-    Raises: `ConditionFailed`, which contains the current entry, if an `if_` condition is false; `Fenced` if `guard` is
-    outdated; `AmbiguousResult` if the outcome of the write is unknown.
+    Raises: `ConditionFailed`, which contains the current entry, if an `if_` condition is false; `Fenced` if the key's
+    hash slot has seen a newer `guard` for the same lock; `AmbiguousResult` if the outcome of the write is unknown.
     """
     data = encode_key(key, may_be_empty=True)
     message = kv_pb2.DeleteRequest(key=data)
@@ -320,11 +324,13 @@ def cas(
 
     - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. `math.inf`
       means never. By default, the key loses its previous TTL and gets the namespace's default TTL, if there is one.
-    - `sliding`: if True, a `get` restarts the key's TTL once 10% of it has elapsed. `ttl` must then be a duration.
+    - `sliding`: if True, reads keep the key alive. A `get` restarts the key's TTL, unless less than 10% of the TTL has
+      elapsed. A sliding `ttl` must be a duration, not a `datetime`.
     - `keep_ttl`: if True, an existing key keeps its TTL and lease. You cannot combine this option with `ttl` or
       `sliding`.
-    - `lease`: a `Lease` or a lease id from the key's hash slot. The key is deleted when that lease ends and does not
-      get the namespace's default TTL. Without `lease` or `keep_ttl`, the key is detached from its current lease.
+    - `lease`: a `Lease` or a lease id to attach the key to. The key is then deleted when the lease ends, and it does
+      not get the namespace's default TTL. It must be in the same hash slot as the key for which the lease was created.
+      Without `lease` or `keep_ttl`, the key is detached from its current lease.
 
     Raises: `WrongType` if the key holds a Redis collection; `LeaseExpired` if `lease` has ended; `AmbiguousResult` if
     the outcome of the write is unknown.
@@ -369,8 +375,10 @@ def incr(
 ) -> Operation[int]:
     """Atomically adds `delta` to a counter and returns the new value.
 
-    A counter is a signed 64-bit integer that is stored as decimal text, such as `b"42"`. `delta` may be negative. For
-    example, `incr(key, maximum=100, ttl=60)` allows 100 calls in the minute that begins with the first call.
+    A counter is a signed 64-bit integer that is stored as decimal text, such as `b"42"`. `delta` may be negative.
+
+    You can use a counter as a rate limit. For example, `incr(key, maximum=100, ttl=60)` succeeds 100 times and then
+    raises `ConditionFailed` until the key expires, one minute after the first call.
 
     - `initial`: the value to which `delta` is added if the key does not exist.
     - `minimum`, `maximum`: a decrement fails if the result would be below `minimum`, and an increment fails if it would
@@ -378,7 +386,8 @@ def incr(
     - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. `ttl` and
       `sliding` apply only if this operation creates the key. Without `ttl`, a new key gets the namespace's default TTL,
       if there is one.
-    - `sliding`: if True, a `get` restarts the key's TTL once 10% of it has elapsed. `ttl` must then be a duration.
+    - `sliding`: if True, reads keep the key alive. A `get` restarts the key's TTL, unless less than 10% of the TTL has
+      elapsed. A sliding `ttl` must be a duration, not a `datetime`.
 
     Raises: `ConditionFailed`, which contains the current entry and its TTL, if the operation would violate `minimum` or
     `maximum`; `InvalidRequest` if the stored value is not an integer or the sum would overflow; `AmbiguousResult` if
@@ -417,8 +426,10 @@ def append(key: str | bytes, value: bytes, *, ttl: Ttl | None = None, sliding: b
     """Appends bytes to a key's value and returns the value's new length in bytes.
 
     If the key does not exist, it is created. `ttl` and `sliding` apply only in that case. `ttl` is a number of seconds,
-    a `timedelta` or a `datetime` with a time zone. With `sliding=True`, `ttl` must be a duration, and a `get` restarts
-    the TTL once 10% of it has elapsed.
+    a `timedelta` or a `datetime` with a time zone.
+
+    With `sliding=True`, reads keep the key alive. A `get` restarts the TTL, unless less than 10% of the TTL has
+    elapsed. A sliding `ttl` must be a duration, not a `datetime`.
 
     Raises: `ValueTooLarge` if the new value would exceed the size limit; `AmbiguousResult` if the outcome of the write
     is unknown.
@@ -443,9 +454,11 @@ APPEND = OperationKind(
 def touch(key: str | bytes, ttl: Ttl, *, sliding: bool = False) -> Operation[bool]:
     """Sets a new time to live (TTL) on a key. Returns True if the key exists, and False otherwise.
 
-    `ttl` is a number of seconds, a `timedelta` or a `datetime` with a time zone. With `sliding=True`, `ttl` must be a
-    duration, and a `get` restarts the TTL once 10% of it has elapsed. The key's value, version and revision do not
-    change.
+    `ttl` is a number of seconds, a `timedelta` or a `datetime` with a time zone. Setting the TTL does not change the
+    key's value, version or revision.
+
+    With `sliding=True`, reads keep the key alive. A `get` restarts the TTL, unless less than 10% of the TTL has
+    elapsed. A sliding `ttl` must be a duration, not a `datetime`.
 
     Raises: `AmbiguousResult` if the outcome of the write is unknown.
     """
@@ -498,7 +511,8 @@ def get_and_set(
 
     - `ttl`: when the key expires, as a number of seconds, a `timedelta` or a `datetime` with a time zone. `math.inf`
       means never. By default, the key loses its previous TTL and gets the namespace's default TTL, if there is one.
-    - `sliding`: if True, a `get` restarts the key's TTL once 10% of it has elapsed. `ttl` must then be a duration.
+    - `sliding`: if True, reads keep the key alive. A `get` restarts the key's TTL, unless less than 10% of the TTL has
+      elapsed. A sliding `ttl` must be a duration, not a `datetime`.
     - `keep_ttl`: if True, an existing key keeps its TTL and lease. You cannot combine this option with `ttl` or
       `sliding`.
 
@@ -522,9 +536,11 @@ def get_and_delete(key: str | bytes) -> Operation[Entry | None]:
 def get_and_touch(key: str | bytes, ttl: Ttl, *, sliding: bool = False) -> Operation[Entry | None]:
     """Atomically reads a key and sets a new time to live (TTL). Returns the `Entry`, or None if the key does not exist.
 
-    `ttl` is a number of seconds, a `timedelta` or a `datetime` with a time zone. With `sliding=True`, `ttl` must be a
-    duration, and a `get` restarts the TTL once 10% of it has elapsed. The returned entry shows the TTL that the key had
-    before the change.
+    `ttl` is a number of seconds, a `timedelta` or a `datetime` with a time zone. The returned entry shows the TTL that
+    the key had before the change.
+
+    With `sliding=True`, reads keep the key alive. A `get` restarts the TTL, unless less than 10% of the TTL has
+    elapsed. A sliding `ttl` must be a duration, not a `datetime`.
 
     Raises: `WrongType` if the key holds a Redis collection, such as a hash or list; `AmbiguousResult` if the outcome of
     the write is unknown.
@@ -593,15 +609,19 @@ def txn(
     """Runs an atomic transaction and returns a `TxnResult`, which is true if all conditions held.
 
     If all `conditions` hold, the operations in `then` run. If any condition is false, the operations in `otherwise` run
-    instead. Build conditions with `raftcache.when` and operations with `raftcache.ops`. All keys must be in the same
-    hash slot, so give them a common hash tag, as in `{cart:7}.items` and `{cart:7}.owner`, or use a pinned namespace.
+    instead. Build conditions with `raftcache.when` and operations with `raftcache.ops`.
 
-    To protect the transaction with a lock that you hold, pass `guard=lock.guard`. If a later lock holder has already
-    used its own guard in the transaction's hash slot, neither branch runs.
+    All keys in a transaction must be in the same hash slot. Give them a common hash tag (the part in braces), as in
+    `{cart:7}.items` and `{cart:7}.owner`, or use a pinned namespace, which keeps all of its keys in one slot.
 
-    Raises: `CrossSlot` if the keys are in different slots; `Fenced` if `guard` is outdated; `InvalidRequest` if the
-    transaction is empty, contains another transaction, writes a key twice in one branch, or contains an operation with
-    its own conditions, `guard` or bounds; `AmbiguousResult` if the outcome is unknown.
+    To protect the transaction with a lock that you hold, pass `guard=lock.guard`. If the lock has passed to a new
+    holder who has already sent a guarded request to the transaction's hash slot, the transaction fails with `Fenced`,
+    and neither `then` nor `otherwise` runs.
+
+    Raises: `CrossSlot` if the keys are in different slots; `Fenced` if the slot has seen a newer `guard` for the same
+    lock; `AmbiguousResult` if the outcome is unknown; `InvalidRequest` if the transaction is empty, contains another
+    transaction or writes a key twice in one branch. An operation in the transaction also causes `InvalidRequest` if it
+    has its own `if_` condition, `guard`, `minimum` or `maximum`.
     """
     message = kv_pb2.TransactionRequest()
     keys: dict[bytes, None] = {}

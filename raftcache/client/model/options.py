@@ -89,12 +89,16 @@ class Cache:
     """Enables a cache in the client's own memory, as in `Client(endpoints, cache=Cache(max_bytes=64 << 20))`.
 
     With a cache, `get`, `get_many` and `@cached` functions serve frequently read keys without sending a request. A
-    cache hit always returns the latest value, because a write to a cached key waits until the client has discarded its
-    cached copy. The write is delayed by one round trip, or by about two seconds if the caching client has crashed or is
-    unreachable.
+    cache hit always returns the latest value, because a write from any client waits until all cached copies of the key
+    have been discarded.
 
-    Each client has its own cache, which is not shared with forked processes. Nothing is cached with `routing="gateway"`
-    or in a pinned namespace, which includes Redis databases by default.
+    Caching a key therefore slows down writes to it. A write normally waits for one round trip to the clients that cache
+    the key, or for about two seconds if one of them has crashed or is unreachable.
+
+    Each client has its own cache, which is not shared with forked processes.
+
+    A client caches nothing if it uses `routing="gateway"` or if its namespace is pinned (keeps all of its keys in one
+    hash slot). Redis databases are pinned by default.
     """
 
     max_bytes: int = 64 << 20
@@ -339,8 +343,9 @@ class ConfiguredClient:
           TLS.
         - `user` and `password`, or `token`: the credentials. To rotate a password or token without a restart, pass a
           function that returns the current secret. By default, the client uses the `RAFTCACHE_USER` and
-          `RAFTCACHE_PASSWORD` environment variables, or `RAFTCACHE_TOKEN`. These variables are ignored if you pass
-          `token=""`, or if `RAFTCACHE_ENDPOINTS` is set and does not list all of `endpoints`.
+          `RAFTCACHE_PASSWORD` environment variables, or `RAFTCACHE_TOKEN`. Pass `token=""` to ignore these variables.
+          If `RAFTCACHE_ENDPOINTS` is set, the credentials in the environment are meant only for the nodes that it
+          lists, so the client also ignores them if `endpoints` contains any other address.
         - `allow_plaintext`: if True, the client may send its password or token to other machines without TLS. It
           defaults to False unless the URL or `RAFTCACHE_ALLOW_PLAINTEXT` enables it.
         - `cache_prefix`: a prefix for the keys that `@cached` creates. Set it if your user may only access keys with a

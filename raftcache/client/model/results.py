@@ -125,8 +125,8 @@ class CasResult:
 class TxnResult(Generic[V_co]):
     """The result of a transaction. In a boolean context, it is true if all conditions held.
 
-    If all operations of the transaction return the same type, that type is the type parameter, as in
-    `TxnResult[Entry | None]`.
+    For type checkers, `TxnResult` is generic in the type of the items in `results`, provided that all operations return
+    the same type. For example, a transaction that contains only `get` operations returns a `TxnResult[Entry | None]`.
     """
 
     succeeded: bool
@@ -185,9 +185,9 @@ class Holder:
 class Guard:
     """A lock's name and fencing token, which protect data from a former holder of the lock.
 
-    Get it from `Lock.guard`, and pass it as `guard=` to `put`, `delete` or `txn`. Each hash slot remembers the highest
-    token that it has seen for the lock, until 30 days after the last guarded request. A request with a lower token
-    raises `Fenced`.
+    Get a guard from `Lock.guard`, and pass it as `guard=` to `put`, `delete` or `txn`. The request raises `Fenced` if
+    its hash slot has already seen a higher token for the same lock, that is, a request from a later holder. A slot
+    forgets a lock's highest token after 30 days without a request that is guarded by that lock.
     """
 
     lock: str | bytes
@@ -242,8 +242,8 @@ class NodeInfo:
 class ShardMap:
     """The cluster's routing table, as returned by `Client.shard_map`.
 
-    It shows which shard owns each hash slot and which nodes have the shard's replicas, according to the node that
-    responded. Call `shard_of(key)` to find the shard of a key.
+    A shard map shows which shard owns each hash slot and which nodes have each shard's replicas, as known to the node
+    that sent the map. Call `shard_of(key)` to find the shard of a key.
     """
 
     epoch: int

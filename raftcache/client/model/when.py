@@ -4,10 +4,11 @@
 
     rc.txn([when.version("{cart}.v") == 3, when.absent("{cart}.lock")], then=[...])
 
-`exists` and `absent` return a complete condition. The other functions return a placeholder, which becomes a condition
-when you compare it using `==`, `!=`, `<` or `>`.
+`exists` and `absent` return a complete condition. `value`, `version`, `revision` and `create_revision` return a
+placeholder, which becomes a condition when you compare it using `==`, `!=`, `<` or `>`, as in `when.version(key) == 3`.
 
-If a key does not exist, its version and revisions are 0, and every condition on its value is false.
+If a key does not exist, its `version`, `revision` and `create_revision` are 0, and every condition on its `value` is
+false.
 """
 
 from dataclasses import dataclass
