@@ -123,7 +123,7 @@ proto-breaking: setup ## Check that the protocol does not break clients of a rel
 	for baseline in tests/compatibility/releases/*/protocol.binpb; do $(BIN)/buf breaking proto --against $$baseline; done
 
 # make baselines FORCE=1    also replaces those of a version that counts as released
-baselines: setup ## Record the formats and interfaces of this version, for later ones to keep.
+baselines: setup redis ## Record the formats and interfaces of this version, for later ones to keep.
 	$(BIN)/python -m tests.compatibility $(if $(filter-out 0,$(FORCE)),--force)
 
 docs: setup ## Generate the reference pages and figures in docs/.

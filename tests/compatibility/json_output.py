@@ -13,6 +13,8 @@ from raftcache.v1 import kv_pb2, lease_pb2
 from tests.compatibility import baselines
 from tests.compatibility.baselines import Baseline
 from tests.framework.cli.shell import Shell
+from tests.framework.migration.follower import following
+from tests.framework.migration.sources import running_source
 from tests.framework.processes.cluster import Cluster
 from tests.framework.sources import TOP
 
@@ -177,7 +179,24 @@ def describe(scratch: Path) -> Baseline:
             document = json.loads(done.stdout.splitlines()[0])
             values |= document
             found[line] = shape_of(document)
+        found |= _describe_migration(first.address)
     return found | _describe_dev(Shell(scratch))
+
+
+def _describe_migration(address: str) -> Baseline:
+    """Follows a real Redis into the cluster at `address`, and then compares the two after a further write."""
+    for database in ("redis-0", "redis-3"):  # The old backup has left these sharded, and a follower needs pinned ones.
+        Shell(Path.cwd())("namespace", "drop", database, "--yes", "--endpoints", address, "--timeout", "120s")
+    with running_source() as source:
+        source.call("SET", "copied", "v")
+        with following(source.url, address, "-o", "json") as follower:
+            follower.wait_for("in sync")
+            follower.finish()
+        source.call("SET", "missed", "v")
+        verified = CliRunner().invoke(main, ["import", source.url, "--verify", "--endpoints", address, "-o", "json"])
+    (followed,) = [line for line in follower.lines if line.startswith("{")]
+    printed = {"import URL --follow": followed, "import URL --verify": verified.stdout}
+    return {line: shape_of(json.loads(text)) for line, text in printed.items()}
 
 
 def _describe_dev(shell: Shell) -> Baseline:
