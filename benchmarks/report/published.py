@@ -53,7 +53,7 @@ from benchmarks.overview.workloads import (
     WITH_LEASES,
     WORKLOADS,
 )
-from benchmarks.report import many_keys
+from benchmarks.report import many_keys, recovery
 from benchmarks.report.drawing import Chart, Line, write_svg
 from benchmarks.report.tables import markdown_table
 
@@ -68,6 +68,8 @@ PAGES = (
     TOP / "README.md",
     TOP / "docs/reference/performance.md",
     TOP / "docs/reference/benchmark-conditions.md",
+    TOP / "docs/how-to/operations/capacity.md",
+    TOP / "docs/explanation/when-not-to-use.md",
     TOP / "benchmarks/TARGETS.md",
 )
 CHART = TOP / "docs/images/cost-by-size.svg"
@@ -443,13 +445,15 @@ def draw(found: Results, path: Path) -> Path | None:
     return path
 
 
-MANY_KEYS_BLOCKS: dict[str, Callable[[Results], str]] = {
+OTHER_BLOCKS: dict[str, Callable[[Results], str]] = {
     "many_keys_restart": lambda _: many_keys.restart_table(),
     "many_keys_peers": lambda _: many_keys.peers_table(),
     "many_keys_memory": lambda _: many_keys.memory_table(),
     "many_keys_speed": lambda _: many_keys.speed_table(),
+    "recovery_steps": lambda _: recovery.steps_table(),
+    "tested_sizes": lambda _: recovery.tested_sizes_table(),
 }
-"""The parts that come from the result file of `make bench-many-keys`."""
+"""The parts that come from the result files of `make bench-many-keys` and `make bench-recovery`."""
 BLOCKS: dict[str, Callable[[Results], str]] = {
     "size": size_table,
     "recovery": recovery_table,
@@ -471,7 +475,7 @@ BLOCKS: dict[str, Callable[[Results], str]] = {
     "cold": cold_table,
     "headlines": headline_table,
     "origin": origin,
-    **MANY_KEYS_BLOCKS,
+    **OTHER_BLOCKS,
 }
 """The function that writes each generated part of a page, by the name in its marker. The name `chart` is the image."""
 
@@ -485,7 +489,7 @@ def objections(found: Results) -> list[str]:
 def report(found: Results) -> str:
     """Returns all tables, the objections and the warnings of a run, for the terminal."""
     only_collections = found and not any(each.name in found for each in OVERVIEW)
-    left_out = ("cold", "headlines", "origin", "recovery", *MANY_KEYS_BLOCKS, "targets" if only_collections else "")
+    left_out = ("cold", "headlines", "origin", "recovery", *OTHER_BLOCKS, "targets" if only_collections else "")
     tables = [table(found) for name, table in BLOCKS.items() if name not in left_out]
     shares = {name: median_of(each.others_cpu_share for each in result.measurements) for name, result in found.items()}
     notes = objections(found) + [
