@@ -51,8 +51,10 @@ ELSEWHERE = frozenset(
     | {"RedisStreamBroker", "RedisStreamSentinelBroker", "min_idle_time", "claim_min_idle_time"}
     | {"visit.rb", "grpc.per_rpc_retry_buffer_size", "crash.log", "loading_loaded_perc", "loading_eta_seconds"}
     | {"Any", "Decimal", "Depends", "SecretStr", "StrEnum", "TYPE_CHECKING", "ZoneInfo"}
+    | {"DialerRetries", "MaxRetries", "ClusterStateReloadInterval", "NODE_EXTRA_CA_CERTS"}
+    | {"etcd.json", "shop.old", "DATA_DIR", "THE_JOB", "THE_ID"}
 )
-"""Names of others, and of files that are made later."""
+"""Names of other software, placeholders, and the names of things that an example creates."""
 
 FENCE = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 SPAN = re.compile(r"(?<!`)`([^`\n]+)`(?!`)")
