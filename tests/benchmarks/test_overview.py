@@ -191,8 +191,8 @@ def test_a_cycle_ends_only_with_a_new_checkpoint_of_the_data_shard(tmp_path: Pat
 
 def test_every_block_of_the_pages_is_written_from_the_results() -> None:
     """With a whole run, the pages show every workload's figures and the chart, and nothing is left as not measured."""
-    readme, performance, conditions, *_, targets = (published.filled(page, whole_run()) for page in published.PAGES)
-    text = readme + performance + conditions + targets
+    readme, performance, conditions, *others = (published.filled(page, whole_run()) for page in published.PAGES)
+    text = "".join((readme, performance, conditions, *others))
     assert {*published.BLOCKS, "chart"} == {each[1] for each in published.BLOCK.findall(text)}
     assert published.NOTHING not in text
     assert NOT_MEASURED not in text

@@ -461,7 +461,7 @@ def test_state_near_its_limit_refuses_what_adds_to_it(monkeypatch: pytest.Monkey
     assert isinstance(nodes.ask(leader, Delete(mine), stamp=stamp).result, WriteResult)
     assert leader.leads()
     assert leader.engine.leader_transfers.accepts_leadership
-    (problem,) = [p for p in administer(nodes, leader.administration.cluster()).problems if "refuses" in p]
+    (problem,) = [p for p in administer(nodes, leader.administration.cluster()).problems if "rejects" in p]
     assert "storage.shard_bytes_max" in problem
     taken[SHARD] = 860
     nodes.tick(10)

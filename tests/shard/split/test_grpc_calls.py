@@ -158,7 +158,7 @@ def test_drop_returns_when_both_children_know_it() -> None:
     nodes, number = with_namespace()
     at_last_step(nodes)
     open_children_at_poll(nodes, 6)
-    assert "namespace n is dropped" == administer(nodes, admin_of(nodes).drop("n"))
+    assert "namespace n was dropped" == administer(nodes, admin_of(nodes).drop("n"))
     assert [True, False, False] == [number in nodes.machine(each).namespaces.shares for each in (SHARD, LOWER, UPPER)]
 
 
@@ -181,7 +181,7 @@ def test_drop_waits_for_a_shard_that_learns_of_it_late(monkeypatch: pytest.Monke
 
     monkeypatch.setattr(InternalProposals, "propose", propose_late)
     monkeypatch.setattr(QuotaAllocator, "tick", lambda _: None)
-    assert "namespace n is dropped" == administer(nodes, admin_of(nodes).drop("n"))
+    assert "namespace n was dropped" == administer(nodes, admin_of(nodes).drop("n"))
     assert number not in nodes.machine(SHARD).namespaces.shares
 
 
