@@ -7,6 +7,7 @@ reading, overwriting and deleting the keys, so the new release builds its indexe
 import hashlib
 import math
 import os
+import signal
 import subprocess
 import sys
 import time
@@ -289,6 +290,8 @@ def test_kills_and_power_cuts_during_the_upgrade_lose_nothing(
     random = Random(1)
 
     def cut_power(*, staying_down: Node | None = None) -> None:
+        for node in cluster.nodes:
+            node.send(signal.SIGSTOP)  # Otherwise a node could see its disk fail, which it cannot in a real power cut.
         for disk in disks:
             disk.write_back_some("**/data.mdb", random)
         for disk in disks:
