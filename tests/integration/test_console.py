@@ -207,7 +207,7 @@ def test_a_rolling_restart_looks_like_maintenance_and_the_charts_keep_their_hist
         browser.photograph("restarted")
         cluster.nodes[2].kill()
         browser.wait_for("#summary", "Unhealthy")
-        browser.wait_for("#findings", "start it")
+        browser.wait_for("#findings", "start the node")
 
 
 @pytest.mark.parametrize(("width", "scheme"), [(1360, "light"), (400, "dark")])
