@@ -369,6 +369,9 @@ def headline_table(found: Results) -> str:
 
 def cold_table(_: Results) -> str:
     """Returns the table of `make bench-cold`, which has a result file of its own."""
+    found = {(each["load"], each["system"]): each for each in json.loads(COLD.read_text())["workloads"]}
+    loads = ("GET", "SET", "pipelined SET", "HGET", "HSET")
+    figures = {load: (found[load, RAFTCACHE], found[load, "Kvrocks"]) for load in loads}
     rows = [
         (
             load,
@@ -376,7 +379,7 @@ def cold_table(_: Results) -> str:
             f"**{number(both[0]['keys/s'] / both[1]['keys/s'])}**",
             *(f"{number(each['hot key, ms'])} ms" for each in both),
         )
-        for load, both in _cold_loads("GET", "SET", "pipelined SET", "HGET", "HSET").items()
+        for load, both in figures.items()
     ]
     head = (
         "Keys per second",
@@ -387,12 +390,6 @@ def cold_table(_: Results) -> str:
         "Hot key latency, Kvrocks",
     )
     return _table(head, rows)
-
-
-def _cold_loads(*loads: str) -> dict[str, tuple[dict[str, float], dict[str, float]]]:
-    """Returns the published figures of raftcache and of Kvrocks for each of these loads on cold data."""
-    found = {(each["load"], each["system"]): each for each in json.loads(COLD.read_text())["workloads"]}
-    return {load: (found[load, RAFTCACHE], found[load, "Kvrocks"]) for load in loads}
 
 
 def origin(found: Results) -> str:
