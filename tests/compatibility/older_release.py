@@ -9,6 +9,8 @@ from tests.framework.sources import TOP
 
 INCOMPATIBILITY_EVENTS = ("replicas_differ", "replica_stopped", "bad_request_from_node", "request_failed")
 """The events that a node logs if it does not agree with a node of the other release."""
+HARMFUL_EVENTS = (*INCOMPATIBILITY_EVENTS, "damage_found", "expiry_index_damaged", "state_lost", "data_quarantined")
+"""A replica that cannot read its files gets the data from the others, so only these events would show it."""
 
 
 def _git(*words: str) -> bytes:

@@ -26,7 +26,7 @@ from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.client.model.options import DEFAULT_TIMEOUT_SECONDS
 from raftcache.formats import feature_level
 from tests.compatibility import sample_data
-from tests.compatibility.older_release import INCOMPATIBILITY_EVENTS
+from tests.compatibility.older_release import HARMFUL_EVENTS
 from tests.framework.cli.shell import Shell
 from tests.framework.deployments import load
 from tests.framework.processes.background_clients import BackgroundClient, Counting
@@ -48,8 +48,6 @@ PATIENT_SECONDS = 300.0
 DISK_BYTES = 8 << 30
 EXPIRING_KEYS = 5000
 EVICTED_KEYS = 10_000
-HARMFUL_EVENTS = (*INCOMPATIBILITY_EVENTS, "damage_found", "expiry_index_damaged", "state_lost", "data_quarantined")
-"""A replica that cannot read its files gets the data from the others, so only these events would show it."""
 
 
 class ChangingKeys(BackgroundClient):

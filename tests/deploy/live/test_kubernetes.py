@@ -21,6 +21,7 @@ from tests.framework.deployments.scenario import (
     LOAD,
     clients_writing,
     documented,
+    node_ids,
     run_scenario,
     start_s3,
     wait_until_healthy,
@@ -142,17 +143,18 @@ def test_the_previous_release_is_upgraded_rolled_back_and_upgraded_again(
     def versions_and_level(step: str) -> tuple[set[str], int]:
         """Also asserts that no node has crashed, or has come back without its data."""
         status = wait_until_healthy(sandbox, step)
-        assert node_ids == [node["node"] for node in status["nodes"]]
+        assert first_ids == node_ids(status)
         for name, pod in release.objects("pods", "server").items():
             assert {0} == {each["restartCount"] for each in pod["status"]["containerStatuses"]}
-            assert not re.search("state_lost|damage_found|replicas_differ", sandbox.run(f"kubectl logs {name}"))
+            log = sandbox.run(f"kubectl logs {name}")
+            assert [] == [event for event in older_release.HARMFUL_EVENTS if event in log]
         return {node["version"] for node in status["nodes"]}, status["feature_level"]
 
     release.chart = str(chart)
     release.install()
     release.chart = CHART
     secrets = release.secrets()
-    node_ids = [node["node"] for node in wait_until_healthy(sandbox, "the installation")["nodes"]]
+    first_ids = node_ids(wait_until_healthy(sandbox, "the installation"))
     sandbox.run(f"{LOAD} fill grpc")
     versions, level = versions_and_level("the filling")
     assert ({older}, True) == (versions, level < feature_level.NEWEST)

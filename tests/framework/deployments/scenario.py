@@ -76,13 +76,13 @@ def run_scenario(sandbox: Sandbox, deployment: Deployment) -> None:
     size = len(first["nodes"])
     with clients_writing(sandbox, "the rolling restart"):
         deployment.restart()
-        assert _node_ids(first) == _node_ids(wait_until_healthy(sandbox, "the rolling restart"))
+        assert node_ids(first) == node_ids(wait_until_healthy(sandbox, "the rolling restart"))
     with clients_writing(sandbox, "the loss of a volume"):
         deployment.lose_volume()
         wait_until_healthy(
             sandbox,
             "the loss of a volume",
-            lambda now: len(now["nodes"]) == size and _node_ids(now) != _node_ids(first),
+            lambda now: len(now["nodes"]) == size and node_ids(now) != node_ids(first),
         )
     with clients_writing(sandbox, "the growth"):
         deployment.grow()
@@ -101,7 +101,8 @@ def run_scenario(sandbox: Sandbox, deployment: Deployment) -> None:
     assert "are lost: ['load:0']" in sandbox.attempt(f"{LOAD} check grpc").stderr
 
 
-def _node_ids(status: Status) -> set[str]:
+def node_ids(status: Status) -> set[str]:
+    """Returns the IDs of the nodes. A node that has lost its data comes back with a new one."""
     return {node["node"] for node in status["nodes"]}
 
 
