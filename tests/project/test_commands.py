@@ -6,15 +6,19 @@
 import ast
 import re
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
+from itertools import pairwise
 from pathlib import Path
 
 import click
 import pytest
 
+from raftcache.catalog.settings import SETTINGS
 from raftcache.cli import main
+from raftcache.cli.help.topics import find_topics
 from raftcache.cli.suggestions import SYNONYMS
 from raftcache.cli.toolkit.options import SHARED_FLAGS, SHARED_OPTIONS
+from raftcache.config.load import section_fields, section_names
 from tests.framework.cli.command_tree import ALL
 
 TOP = Path(__file__).parents[2]
@@ -25,6 +29,8 @@ BARE = re.compile(r"""(?:^ *|[:|;&$] +|-- |["'(>]|bin/|  )raftcache (?=([a-z-][^
 PROSE = re.compile(r"(is|has|does|and|as|with|relies|speaks|reads|syncs|checks|development)\b")
 """How sentences about the product go on after its name. Add a word if a sentence is mistaken for a command."""
 END = re.compile(r"""\s[|<>&#(]|[;)"'<]|[.,:](\s|$)|\s\s| -- """)
+WORD = re.compile(r"[a-z][a-z0-9_.-]*")
+"""Matches a name, but no placeholder such as NAME."""
 
 
 def texts(source: str) -> Iterator[str]:
@@ -82,6 +88,28 @@ def exists(line: str) -> bool:
     return True
 
 
+def unknown_arguments(line: str) -> list[str]:
+    """Returns the settings, help topics and choices of options that `line` names although they do not exist."""
+    words = line.split()
+    path = max((each for each in ALL if each == tuple(words[: len(each)])), key=len, default=())
+    allowed: dict[str, Container[str]] = {
+        name: list(map(str, option.type.choices))
+        for option in ALL.get(path, main).params
+        for name in option.opts
+        if isinstance(option.type, click.Choice)
+    }
+    if path == ("cluster", "set"):
+        allowed["set"] = SETTINGS
+    elif path == ("help",):
+        allowed["help"] = {*find_topics(), "topics", *(each[0] for each in ALL)}
+    elif words[:1] in (["serve"], ["config"]):
+        allowed["--set"] = [f"{section}.{key}" for section in section_names() for key in section_fields(section)]
+    pairs = pairwise(line.replace("=", " ").split())
+    return [
+        word for before, word in pairs if before in allowed and WORD.fullmatch(word) and word not in allowed[before]
+    ]
+
+
 def test_every_named_command_exists() -> None:
     """This covers hints, findings, help, the console, alerts, the Helm chart, units and compose files."""
     listed = subprocess.check_output(
@@ -91,11 +119,11 @@ def test_every_named_command_exists() -> None:
     for name in listed.splitlines():
         source = (TOP / name).read_text()
         if name.endswith(".md"):
-            source = without_prose_subjects(source)
+            source = re.sub(r" *\\\n *", " ", without_prose_subjects(source))
         for text in texts(source) if name.endswith(".py") else [source]:
             found |= {(name, line) for line in commands_in(text)}
     assert len(found) > 1000, "the canary: commands are found"
-    assert [] == sorted(each for each in found if not exists(each[1]))
+    assert [] == sorted(each for each in found if not exists(each[1]) or unknown_arguments(each[1]))
 
 
 @pytest.mark.parametrize(
@@ -112,6 +140,14 @@ def test_every_named_command_exists() -> None:
 def test_a_named_command_that_does_not_exist_is_noticed(source: str) -> None:
     """The canary of the test above."""
     assert not all(exists(line) for text in texts(source) for line in commands_in(text))
+
+
+@pytest.mark.parametrize(
+    "line", ["cluster set sugar on", "help sugar", "serve --set node.sugar=2", "namespace set NAME --evict sugar"]
+)
+def test_an_argument_that_does_not_exist_is_noticed(line: str) -> None:
+    """The canary for the arguments of a command."""
+    assert unknown_arguments(line)
 
 
 def test_only_code_in_a_document_is_taken_for_a_command() -> None:
