@@ -2,20 +2,25 @@
 
 import ast
 import re
+import subprocess
+import tomllib
+from operator import attrgetter
 from pathlib import Path
 
 import pytest
 
-from raftcache.catalog.settings import PUBLIC_SETTINGS, SETTINGS, defaults_as_text
+from raftcache.catalog.settings import DEFAULTS, PUBLIC_SETTINGS, SETTINGS, defaults_as_text
 from raftcache.cli.cluster.settings import set_
 from raftcache.config.load import load, parse_assignment, public_fields, section_fields, section_names
-from raftcache.config.settings import SettingType, setting_of
+from raftcache.config.settings import Config, SettingType, setting_of
 from raftcache.errors import ConfigError
 
 TOP = Path(__file__).parents[2]
 PUBLIC = [*(f"{section}.{key}" for section, items in public_fields().items() for key in items), *PUBLIC_SETTINGS]
 ALL = [*(f"{section}.{key}" for section in section_names() for key in section_fields(section)), *SETTINGS]
 INTERNAL = re.compile(rf"\b(?:{'|'.join(re.escape(name) for name in ALL if name not in PUBLIC)})\b")
+UNITS = {"%": 1, "ms": 1, "s": 1000, "seconds": 1000, "minutes": 60_000, "KiB": 2**10, "MiB": 2**20, "GiB": 2**30}
+"""The units of the documents, each as a multiple of the unit in which a setting is stored."""
 
 
 def test_the_reference_lists_at_most_65_settings() -> None:
@@ -30,6 +35,41 @@ def test_no_document_or_deployment_names_an_internal_setting() -> None:
     patterns = ("README.md", "SECURITY.md", "docs/**/*.md", "deploy/**/*.yaml", "deploy/*.toml", "proto/**/*.proto")
     paths = [path for pattern in patterns for path in TOP.glob(pattern)]
     assert [] == [(path.name, name) for path in paths for name in INTERNAL.findall(path.read_text())]
+
+
+def test_settings_files_in_documents_have_settings_that_exist() -> None:
+    """No test executes a `toml` block, and a node does not start with an unknown setting."""
+    text = "".join(path.read_text() for path in TOP.glob("docs/**/*.md"))
+    files = map(tomllib.loads, re.findall(r"(?ms)^```toml\n(.*?)^```$", text))
+    named = {f"{section}.{key}" for file in files for section, keys in file.items() for key in keys}
+    assert "node.data_dir" in named
+    assert set() == named - set(PUBLIC)
+
+
+def test_documents_name_environment_variables_that_exist() -> None:
+    """A misspelled variable is ignored without an error, unless it has the form of a setting."""
+    used = subprocess.check_output(["git", "grep", "-ohw", "RAFTCACHE_[A-Z_]*", ":!*.md"], cwd=TOP, text=True).split()
+    settings = [f"RAFTCACHE_{name.replace('.', '__').upper()}" for name in PUBLIC]
+    named = {
+        name for path in TOP.glob("docs/**/*.md") for name in re.findall(r"RAFTCACHE_\w*[A-Z]\b", path.read_text())
+    }
+    assert "RAFTCACHE_NODE__NAME" in named
+    assert set() == named - {*used, *settings}
+
+
+def test_a_default_in_a_sentence_is_that_of_the_setting() -> None:
+    """It finds forms such as "`heal.after` (10 minutes by default)", but not the default of a multiple of a setting."""
+    text = " ".join(word for path in TOP.glob("docs/**/*.md") for word in path.read_text().split())
+    stated = re.findall(
+        r"(?<!times )(?<!\u00d7 )`(\w+\.[\w.-]+)`(?: setting)?(?: \(|, |, which is )(\d+) ?(\S+) by default", text
+    )
+    assert len(stated) > 5
+    for name, number, unit in stated:
+        if name in SETTINGS:
+            default = getattr(DEFAULTS, SETTINGS[name].field)
+        else:
+            default = attrgetter(name)(Config())
+        assert default == int(number) * UNITS[unit], name
 
 
 @pytest.mark.slow
