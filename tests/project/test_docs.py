@@ -9,6 +9,7 @@ import ast
 import builtins
 import re
 import shlex
+import subprocess
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
@@ -127,13 +128,9 @@ def test_every_document_is_in_the_sidebar_once() -> None:
 
 
 def test_every_document_that_code_mentions_is_there() -> None:
-    """Error messages send people to documents."""
-    sources = [
-        *TOP.glob("raftcache/**/*.py"),
-        *TOP.glob("proto/**/*.proto"),
-        *TOP.glob("tests/**/*.py"),
-        TOP / "Makefile",
-    ]
+    """Comments in code, clients and deployment files send people to documents."""
+    listed = subprocess.check_output(["git", "grep", "-IlF", "--untracked", ".md", ":!*.md"], cwd=TOP, text=True)
+    sources = [TOP / name for name in listed.splitlines()]
     missing = {
         f"{path.relative_to(TOP)}: {mention}"
         for path in sources
