@@ -200,7 +200,7 @@ def test_pass_that_new_keys_outrun_still_checks_the_sum(monkeypatch: pytest.Monk
         schedule(lambda: resumed.append(1))
         nodes.run()
     assert (1, True) == (len(findings(node)), "state_lost" in node.observer.names())
-    assert "outdated versions" not in str(node.observer.of("damage_found"))
+    assert f"slot {slot_of(b'a')} has 1 records" in str(node.observer.of("damage_found"))
 
 
 @pytest.mark.slow
