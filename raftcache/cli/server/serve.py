@@ -67,7 +67,7 @@ FLAGS = {
     "--ready-file",
     type=click.Path(path_type=Path, dir_okay=False),
     metavar="FILE",
-    help="Write the node's addresses to this file as JSON once it is listening.",
+    help="Write the node's addresses to this file as JSON once it is listening, and remove it on exit.",
 )
 def serve(
     config_path: Path | None,
@@ -124,6 +124,11 @@ def serve(
         # A restart does not help if the data directory is a stale copy, or belongs to another cluster or release.
         code = ExitCode.USAGE if isinstance(error, IdentityMismatch | UnsupportedVersion) else ExitCode.FAILURE
         raise CliError(error.message, code=code) from error
+    finally:
+        if ready_file is not None:
+            # A script that starts the node again looks for the file before the new process can remove it.
+            with contextlib.suppress(OSError):
+                ready_file.unlink()
 
 
 def _run_alone(config: "Config", ready_file: Path | None) -> None:

@@ -423,6 +423,7 @@ def test_a_node_with_tls_is_served_made_a_cluster_and_used(shell: Shell, run: Ru
         process.send_signal(signal.SIGTERM)
         status, errors = ended(process)
     assert 0 == status, errors
+    assert not ready_file.exists()
 
 
 @pytest.mark.slow
