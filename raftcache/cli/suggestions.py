@@ -69,6 +69,7 @@ SYNONYMS: dict[str, tuple[str, ...]] = {
     "debug recover": ("recover",),
     "debug verify": ("verify",),
     "dev": ("demo", "stop", "kill", "ps", "logs"),
+    "dev ps": ("dev status",),
     "shell": ("cli", "repl", "console", "interactive"),
     "help": ("man", "doc", "docs"),
     "help membership": ("grow-and-shrink", "replica-count", "node-lost", "stuck-change"),

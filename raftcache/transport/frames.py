@@ -200,7 +200,7 @@ class FrameParser:
         if magic != MAGIC:
             raise ProtocolError(
                 f"a frame begins with {magic:#04x}, not {MAGIC:#04x}: this is not a raftcache peer port, "
-                "or one side speaks TLS and the other does not"
+                "or one side speaks TLS and the other does not; use the port of `listen.peer`, which is 7401 by default"
             )
         if version > FRAME_VERSION:
             raise UnsupportedVersion(

@@ -381,7 +381,8 @@ class OutboundLink:
         if connection is not self._connection:
             return
         if self.state is LinkState.DIALING:
-            self.dialer.fail(error or Unavailable("the connection was closed before the handshake was done"))
+            problem = "the connection was closed before the handshake was done; check that this is a node's peer port"
+            self.dialer.fail(error or Unavailable(problem))
             return
         self._connection = None
         if error is not None or not self.error:

@@ -22,6 +22,7 @@ from tests.framework.cli.shell import Run
         ("user create ada", "auth user add"),
         ("namespace rm pages", "namespace drop"),
         ("cluster status", "status"),
+        ("dev status", "dev ps"),
         ("snapshot save backups", "backup save"),
         ("leader transfer 1", "shard transfer-leader"),
         ("log dump data", "debug log"),

@@ -496,11 +496,11 @@ def _print_restored(archive: "BackupArchive", outcomes: Iterator["RestoredNamesp
     restored = []
     for each in outcomes:
         outcome = (
-            f"is restored, with {plural(each.keys, 'key')}"
+            f"was restored with {plural(each.keys, 'key')}"
             if each.keys
             else "is unchanged, because there were no keys to restore"
         )
-        note(f"{each.namespace} {outcome}; {each.expired:,} had expired")
+        note(f"namespace {each.namespace} {outcome}; {each.expired:,} had expired")
         if old := each.replaced_namespace:
             note(f"the replaced keys are in {old}; when you no longer need them: raftcache namespace drop {old}")
         restored.append(each)

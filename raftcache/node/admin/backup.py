@@ -237,7 +237,8 @@ class BackupAdmin:
         if spec.stage is RestoreStage.DONE:
             # Success would tell somebody who wants to undo a wrong delete that the keys are back.
             raise PreconditionFailed(
-                f"this backup has already been restored, and the cluster is open; nothing was changed. {_NEW_CLUSTER_ADVICE}"
+                "this backup has already been restored, and the cluster is serving clients; nothing was changed. "
+                f"{_NEW_CLUSTER_ADVICE}"
             )
         if metadata.auth.enabled or spec.was_open:
             await self._await_all_nodes(metadata)

@@ -73,8 +73,12 @@ class NamespaceAdmin:
                 )
             shards = [((slot, slot + 1),)]
 
+        existed = False
+
         def with_new(old: NamespaceList) -> NamespaceList:
-            by_default = settings.pinned is None and name not in old.by_name
+            nonlocal existed
+            existed = name in old.by_name
+            by_default = settings.pinned is None and not existed
             change = self._updater.supported(name, settings)
             return old.with_new(name, replace(change, pinned=pinned_by_default) if by_default else change, shards)
 
@@ -84,8 +88,9 @@ class NamespaceAdmin:
         if slot is not None and slot != pinned_slot(number):
             raise PreconditionFailed(f"namespace {name} exists, and is pinned to another slot")
         where = f", pinned to shard {min(self._shards_of(number))}" if is_pinned(number) else ""
+        outcome = "already exists with these settings" if existed else "was created"
         return await self._wait_until_propagated(
-            listed, [namespace], f"namespace {name} was created{where}{_policy_note(namespace, settings)}"
+            listed, [namespace], f"namespace {name} {outcome}{where}{_policy_note(namespace, settings)}"
         )
 
     async def change(self, name: str, change: NamespaceChange, before_loss: Callable[[], None] = lambda: None) -> str:

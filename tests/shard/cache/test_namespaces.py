@@ -101,6 +101,11 @@ def test_every_kind_of_request_stays_in_its_namespace() -> None:
     assert (1, 1) == (cluster.info().hits, cluster.info().misses)
 
 
+def test_creating_a_namespace_again_says_that_it_exists() -> None:
+    """Otherwise the response reads as if the namespace had been emptied."""
+    assert "namespace ours already exists with these settings" == Cluster().admin("create", NamespaceChange())
+
+
 def test_a_value_that_ends_like_a_namespace_names_none() -> None:
     """The fast decoder does not mistake the end of a value for a namespace field."""
     cluster = Cluster()
