@@ -127,6 +127,14 @@ def test_every_document_is_in_the_sidebar_once() -> None:
     assert sorted(str(path.relative_to(TOP)) for path in TOP.glob("docs/**/*.md")) == sorted(entries)
 
 
+def test_repeating_a_documented_command_does_not_erase_a_secret() -> None:
+    """The shell empties the file before the command can refuse to create the same secret again."""
+    saves_secret = re.compile(r"(--generate-password|token create|keygen)\b.* > ")
+    pages = [path.read_text().splitlines() for path in TOP.glob("docs/**/*.md")]
+    lines = [line for page in pages if "umask 077; set -o noclobber" not in page for line in page]
+    assert {True} == {"noclobber" in line for line in lines if saves_secret.search(line)}
+
+
 def test_every_document_that_code_mentions_is_there() -> None:
     """Comments in code, clients and deployment files send people to documents."""
     listed = subprocess.check_output(["git", "grep", "-IlF", "--untracked", ".md", ":!*.md"], cwd=TOP, text=True)

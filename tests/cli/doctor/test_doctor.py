@@ -1,6 +1,7 @@
 """`raftcache events`, `doctor` and `debug bundle`."""
 
 import json
+import re
 import shutil
 import socket
 from dataclasses import replace
@@ -15,7 +16,7 @@ from raftcache.admin.v1 import admin_pb2, auth_pb2
 from raftcache.cli.cluster import events
 from raftcache.cli.doctor.access_checks import access_results
 from raftcache.cli.doctor.checks import FAILURE, OK, WARNING, ExaminedNode, report_text, run_checks
-from raftcache.cli.doctor.collect import _check_status, _examine_all
+from raftcache.cli.doctor.collect import CHECK_OF_NOTICE, _check_status, _examine_all
 from raftcache.cli.doctor.refusal_checks import check_refusals
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.config.settings import Config, TelemetrySection, TlsSection
@@ -24,6 +25,7 @@ from raftcache.telemetry.facts import NodeFacts
 from tests.framework.cli.fake_admin import FakeAdmin, small_cluster
 from tests.framework.cli.shell import Run
 from tests.framework.processes.cluster import running, wait_until
+from tests.framework.sources import TOP
 
 SETTINGS = reported_settings(Config())
 SOUND = NodeFacts(
@@ -135,6 +137,15 @@ def test_doctor_tries_the_ports_of_every_process(run: Run, tmp_path: Path) -> No
         port = taken.getsockname()[1]
         settings = ("node.processes=2", f"node.data_dir={tmp_path}", f"listen.client=127.0.0.1:{port - 20}")
         assert f"cannot listen on 127.0.0.1:{port}" in run("doctor", *(f"--set={each}" for each in settings)).stdout
+
+
+def test_the_troubleshooting_guide_explains_every_check() -> None:
+    """An operator looks up the name that the doctor prints."""
+    code = "".join(path.read_text() for path in TOP.glob("raftcache/cli/doctor/*.py"))
+    checks = {*re.findall(r'CheckResult\(\s*"(\w+)"', code), *CHECK_OF_NOTICE.values()}
+    guide = (TOP / "docs/how-to/troubleshooting/troubleshooting.md").read_text()
+    assert "disk" in checks
+    assert set() == checks - set(re.findall(r"(?m)^\| (\w+) \|", guide))
 
 
 def test_the_innermost_mount_counts(tmp_path: Path) -> None:
