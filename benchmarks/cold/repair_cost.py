@@ -211,6 +211,12 @@ class Repairs:
         record.figure("damage: slowest successful request, ms", max(reads_ns + writes_ns, default=0) // 10**6)
         record.figure("damage: snapshots", len(cluster.snapshots()) - snapshots)
         self._require_none("damage: failed requests", phase.errors.total())
+        # On a slow machine, the random reads miss some values, and a node repairs only the damage that it has found.
+        with record.phase(cluster, "check after the damage") as phase:
+            for port in cluster.ready_ports():
+                perform_all(port, phase, (writes.read([value.number]) for value in values), clients=1)
+            with contextlib.suppress(TimeoutError):
+                cluster.wait_for(lambda: not any(value.is_unrepaired() for value in values), "the repairs")
         self._require_none("damage: values still damaged", sum(value.is_unrepaired() for value in values))
 
 
