@@ -213,11 +213,10 @@ async def test_power_cuts_find_a_missing_sync(tmp_path: Path, bug: str) -> None:
 
     for attempt in range(3):
         results = await played(tmp_path / str(attempt), cut, bug=bug, volume="loop")
-        assert bool(bug) == bool(results.problems), results.problems
-        # The kernel may write some files back by itself. Nodes then notice the loss, and repair it or refuse to serve.
+        # The kernel may write some files back by itself, or all of them. Then no write is lost despite the bug.
         if not bug or LOST in results.rounds[0].counts:
             break
-    assert bool(bug) == (LOST in results.rounds[0].counts)
+    assert bool(bug) == bool(results.problems) == (LOST in results.rounds[0].counts), results.problems
 
 
 @pytest.mark.long
