@@ -57,6 +57,21 @@ def test_a_batch_is_read_as_it_was_written(sizes: list[tuple[int, int, bytes]], 
     )
 
 
+def assert_not_misread(sent: bytes) -> bool:
+    """Asserts that the decoders return None or what protobuf reads. Returns whether any put of a batch was decoded."""
+    if put := fast_decode_put(sent[4:]):
+        assert message_of(*put) == kv_pb2.PutRequest.FromString(sent[4:])
+    found = fast_decode_put_batch(sent)
+    if found is None:
+        return False
+    puts = [
+        message_of(key, value, found.ttl_ms, found.stamp(at, NO_USER))
+        for at, (key, value) in enumerate(zip(found.keys, found.values, strict=True))
+    ]
+    assert puts == [operation.put for operation in kv_pb2.BatchRequest.FromString(sent).operations]
+    return bool(puts)
+
+
 @given(st.lists(st.builds(message_of, KEYS, VALUES, TTLS, st.none() | STAMPS), min_size=1, max_size=4), st.data())
 def test_other_bytes_are_never_misread(puts: list[kv_pb2.PutRequest], data: st.DataObject) -> None:
     """For changed, truncated or extended bytes the decoder returns None or what protobuf reads."""
@@ -69,16 +84,14 @@ def test_other_bytes_are_never_misread(puts: list[kv_pb2.PutRequest], data: st.D
         del sent[at:]
     else:
         sent[at:at] = data.draw(st.binary(min_size=1, max_size=3))
-    found = fast_decode_put_batch(bytes(sent))
-    if found is not None:
-        operations = kv_pb2.BatchRequest.FromString(bytes(sent)).operations
-        assert len(found.keys) == len(operations)
-        for place, operation in enumerate(operations):
-            assert message_of(found.keys[place], found.values[place], found.ttl_ms, found.stamp(place)) == operation.put
-    one = bytes(sent)[4:]
-    put = fast_decode_put(one)
-    if put is not None:
-        assert message_of(*put) == kv_pb2.PutRequest.FromString(one)
+    assert_not_misread(bytes(sent))
+
+
+def test_no_changed_byte_is_misread() -> None:
+    """Most random changes are rejected, so this test tries them all, to reach those that are decoded."""
+    sent = batch_of([message_of(b"key", b"value", 300, SessionStamp(300, 2, 1))] * 2)
+    changed = [sent[:at] + bytes([byte]) + sent[at + 1 :] for at in range(len(sent)) for byte in range(256)]
+    assert sum(map(assert_not_misread, changed)) > 1000
 
 
 def test_put_that_resembles_the_one_before_is_never_misread() -> None:
