@@ -6,7 +6,7 @@ from raftcache.cli.signals import interrupt_on_termination
 from raftcache.cli.toolkit.options import Target, target_options, with_default_timeout
 from raftcache.cli.toolkit.output import Decorated, output_option, show
 from raftcache.cli.upgrade.plan import RollingPlan
-from raftcache.cli.upgrade.runner import RollingRunner, choose_release, fetch_cluster, is_older
+from raftcache.cli.upgrade.runner import RollingRunner, check_no_rollback, choose_release, fetch_cluster, is_older
 
 HOST_SECONDS = 3600.0
 """The default timeout for one host to restart and catch up. It is long because a person may be doing it by hand."""
@@ -65,6 +65,8 @@ def upgrade(
     """
     cluster = fetch_cluster(target)
     plan = RollingPlan(cluster, choose_release(cluster, to), force=force)
+    if to is None:
+        check_no_rollback(cluster, plan.release)
     goes_back = is_older(plan.release, than=choose_release(cluster, None))
     runner = RollingRunner(
         _with_host_timeout(target), plan, command=command, raises_level=not (keep_level or goes_back)

@@ -94,6 +94,21 @@ def choose_release(cluster: Cluster, wanted: str | None) -> str:
     return release
 
 
+def check_no_rollback(cluster: Cluster, release: str) -> None:
+    """Raises `CliError` if an unfinished job moves the cluster to an older release than `release`.
+
+    An upgrade would cancel that job and raise the feature level, after which the rollback cannot be repeated.
+    """
+    for job in cluster.jobs:
+        wanted = job.what.removeprefix("upgrade to ")
+        if wanted != job.what and is_older(wanted, than=release):
+            raise CliError(
+                f"job {job.id} ({job.what}) has not finished; nothing was changed",
+                code=ExitCode.PRECONDITION,
+                hint=f"add `--to {wanted}` to continue that job, or `--to {release}` to cancel it and upgrade instead",
+            )
+
+
 def is_older(release: str, *, than: str) -> bool:
     """Returns whether `release` is older than `than`, by their major, minor and patch numbers."""
     return _version_numbers(release) < _version_numbers(than)

@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from raftcache.admin.v1 import admin_pb2
+from raftcache.catalog.jobs import RollingRestartSpec
 from raftcache.cli.cluster.status_view import Cluster
 from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.cli.upgrade import runner
@@ -142,6 +143,30 @@ def test_command_runs_once_for_each_host_and_then_the_level_is_raised(
     assert ExitCode.OK == result.exit_code
     assert "n1\nn2\nn3\n" == (tmp_path / "ran").read_text()
     assert [admin_pb2.RaiseFeatureLevelRequest()] == changes_of_level(admin)
+
+
+@pytest.mark.parametrize(
+    ("unfinished", "words", "goes_on"),
+    [
+        ("0.5.0", [], False),
+        ("0.5.0", ["--dry-run"], False),
+        ("0.5.0", ["--to", VERSION], True),
+        (VERSION, [], True),
+        ("", [], True),
+    ],
+)
+def test_an_unfinished_rollback_is_abandoned_only_on_purpose(
+    run: Run, admin: FakeAdmin, unfinished: str, words: list[str], goes_on: bool
+) -> None:
+    """An operator who resumes a rollback and forgets `--to` would otherwise raise the feature level for good."""
+    cluster = upgraded(3)
+    cluster.jobs.add(id=7, what=RollingRestartSpec(unfinished, runner=1, paused=True).describe(str))
+    admin.clusters = [cluster]
+    result = run("cluster", "upgrade", *words, "--endpoint", admin.address)
+    if goes_on:
+        assert [admin_pb2.RaiseFeatureLevelRequest()] == changes_of_level(admin)
+    else:
+        assert (ExitCode.PRECONDITION, [], True) == (result.exit_code, admin.changes, "--to 0.5.0" in result.stderr)
 
 
 def test_dry_run_lists_what_is_left(run: Run, admin: FakeAdmin) -> None:
