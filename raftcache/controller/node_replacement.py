@@ -11,7 +11,7 @@ from raftcache.catalog.jobs import JobOrigin
 from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, NodeState
 from raftcache.catalog.node_identity import NodeIdentity
 from raftcache.clock import NS_PER_MS
-from raftcache.errors import IdentityMismatch, RaftCacheError
+from raftcache.errors import IdentityMismatch, PreconditionFailed, RaftCacheError
 from raftcache.model.ids import NodeId
 from raftcache.net.addresses import parse_address
 from raftcache.shard.env import Env
@@ -68,7 +68,13 @@ class NodeReplacement:
                 return replace_node(metadata, old=listed.node, new=found, origin=origin, now_ms=now_ms)
             return metadata
 
-        self._metadata.update(transform, partial(self._invite, found.entry))
+        def on_updated(outcome: ClusterMetadata | RaftCacheError) -> None:
+            if isinstance(outcome, PreconditionFailed):
+                self._report_address_taken(listed, outcome.message)
+            elif isinstance(outcome, ClusterMetadata):
+                self._invite(found.entry, outcome)
+
+        self._metadata.update(transform, on_updated)
 
     def _report_address_taken(self, listed: NodeMetadata, reason: str) -> None:
         """Logs once that another node is at the address of `listed`, unless that member has changed meanwhile."""
@@ -76,13 +82,13 @@ class NodeReplacement:
             self._reported.add(listed.node)
             self._env.observer.event("address_taken", member=listed.name, address=listed.peer_address, reason=reason)
 
-    def _invite(self, entry: NodeMetadata, outcome: ClusterMetadata | RaftCacheError) -> None:
+    def _invite(self, entry: NodeMetadata, metadata: ClusterMetadata) -> None:
         """Invites the new node that `entry` describes to join the cluster, if it is recorded as a member's successor.
-        `outcome` is the updated cluster metadata, or the update's error. A later tick repeats a lost invitation.
+        A later tick repeats a lost invitation.
         """
-        if isinstance(outcome, ClusterMetadata) and is_expected_successor(outcome, entry.node):
-            self._env.observer.event("node_replacing", successor=outcome.display_name(entry.node))
-            address, invitation = parse_address(entry.peer_address), pack_document(outcome)
+        if is_expected_successor(metadata, entry.node):
+            self._env.observer.event("node_replacing", successor=metadata.display_name(entry.node))
+            address, invitation = parse_address(entry.peer_address), pack_document(metadata)
             self._env.rpc.call_address(address, JOIN_CLUSTER, invitation, ignore_response, self._deadline_ns())
 
     def _deadline_ns(self) -> int:

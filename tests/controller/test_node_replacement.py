@@ -8,6 +8,7 @@ from raftcache.catalog.metadata import NodeMetadata
 from raftcache.catalog.node_identity import NodeIdentity
 from raftcache.catalog.settings import DEFAULTS
 from raftcache.errors import PreconditionFailed
+from raftcache.formats.feature_level import BASE
 from raftcache.model.ids import ClusterId
 from raftcache.server.http.readiness import readiness_checks
 from raftcache.shard.rpc.bootstrap import JOIN_CLUSTER
@@ -80,6 +81,17 @@ def test_stranger_at_a_members_address_is_left_alone(nodes: InProcessCluster, na
     nodes.tick(40)
     assert 1 == nodes[1].engine.metadata.epoch
     assert ["n3"] == [event["member"] for event in nodes[1].observer.of("address_taken")]
+
+
+@pytest.mark.slow
+def test_successor_that_cannot_join_is_reported(nodes: InProcessCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A host may be rebuilt from an image of the previous release after the feature level has been raised."""
+    monkeypatch.setattr("raftcache.node.node.NEWEST", BASE)
+    empty_node(nodes, at=nodes[3])
+    nodes.tick(40)
+    assert 1 == nodes[1].engine.metadata.epoch
+    (event,) = nodes[1].observer.of("address_taken")
+    assert "start a newer release" in str(event["reason"])
 
 
 @pytest.mark.slow

@@ -189,6 +189,7 @@ def _describe_silent_node(
         text += f"; it was shut down more than {limit} ago" if restart.is_overdue else "; it was shut down"
     if displaced:
         text += f"; a different node responds at {listed.peer_address}"
+        text += " (if it does not take over, `raftcache events --level warning` shows why)"
     healing = [
         job
         for job in metadata.jobs.values()
