@@ -103,7 +103,8 @@ def test_join_and_status_report_another_name_at_a_members_address() -> None:
     """
     nodes = cluster(spares=0)
     new = empty_node(nodes, name="other", at=nodes[3])
-    assert f"a different node responds at {new.address} (if" in problems(nodes)[0].text
+    advice = "(if it does not take over, `raftcache events --level warning` shows why)"
+    assert problems(nodes)[0].text.endswith(f"a different node responds at {new.address} {advice}")
     assert f"`raftcache node replace n3 {new.address}`" in joined(nodes, new)
 
 
