@@ -3,9 +3,8 @@
 Rules of this file:
 - each section of the configuration file is a frozen dataclass. A field's metadata has its range and its description.
   The loader, the sample file and the documentation read them there, so none of the three can differ from this file;
-- a setting with a description is *public*. Together with the cluster's there are at most 65. One with a docstring
-  instead is *internal*: tests and benchmarks may set it, but it is named only to somebody who has set one. A value that
-  nothing varies is a constant of the module that uses it;
+- a setting with a description is *public*. One with a docstring instead is *internal*: tests and benchmarks may set
+  it, but it is named only to somebody who has set one. A value that nothing varies is a constant of the module that uses it;
 - components take whole sections, and declare no default again. This module is compiled, because every request reads it;
 - the description of a limit says where its number comes from;
 - settings belong to one node, and may differ between nodes during a rolling restart. So the state machine never reads a

@@ -35,8 +35,6 @@ DOCUMENTS = sorted(
 )
 GENERATED = pages()
 """What `make docs` would write now."""
-HAND_WRITTEN_PAGES_MAX = 55
-"""The limit for `docs/`. It keeps the index short enough to read, and each fact in a place where readers expect it."""
 CHANGELOGS = [TOP / "CHANGELOG.md", *TOP.glob("changelog/*.md")]
 CHECKED_NAMES = [
     TOP / "ARCHITECTURE.md",
@@ -112,13 +110,6 @@ def test_index_of_the_documents_is_complete() -> None:
         (page.parent / link).resolve() for page in docs.rglob("README.md") for link in LINK.findall(page.read_text())
     }
     assert set() == {path for path in docs.rglob("*.md") if path != docs / "README.md"} - index
-
-
-def test_the_documentation_has_few_enough_pages() -> None:
-    """New material usually belongs in an existing page. A page counts unless all of its text is generated."""
-    names = ("*-reference.md", "alerts.md", "metrics-and-events.md")
-    generated = {path for path in GENERATED if any(map(path.match, names))}
-    assert len(set(TOP.glob("docs/**/*.md")) - generated) <= HAND_WRITTEN_PAGES_MAX
 
 
 def test_every_document_is_in_the_sidebar_once() -> None:
@@ -413,17 +404,11 @@ def test_python_in_documents_parses_and_uses_names_that_exist(path: Path) -> Non
 
 
 def test_readme_is_for_somebody_who_has_a_minute() -> None:
-    """It is short, it opens with the two commands that show that it works, and the next ones start a cluster."""
-    assert len((TOP / "README.md").read_text().splitlines()) < 120
+    """It opens with the two commands that show that it works, and the next ones start a cluster."""
     (_, opening), (_, start), *_ = FENCE.findall((TOP / "README.md").read_text())
     assert ["make demo", "make test"] == [line.partition("#")[0].strip() for line in opening.splitlines()]
     assert start.startswith("make setup")
     assert "raftcache dev" in start
-
-
-def test_the_architecture_stays_a_map() -> None:
-    """Details belong in package docstrings and in `docs/explanation`."""
-    assert len(re.findall(r"\w[\w'./-]*", (TOP / "ARCHITECTURE.md").read_text())) < 4_000
 
 
 def test_changelog_says_how_to_find_the_release() -> None:

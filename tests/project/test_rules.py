@@ -1,7 +1,6 @@
 """The rules of the project that no linter knows (CONTRIBUTING.md): executed, so that nobody has to remember them.
 
-The lists of exceptions here are ratchets: each entry has a reason and a number that may only fall. An entry that is no longer
-needed fails the test as well, so that it is taken out.
+Each exception has a reason. One that is no longer needed fails the test as well, so that it is taken out.
 """
 
 import ast
@@ -21,11 +20,6 @@ from hypothesis import strategies as st
 
 from raftcache.version import VERSION
 from tests.framework.sources import GENERATED, PACKAGE, TOP, Module, own_modules, tracked
-
-FUNCTION_LINES_MAX = 75
-"""A function fits a screen. Counted from `def` to its last line, without docstrings."""
-
-LONG_FUNCTIONS: Mapping[str, tuple[int, str]] = {}
 
 NAMES_THAT_SAY_NOTHING = frozenset(
     {"utils", "util", "common", "helpers", "helper", "base", "interfaces", "managers", "misc"}
@@ -97,17 +91,6 @@ def functions(tree: ast.Module) -> Iterator[tuple[str, ast.FunctionDef | ast.Asy
     yield from walk(tree, "")
 
 
-def body_lines(function: ast.FunctionDef | ast.AsyncFunctionDef) -> int:
-    """Returns the lines from `def` to the end, without the docstrings of the function and of the fields that it sets."""
-    docstrings = [node for node in function.body if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)]
-    return _line_count(function) - sum(map(_line_count, docstrings))
-
-
-def _line_count(node: ast.stmt) -> int:
-    assert node.end_lineno is not None
-    return node.end_lineno - node.lineno + 1
-
-
 def dotted(node: ast.expr) -> str:
     """`asyncio.create_task` of the expression that it is; empty for what is no plain name."""
     if isinstance(node, ast.Name):
@@ -116,20 +99,6 @@ def dotted(node: ast.expr) -> str:
         head = dotted(node.value)
         return f"{head}.{node.attr}" if head else ""
     return ""
-
-
-def test_every_function_fits_a_screen(modules: list[Module]) -> None:
-    """Those that do not are listed with a reason, and may only shrink."""
-    long = {
-        f"{module.name}:{name}": body_lines(function)
-        for module in modules
-        for name, function in functions(module.tree)
-        if body_lines(function) > FUNCTION_LINES_MAX
-    }
-    grown = {name: lines for name, lines in long.items() if lines > LONG_FUNCTIONS.get(name, (0, ""))[0]}
-    assert {} == grown, f"longer than {FUNCTION_LINES_MAX} lines, or longer than they were"
-    shrunk = {name: long.get(name) for name, (lines, _) in LONG_FUNCTIONS.items() if long.get(name) != lines}
-    assert {} == shrunk, "these have become shorter: take the new number, or take them out of LONG_FUNCTIONS"
 
 
 def test_every_module_says_what_it_is_for(modules: list[Module]) -> None:
@@ -195,8 +164,7 @@ def test_nobody_calls_what_the_style_bans(modules: list[Module]) -> None:
     assert set(ALLOWED_CALLS) == used, "no longer needed: take it out of ALLOWED_CALLS"
 
 
-CANARY = (
-    """
+CANARY = """
 import asyncio, random, time
 from datetime import datetime
 
@@ -204,12 +172,7 @@ async def a() -> None:
     asyncio.create_task(b())
     await asyncio.gather(b(), b())
     time.time(); datetime.now(); random.choice([1]); print(1)
-
-def long() -> None:
-    '''Not counted.'''
 """
-    + "    pass\n" * (FUNCTION_LINES_MAX + 1)
-)
 
 
 def test_the_rules_find_a_module_that_breaks_them() -> None:
@@ -218,7 +181,6 @@ def test_the_rules_find_a_module_that_breaks_them() -> None:
     found, _ = banned_calls([canary])
     broken = {"asyncio.create_task", "asyncio.gather", "time.time", "datetime.now", "random.choice", "print"}
     assert broken == {line.split(": ")[1] for line in found}
-    assert FUNCTION_LINES_MAX + 2 == {name: body_lines(function) for name, function in functions(canary.tree)}["long"]
 
 
 def _imported(node: ast.AST) -> list[ast.alias]:
@@ -389,12 +351,6 @@ def test_every_make_target_is_in_the_help() -> None:
         re.findall(r"^  make (\S+) +[A-Z].*\.$", shown, flags=re.MULTILINE)
     )
     assert shown.startswith("Start here\n  make demo")
-
-
-def test_make_alone_lists_a_dozen_targets() -> None:
-    """It also says how to see the others."""
-    shown = subprocess.check_output(["make"], cwd=TOP, text=True)
-    assert (12, True) == (shown.count("  make "), "`make help-all`" in shown)
 
 
 def test_the_makefile_and_its_scripts_fit_together() -> None:

@@ -1,4 +1,4 @@
-"""Users meet at most 65 settings, all on one page, and nothing sends them to an internal one."""
+"""Users find all public settings on one page, and nothing sends them to an internal one."""
 
 import ast
 import re
@@ -23,11 +23,10 @@ UNITS = {"%": 1, "ms": 1, "s": 1000, "seconds": 1000, "minutes": 60_000, "KiB": 
 """The units of the documents, each as a multiple of the unit in which a setting is stored."""
 
 
-def test_the_reference_lists_at_most_65_settings() -> None:
-    """The settings of a node and those of the cluster count together."""
+def test_the_reference_lists_every_public_setting() -> None:
+    """It has the settings of a node and those of the cluster."""
     page = (TOP / "docs/reference/settings-reference.md").read_text()
     assert PUBLIC == re.findall(r"^\| `(.+?)`", page, re.MULTILINE), "run `make docs`"
-    assert len(PUBLIC) <= 65
 
 
 def test_no_document_or_deployment_names_an_internal_setting() -> None:

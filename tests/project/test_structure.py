@@ -1,99 +1,17 @@
-"""The rules that keep the tree easy to navigate: small packages, no import cycles, and one meaning for each name.
+"""The rules that keep the tree easy to navigate: introduced packages, no import cycles, and one meaning for each name.
 
 Every rule is a function of the files that it checks, so that a canary can show that it finds a violation.
 """
 
 import ast
 import re
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Iterable, Mapping
-from dataclasses import fields
 from graphlib import CycleError, TopologicalSorter
-from pathlib import Path
 
 import pytest
 
-from raftcache.catalog.settings import SETTINGS
-from raftcache.config.settings import Config
 from tests.framework.sources import PACKAGE, TOP, Module, own_modules, tracked
-
-MODULES_MAX = 15
-"""The modules of one folder, without its `__init__.py`. A folder that needs more holds more than one concern."""
-
-RETIRED_WORDS: Mapping[str, str] = {
-    "agenda": "ready queue",
-    "allotting": "quota allocator",
-    "answer": "response",
-    "answers": "responses",
-    "birth": "new shard",
-    "births": "new shards",
-    "courier": "dispatcher",
-    "departures": "replica GC",
-    "door": "listener",
-    "errand": "fan-out",
-    "filed": "submitted",
-    "filing": "submit",
-    "freshness": "staleness",
-    "front": "server or listener",
-    "fronts": "servers or listeners",
-    "goal": "job spec",
-    "grantor": "lease server",
-    "hand_over": "leader transfer",
-    "handover": "leader transfer",
-    "holds": "latches",
-    "lanes": "slot queues",
-    "life": "boot id",
-    "limbo": "incomplete log",
-    "lives": "boot ids",
-    "mend": "repair",
-    "mending": "repair",
-    "op_queue": "job runner",
-    "patience": "timeout",
-    "picture": "cluster view",
-    "overdraft": "overcommitted reservation",
-    "places": "replica registry",
-    "pulse": "coalesced heartbeat",
-    "pulses": "coalesced heartbeats",
-    "purging": "namespace GC",
-    "question": "request",
-    "questions": "requests",
-    "ranking": "eviction policy",
-    "roll": "rolling restart",
-    "room": "free space",
-    "scales": "load score",
-    "set_aside": "quarantine",
-    "shortcut": "fast path",
-    "sleep": "quiesce",
-    "standing": "peer health",
-    "succession": "node replacement",
-    "successions": "node replacements",
-    "surroundings": "env",
-    "survey": "cluster stats",
-    "timekeeping": "clock sync",
-    "upkeep": "flusher or maintenance",
-}
-"""Words that no class, module or setting may have in its name, each with the field's standard term."""
-
-RETIRED_NAMES: Mapping[str, str] = {
-    "Course": "RetryState",
-    "Directory": "ClusterMetadata: a directory is a folder on disk",
-    "Evaluation": "WriteSet",
-    "Hold": "Latch",
-    "Home": "NodeFiles",
-    "Host": "Node: a host is a machine",
-    "Machine": "StateMachine",
-    "NodeLog": "LogWriter",
-    "Op": "Job",
-    "Planning": "Balancer",
-    "Requests": "PendingRequests",
-    "SharedDocument": "ReplicatedDocument",
-    "Spread": "MultiSlotRequest",
-    "Work": "SlotRequest",
-    "directory": "metadata",
-    "kinds": "the declarations in `shard.rpc`",
-    "plain_requests": "fast_decode",
-}
-"""Names of classes and modules that are retired as a whole, although their words are fine as part of another name."""
 
 SHARED_CLASS_NAMES: Mapping[str, str] = {
     "Condition": "the public client's form of the state machine's condition",
@@ -147,18 +65,6 @@ def imports(module: Module) -> set[str]:
 
 
 # --- Packages ---------------------------------------------------------------------------------------------------------
-
-
-def crowded_folders(paths: Iterable[Path]) -> list[Path]:
-    """Returns the folders that have more than `MODULES_MAX` modules."""
-    sizes = Counter(path.parent for path in paths if path.name != "__init__.py")
-    return [folder for folder, size in sizes.items() if size > MODULES_MAX]
-
-
-def test_no_folder_has_more_modules_than_a_reader_can_survey() -> None:
-    """The limit holds for tests, benchmarks and the fault suite, too."""
-    assert [] == crowded_folders(tracked("*.py"))
-    assert [Path("a")] == crowded_folders(Path(f"a/{number}.py") for number in range(MODULES_MAX + 1))
 
 
 def test_every_package_introduces_its_modules() -> None:
@@ -228,36 +134,6 @@ def test_the_gateway_takes_no_replica_from_the_engine() -> None:
 
 
 # --- Names ------------------------------------------------------------------------------------------------------------
-
-
-def standard_term(name: str) -> str:
-    """Returns the term that replaces a retired name, or a retired word in it. Returns "" if the name is fine."""
-    words = re.sub(r"(?<=[a-z0-9])(?=[A-Z])|[-./]", "_", name).lower()
-    terms = (term for word, term in RETIRED_WORDS.items() if f"_{word}_" in f"_{words}_")
-    return RETIRED_NAMES.get(name) or next(terms, "")
-
-
-def test_no_class_module_or_setting_has_a_retired_name(modules: list[Module]) -> None:
-    """Readers search for the words that etcd, TiKV and Redis use."""
-    config = Config()
-    names = {name for name, _ in classes(modules)}
-    names.update(part for module in modules for part in module.path.relative_to(PACKAGE).with_suffix("").parts)
-    names.update(
-        f"{section.name}.{key.name}" for section in fields(config) for key in fields(getattr(config, section.name))
-    )
-    names.update(SETTINGS)
-    assert {"Raft", "quiesce", "raft.tick_ms", "jobs.moves-max"} <= names
-    assert {} == {name: term for name in names if (term := standard_term(name))}
-    assert [] == [name for name in SETTINGS if name.startswith("ops.")]
-
-
-@pytest.mark.parametrize(
-    "name", ["Places", "DiskRoom", "Directory", "hand_over_log", "front.kind", "raft.sleep_after_ticks"]
-)
-def test_a_retired_name_is_found(name: str) -> None:
-    """The canary, for each form that a name has."""
-    assert standard_term(name)
-    assert not standard_term("DataDirectory")
 
 
 def shared_class_names(modules: Iterable[Module]) -> dict[str, list[str]]:

@@ -1,6 +1,7 @@
 """Every Raft message round-trips through the wire format, and malformed bytes are refused."""
 
 import typing
+from random import Random
 
 import pytest
 from hypothesis import given
@@ -122,13 +123,13 @@ def test_damaged_section_decodes_to_something_or_is_refused(
     assert sorted(decoded, key=wire_order) == decode_section(encode(*decoded))
 
 
-@given(st.binary(max_size=300))
-def test_noise_is_refused(noise: bytes) -> None:
-    """Random bytes raise the declared errors and nothing else."""
-    try:
-        decode_section(bytes([SECTION.version]) + noise)
-    except (ProtocolError, UnsupportedVersion):
-        pass
+def test_noise_is_refused() -> None:
+    """Random bytes are no section, whether or not they begin with a plausible count of messages."""
+    draw = Random(1)
+    for head in (bytes([SECTION.version]), encode_head(1)):
+        for size in range(2, 300):
+            with pytest.raises(ProtocolError):
+                decode_section(head + draw.randbytes(size))
 
 
 def test_count_without_bytes_allocates_nothing() -> None:
