@@ -2,7 +2,7 @@
 
 from raftcache.model import ids
 
-VERSION = "0.6.0"
+VERSION = "0.7.0.dev0"
 
 BUILD = "compiled" if ids.__file__.endswith(".so") else "interpreted"
 """"compiled" if mypyc compiled the hot path, to which `ids` belongs, and otherwise "interpreted". Both builds behave

@@ -68,9 +68,9 @@ rule, or they might never agree on a master.
 ANNOUNCED_SHUTDOWNS: Final = 2
 """A release that supports this level announces its shutdowns (`ANNOUNCE_SHUTDOWN`), whatever the cluster's level is."""
 
-NEWEST: int = 2
+NEWEST: int = 3
 """The highest level that this release supports. It is not `Final`, so that compiled tests can make up another."""
-FIRST_RELEASES: Final = {1: "0.5.0", 2: "0.6.0"}
+FIRST_RELEASES: Final = {1: "0.5.0", 2: "0.6.0", 3: "0.7.0"}
 """The oldest release that can run at each feature level. `raftcache cluster upgrade` refuses nodes older than
 `FIRST_RELEASES[BASE]`, so a release that no longer works beside its older predecessors raises that entry.
 """
