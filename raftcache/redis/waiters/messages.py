@@ -50,8 +50,8 @@ class KeyWaiter(Struct, array_like=True):
     revision: int
     """The shard's revision at the client's last attempt. It matters only if `count` is 0."""
     at_once: bool
-    """Whether the leader must wake the client at once, whatever the keys hold. It is set if no attempt of the client's
-    command has reached a leader yet.
+    """Whether the leader must wake the client at once, whatever the keys hold. It is set if the client's command has
+    timed out, or none of its attempts has reached a leader yet.
     """
     waited_ns: int = 0
     """How long the client had waited when its node sent the `WaiterUpdate`."""

@@ -38,4 +38,4 @@ def assert_nothing_waits(servers: RedisServers) -> None:
     for server in running:
         limiter = server.env.limiter
         assert (0, 0, 0) == (limiter.resources.calls.total, limiter.blocked, limiter.resources.buffers.total)
-        assert ({}, {}) == (server._blocked._waiting, server._blocked._timeouts)
+        assert ({}, {}, {}) == (server._blocked._waiting, server._blocked._timeouts, server._blocked._timed_out)

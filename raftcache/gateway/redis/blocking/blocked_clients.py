@@ -12,14 +12,16 @@ A blocking command is a series of *attempts*. Each is an ordinary leader call th
 returns nil if it finds nothing. Between attempts the client is registered at the leader as a *waiter*, through the
 shard's `WaiterFeed`. The leader wakes waiters when their key has elements, and a woken client makes another attempt.
 
-    attempt ─┬─ an element or an error ─► reply ◄─ timeout, CLIENT UNBLOCK, hang-up, lost right, stopping node
+    attempt ─┬─ an element, an error, or nothing after the timeout ─► reply ◄─ CLIENT UNBLOCK, hang-up, lost right
        ▲     └─ nothing, or no leader ──► wait in a `WaiterFeed`
-       └───────────────────────────────── woken
+       └───────────────────────────────── woken, or timed out
 
 Only an attempt removes an element, and its session applies it at most once. A wake-up is merely a hint, so waiters need
 not be replicated: this node registers them again with each new leader. The rules that follow from this are:
 - An attempt that may remove an element is awaited, whatever else ends the command, because the element would otherwise
   be lost. If it is in doubt, the `Dispatcher` repeats it for as long as the client is connected.
+- The absence of a wake-up proves nothing, because the leader may have died or been replaced. So a timeout causes a last
+  attempt, and only that can return nil. Like any other command, it waits for a leader for up to `redis.deadline_ms`.
 - No attempt is sent for a client that has hung up, because nobody would receive the element.
 - Between attempts a client holds no sequence number and does not count as in flight, so idle workers use up no limit on
   calls. That time does not count as latency either.
@@ -49,7 +51,7 @@ A worker sends `BRPOP jobs 5` to a follower while the list is empty.
 6. `on_reply` gets `jobs` and `a`. `_finish` removes the waiter from the feed, and gives the reply to the client.
 
 If the second attempt finds nothing, the client sleeps again and keeps its place among the waiters. If the 5 s end while
-the client sleeps, it gets nil. If they end while the second attempt is in flight, that attempt's outcome decides.
+the client sleeps, it asks the leader to wake it, and gets nil if that attempt finds nothing either.
 """
 
 from collections.abc import Sequence
@@ -82,10 +84,6 @@ from raftcache.redis.runtime.pacing import Steps
 from raftcache.redis.waiters.messages import TICK_NS, WOKEN_ATTEMPTS_MAX, KeyWaiter
 from raftcache.statemachine.model.slots import slot_in, slots_in
 
-FIRST_ANSWER_NS: Final[int] = 500 * NS_PER_MS
-"""How long a blocking command waits for a leader to answer its first attempt, even if its own timeout is shorter.
-Otherwise it could time out with nil although its key has an element.
-"""
 NAMESPACE_ATTEMPTS_MIN: Final = 8
 """Each namespace may have this many attempts beyond `WOKEN_ATTEMPTS_MAX`, which others may use up behind a slow script."""
 WAITED_KEY_BYTES: Final = 512
@@ -111,6 +109,8 @@ class _BlockedAttempt(SlotRequest):
         self.keys = call.keys
         self._blocked = blocked
         self._wait_hint: list[bytes] | None = None
+        self.is_last = blocked.has_timed_out
+        """Whether the command ends with nil if this attempt finds nothing."""
 
     def is_blocking(self) -> bool:
         return True
@@ -164,6 +164,7 @@ class _BlockedCommand(BlockingCommand):
         """What counts this command's current attempt against `WOKEN_ATTEMPTS_MAX`, or None."""
         self.started_ns = owner.env.clock.monotonic_ns()
         self.deadline_ns = self.started_ns + wait.timeout_ms * NS_PER_MS if wait.timeout_ms else 0
+        self.has_timed_out = False
         self._owner = owner
         self._wait = wait
         self._pending = pending
@@ -177,7 +178,7 @@ class _BlockedCommand(BlockingCommand):
         self._idle_since_ns = 0
         """The monotonic time at which the last attempt ended, or 0 while one is in flight."""
         self.final_reply: object = None
-        """The reply with which the command was told to end, such as nil at its timeout, or None. It is sent unless the
+        """The reply with which the command was told to end, such as an error, or None. It is sent unless the
         attempt in flight finds an element.
         """
 
@@ -219,6 +220,8 @@ class _BlockedCommand(BlockingCommand):
         if reply not in _NIL_REPLIES:
             self._finish(EncodedReply(reply))
             return
+        if attempt.is_last and self.final_reply is None:
+            self.final_reply = NULL_ARRAY
         self._answered, self._namespace = True, attempt.delivery.namespace
         if wait_hint:
             self._revision = int(wait_hint[0])
@@ -251,11 +254,10 @@ class _BlockedCommand(BlockingCommand):
 
     def _finish_or_wait(self) -> bool:
         """Ends the command if that is due, or else counts the client as blocked. Returns whether it still waits."""
-        now_ns = self._owner.env.clock.monotonic_ns()
-        if self.final_reply is not None or (self._answered and 0 < self.deadline_ns <= now_ns):
-            self._finish(NULL_ARRAY if self.final_reply is None else self.final_reply)
+        if self.final_reply is not None:
+            self._finish(self.final_reply)
             return False
-        self._idle_since_ns = now_ns
+        now_ns = self._idle_since_ns = self._owner.env.clock.monotonic_ns()
         if not self.is_waiting:
             self._since_ns = now_ns
             self._owner.add_waiting(self)
@@ -303,25 +305,29 @@ class _BlockedCommand(BlockingCommand):
             wait.count,
             wait.group,
             self._revision,
-            not self._answered,
+            self.has_timed_out or not self._answered,
         )
         feed.add(waiter, self._since_ns)
 
     def on_timeout(self) -> None:
-        """Ends the blocking command with nil at its timeout. If no leader has answered it yet, the end is postponed
-        until `FIRST_ANSWER_NS` after its start, because its key may have an element.
-        """
-        env = self._owner.env
-        left_ns = self.started_ns + FIRST_ANSWER_NS - env.clock.monotonic_ns()
-        if self._answered or left_ns <= 0:
-            self.end(NULL_ARRAY)
-        elif self.client.blocking is self:
-            env.loop.call_later(left_ns / NS_PER_SECOND, partial(self.end, NULL_ARRAY))
+        """Makes the command's next attempt its last, and has the leader ask for that attempt."""
+        if self.client.blocking is self and not self.has_timed_out:
+            self.has_timed_out = True
+            self._owner.add_timed_out(self)
+            if self.feed is not None:
+                self.feed.request_wake_up(self.id)
+
+    def may_be_popping(self) -> bool:
+        """Returns whether an attempt that may remove an element is in flight."""
+        return self.attempt is not None and self.attempt.delivery.session is not None
 
     def end(self, reply: object) -> None:
+        """Nil counts as a timeout if the node is stopping, or no leader has looked at the keys yet."""
         if self.client.blocking is not self:
             return
-        if self.attempt is None or self.attempt.delivery.session is None:
+        if reply is NULL_ARRAY and (self.client.connection.stopping or not self._answered):
+            self.on_timeout()
+        elif not self.may_be_popping():
             self._finish(reply)
         elif self.final_reply is None:
             self.final_reply = reply
@@ -382,6 +388,8 @@ class BlockedClients:
         """The commands that have a timeout, by the number of the tick in which it expires. A timer cannot be cancelled,
         so a command gets its timer only shortly before the timeout.
         """
+        self._timed_out: dict[_BlockedCommand, int] = {}
+        """The commands that wait for their last attempt, oldest first, each with the monotonic time of its timeout."""
         self._timed_tick = 0
         """Timeouts that expire up to this tick already have their timers. Later ones still wait in `_timeouts`."""
         self._epoch = 0
@@ -398,9 +406,9 @@ class BlockedClients:
         client.blocking = blocked
         if client.connection.hung_up or client.connection.stopping:
             client.interrupt_blocking()
-            return
+            if client.blocking is not blocked:
+                return
         if not self._ticking:
-            self._timed_tick = blocked.started_ns // TICK_NS + 1
             self._schedule_tick()
         if blocked.deadline_ns // TICK_NS > self._timed_tick:
             self._timeouts.setdefault(blocked.deadline_ns // TICK_NS, {})[blocked] = None
@@ -438,8 +446,15 @@ class BlockedClients:
         if not self._ticking:
             self._schedule_tick()
 
+    def add_timed_out(self, blocked: _BlockedCommand) -> None:
+        """Starts the time for which a command may wait for a leader to answer its last attempt."""
+        self._timed_out[blocked] = self.env.clock.monotonic_ns()
+        if not self._ticking:
+            self._schedule_tick()
+
     def remove(self, blocked: _BlockedCommand) -> None:
         """Forgets a command that has ended."""
+        self._timed_out.pop(blocked, None)
         self._waiting.pop(blocked.id, None)
         tick = blocked.deadline_ns // TICK_NS
         timeouts = self._timeouts.get(tick)
@@ -482,12 +497,14 @@ class BlockedClients:
 
     def _schedule_tick(self) -> None:
         self._ticking = True
+        if not self._timeouts:
+            self._timed_tick = self.env.clock.monotonic_ns() // TICK_NS + 1
         self.env.loop.call_later(TICK_NS / NS_PER_SECOND, self._tick)
 
     def _tick(self) -> None:
         """Sets the timers that are nearly due, and follows changes of leaders and metadata, while there is work."""
         self._ticking = False
-        if not (self._waiting or self._timeouts or self._feeds):
+        if not (self._waiting or self._timeouts or self._timed_out or self._feeds):
             return
         self._schedule_tick()
         now_ns = self.env.clock.monotonic_ns()
@@ -495,6 +512,7 @@ class BlockedClients:
             self._timed_tick += 1
             for blocked in self._timeouts.pop(self._timed_tick, {}):
                 self._set_timer(blocked, now_ns)
+        self._disconnect_overdue(now_ns)
         try:
             self.env.node.require_engine()
         except Unavailable as removed:
@@ -507,6 +525,18 @@ class BlockedClients:
         if epoch != self._epoch or owners is not self._owners:
             self._epoch, self._owners = epoch, owners
             self.env.pacer.start(self._sleep_all(list(self._waiting.values()), only_asleep=True))
+
+    def _disconnect_overdue(self, now_ns: int) -> None:
+        """Closes the connections of the commands that no leader has answered for `redis.deadline_ms` since their timeout."""
+        overdue: list[_BlockedCommand] = []
+        for blocked, timed_out_ns in self._timed_out.items():
+            if now_ns < timed_out_ns + self.env.settings.deadline_ns:
+                break
+            if not blocked.may_be_popping():
+                overdue.append(blocked)
+        for blocked in overdue:
+            blocked.client.time_out("no leader has answered a blocking command since its timeout")
+            blocked.end(EncodedReply(b""))
 
 
 def _count_attempt(blocked: _BlockedCommand, woken: WokenWaiters) -> int:

@@ -69,6 +69,15 @@ class WaiterFeed:
         self._changed[waiter.id] = command_memory(waiter.keys)
         self._env.schedule()
 
+    def request_wake_up(self, waiter_id: int) -> None:
+        """Asks the leader to wake a waiter that is asleep, whatever its keys hold. If this node woke the waiter itself, a
+        batch could hand off to it during its attempt, and would then wait in vain for another one.
+        """
+        if waiter_id in self._asleep:
+            waiter, since_ns = self._waiters[waiter_id]
+            waiter.at_once = True
+            self.add(waiter, since_ns)
+
     def remove(self, waiter_id: int) -> None:
         """Removes a waiter, which must have been added."""
         waiter = self._waiters.pop(waiter_id)[0]

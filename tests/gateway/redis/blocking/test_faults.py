@@ -103,8 +103,10 @@ def test_a_refusal_that_comes_after_the_timeout_is_reported() -> None:
 
 
 @pytest.mark.slow
-def test_without_a_leader_a_client_keeps_waiting_until_its_timeout() -> None:
-    """No client gets TRYAGAIN, whether it has blocked before the leader was lost or after."""
+def test_without_a_leader_a_client_keeps_waiting() -> None:
+    """No client gets TRYAGAIN, whether it has blocked before the leader was lost or after. A client whose timeout has
+    passed is disconnected after `redis.deadline_ms`.
+    """
     servers = RedisServers(settings=RedisSection(deadline_ms=1000))
     nodes, writer = servers.nodes, servers.connect()
     writer.call("SET s 1")
@@ -115,14 +117,58 @@ def test_without_a_leader_a_client_keeps_waiting_until_its_timeout() -> None:
         nodes.isolate(node)
     pass_ticks(servers, 25)
     late, mistyped, reader = map(block, wires, ["BLPOP q 0", "BLPOP s 0", "XREAD BLOCK 0 STREAMS x $"])
-    assert [None, None] == [wires[3].call("BLPOP q 0.1"), *timed.replies(1)]
-    assert 4000 <= (nodes[1].clock.monotonic_ns() - begun_ns) // NS_PER_MS <= 4100
+    block(wires[3], "BLPOP q 0.1")
+    servers.until(lambda: timed.closed and wires[3].closed)
+    assert (b"", b"") == (timed.received, wires[3].received)
+    assert 5000 <= (nodes[1].clock.monotonic_ns() - begun_ns) // NS_PER_MS <= 5200
     nodes.heal()
     assert "WRONGTYPE" in mistyped.replies(1)[0]
     writer.pipeline("RPUSH q a b", "XADD x 1 f v")
     assert [[b"q", b"a"], [b"q", b"b"], [[b"x", [[b"1-0", [b"f", b"v"]]]]]] == [
         each.replies(1)[0] for each in (early, late, reader)
     ]
+    assert_nothing_waits(servers)
+
+
+@pytest.mark.slow
+def test_a_timeout_without_a_leader_does_not_call_a_full_key_empty() -> None:
+    """That holds for each blocking command, and for one that CLIENT UNBLOCK ends before any leader has seen it."""
+    servers = RedisServers()
+    nodes, admin = servers.nodes, servers.connect()
+    admin.pipeline("RPUSH q 1 2 3 4 5 6", "ZADD z 1 a 2 b 3 c", "XADD s 1 f v", "XGROUP CREATE s g 0")
+    commands = ["BLPOP q 0.1", "BRPOP q 0.1", "BLMOVE q d LEFT LEFT 0.1", "BRPOPLPUSH q d 0.1", "BLMPOP 0.1 1 q LEFT"]
+    commands += ["BZPOPMIN z 0.1", "BZPOPMAX z 0.1", "BZMPOP 0.1 1 z MIN", "XREAD BLOCK 100 STREAMS s 0"]
+    commands += ["XREADGROUP GROUP g c BLOCK 100 STREAMS s >", "BLPOP q 0"]
+    wires, empty = [servers.connect() for _ in commands], servers.connect()
+    for node in nodes:
+        nodes.isolate(node)
+    pass_ticks(servers, 25)
+    for wire, command in zip([empty, *wires], ["BLPOP none 0.1", *commands], strict=True):
+        block(wire, command)
+    assert 1 == admin.call(f"CLIENT UNBLOCK {wires[-1].connection.client.id}")
+    pass_ticks(servers, 10)
+    assert not any(wire.received for wire in [empty, *wires])
+    nodes.heal()
+    assert [None] == empty.replies(1)
+    assert all(isinstance(wire.replies(1)[0], (list, bytes)) for wire in wires)
+    assert_nothing_waits(servers)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_at_leader", [False, True])
+def test_a_client_that_is_cut_off_does_not_time_out_beside_a_committed_push(is_at_leader: bool) -> None:
+    """Its leader has found the keys empty, but the other nodes then fill them before the timeout."""
+    servers = RedisServers()
+    nodes = servers.nodes
+    cut_off = next(node for node in nodes if bool(node.leads()) == is_at_leader)
+    writer = servers.connect(next(node for node in nodes if node is not cut_off))
+    popper = block(servers.connect(cut_off), "BLPOP q 6")
+    reader = block(servers.connect(cut_off), "XREAD BLOCK 6000 STREAMS s $")
+    nodes.isolate(cut_off)
+    writer.pipeline("RPUSH q a", "XADD s 1 f v")
+    pass_ticks(servers, 70)
+    nodes.heal()
+    assert [[b"q", b"a"], [[b"s", [[b"1-0", [b"f", b"v"]]]]]] == popper.replies(1) + reader.replies(1)
     assert_nothing_waits(servers)
 
 
@@ -201,6 +247,17 @@ def test_a_node_that_stops_answers_nil() -> None:
     servers.connect(servers.nodes[1]).call("RPUSH q a")
     assert [None, None, [b"q", b"a"]] == stopped.replies(2) + aged.replies(1)
     assert (True, True) == (stopped.closed, aged.closed)
+
+
+def test_a_node_that_stops_does_not_call_a_full_list_empty() -> None:
+    """A command that starts while the node is stopping still makes one attempt."""
+    servers = RedisServers(1)
+    wire = servers.connect(servers.nodes[1])
+    wire.call("RPUSH full a")
+    block(wire, "BLPOP q 60", "BLPOP full 60")
+    wire.connection._listener.stopping = True
+    wire.connection.close_gracefully(1)
+    assert [None, [b"full", b"a"]] == wire.replies(2)
 
 
 @pytest.mark.parametrize("before", [[], ["BLPOP q 60"]], ids=["waiting", "queued"])
