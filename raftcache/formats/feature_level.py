@@ -68,6 +68,9 @@ rule, or they might never agree on a master.
 ANNOUNCED_SHUTDOWNS: Final = 2
 """A release that supports this level announces its shutdowns (`ANNOUNCE_SHUTDOWN`), whatever the cluster's level is."""
 
+PASSWORD_BOUND_TOKENS: Final = 3
+"""A token records which password has made it (`Token.password_id`)."""
+
 NEWEST: int = 3
 """The highest level that this release supports. It is not `Final`, so that compiled tests can make up another."""
 FIRST_RELEASES: Final = {1: "0.5.0", 2: "0.6.0", 3: "0.7.0"}
