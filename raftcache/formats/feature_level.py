@@ -71,6 +71,15 @@ ANNOUNCED_SHUTDOWNS: Final = 2
 PASSWORD_BOUND_TOKENS: Final = 3
 """A token records which password has made it (`Token.password_id`)."""
 
+EXACT_EXPIRIES: Final = 3
+"""A record may hold the Unix time that was given as its key's expiry, however far away that is (`TtlKind.EXACT`)."""
+OVERDRAFTS: Final = 3
+"""The Redis commands that drain a full database may exceed its quota a little (`OverdraftCommit`)."""
+STRICT_EVICTIONS: Final = 3
+"""Replicas check that a victim of a volatile policy still has a TTL of its own (`StrictEvict`)."""
+SHORT_CURSORS: Final = 3
+"""The cursors of HSCAN, SSCAN and ZSCAN have at most nine digits (`FieldMap.scan`)."""
+
 NEWEST: int = 3
 """The highest level that this release supports. It is not `Final`, so that compiled tests can make up another."""
 FIRST_RELEASES: Final = {1: "0.5.0", 2: "0.6.0", 3: "0.7.0"}
