@@ -116,10 +116,11 @@ services:
     depends_on:
       init: {condition: service_completed_successfully}
     command: >-
-      backup schedule ${BACKUP_LOCATION:-/var/backups/raftcache} --every ${BACKUP_EVERY:-24h} ${BACKUP_RETENTION:-}
+      backup schedule ${BACKUP_LOCATION-/var/backups/raftcache} --every ${BACKUP_EVERY:-24h} ${BACKUP_RETENTION:-}
     environment:
       - RAFTCACHE_ENDPOINTS=n1:7400,n2:7400,n3:7400
-      - RAFTCACHE_BACKUP_KEY_FILE=${BACKUP_KEY_FILE:+/run/backup.key}
+      # Without BACKUP_KEY_FILE the variable stays unset, because an empty one is an error.
+      - RAFTCACHE_BACKUP_KEY_FILE${BACKUP_KEY_FILE+=/run/backup.key}
       - AWS_ACCESS_KEY_ID
       - AWS_SECRET_ACCESS_KEY
       - AWS_SESSION_TOKEN

@@ -43,6 +43,14 @@ func parseURL(text string) (*config, error) {
 		return nil, newError(ErrConfig, "the URL must be %s[USER:PASSWORD@]HOST[:PORT],...[/NAMESPACE][?PARAMETER=VALUE&...], "+
 			"with / ? # @ percent-encoded in a user, password or parameter", scheme)
 	}
+	// An unset shell variable must not select the default namespace or user.
+	beforeQuery, _, _ := strings.Cut(text, "?")
+	if strings.Contains(beforeQuery, "/") && strings.Trim(parts[3], "/") == "" {
+		return nil, newError(ErrConfig, "the URL has no namespace after its /; add one, or remove the / for the default namespace")
+	}
+	if strings.HasPrefix(strings.TrimPrefix(text, ":"), "@") {
+		return nil, newError(ErrConfig, "the URL has no user or token before its @; add one, or remove the @")
+	}
 	query, err := parseQuery(parts[4])
 	if err != nil {
 		return nil, err

@@ -20,6 +20,7 @@ import click
 
 from raftcache.cli.suggestions import find_command, suggestion, with_option_synonym
 from raftcache.cli.terminal import colour_choice
+from raftcache.cli.toolkit.empty_values import reject_empty_values
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.failures import to_cli_error
 from raftcache.cli.toolkit.options import SHARED_FLAGS, SHARED_OPTIONS
@@ -147,11 +148,14 @@ class RootGroup(click.Group):
             sys.exit(ExitCode.FAILURE)
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Refuses arguments that are not UTF-8, and accepts shared options before the subcommand's name."""
+        """Refuses arguments that are empty or not UTF-8, and accepts shared options before the subcommand's name."""
         for number, argument in enumerate(args, 1):
             _require_text(ctx, number, argument)
         try:
-            return super().parse_args(ctx, self._move_shared_options(ctx, args))
+            args = self._move_shared_options(ctx, args)
+            if not ctx.resilient_parsing:
+                reject_empty_values(ctx, args)
+            return super().parse_args(ctx, args)
         except click.NoSuchOption as error:
             raise with_option_synonym(error) from None
 

@@ -9,9 +9,10 @@ Rules of this file:
 - rules that involve several settings are checked once, on the result (`check`);
 - no clocks, no network, no name resolution. Certificates are opened where they are used.
 
-Environment variables are named `RAFTCACHE_SECTION__KEY`, with two underscores. Those with a single one, such as
-`RAFTCACHE_ENDPOINTS`, are for the client and are ignored here. `STATE_DIRECTORY`, which systemd and the container image
-set, only replaces the default of `node.data_dir`, and `OTEL_TRACES_EXPORTER` that of `telemetry.tracing`.
+Environment variables are named `RAFTCACHE_SECTION__KEY`, with two underscores. The name of a setting with only one is
+an error. All other names are ignored, because the client has its own, such as `RAFTCACHE_ENDPOINTS`, and Kubernetes sets
+some for a service, such as `RAFTCACHE_PORT`. `STATE_DIRECTORY`, which systemd and the container image set, only
+replaces the default of `node.data_dir`, and `OTEL_TRACES_EXPORTER` that of `telemetry.tracing`.
 """
 
 import difflib
@@ -57,6 +58,11 @@ _WHAT_TO_USE = {
 }
 """Maps patterns of setting names that do not exist (removed, or often guessed) to advice on what to use."""
 
+_NEEDS_VALUE = re.compile(r"(tls|auth)\.\w+|node\.(data_dir|realm)")
+"""Matches the settings that a variable or a flag must not empty, because an unset shell variable would then switch off
+a protection, or select other data or another cluster.
+"""
+
 _CLUSTER_PREFIXES = ("cluster", "replicas", "read-leases", "heal", "balance", "split", "client-cache", "jobs")
 """The first words of the names of cluster settings. They are repeated here because a higher layer declares those
 settings. A test checks that none is missing.
@@ -69,6 +75,7 @@ class RawSetting:
 
     raw: object
     source: str
+    in_file: bool = False
 
 
 def load(
@@ -87,8 +94,10 @@ def load(
     found: dict[tuple[str, str], RawSetting] = {}
     problems: list[ConfigError] = []
     # Later sources win.
-    if state_directory := (environ or {}).get("STATE_DIRECTORY", "").partition(":")[0]:
-        found["node", "data_dir"] = RawSetting(state_directory, "environment variable STATE_DIRECTORY")
+    if (state_directories := (environ or {}).get("STATE_DIRECTORY")) is not None:
+        found["node", "data_dir"] = RawSetting(
+            state_directories.partition(":")[0], "environment variable STATE_DIRECTORY"
+        )
     # Other programs read this variable too, so an exporter that nodes lack is no error.
     if (exporter := (environ or {}).get("OTEL_TRACES_EXPORTER")) in ("otlp", "console"):
         found["telemetry", "tracing"] = RawSetting(exporter, "environment variable OTEL_TRACES_EXPORTER")
@@ -101,6 +110,7 @@ def load(
     for (section, key), item in found.items():
         setting = setting_of(_field(section, key))
         with _collect(problems):
+            _reject_empty(f"{section}.{key}", item)
             values.setdefault(section, {})[key] = _parse_value(f"{section}.{key}", setting, item)
     if problems:
         problems[0].metadata["others"] = "\n".join(other.message for other in problems[1:])
@@ -115,12 +125,17 @@ def load(
 def as_environment(config: Config) -> dict[str, str]:
     """Returns environment variables from which `load` would read exactly these settings."""
     return {
-        f"{ENVIRONMENT_PREFIX}{section}__{key}".upper(): (
+        _variable_name(section, key): (
             format_size(value) if setting_of(_field(section, key)).kind is SettingType.SIZE else str(value)
         )
         for section, values in asdict(config).items()
         for key, value in values.items()
+        if value != "" or not _NEEDS_VALUE.fullmatch(f"{section}.{key}")
     }
+
+
+def _variable_name(section: str, key: str) -> str:
+    return f"{ENVIRONMENT_PREFIX}{section}__{key}".upper()
 
 
 def parse_assignment(text: str) -> tuple[str, str]:
@@ -201,18 +216,24 @@ def _from_file(path: Path, problems: list[ConfigError]) -> dict[tuple[str, str],
             for key, raw in table.items():
                 with _collect(problems):
                     _require_key(section, key, where=str(path))
-                    found[section, key] = RawSetting(raw, str(path))
+                    found[section, key] = RawSetting(raw, str(path), in_file=True)
     return found
 
 
 def _from_environment(environ: Mapping[str, str], problems: list[ConfigError]) -> dict[tuple[str, str], RawSetting]:
     """Returns the known settings in the environment, by `(section, key)`."""
     found = {}
+    misspelled = {f"{section}_{key}": (section, key) for section in section_names() for key in section_fields(section)}
     for name, raw in sorted(environ.items()):
-        if not name.startswith(ENVIRONMENT_PREFIX) or "__" not in name:
+        if not name.startswith(ENVIRONMENT_PREFIX):
             continue
-        section, _, key = name.removeprefix(ENVIRONMENT_PREFIX).lower().partition("__")
-        where = f"environment variable {name}"
+        words, where = name.removeprefix(ENVIRONMENT_PREFIX).lower(), f"environment variable {name}"
+        if meant := misspelled.get(words):
+            problem = f"needs two underscores after the section; write {_variable_name(*meant)}"
+            problems.append(_error(".".join(meant), where, problem))
+        if "__" not in words:
+            continue
+        section, _, key = words.partition("__")
         with _collect(problems):
             _require_key(section, key, where=where)
             found[section, key] = RawSetting(raw, where)
@@ -285,6 +306,15 @@ def _error(path: str, where: str, problem: str) -> ConfigError:
 
 _TRUE = frozenset({"true", "1", "yes", "on"})
 _FALSE = frozenset({"false", "0", "no", "off"})
+
+
+def _reject_empty(path: str, found: RawSetting) -> None:
+    """Raises `ConfigError` if the setting `path` is empty and must not be. A file may repeat an empty default."""
+    if not (isinstance(found.raw, str) and not found.raw.strip() and _NEEDS_VALUE.fullmatch(path)):
+        return
+    if not found.in_file or path == "node.data_dir":
+        off = f", or {OFF}" if path in ("tls.cert", "tls.key", "tls.ca") else ""
+        raise _error(path, found.source, f"is empty; write a value{off}, or do not set it")
 
 
 def _parse_value(path: str, setting: Setting, found: RawSetting) -> Value:

@@ -142,7 +142,7 @@ def test_the_stub_says_what_the_package_exports() -> None:
     ("given", "expected"),
     [
         ("a:1,b:2", ("a:1", "b:2")),
-        ("raftcache://a:1,b/", ("a:1", "b:7400")),
+        ("raftcache://a:1,b", ("a:1", "b:7400")),
         (["a", "b:2", "a"], ("a:7400", "b:2")),
         (" [::1]:9 , [::1] ", ("[::1]:9", "[::1]:7400")),
         (("raftcache://a:1",), ("a:1",)),

@@ -37,7 +37,7 @@ def test_an_exception_changes_only_its_port(text: str, expected: list[str]) -> N
         ("tls.client_auth", ", admin=off", "no value before its first comma"),
         ("tls.client_auth", "admin=off", "must begin with the value for the other ports"),
         ("tls.client_auth", "redis=required", "must begin with the value for the other ports"),
-        ("tls.client_auth", "", "is not one of"),
+        ("tls.client_auth", "", "is empty"),
     ],
 )
 def test_a_mistake_switches_nothing_off(name: str, text: str, words: str) -> None:

@@ -56,7 +56,7 @@ def test_the_defaults_break_no_rule() -> None:
         ({"tls.ca": "a.pem"}, "tls.ca"),
         ({"tls.key": "a.key"}, "tls.key"),
         ({"tls.client_auth": "required"}, "tls.client_auth"),
-        (TLS | {"tls.ca": ""}, "tls.ca"),
+        (TLS | {"tls.ca": "off"}, "tls.ca"),
         (TLS | {"tls.ca": "peer=ca.pem", "tls.client_auth": "required"}, "tls.ca"),
         (TLS | {"tls.ca": "clients.pem, peer=ca.pem"}, "tls.ca"),
         (TLS | {"tls.cert": "a.pem, admin=off", "tls.client_auth": "off, admin=required"}, "tls.client_auth"),

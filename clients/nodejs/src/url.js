@@ -21,6 +21,8 @@ export function parseUrl(url) {
   check(!/^[\w+.-]*:\/\//.test(text), "must begin with raftcache://");
   check(URL_PARTS.test(text), "has a / ? # or @ in a user, password or parameter that is not percent-encoded");
   const [, user = "", secret = "", hosts, path = "", query = ""] = URL_PARTS.exec(text);
+  check(!/^:?@/.test(text), "has no user or token before its @");
+  check(!/^[^/?]*\/+(\?|$)/.test(text), "has no namespace after its /; remove the / for the default namespace");
   const addresses = hosts.split(",").map((host) => host.trim()).filter(Boolean).map(withPort);
   check(addresses.length > 0, "does not specify a host");
   const namespace = unescape(path).replace(/\/$/, "");

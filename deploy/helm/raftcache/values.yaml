@@ -138,10 +138,9 @@ backup:
   # The maximum backup rate in uncompressed bytes per second, such as 50MiB, or 0 for no limit. The default is 6MiB per
   # node.
   rate: ""
-  encryption:
-    # The name of a Secret whose entry `backup.key` contains a key from `raftcache backup keygen`. If empty, backups are
-    # not encrypted. The chart does not generate this key, because the key would then be lost along with the cluster.
-    existingSecret: ""
+  # To encrypt backups, set `existingSecret` to the name of a Secret whose entry `backup.key` contains a key from
+  # `raftcache backup keygen`. The chart does not generate this key, because it would then be lost with the cluster.
+  encryption: {}
   s3:
     # The location of the backups, such as s3://bucket/folder. If empty, backups are stored on a persistent volume.
     url: ""

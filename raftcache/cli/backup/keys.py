@@ -1,7 +1,6 @@
 """The options that name the key file of encrypted backups, and `raftcache backup keygen`, which writes such a file."""
 
 import functools
-import os
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -40,11 +39,9 @@ def key_file_options(function: Callable[..., Any]) -> Callable[..., Any]:
         if no_key and click.get_current_context().get_parameter_source("key_file") is ParameterSource.COMMANDLINE:
             raise click.UsageError("Give either --key-file or --no-key.")
         if no_key or key_file is None:
-            if not no_key and KEY_FILE_VARIABLE in os.environ:
-                note(f"{KEY_FILE_VARIABLE} is empty, so backups are neither encrypted nor authenticated")
             return function(*args, key_file=None, **options)
         # An error about a missing file would print the secret.
-        if not key_file or "AGE-SECRET-KEY-" in key_file:
+        if "AGE-SECRET-KEY-" in key_file:
             raise click.UsageError(f"--key-file and {KEY_FILE_VARIABLE} take the path of a file that holds the key.")
         return function(*args, key_file=BackupKeyFile(Path(key_file)), **options)
 

@@ -1,6 +1,7 @@
 """What all commands share. Nothing here imports a command.
 
 - `options`: options and argument parsers: the target cluster, timeouts, sizes, keys and `--yes`.
+- `empty_values`: rejects the empty options and variables that an unset shell variable leaves.
 - `ttl_options`: the options that set the TTL of a key.
 - `integers`: parses 64-bit integer arguments.
 - `target`: decides which cluster a command talks to, and with which credentials.

@@ -89,8 +89,9 @@ class Target:
         """Returns the keyword arguments of a `Client` or `AsyncClient` of this cluster."""
         from raftcache.client.model.options import credential_arguments
 
-        names = ("endpoints", "timeout", "tls", "namespace", "allow_plaintext")
-        return {name: getattr(self, name) for name in names} | credential_arguments(self.credentials)
+        names = ("endpoints", "timeout", "tls", "allow_plaintext")
+        arguments = {name: getattr(self, name) for name in names} | {"namespace": self.namespace or ...}
+        return arguments | credential_arguments(self.credentials)
 
 
 def build_target(ctx: click.Context, *, may_prompt: bool = True) -> Target:

@@ -137,12 +137,24 @@ def secret_from_file(path: str | None, option: str) -> Secret:
     return read if os.path.isfile(read.path) else read()
 
 
+def read_variable(environ: Mapping[str, str], name: str) -> str | None:
+    """Returns a variable that selects the cluster, namespace, user or TLS files, or None if it is unset.
+
+    Raises: `ConfigError` if it is empty, because it was probably copied from a variable that is unset.
+    """
+    if (value := environ.get(name)) == "":
+        raise ConfigError(f"{name} is set, but empty; give it a value, or unset it")
+    return value
+
+
 def credentials_from_environment(environ: Mapping[str, str]) -> Credentials:
-    """Returns the credentials in the environment. Raises: `ConfigError` for several secrets, or a missing file."""
-    if len(given := [name for name in SECRET_VARIABLES if environ.get(name)]) > 1:
+    """Returns the credentials in the environment. Raises: `ConfigError` for an empty variable, several secrets, or a
+    missing file.
+    """
+    if len(given := [name for name in SECRET_VARIABLES if read_variable(environ, name)]) > 1:
         raise ConfigError(f"{' and '.join(given)} are set; set only one of them")
     password, token = (
         environ.get(name) or secret_from_file(environ.get(f"{name}_FILE"), f"{name}_FILE")
         for name in ("RAFTCACHE_PASSWORD", "RAFTCACHE_TOKEN")
     )
-    return Credentials(environ.get("RAFTCACHE_USER", ""), password, token)
+    return Credentials(read_variable(environ, "RAFTCACHE_USER") or "", password, token)

@@ -10,10 +10,11 @@ import os
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache
+from types import EllipsisType
 from typing import Any, Literal, Self, get_args
 
 from raftcache.client.model.arguments import check_seconds
-from raftcache.client.model.credentials import Credentials, Secret, credentials_from_environment
+from raftcache.client.model.credentials import Credentials, Secret, credentials_from_environment, read_variable
 from raftcache.client.model.url import SCHEME, ClientUrl, is_url, parse_flag, parse_url
 from raftcache.errors import ConfigError, InvalidRequest
 from raftcache.net.addresses import is_loopback
@@ -75,7 +76,9 @@ class Tls:
     """The private key of the client's certificate."""
 
     def __post_init__(self) -> None:
-        """Raises `ConfigError` if only one of the client's certificate and its private key is given."""
+        """Raises `ConfigError` if a path is empty, or only one of the certificate and its private key is given."""
+        if "" in (self.ca, self.cert, self.key):
+            raise ConfigError("a path in Tls is empty; give a path, or leave the argument out")
         if (self.cert is None) != (self.key is None):
             raise ConfigError("a client certificate requires its private key: specify both cert and key")
 
@@ -235,7 +238,9 @@ def complete_credentials(given: Credentials, endpoints: tuple[str, ...], environ
     meant_for = environ.get("RAFTCACHE_ENDPOINTS")
     if meant_for and not set(endpoints) <= set(parse_endpoints(meant_for)):
         return given
-    return given.or_else(credentials_from_environment(environ))
+    if found := credentials_from_environment(environ):
+        read_variable(environ, "RAFTCACHE_ENDPOINTS")  # An empty list must not release them to every cluster.
+    return given.or_else(found)
 
 
 def environment_allows_plaintext(environ: Mapping[str, str]) -> bool:
@@ -266,14 +271,14 @@ def from_environment(environ: Mapping[str, str]) -> dict[str, Any]:
         timeout = _parse_timeout(timeout_text)
     except ValueError as error:
         raise ConfigError(f"RAFTCACHE_TIMEOUT must be a duration such as 500ms or 5s, not {timeout_text!r}") from error
-    ca, cert, key = (environ.get(f"RAFTCACHE_{name}") or None for name in ("CA", "CERT", "KEY"))
+    ca, cert, key = (read_variable(environ, f"RAFTCACHE_{name}") for name in ("CA", "CERT", "KEY"))
     addresses, url = parse_endpoints_and_url(endpoints)
     credentials = complete_credentials(url.credentials, addresses, environ)
     return {
         "endpoints": addresses,
         "timeout": timeout,
         "tls": Tls(ca, cert, key) if ca or cert or key else tls_of(url),
-        "namespace": environ.get("RAFTCACHE_NAMESPACE") or url.namespace,
+        "namespace": read_variable(environ, "RAFTCACHE_NAMESPACE") or url.namespace or ...,
         "cache_prefix": environ.get("RAFTCACHE_CACHE_PREFIX") or url.cache_prefix,
         "allow_plaintext": url.allow_plaintext or environment_allows_plaintext(environ),
         **credential_arguments(credentials),
@@ -282,7 +287,7 @@ def from_environment(environ: Mapping[str, str]) -> dict[str, Any]:
 
 def credential_arguments(credentials: Credentials) -> dict[str, Any]:
     """Returns the keyword arguments with which a client uses exactly `credentials`, even if they are empty."""
-    return {"user": credentials.user, "password": credentials.password, "token": credentials.token}
+    return {"user": credentials.user or None, "password": credentials.password or None, "token": credentials.token}
 
 
 def _with_port(endpoint: str, *, in_url: bool) -> str:
@@ -313,7 +318,7 @@ class ConfiguredClient:
         self,
         endpoints: str | Iterable[str],
         *,
-        namespace: str = "",
+        namespace: str | EllipsisType = ...,
         routing: Routing = "direct",
         timeout: float = DEFAULT_TIMEOUT_SECONDS,
         consistency: Consistency = "linearizable",
@@ -331,7 +336,8 @@ class ConfiguredClient:
         - `endpoints`: the addresses of one or more nodes, as `"host:port,host:port"`, as a list, or as a URL such as
           `"raftcache://ada:secret@n1,n2/namespace?tls=true"`. The default port is 7400. The other arguments take
           precedence over the corresponding parts of a URL.
-        - `namespace`: the namespace that contains the client's keys. If it is empty, the default namespace is used.
+        - `namespace`: the namespace that contains the client's keys. If you leave it out, the client uses the URL's
+          namespace, or else `default`.
         - `routing`: with `"direct"`, the client sends each request to the leader of the key's shard. With `"gateway"`,
           it connects only to `endpoints`, which forward the requests. Use `"gateway"` behind a load balancer.
         - `timeout`: the default time limit for each call in seconds, including retries.
@@ -353,17 +359,23 @@ class ConfiguredClient:
         - `cache`: a `Cache` object, which lets the client serve frequently read keys from its own memory. Cache hits
           are still linearizable. By default, the client has no cache.
 
-        Raises: `ConfigError` if an argument is invalid.
+        Raises: `ConfigError` if an argument is invalid, or if `namespace`, `user` or `password` is empty.
         """
         addresses, url = parse_endpoints_and_url(endpoints)
+        # An empty value may come from an unset variable, and must not select another namespace or user.
+        for name, value in (("namespace", namespace), ("user", user), ("password", password)):
+            if isinstance(value, str | bytes) and not value:
+                raise ConfigError(f"{name} is empty; give a value, or leave the argument out")
+        if token is not None and not (token or password) and url.credentials:
+            raise ConfigError("token is empty, but the URL has credentials; give a token, or leave the argument out")
         credentials = Credentials(user or "", password or "", token or "").or_else(url.credentials)
-        if "" not in (user, password, token):
+        if token is None or token:
             credentials = complete_credentials(credentials, addresses, os.environ)
         if allow_plaintext is None:
             allow_plaintext = url.allow_plaintext or environment_allows_plaintext(os.environ)
         self._options = ClientOptions(
             endpoints=addresses,
-            namespace=url.namespace if namespace == "" else namespace,
+            namespace=url.namespace if isinstance(namespace, EllipsisType) else namespace,
             routing=routing,
             timeout=timeout,
             consistency=consistency,
@@ -395,7 +407,7 @@ class ConfiguredClient:
         The variables are read from `environ`, which defaults to `os.environ`. Pass a `Cache` as `cache` to let the
         client serve frequently read keys from its own memory.
 
-        Raises: `ConfigError` if `RAFTCACHE_ENDPOINTS` is not set or a variable is invalid.
+        Raises: `ConfigError` if `RAFTCACHE_ENDPOINTS` is not set, or a variable is invalid or empty.
         """
         return cls(**from_environment(os.environ if environ is None else environ), cache=cache)
 

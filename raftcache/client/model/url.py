@@ -2,6 +2,7 @@
 
 Rules of this file:
 - an error quotes no part of the URL, because a typo can move the password into any of them;
+- a part is left out together with its separator. `raftcache://host/$NAME` with an unset variable is an error;
 - `urlsplit` is not used: it knows no list of hosts, and its errors quote the URL.
 """
 
@@ -55,14 +56,18 @@ def parse_url(text: str) -> ClientUrl:
     rest = text.strip().removeprefix(SCHEME)
     if re.match(r"[\w+.-]*://", rest):
         raise ConfigError(f"the URL must begin with {SCHEME} or have no scheme")
-    userinfo, _, rest = rest.rpartition("@")
+    userinfo, at, rest = rest.rpartition("@")
+    if at and userinfo in ("", ":"):
+        raise ConfigError("the URL has no user or token before its @; add one, or remove the @")
     if re.search(r"[/?#]", userinfo) or "#" in rest:
         raise ConfigError(
             "the URL has a reserved character that is not percent-encoded: in a user, password or parameter, "
             "write / as %2F, ? as %3F, # as %23 and @ as %40"
         )
     rest, _, query = rest.partition("?")
-    hosts, _, path = rest.replace(f",{SCHEME}", ",").partition("/")
+    hosts, slash, path = rest.replace(f",{SCHEME}", ",").partition("/")
+    if slash and not path.strip("/"):
+        raise ConfigError("the URL has no namespace after its /; add one, or remove the / for the default namespace")
     if not re.fullmatch(r"[\w.-]*/?", path := unquote(path), re.ASCII):
         raise ConfigError("the path of the URL must be the name of one namespace, as in raftcache://host/sessions")
     parameters = _parse_query(query)

@@ -47,7 +47,7 @@ def test_a_url_gives_credentials_hosts_namespace_and_tls() -> None:
     assert basic(b"a@b:p/?#\xff,:@x") == found.credentials.header()
     assert ("n1:7400", "[::1]:9", "[fe80::1]:7400") == found.endpoints
     assert ("pages", Tls("/a@b.pem"), "m:") == (found.namespace, found.tls, found.cache_prefix)
-    assert (Tls(), None) == (options("raftcache://n1?tls=true").tls, options("raftcache://n1/?tls=false").tls)
+    assert (Tls(), None) == (options("raftcache://n1?tls=true").tls, options("raftcache://n1?tls=false").tls)
 
 
 @pytest.mark.parametrize("userinfo", [TOKEN, f":{TOKEN}"])

@@ -43,7 +43,7 @@ def command(cluster: Cluster | None, *words: object, code: int = ExitCode.OK, st
     return done.stderr if code else done.stdout
 
 
-def client(cluster: Cluster, namespace: str = "") -> Client:
+def client(cluster: Cluster, namespace: str = "default") -> Client:
     return Client(cluster.endpoints, timeout=60, namespace=namespace)
 
 

@@ -293,6 +293,9 @@ def _parse_url(url: str) -> SplitResult:
         valid = None
     if not valid or parts.fragment:
         raise CliError(_URL_FORM, code=ExitCode.USAGE)
+    if parts.path == "/":
+        hint = "add the number of a database, or remove the / for all databases"
+        raise CliError("the URL has no database after its /", code=ExitCode.USAGE, hint=hint)
     if parts.password:
         raise CliError(
             "the URL contains a password, which other users of this machine can see in the process list",
