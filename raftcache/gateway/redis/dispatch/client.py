@@ -15,8 +15,9 @@ validates the command, and `_begin` then chooses one of these ways, each with as
 - A command on keys becomes a `SlotRequest`, or a `MultiSlotRequest` if it has several keys. Such commands run
   concurrently, because `SlotQueues` keeps their order within each slot. So does a short transaction in a pinned
   database.
-- SELECT waits for nothing, because each request keeps the database in which it has started (`Origin`). So different
-  databases run concurrently, as different slots do.
+- SELECT waits for nothing, because each request keeps the database in which it has started (`Origin`). But the first
+  command on keys in another database waits for the earlier commands, because nothing else orders two databases. Only
+  sharded databases run concurrently, as their slots do.
 - PUBLISH waits for the earlier commands, because a subscriber may read what they have written. No later command on
   keys waits for it. A script may publish too, so its messages wait in its place, as if they were a PUBLISH.
 - Every other command, and every blocking one, runs *exclusively*: it waits for the replies of the earlier commands, and
@@ -33,8 +34,8 @@ getting errors.
 
 Rejected alternatives
 ---------------------
-- Running one command at a time also keeps the order across slots, but costs a round trip for each command. It is
-  available as `redis.strict_order`.
+- Running one command at a time also keeps the order across the slots of a sharded database, but costs a round trip for
+  each command. It is available as `redis.strict_order`.
 - Running every EXEC, SELECT and PUBLISH exclusively is simpler, but a pipeline then needs a commit for each transaction,
   and for the writes between any two of the others. Replication tools and shared connections send such pipelines.
 - Limiting all commands to `IN_FLIGHT_MAX` divides a deep pipeline of SETs into many round trips. So cheap commands are
@@ -163,6 +164,8 @@ class RedisClient(ClientState):
         """Whether each database was pinned when the client last used it. All commands in flight there assume the same."""
         self._checked_database = ""
         """The database for which `pinned` was last updated in `_namespaces_epoch`, or ""."""
+        self._running_database = ""
+        """The pinned database in which all running commands on keys are, or "" if they are in sharded ones."""
         self._namespaces_epoch = 0
         self._running_count = 0
         """The number of started commands that have no reply yet."""
@@ -337,6 +340,8 @@ class RedisClient(ClientState):
                 self._exclusive = pending
                 self.after_earlier(pending, partial(self._start_again, arguments, pending))
                 return
+            if command.on_keys:
+                self._running_database = self._checked_database if self.pinned else ""
             if len(arguments) > AT_ONCE_MAX or (
                 len(arguments) > UNPACED_ARGUMENTS_MAX + 1 and pending.request_bytes > VALIDATED_AT_ONCE_BYTES_MAX
             ):
@@ -351,10 +356,14 @@ class RedisClient(ClientState):
             self._on_begun(arguments[0], pending, error)
 
     def _must_wait_for_earlier(self, command: RedisCommand) -> bool:
-        """Returns whether `command` is a script whose messages could be published out of order. Before the feature level
-        `MESSAGE_POSITIONS`, all messages of a merged request are published together. So a script must not be merged
-        with an earlier one across a PUBLISH, or across a command in another database.
+        """Returns whether `command` could overtake a command in another database, unless both are sharded.
+
+        So must a script whose messages could be published out of order. Before the feature level `MESSAGE_POSITIONS`,
+        all messages of a merged request are published together. So a script must not be merged with an earlier one
+        across a PUBLISH, or across a command in another database.
         """
+        if command.on_keys and self._running_database != (self._checked_database if self.pinned else ""):
+            return True
         if command.needs is not RequiredRight.EVAL or self.env.has_message_positions():
             return False
         return bool(self._publishers) or any(
@@ -400,6 +409,7 @@ class RedisClient(ClientState):
     def _start_again(self, arguments: list[bytes], pending: PendingReply) -> None:
         """Retries a command that had to wait for its database, for CLIENT TRACKING or for earlier commands."""
         self._exclusive, self._checked_database = None, ""
+        self.slot_queues.hold()  # The commands behind it may join its request.
         self._start(arguments, pending)
         self.connection.request_turn()
 

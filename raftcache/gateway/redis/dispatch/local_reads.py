@@ -27,14 +27,10 @@ from raftcache.redis.execution.inline_reader import InlineReader, InlineReaders,
 from raftcache.redis.execution.point_reads import Lookups, NeedsView, PointRead, point_read_of, request_pages
 from raftcache.redis.execution.reruns import RESTARTS_MAX
 from raftcache.redis.execution.scheduler import TURN_BYTES_MAX
-from raftcache.redis.runtime.command_table import WHOLE_DATABASE, CommandTable
+from raftcache.redis.runtime.command_table import CommandTable
 from raftcache.shard.request import ReadIndex
 from raftcache.statemachine.operations.operation import LOOKUPS_AT_ONCE
 
-AHEAD_CHECK_BYTES: Final = 64 << 10
-"""A request checks after this many bytes of replies whether its database is too far ahead of its client's others. If it
-checked after each reply, a deep pipeline over several databases could advance by only one reply per turn.
-"""
 BACKED_UP_POLL_SECONDS: Final = 0.02
 """How often a read checks whether its client has caught up."""
 
@@ -106,20 +102,14 @@ class LocalReads:
 
     def _serve(self, read: SlotRequest, read_index: ReadIndex, restarts: int) -> None:
         """Serves as many parts of `read` as it can at once. If that is none, it passes the read on."""
-        parts, served, unchecked_bytes = read.parts(), 0, AHEAD_CHECK_BYTES
+        parts, served = read.parts(), 0
         try:
             reader = self.readers.at(read_index)
             self._budget.charge(1)
             try:
                 for part in parts:
-                    if unchecked_bytes >= AHEAD_CHECK_BYTES and read.slot == WHOLE_DATABASE:
-                        unchecked_bytes = 0
-                        if read.client.replies.is_too_far_ahead(read.origin.database):
-                            read.deadline_ns = 0  # Its queue will hold it, for as long as the client takes to read.
-                            break
                     replies = self._run(reader, read, part)
                     size = len(replies[0]) if len(replies) == 1 else sum(map(len, replies))
-                    unchecked_bytes += size
                     if read.must_drop_reply(size):
                         raise MemoryShort(NO_REPLY_MEMORY)
                     part.succeed(replies)

@@ -8,12 +8,10 @@ Rules of this file:
   groups and then one by one, so that each gets the reply that it would have got alone.
 - A pinned database is one slot, `WHOLE_DATABASE`. The commands that arrive together are merged from the first one on,
   so that a pipeline takes one round trip.
-- The limits apply to the connection as a whole, however many databases it uses. Replies leave in order, so a pinned
-  database pauses while it is too far ahead of the others (`AHEAD_BYTES_MAX`).
+- While a pinned database has requests here, no other database has any, because `RedisClient` makes their commands wait.
 
-Caveat: different databases run concurrently, and so do the slots of a sharded database, as in a Redis Cluster. Other
-clients may see a pipeline's writes to them in another order. `redis.strict_order` prevents that, at the cost of a round
-trip per command.
+Caveat: the slots of sharded databases run concurrently, as in a Redis Cluster. Other clients may see a pipeline's writes
+to them in another order. `redis.strict_order` prevents that, at the cost of a round trip per command.
 """
 
 from bisect import bisect_left
@@ -158,12 +156,9 @@ class SlotQueues(RequestOwner):
         if first.slot != WHOLE_DATABASE or first.delivery.session is not None:
             return False
         replies = first.client.replies
-        if self._holding or replies.is_too_far_ahead(first.origin.database):
+        if self._holding:
             return True
-        if not (self._is_backed_up and replies.cheap_count and len(replies.pending) > IN_FLIGHT_MAX):
-            return False
-        # The replies from other databases may be backed up only because they are behind the one for this request.
-        return not (first.client.connection.writable and replies.pending[0] is first.pending_reply())
+        return self._is_backed_up and replies.cheap_count > 0 and len(replies.pending) > IN_FLIGHT_MAX
 
     def _start(self, key: int, request: SlotRequest) -> None:
         self._busy.add(key)

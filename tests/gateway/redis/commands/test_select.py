@@ -1,4 +1,4 @@
-"""SELECT does not hold up a pipeline, and each command still belongs to the database in which it has started."""
+"""A pipeline keeps its order across pinned databases, and each command belongs to the database in which it has started."""
 
 from dataclasses import replace
 
@@ -10,10 +10,8 @@ from raftcache.clock import NS_PER_SECOND
 from raftcache.config.settings import RedisSection
 from raftcache.errors import Corruption
 from raftcache.formats.feature_level import BASE, NEWEST
-from raftcache.gateway.redis.dispatch.client import PIPELINE_BYTES_MAX
 from raftcache.gateway.redis.dispatch.slot_queues import IN_FLIGHT_MAX
 from raftcache.gateway.redis.rpcs import LEADER_CALL, PUBLISH
-from raftcache.gateway.redis.state.client_state import AHEAD_BYTES_MAX
 from raftcache.redis.execution.scheduler import TURN_BYTES_MAX
 from tests.framework.auth import prefix_role
 from tests.framework.gateway.redis_servers import BOTH_KINDS, RedisServers, SecuredServers, Wire, Words, script
@@ -60,24 +58,39 @@ def alternating(unit: list[Words], count: int) -> list[Words]:
     return [command for number in range(count) for command in (f"SELECT {number % 2}", *unit)]
 
 
-@pytest.mark.parametrize(
-    ("kind", "second_is_pinned", "unit"),
-    [
-        ("pinned", True, ["INCR n"]),
-        ("pinned", True, ["MULTI", "INCR n", "EXEC"]),
-        ("pinned", True, [script("return redis.call('incr', KEYS[1])", "n"), "PUBLISH c m"]),
-        ("pinned", False, ["INCR n"]),
-        ("sharded", False, ["INCR n"]),
-    ],
-)
-def test_alternating_writes_share_their_commits(kind: str, second_is_pinned: bool, unit: list[Words]) -> None:
-    """Each database takes one log entry, or two if it is sharded, because its first write is then sent at once."""
-    servers = RedisServers(kind=kind)
-    create(servers, 1, pinned=second_is_pinned)
+@pytest.mark.parametrize("kinds", [(True, True), (True, False), (False, True)])
+@pytest.mark.parametrize("later", [["RPUSH l x"], ["LLEN l"], ["MULTI", "RPUSH l x", "EXEC"], ["MSET a 1 b 2"]])
+def test_a_command_waits_for_the_earlier_write_to_another_database(kinds: tuple[bool, bool], later: list[str]) -> None:
+    """One pinned database is enough. A read waits too, or it would return older data than the write has seen."""
+    servers = RedisServers(kind="pinned" if kinds[0] else "sharded")
+    create(servers, 1, pinned=kinds[1])
+    wire = servers.connect()
+    hold(servers, b"first")
+    wire.send("RPUSH l first", "SELECT 1", *later)
+    servers.tick()
+    assert wire.connection.client.replies.pending[-1].reply is None
+    assert [0, 0] == in_each(servers, "DBSIZE")
+    let_go(servers)
+    assert 1 == wire.replies(2 + len(later))[0]
+
+
+def test_the_writes_between_two_selects_share_a_commit() -> None:
+    """The first of them has waited for the other database."""
+    servers = two_databases()
     wire, raft = servers.connect(), servers.nodes.lead().replica().raft
-    wire.pipeline(*alternating(unit, 30))
+    wire.pipeline(*alternating(["INCR n"] * 10, 2))
     before = raft.last_index
-    wire.pipeline(*alternating(unit, 30))
+    wire.pipeline(*alternating(["INCR n"] * 10, 4))
+    assert (4, [b"30", b"30"]) == (raft.last_index - before, in_each(servers, "GET n"))
+
+
+def test_alternating_writes_to_sharded_databases_share_their_commits() -> None:
+    """Each database takes two log entries, because its first write is sent at once."""
+    servers = two_databases("sharded")
+    wire, raft = servers.connect(), servers.nodes.lead().replica().raft
+    wire.pipeline(*alternating(["INCR n"], 30))
+    before = raft.last_index
+    wire.pipeline(*alternating(["INCR n"], 30))
     assert raft.last_index - before <= 4
     assert [b"30", b"30"] == in_each(servers, "GET n")
 
@@ -93,13 +106,13 @@ def test_selects_do_not_shorten_a_deep_pipeline() -> None:
 
 @BOTH_KINDS
 def test_a_database_keeps_its_order_across_selects(kind: str) -> None:
-    """Its first write is held up, while that of the other database takes effect. A failed SELECT changes nothing."""
+    """Its first write is held up, and only a sharded database overtakes it. A failed SELECT changes nothing."""
     servers = two_databases(kind)
     wire = servers.connect()
     hold(servers, b"first")
     wire.send("RPUSH l first", "SELECT 1", "RPUSH l other", "SELECT 0", "SELECT 99", "RPUSH l second", "LLEN l")
     servers.tick()
-    assert ([], [0, 1]) == (wire.unread, in_each(servers, "LLEN l"))
+    assert ([], [0, int(kind == "sharded")]) == (wire.unread, in_each(servers, "LLEN l"))
     let_go(servers)
     assert [1, b"OK", 1, b"OK", "ERR DB index is out of range", 2, 2] == wire.replies(7)
     assert [[b"first", b"second"], [b"other"]] == in_each(servers, "LRANGE l 0 9")
@@ -107,7 +120,7 @@ def test_a_database_keeps_its_order_across_selects(kind: str) -> None:
 
 def test_strict_order_holds_between_databases() -> None:
     """The second write waits for the first."""
-    servers = two_databases(settings=RedisSection(strict_order=True))
+    servers = two_databases("sharded", settings=RedisSection(strict_order=True))
     hold(servers, b"first")
     servers.connect().send("RPUSH l first", "SELECT 1", "RPUSH l other")
     servers.tick()
@@ -141,7 +154,7 @@ def test_scripts_in_two_databases_publish_in_order(level: int) -> None:
     assert b"012345" == b"".join(message[2] for message in subscriber.replies(6))
 
 
-@pytest.mark.parametrize(("command", "lengths"), [("FLUSHDB", [2, 1]), ("SWAPDB 0 1", [3, 0])])
+@pytest.mark.parametrize(("command", "lengths"), [("FLUSHDB", [2, 1]), ("SWAPDB 0 1", [2, 1])])
 def test_a_write_is_retried_in_its_own_database(command: str, lengths: list[int]) -> None:
     """Another client flushes or swaps that database while the write is on its way, and a later one waits behind it."""
     servers = two_databases()
@@ -185,20 +198,18 @@ def test_a_command_waits_if_its_database_has_changed_its_kind() -> None:
 
 
 def test_nothing_more_is_sent_to_any_database_after_a_write_stays_in_doubt() -> None:
-    """The write that was already sent to the other database takes effect, but the one behind it and the PUBLISH do not."""
+    """The write may still arrive, so the later ones would overtake it."""
     servers = two_databases()
     wire, subscriber = servers.connect(), servers.connect()
     subscriber.call("SUBSCRIBE c")
     hold(servers)
-    wire.send("RPUSH l doubt", "SELECT 1", "RPUSH l sent")
-    servers.tick()
-    wire.send("RPUSH l unsent", "PUBLISH c m")
+    wire.send("RPUSH l doubt", "SELECT 1", "RPUSH l unsent", "PUBLISH c m")
     servers.tick()
     next(call for call in servers.nodes.held if b"doubt" in call.payload).answer(Corruption("the response is damaged"))
     servers.nodes.run()
     let_go(servers)
-    assert ["UNCERTAIN", "b'OK'", "1", "TRYAGAIN", "TRYAGAIN"] == [str(reply).split()[0] for reply in wire.replies(5)]
-    assert (True, [], [1, 1]) == (wire.closed, subscriber.unread, in_each(servers, "LLEN l"))
+    assert ["UNCERTAIN", "b'OK'", "TRYAGAIN"] == [str(reply).split()[0] for reply in wire.replies(3)]
+    assert (True, [], [1, 0]) == (wire.closed, subscriber.unread, in_each(servers, "LLEN l"))
 
 
 def secured() -> tuple[SecuredServers, Wire]:
@@ -295,34 +306,6 @@ def test_reads_of_many_databases_pause_while_their_client_does_not_read() -> Non
     assert stats.hits <= (6 + 2) * (TURN_BYTES_MAX // len(VALUE) + 1)
     wire.connection.resume_writing()
     assert 600 == wire.replies(606).count(VALUE)
-
-
-def test_a_database_is_not_held_back_by_the_replies_that_wait_for_it() -> None:
-    """They exceed the limit, and only the commands of that database can release them."""
-    servers = with_large_values(2)
-    wire = servers.connect()
-    hold(servers)
-    wire.send("RPUSH l x")
-    servers.tick()
-    wire.send(*["LLEN l"] * 2 * IN_FLIGHT_MAX, "SELECT 1", ["MGET", *["k"] * 50])
-    servers.until(lambda: wire.connection.client.replies.finished_bytes > PIPELINE_BYTES_MAX)
-    let_go(servers)
-    assert [VALUE] * 50 == wire.replies(2 * IN_FLIGHT_MAX + 3)[-1]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("databases", [2, 8])
-def test_the_replies_of_one_database_do_not_pile_up_behind_another(databases: int) -> None:
-    """The pipeline is shorter than `IN_FLIGHT_MAX`. Its replies would otherwise take the memory of its user's clients."""
-    servers = with_large_values(databases, nodes=1)
-    node = servers.nodes[1]
-    wire, stats, most_bytes = servers.connect(node), servers.by_node[node].env.stats, 0
-    wire.send(*[command for number in range(64) for command in (f"SELECT {number % databases}", "GET k")])
-    while stats.hits < 64:
-        node.scheduler.step()
-        most_bytes = max(most_bytes, wire.connection.client.replies.finished_bytes)
-    assert most_bytes < 2 * AHEAD_BYTES_MAX
-    assert 64 == wire.replies(128).count(VALUE)
 
 
 def test_reads_pause_behind_a_slow_publish() -> None:

@@ -128,14 +128,16 @@ def test_a_scripts_message_waits_for_an_earlier_write_and_counts_as_memory(hangs
     assert_nothing_is_held(servers)
 
 
-def test_a_scripts_message_does_not_wait_for_a_client_that_does_not_read() -> None:
-    """Its write in the other database is visible already. The PUBLISH behind it still waits for the earlier reads."""
+def test_a_script_in_another_database_waits_for_a_client_that_does_not_read() -> None:
+    """The earlier reads are held back, and the script must not overtake them."""
     servers = RedisServers(kind="pinned")
     subscriber, wire = subscribed(servers), servers.connect()
     wire.pipeline([b"SET", b"large", bytes(100_000)], "SELECT 1", "GET k", "SELECT 0")
     write = wire.write
     wire.write = lambda data: (write(data), wire.connection.pause_writing())
-    wire.send(*["GET large"] * 1000, "SELECT 1", publishing(0), "PUBLISH c 1")
-    assert [0] == texts_at(subscriber, 1)
+    wire.send(*["GET large"] * 300, "SELECT 1", publishing(0), "PUBLISH c 1")
     servers.tick()
     assert [] == subscriber.unread
+    wire.write = write
+    wire.connection.resume_writing()
+    assert [0, 1] == texts_at(subscriber, 2)
