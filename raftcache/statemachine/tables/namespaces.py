@@ -19,6 +19,10 @@ UNLIMITED: Final = (1 << 62) - 1
 NO_SPACE_LIMIT: Final = (UNLIMITED, UNLIMITED)
 ANY_EPOCH: Final = UNLIMITED
 """An epoch later than that of any list of namespaces. A request with it is never refused because of a rename."""
+DESPITE_SUSPENSION: Final = ANY_EPOCH - 1
+"""Like `ANY_EPOCH`, but a suspension does not refuse the request either, so it must change no key. It needs the feature
+level `REFILLS`.
+"""
 
 _AsciiName = Annotated[str, Meta(max_length=255, pattern=r"^[\x00-\x7f]*$")]
 
