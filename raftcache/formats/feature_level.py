@@ -80,6 +80,9 @@ STRICT_EVICTIONS: Final = 3
 SHORT_CURSORS: Final = 3
 """The cursors of HSCAN, SSCAN and ZSCAN have at most nine digits (`FieldMap.scan`)."""
 
+REFILLS: Final = 3
+"""A Redis transaction may fill a new namespace that then replaces its database (`gateway/redis/commands/refill.py`)."""
+
 NEWEST: int = 3
 """The highest level that this release supports. It is not `Final`, so that compiled tests can make up another."""
 FIRST_RELEASES: Final = {1: "0.5.0", 2: "0.6.0", 3: "0.7.0"}

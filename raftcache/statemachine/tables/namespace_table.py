@@ -31,6 +31,7 @@ from raftcache.statemachine.tables.changes import ChangeKind
 from raftcache.statemachine.tables.meta import NAMESPACES_KEY, ShardNamespaces
 from raftcache.statemachine.tables.namespaces import (
     ANY_EPOCH,
+    DESPITE_SUSPENSION,
     FIRST_ALLOCATION,
     NO_SPACE_LIMIT,
     UNLIMITED,
@@ -299,6 +300,8 @@ class NamespaceTable:
         share = self.shares.get(number)
         if share is None:
             return _OUTDATED if self.is_dropped(number) else _NOT_ARRIVED
+        if epoch == DESPITE_SUSPENSION:
+            return None
         return _OUTDATED if epoch < share.namespace.renamed_epoch else _SUSPENDED
 
     def room(self, number: int) -> tuple[int, int]:
