@@ -110,13 +110,14 @@ class Client(SyncMethods, ConfiguredClient):
         - `previous`: if True, each event also contains the key's entry from before the change.
         - `kinds`: the kinds of events to report, chosen from `"put"`, `"delete"`, `"expired"` and `"evicted"`. By
           default, all kinds are reported.
-        - `timeout`: how many seconds to keep looking for a node that can serve the watch, both at the start and after a
-          failure. It defaults to the client's timeout and does not limit the wait for events.
+        - `timeout`: how many seconds to keep looking for a node that can serve the watch, before raising `Unavailable`.
+          It does not limit the wait for events. By default, the client's timeout applies to entering the block and to
+          `get`, and iterating keeps trying until the cluster is back.
         """
         from raftcache.client.watch import Watch, watch_request
 
         create = watch_request(key, (prefix, start, end), position, previous, kinds)
-        return Watch(self._current_driver(), create, self._options.resolve_timeout(timeout))
+        return Watch(self._current_driver(), create, timeout)
 
     def pipeline(self, *, window: int = DEFAULT_WINDOW, timeout: float | None = None) -> "Pipeline":
         """Returns a `Pipeline`, which sends operations without waiting for each response. Use it in a `with` block.

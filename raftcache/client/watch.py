@@ -90,9 +90,11 @@ def watch_request(
 class _EventBuffer:
     """The base of both watch classes. It buffers the received events, and tracks how many the user has taken."""
 
-    def __init__(self, core: ClientCore, create: watch_pb2.WatchCreate, timeout: float) -> None:
+    def __init__(self, core: ClientCore, create: watch_pb2.WatchCreate, timeout: float | None) -> None:
         create.namespace = core.options.namespace
-        self._timeout = timeout
+        self._timeout = core.options.resolve_timeout(timeout)
+        self._outlives_outages = timeout is None
+        """Whether iterating keeps trying for as long as no node serves the watch."""
         self._events: list[Event] = []
         self._taken = 0
         self._before = self._after = create.position
@@ -149,17 +151,18 @@ class Watch(_EventBuffer):
     misses is reported as an event. Changing only a key's TTL does not produce an event. To wait for an event with a
     time limit, call `get(timeout)`. To resume later in a new watch, save `position`.
 
-    If a node fails, the watch resumes on another node without missing or repeating events. Reading raises `Unavailable`
-    if no node can serve the watch within its timeout, and `Compacted` if the next events are no longer available, for
-    example because the watch has fallen too far behind.
+    If a node fails, the watch resumes on another node without missing or repeating events. If no node can serve the
+    watch, iterating logs a warning and waits until the cluster is back, unless you created the watch with a `timeout`.
+    Reading raises `Compacted` if the next events are no longer available, for example because the watch has fallen too
+    far behind.
 
     Only one thread may read from a watch, but any thread may call `close()`.
     """
 
-    def __init__(self, driver: SyncDriver, create: watch_pb2.WatchCreate, timeout: float) -> None:
+    def __init__(self, driver: SyncDriver, create: watch_pb2.WatchCreate, timeout: float | None) -> None:
         super().__init__(driver.core, create, timeout)
         self._driver = driver
-        self._stream = SyncResumingStream(driver.core, create, timeout)
+        self._stream = SyncResumingStream(driver.core, create, self._timeout)
 
     @property
     def position(self) -> str:
@@ -175,7 +178,7 @@ class Watch(_EventBuffer):
         waits indefinitely.
 
         Raises: `Compacted` if the next events are no longer available, for example because the watch has fallen too far
-        behind; `Unavailable` if no node has served the watch within the timeout that it was created with. After
+        behind; `Unavailable` if no node has served the watch within its own timeout, or else the client's. After
         `Unavailable`, you can call this method again to keep trying.
         """
         until = math.inf if timeout is None else self._driver.core.clock.monotonic_ns() / NS_PER_SECOND + timeout
@@ -219,16 +222,16 @@ class Watch(_EventBuffer):
         """
         try:
             while self._is_empty():
-                self._read()
+                self._read(keep_trying=self._outlives_outages)
         except ClientClosed:
             if self._closed:
                 raise StopIteration from None
             raise
         return self._take()
 
-    def _read(self, until: float = math.inf) -> None:
+    def _read(self, until: float = math.inf, *, keep_trying: bool = False) -> None:
         """Waits for responses and buffers their events. Raises: `TimeoutError` at `until`, in monotonic seconds."""
-        self._fill(self._stream.read(self._driver, until))
+        self._fill(self._stream.read(self._driver, until, keep_trying=keep_trying))
 
 
 class AsyncWatch(_EventBuffer):
@@ -243,10 +246,10 @@ class AsyncWatch(_EventBuffer):
     event, no event is lost.
     """
 
-    def __init__(self, driver: AsyncDriver, create: watch_pb2.WatchCreate, timeout: float) -> None:
+    def __init__(self, driver: AsyncDriver, create: watch_pb2.WatchCreate, timeout: float | None) -> None:
         super().__init__(driver.core, create, timeout)
         self._driver = driver
-        self._stream = AsyncResumingStream(driver.core, create, timeout)
+        self._stream = AsyncResumingStream(driver.core, create, self._timeout)
 
     @property
     def position(self) -> str:
@@ -262,7 +265,7 @@ class AsyncWatch(_EventBuffer):
         waits indefinitely.
 
         Raises: `Compacted` if the next events are no longer available, for example because the watch has fallen too far
-        behind; `Unavailable` if no node has served the watch within the timeout that it was created with. After
+        behind; `Unavailable` if no node has served the watch within its own timeout, or else the client's. After
         `Unavailable`, you can call this method again to keep trying.
         """
         with suppress(TimeoutError):
@@ -306,16 +309,16 @@ class AsyncWatch(_EventBuffer):
         """
         try:
             while self._is_empty():
-                await self._read()
+                await self._read(keep_trying=self._outlives_outages)
         except ClientClosed:
             if self._closed:
                 raise StopAsyncIteration from None
             raise
         return self._take()
 
-    async def _read(self) -> None:
+    async def _read(self, *, keep_trying: bool = False) -> None:
         """Waits until more responses arrive, and buffers their events."""
-        self._fill(await self._stream.read(self._driver.transport))
+        self._fill(await self._stream.read(self._driver.transport, keep_trying=keep_trying))
 
 
 def _parse_event(message: watch_pb2.WatchEvent, shard: int) -> Event:

@@ -10,6 +10,7 @@ Rules of this file:
 """
 
 import asyncio
+import logging
 import math
 import time
 from collections.abc import Callable
@@ -35,6 +36,10 @@ SILENCE_SECONDS: Final = 2.5
 """
 RETRY_SECONDS: Final = 0.1
 """The delay before a failed watch stream is opened again. An election takes ten times as long."""
+OUTAGE_RETRY_SECONDS: Final = 1.0
+"""The same delay once the watch has failed for its whole timeout, so that a recovering cluster is not flooded."""
+
+_LOG: Final = logging.getLogger("raftcache.watch")
 
 
 class _ResumeState:
@@ -58,6 +63,10 @@ class _ResumeState:
         """The seconds spent waiting and reconnecting since the watch last received a complete response."""
         self._retry_at = 0.0
         """The earliest time for the next stream, in seconds of the client's clock."""
+        self._keep_trying = False
+        """Whether the current `read` goes on after the watch has failed for its whole timeout."""
+        self._in_outage = False
+        """Whether a `read` has gone on like that since the last complete response."""
         self._closed = False
 
     def close(self) -> None:
@@ -105,6 +114,7 @@ class _ResumeState:
             self._fragments.append(response)
             if not response.fragment:
                 self._create.position, self._failing_seconds = response.position, 0.0
+                self._in_outage = False
                 responses, self._fragments = self._fragments, []
                 return responses
         return []
@@ -116,8 +126,8 @@ class _ResumeState:
     def _recover(self, failure: CallFailure) -> None:
         """Drops the failed stream, and prepares for a new one to another node.
 
-        Raises: the failure's error if no retry can help; `Unavailable` if the watch has failed for its whole timeout;
-        `ClientClosed`.
+        Raises: the failure's error if no retry can help; `Unavailable` if the watch has failed for its whole timeout,
+        unless it is to keep trying; `ClientClosed`.
         """
         self._drop()
         self._silent_seconds = 0.0
@@ -133,9 +143,14 @@ class _ResumeState:
         if self._failing_seconds >= self._timeout:
             self._failing_seconds = 0.0
             why = f"no node has served the watch for {self._timeout:g} s: {failure.error.message}"
-            raise Unavailable(why) from failure.error
-        self._failing_seconds += RETRY_SECONDS
-        self._retry_at = self._now() + RETRY_SECONDS
+            if not self._keep_trying:
+                raise Unavailable(why) from failure.error
+            if not self._in_outage:
+                _LOG.warning("%s; the watch keeps trying", why)
+            self._in_outage = True
+        pause = OUTAGE_RETRY_SECONDS if self._in_outage else RETRY_SECONDS
+        self._failing_seconds += pause
+        self._retry_at = self._now() + pause
 
     def _drop(self) -> None:
         """Cancels the current stream, if any, and discards the fragments of an incomplete response."""
@@ -147,11 +162,12 @@ class _ResumeState:
 class AsyncResumingStream(_ResumeState):
     """The stream of an `AsyncWatch`, which reconnects and resumes after a failure. One task at a time may use it."""
 
-    async def read(self, transport: AsyncTransport) -> list[WatchResponse]:
+    async def read(self, transport: AsyncTransport, *, keep_trying: bool = False) -> list[WatchResponse]:
         """Waits for the next complete response, reconnecting as necessary, and returns its fragments.
 
         Raises: `Compacted`, `Unavailable`, `ClientClosed`, or the error with which the node refused the watch.
         """
+        self._keep_trying = keep_trying
         while True:
             if (pause := self._retry_at - self._now()) > 0:
                 await asyncio.sleep(pause)
@@ -190,12 +206,13 @@ class AsyncResumingStream(_ResumeState):
 class SyncResumingStream(_ResumeState):
     """The stream of a `Watch`. One thread reads it, and any thread may close it."""
 
-    def read(self, driver: SyncDriver, until: float = math.inf) -> list[WatchResponse]:
+    def read(self, driver: SyncDriver, until: float = math.inf, *, keep_trying: bool = False) -> list[WatchResponse]:
         """Waits for the next complete response, reconnecting as necessary, and returns its fragments.
 
         Raises: `TimeoutError` at `until`, in seconds of the client's clock; `Compacted`, `Unavailable`, `ClientClosed`,
         or the error with which the node refused the watch.
         """
+        self._keep_trying = keep_trying
         while True:
             if (pause := self._retry_at - self._now()) > 0:
                 time.sleep(max(0.0, min(pause, until - self._now())))

@@ -62,7 +62,14 @@ def watch(
         translate_errors(writes=False),
         Client(**target.client_arguments(), routing="gateway") as client,
         client.watch(
-            key, prefix=prefix, start=start, end=end, position=position, previous=previous, kinds=kinds
+            key,
+            prefix=prefix,
+            start=start,
+            end=end,
+            position=position,
+            previous=previous,
+            kinds=kinds,
+            timeout=target.timeout,
         ) as changes,
     ):
         if events == 0:
