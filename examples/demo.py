@@ -184,7 +184,7 @@ def read_library(files_max: int | None) -> Library:
 def load(client: raftcache.Client, ledger: Ledger, files: dict[bytes, bytes]) -> None:
     """Writes the files in batches, and records each outcome in the ledger."""
     for chunk in chunks(files):
-        results = client.batch([ops.put(key, value) for key, value in chunk], timeout=30.0)
+        results = client.batch([ops.put(key, value) for key, value in chunk], return_exceptions=True, timeout=30.0)
         for (key, value), result in zip(chunk, results, strict=True):
             if isinstance(result, raftcache.RaftCacheError):
                 ledger.fail(key, value, result)

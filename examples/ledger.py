@@ -98,7 +98,7 @@ def verify(client: Reads, ledger: Ledger, *, seconds: float = VERIFY_SECONDS) ->
     while left:
         failed: dict[bytes, bytes] = {}
         for chunk in chunks(left):
-            results = client.batch([ops.get(key) for key, _ in chunk], timeout=READ_SECONDS)
+            results = client.batch([ops.get(key) for key, _ in chunk], return_exceptions=True, timeout=READ_SECONDS)
             for (key, value), result in zip(chunk, results, strict=True):
                 if isinstance(result, RaftCacheError):
                     failed[key] = value

@@ -50,6 +50,8 @@ _HOMES = {
     "raftcache.client.caching.decorator": ("CacheInfo", "cached"),
     "raftcache.client.model.errors": (
         "AmbiguousResult",
+        "BatchFailed",
+        "BatchPartlyApplied",
         "ClientClosed",
         "ConditionFailed",
         "DeadlineExceeded",

@@ -13,6 +13,8 @@ from raftcache.client.model import codecs as codecs
 from raftcache.client.model import ops as ops
 from raftcache.client.model import when as when
 from raftcache.client.model.errors import AmbiguousResult as AmbiguousResult
+from raftcache.client.model.errors import BatchFailed as BatchFailed
+from raftcache.client.model.errors import BatchPartlyApplied as BatchPartlyApplied
 from raftcache.client.model.errors import ClientClosed as ClientClosed
 from raftcache.client.model.errors import ConditionFailed as ConditionFailed
 from raftcache.client.model.errors import DeadlineExceeded as DeadlineExceeded

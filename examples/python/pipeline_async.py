@@ -15,11 +15,11 @@ COUNT = 500
 async def main() -> None:
     endpoints = sys.argv[1] if len(sys.argv) > 1 else "127.0.0.1:7400"
     async with raftcache.AsyncClient(endpoints, timeout=30) as rc:
-        # Many writes are in flight at once, and each has its own result.
+        # Many writes are in flight at once, and the block raises if any of them fails.
         async with rc.pipeline() as pipeline:
-            futures = [await pipeline.put(f"example/item/{number:04}", b"%d" % number) for number in range(COUNT)]
-        failed = [future for future in futures if future.exception() is not None]
-        print(f"{COUNT - len(failed)} items written")
+            for number in range(COUNT):
+                await pipeline.put(f"example/item/{number:04}", b"%d" % number)
+        print(f"{COUNT} items written")
 
         # All keys of a transaction must be in one slot. The part in braces decides the slot.
         await rc.batch([ops.put("{example/account}.a", b"100"), ops.put("{example/account}.b", b"0")])

@@ -46,9 +46,7 @@ async def preload(cluster: Cluster) -> None:
     async def write(client: AsyncClient, firsts: Iterator[int]) -> None:
         for first in firsts:
             batch = map(key_of, range(first, min(keys, first + KEYS_PER_BATCH)))
-            for result in await client.batch([ops.put(key, value_of(key)) for key in batch]):
-                if isinstance(result, RaftCacheError):
-                    raise result
+            await client.batch([ops.put(key, value_of(key)) for key in batch])
 
     firsts = iter(range(0, keys, KEYS_PER_BATCH))
     try:

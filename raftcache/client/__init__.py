@@ -14,6 +14,7 @@
 - `sync_driver`: runs flows in a thread.
 - `async_driver`: runs flows in an asyncio task.
 - `pipelines`: `Pipeline` and `AsyncPipeline`, which send many operations in the background.
+- `pipeline_futures`: their futures, which keep track of the failures that nobody has looked at.
 - `watch`: `Watch` and `AsyncWatch`, which yield the changes of keys.
 - `watch_stream`: the stream behind a watch, which reconnects and resumes.
 - `lock_contexts`: the `with` blocks and decorators of leases, locks and elections.

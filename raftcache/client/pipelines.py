@@ -12,8 +12,9 @@ from typing import Self, TypeVar
 from raftcache.client.async_driver import AsyncDriver
 from raftcache.client.flows.pipeline_state import PipelineState
 from raftcache.client.methods import AsyncPipelineMethods, PipelineMethods
-from raftcache.client.model.errors import ClientClosed
+from raftcache.client.model.errors import ClientClosed, batch_error
 from raftcache.client.model.ops import Operation
+from raftcache.client.pipeline_futures import AsyncPipelineFuture, PipelineFuture, UnseenFailures
 from raftcache.client.sync_driver import SyncDriver
 
 T = TypeVar("T")
@@ -40,7 +41,10 @@ class Pipeline(PipelineMethods):
     future of the same pipeline, because a single thread completes all futures and would deadlock.
 
     When its `with` block ends normally, a pipeline waits for all operations to finish, including any that a future's
-    callback has queued. If the block ends with an exception, unfinished operations fail immediately instead. A write
+    callback has queued. It then raises `BatchFailed` if an operation has failed and you have not called `result()` or
+    `exception()` on its future. If any write may have been applied, the error is of the subclass `BatchPartlyApplied`.
+
+    If the block ends with an exception, that exception propagates, and unfinished operations fail immediately. A write
     that may already have been sent fails with `AmbiguousResult`, and any other operation fails with `ClientClosed`.
 
     Several threads can use a pipeline inside one `with` block. Entering a pipeline that is already open raises
@@ -54,6 +58,7 @@ class Pipeline(PipelineMethods):
         self._has_room = threading.Condition()
         self._completer: threading.Thread | None = None
         self._state: PipelineState | None = None
+        self._failures = UnseenFailures()
         self._in_block = threading.Lock()
         """A lock that is held throughout a `with` block, to detect a second `with` on the open pipeline."""
 
@@ -63,6 +68,7 @@ class Pipeline(PipelineMethods):
             raise RuntimeError(_ALREADY_OPEN)
         driver = self._driver
         try:
+            self._failures = UnseenFailures()
             self._state = PipelineState(driver.core, self._timeout, self._window, self._on_room)
             driver.run(self._state.connect())
             self._sender = threading.Thread(
@@ -77,17 +83,22 @@ class Pipeline(PipelineMethods):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        """Waits for the responses to all enqueued operations, unless an exception ends the block."""
-        assert self._state is not None
+        """Waits for the responses to all enqueued operations, unless an exception ends the block.
+
+        Raises: `BatchFailed` if an operation has failed and nobody has looked at its future.
+        """
+        state, failures = self._state, self._failures
+        assert state is not None
         if self._driver.process_id != os.getpid():
             return  # A forked child leaves the pipeline to its parent.
         try:
             if kind is None:
-                self._state.close()
+                state.close()
                 self._sender.join()
         finally:
-            self._state.abort()  # The threads then end.
+            state.abort()  # The threads then end.
             self._in_block.release()
+        _report_unseen(state, failures, error)
 
     def _send(self, state: PipelineState) -> None:
         """Runs the flow. A second thread completes the futures, so that their callbacks delay no request in flight."""
@@ -115,7 +126,8 @@ class Pipeline(PipelineMethods):
         state = self._state
         if state is None:
             raise ClientClosed("the pipeline is not open: use it in a `with` block")
-        future: Future[T] = Future()
+        future: PipelineFuture[T] = PipelineFuture()
+        future.failures = self._failures
         future.set_running_or_notify_cancel()  # Otherwise `cancel` would claim to have stopped the operation.
         with self._has_room:
             while not state.try_enqueue(operation, future, by_callback=threading.current_thread() is self._completer):
@@ -137,9 +149,11 @@ class AsyncPipeline(AsyncPipelineMethods):
 
     Each operation is awaited twice. Awaiting the method queues the operation and returns an `asyncio.Future`, and
     awaiting that future returns the result. Queuing waits only if the pipeline already has `window` unfinished
-    operations. Canceling a future discards the result but does not stop the operation.
+    operations. Canceling a future discards the result but does not stop the operation, and the block still raises if
+    that operation fails.
 
-    The order of operations and the behavior at the end of the block are the same as for `Pipeline`.
+    The order of operations and the behavior at the end of the block are the same as for `Pipeline`. Awaiting a
+    future counts as calling its `result()`.
     """
 
     def __init__(self, driver: AsyncDriver, timeout: float, window: int) -> None:
@@ -148,6 +162,7 @@ class AsyncPipeline(AsyncPipelineMethods):
         self._window = window
         self._has_room = asyncio.Event()
         self._state: PipelineState | None = None
+        self._failures = UnseenFailures()
         self._in_block = False
 
     async def __aenter__(self) -> Self:
@@ -156,6 +171,7 @@ class AsyncPipeline(AsyncPipelineMethods):
             raise RuntimeError(_ALREADY_OPEN)
         driver, self._in_block = self._driver, True
         try:
+            self._failures = UnseenFailures()
             self._state = PipelineState(driver.core, self._timeout, self._window, self._has_room.set)
             await driver.run(self._state.connect())
             self._tasks = await asyncio.TaskGroup().__aenter__()
@@ -169,25 +185,41 @@ class AsyncPipeline(AsyncPipelineMethods):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        """Waits for the responses to all enqueued operations, unless an exception ends the block."""
-        assert self._state is not None
-        self._state.close()
+        """Waits for the responses to all enqueued operations, unless an exception ends the block.
+
+        Raises: `BatchFailed` if an operation has failed and nobody has looked at its future.
+        """
+        state, failures = self._state, self._failures
+        assert state is not None
+        state.close()
         if kind is not None:
             self._sender.cancel()
         try:
             # The block's exception is kept from the task group, which would wrap it in an `ExceptionGroup`.
             await self._tasks.__aexit__(None, None, None)
         finally:
-            self._state.abort()  # The task may have been cancelled before it began.
+            state.abort()  # The task may have been cancelled before it began.
             self._in_block = False
+        _report_unseen(state, failures, error)
 
     async def _enqueue(self, operation: Operation[T]) -> "asyncio.Future[T]":
         """Queues an operation and returns its future. It waits while the window is full. Raises: `ClientClosed`."""
         state = self._state
         if state is None:
             raise ClientClosed("the pipeline is not open: use it in an `async with` block")
-        future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        future: AsyncPipelineFuture[T] = AsyncPipelineFuture()
+        future.failures = self._failures
         while not state.try_enqueue(operation, future):
             self._has_room.clear()
             await self._has_room.wait()
         return future
+
+
+def _report_unseen(state: PipelineState, failures: UnseenFailures, block_error: BaseException | None) -> None:
+    """Raises `BatchFailed` for the failures that nobody has looked at, or adds them as a note to `block_error`."""
+    if (summary := failures.summary()) is None:
+        return
+    error = batch_error(*summary, total=state.enqueued, applied=state.may_have_applied)
+    if block_error is None:
+        raise error
+    block_error.add_note(f"In the raftcache pipeline, {error.message}")

@@ -205,7 +205,7 @@ def test_a_writer_of_all_namespaces_cannot_change_a_temporary_one(node: Node) ->
     with Client(node.address, user="writer", password=PASSWORD, namespace=name) as rc:
         with pytest.raises(PermissionDenied):
             rc.put("planted", b"v")
-        results = rc.batch([ops.put(f"planted {number}", b"v") for number in range(50)])
+        results = rc.batch([ops.put(f"planted {number}", b"v") for number in range(50)], return_exceptions=True)
         assert {PermissionDenied} == set(map(type, results))
 
 

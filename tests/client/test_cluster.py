@@ -137,7 +137,8 @@ async def test_a_batch_goes_to_all_shards_at_once(rc: Any, name: str) -> None:
             ops.txn([when.value(keys[7]) == b"8"], [ops.delete(keys[7])]),
             ops.delete(keys[8]),
             ops.incr(keys[9], 1 << 62),
-        ]
+        ],
+        return_exceptions=True,
     )
     assert b"7" == mixed[0].value
     assert isinstance(mixed[1], ConditionFailed)

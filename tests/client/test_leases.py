@@ -103,7 +103,7 @@ def test_an_old_holder_is_fenced_in_any_slot(client: Client, name: str) -> None:
         ops.delete(key, guard=old.guard),
         ops.txn(then=[ops.delete(key)], guard=old.guard),
     ]
-    assert [Fenced] * 3 == [type(outcome) for outcome in client.batch(late)]
+    assert [Fenced] * 3 == [type(outcome) for outcome in client.batch(late, return_exceptions=True)]
     assert b"old" == client.get(key).value
 
 

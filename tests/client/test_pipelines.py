@@ -58,9 +58,9 @@ def test_every_operation_has_its_own_outcome(client: Client, name: str) -> None:
         txn = pipeline.txn([when.value(key) == b"3"], [ops.get(key)])
         deleted = pipeline.delete(key)
         assert pipeline.incr(f"{name}n", 5).result(TIMEOUT_SECONDS) == 5, "responses come while it is open"
+        assert isinstance(refused.exception(), ConditionFailed)
     assert absent.result() is None
     assert put.result().revision > 0
-    assert isinstance(refused.exception(), ConditionFailed)
     assert cas.result()
     assert txn.result()
     assert deleted.result()
@@ -81,8 +81,9 @@ async def test_every_operation_has_its_own_outcome_with_asyncio(cluster: Cluster
             txn = await pipeline.txn([when.value(key) == b"3"], [ops.get(key)])
             deleted = await pipeline.delete(key)
             assert 5 == await (await pipeline.incr(f"{name}n", 5))
+            with pytest.raises(ConditionFailed):
+                await refused
         assert (await put).revision > 0
-        assert isinstance(refused.exception(), ConditionFailed)
         assert all([await cas, await txn, await deleted])
         with pytest.raises(ClientClosed):
             await (await pipeline.get(key))
@@ -148,7 +149,7 @@ def test_a_client_closed_under_a_pipeline_leaves_it_ambiguous(cluster: Cluster, 
         assert {type(error) for error in errors} <= {AmbiguousResult, ClientClosed, type(None)}
         with pytest.raises(ClientClosed):
             while True:
-                pipeline.incr(name)
+                pipeline.incr(name).exception()
 
 
 async def test_a_cancelled_body_ends_its_pipeline(cluster: Cluster, name: str) -> None:

@@ -97,11 +97,14 @@ async def test_an_error_is_recorded_by_its_reason_alone(
         await rc.put("secret", b"secret")
         with pytest.raises(RaftCacheError) as raised:
             await rc.incr("secret")
-        await rc.batch([ops.get("a"), ops.incr("secret")])
+        await rc.batch([ops.get("a"), ops.incr("secret")], return_exceptions=True)
         async with rc.pipeline() as pipeline:
             future = await pipeline.incr("secret")
-        assert future.exception()
-        assert isinstance((await rc.batch([ops.put("secret", b"", if_absent=True)]))[0], ConditionFailed)
+            with pytest.raises(RaftCacheError):
+                await future
+        assert isinstance(
+            (await rc.batch([ops.put("secret", b"", if_absent=True)], return_exceptions=True))[0], ConditionFailed
+        )
     spans = exporter.get_finished_spans()
     failed = {span.name: (span.attributes or {})["error.type"] for span in spans if not span.status.is_ok}
     assert dict.fromkeys(["Increment default", "BATCH default", "PIPELINE default"], raised.value.reason) == failed

@@ -81,7 +81,7 @@ class ChangingKeys(BackgroundClient):
         numbers = range(len(self._writes))
         with raftcache.Client(self._cluster.endpoints, namespace=self._namespace, timeout=PATIENT_SECONDS) as client:
             for first in numbers[::KEYS_PER_BATCH]:
-                _raise_errors(client.batch([self._write(each) for each in numbers[first : first + KEYS_PER_BATCH]]))
+                client.batch([self._write(each) for each in numbers[first : first + KEYS_PER_BATCH]])
 
     def turn(self, thread: int, number: int) -> None:
         began = time.monotonic()
@@ -91,7 +91,7 @@ class ChangingKeys(BackgroundClient):
             self.errors["a read has returned a wrong value"] += 1
         for each in chosen:
             self._writes[each] += 1
-        _raise_errors(self._client.batch([self._write(each) for each in chosen]))
+        self._client.batch([self._write(each) for each in chosen])
         self.slowest_turn_seconds = max(self.slowest_turn_seconds, time.monotonic() - began)
 
     def wrong_keys(self) -> list[bytes]:
@@ -111,12 +111,6 @@ class ChangingKeys(BackgroundClient):
 
 def _in_days(seconds: float) -> float:
     return round(seconds / 86400, 0)
-
-
-def _raise_errors(results: list[object]) -> None:
-    for result in results:
-        if isinstance(result, raftcache.RaftCacheError):
-            raise result
 
 
 @contextmanager
@@ -202,7 +196,7 @@ class Upgrade:
         """Writes keys that outlive the conversion, so that only the new expiry index can lead to their removal."""
         sample_data.run(self._cluster.nodes[0], "namespace create expiring")
         with raftcache.Client(self._cluster.endpoints, namespace="expiring", timeout=PATIENT_SECONDS) as client:
-            _raise_errors(client.batch([ops.put(str(number), b"", ttl=ttl) for number in range(EXPIRING_KEYS)]))
+            client.batch([ops.put(str(number), b"", ttl=ttl) for number in range(EXPIRING_KEYS)])
         self._expiry_seconds = ttl
 
     def _stored_keys(self, namespace: str) -> int:

@@ -45,7 +45,7 @@ class Cluster:
     def __init__(self, held: dict[bytes, bytes | RaftCacheError]) -> None:
         self.held = held
 
-    def batch(self, operations: Sequence[Any], *, timeout: float | None = None) -> list[object]:
+    def batch(self, operations: Sequence[Any], **_: object) -> list[object]:
         return [self._answer(operation.keys[0]) for operation in operations]
 
     def _answer(self, key: bytes) -> object:
@@ -145,7 +145,7 @@ def test_reads_that_fail_at_first_are_repeated(ledger: ModuleType) -> None:
     book.acknowledge(b"k", b"v")
 
     class Electing(Cluster):
-        def batch(self, operations: Sequence[Any], *, timeout: float | None = None) -> list[object]:
+        def batch(self, operations: Sequence[Any], **_: object) -> list[object]:
             responses = super().batch(operations)
             self.held[b"k"] = b"v"
             return responses

@@ -81,11 +81,9 @@ class Writer:
     async def fill(self) -> None:
         """Writes every key. Raises: `RaftCacheError`."""
         values = {key: self._value() for key in self._keys}
-        results = await self._client.batch([ops.put(*each) for each in values.items()], timeout=LONG_TIMEOUT_SECONDS)
-        for key, result in zip(values, results, strict=True):
-            if isinstance(result, RaftCacheError):
-                raise result
-            self._ledger.acknowledged(key, values[key])
+        await self._client.batch([ops.put(*each) for each in values.items()], timeout=LONG_TIMEOUT_SECONDS)
+        for key, value in values.items():
+            self._ledger.acknowledged(key, value)
 
     async def work(self) -> None:
         """Writes and reads random keys until it is cancelled."""

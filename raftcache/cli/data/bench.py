@@ -167,7 +167,7 @@ async def _run_in_batches(client: AsyncClient, load: BenchWorkload, operations: 
     """Executes `operations` in batches that a node accepts. Raises: the first error of an operation."""
     step = max(1, min(BATCH_OPERATIONS, BATCH_BYTES // max(1, load.size)))
     for start in range(0, len(operations), step):
-        for outcome in await client.batch(operations[start : start + step]):
+        for outcome in await client.batch(operations[start : start + step], return_exceptions=True):
             if isinstance(outcome, Exception):
                 raise outcome
 

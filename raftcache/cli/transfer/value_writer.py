@@ -38,7 +38,7 @@ class ValueWriter:
     def flush(self) -> None:
         """Sends the buffered writes, and waits for their outcomes."""
         batch, self._batch, self._batch_bytes = self._batch, [], 0
-        outcomes = self._client.batch([operation for _, operation in batch])
+        outcomes = self._client.batch([operation for _, operation in batch], return_exceptions=True)
         for (key, _), outcome in zip(batch, outcomes, strict=True):
             if isinstance(outcome, RaftCacheError):
                 self._on_failure(key, outcome)

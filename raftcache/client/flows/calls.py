@@ -5,8 +5,9 @@ A function that returns one flow becomes a method that returns the flow's result
 becomes an iterator, with one flow for each page.
 """
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any, overload
+from typing import Any, Literal, overload
 
 from raftcache.client.flows.batch.sender import run_batch
 from raftcache.client.flows.leases import parse_holder, send_for_lease, send_lease_request
@@ -14,8 +15,8 @@ from raftcache.client.flows.retry import ClientCore, RetryState
 from raftcache.client.flows.routes import parse_shard_map
 from raftcache.client.flows.steps import Flow
 from raftcache.client.flows.unary import NO_SLOT, allows_stale, apply_shard_map, run_operation, send_with_retries
-from raftcache.client.model.arguments import check_integer
-from raftcache.client.model.errors import AmbiguousResult, ClientClosed, DeadlineExceeded
+from raftcache.client.model.arguments import check_integer, check_list
+from raftcache.client.model.errors import AmbiguousResult, ClientClosed, DeadlineExceeded, batch_error, may_have_applied
 from raftcache.client.model.expiry import Duration, to_milliseconds
 from raftcache.client.model.keys import encode_key, range_bounds, tag_key
 from raftcache.client.model.ops import (
@@ -30,7 +31,7 @@ from raftcache.client.model.ops import (
     parse_entry,
 )
 from raftcache.client.model.options import Consistency
-from raftcache.client.model.results import Entry, Holder, LeaseInfo, Outcome, Pong, ShardMap, Value
+from raftcache.client.model.results import Entry, Holder, LeaseInfo, OperationValue, Outcome, Pong, ShardMap, Value
 from raftcache.clock import NS_PER_SECOND
 from raftcache.errors import NamespaceNotFound, RaftCacheError
 from raftcache.statemachine.model.slots import slot_of
@@ -47,15 +48,11 @@ def batch(
     core: ClientCore,
     operations: Sequence[Operation[Value]],
     *,
+    return_exceptions: Literal[False] = False,
     consistency: Consistency | None = None,
     timeout: float | None = None,
-) -> Flow[list[Value | RaftCacheError]]:
-    """Runs a list of operations from `raftcache.ops` and returns their results in the same order.
-
-    A batch is not atomic. A failed operation has a `RaftCacheError` in place of its result.
-
-    This overload is for operations that all have the same type of result.
-    """
+) -> Flow[list[Value]]:
+    """This overload is for operations that all have the same type of result."""
 
 
 @overload
@@ -63,34 +60,65 @@ def batch(
     core: ClientCore,
     operations: Sequence[Operation[Any]],
     *,
+    return_exceptions: Literal[False] = False,
+    consistency: Consistency | None = None,
+    timeout: float | None = None,
+) -> Flow[list[OperationValue]]:
+    """This overload is for operations with different types of results."""
+
+
+@overload
+def batch(
+    core: ClientCore,
+    operations: Sequence[Operation[Value]],
+    *,
+    return_exceptions: Literal[True],
+    consistency: Consistency | None = None,
+    timeout: float | None = None,
+) -> Flow[list[Value | RaftCacheError]]:
+    """This overload is for one type of result, with errors in the list."""
+
+
+@overload
+def batch(
+    core: ClientCore,
+    operations: Sequence[Operation[Any]],
+    *,
+    return_exceptions: bool,
     consistency: Consistency | None = None,
     timeout: float | None = None,
 ) -> Flow[list[Outcome]]:
-    """Runs a list of operations from `raftcache.ops` and returns their results in the same order.
-
-    A batch is not atomic. A failed operation has a `RaftCacheError` in place of its result.
-
-    This overload is for operations with different types of results.
-    """
+    """This overload is for different types of results, with errors in the list."""
 
 
 def batch(
     core: ClientCore,
     operations: Sequence[Operation[Any]],
     *,
+    return_exceptions: bool = False,
     consistency: Consistency | None = None,
     timeout: float | None = None,
 ) -> Flow[list[Any]]:
     """Runs a list of operations from `raftcache.ops` and returns their results in the same order.
 
-    A batch is not atomic. Each operation succeeds or fails independently, and a failed operation has a `RaftCacheError`
-    in place of its result, so check the list for errors. The keys may belong to different shards.
+    A batch is not atomic. Each operation succeeds or fails independently, and the keys may belong to different shards.
+    With `return_exceptions=True`, a failed operation has its `RaftCacheError` in place of its result, and the call does
+    not raise `BatchFailed`.
 
     Operations on the same key take effect in list order, even if some have to be retried. Writes to different keys also
     take effect in list order if the keys are in the same hash slot. All other operations in a batch may run
     concurrently.
+
+    Raises: `BatchFailed` if any operation fails, after all have finished. Its `results` attribute contains each result
+    or error. If any write may have been applied, the error is of the subclass `BatchPartlyApplied`.
     """
-    return run_batch(core, operations, timeout, consistency)
+    operations = check_list("operations", operations, Operation, "raftcache.ops, as in [ops.get(key)],")
+    outcomes = yield from run_batch(core, operations, timeout, consistency)
+    if not return_exceptions and (errors := [each for each in outcomes if isinstance(each, RaftCacheError)]):
+        writes = (outcome for each, outcome in zip(operations, outcomes, strict=True) if each.kind.writes)
+        reasons, applied = Counter(error.reason for error in errors), any(map(may_have_applied, writes))
+        raise batch_error(reasons, errors[0], total=len(outcomes), applied=applied, results=outcomes)
+    return outcomes
 
 
 def get_many(
@@ -107,7 +135,7 @@ def get_many(
     snapshot. With `max_age`, a number of seconds or a `timedelta`, the entries may be out of date by up to that much.
 
     Raises: the error of the first key that could not be read. To get a separate result or error for each key, use
-    `batch`.
+    `batch` with `return_exceptions=True`.
     """
     if isinstance(keys, str | bytes):
         raise TypeError(f"keys must be a list of keys, not the single key {keys!r}")

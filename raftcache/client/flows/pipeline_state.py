@@ -20,7 +20,7 @@ from raftcache.client.flows.batch.sender import BatchSender
 from raftcache.client.flows.calls import ping
 from raftcache.client.flows.retry import ClientCore
 from raftcache.client.flows.steps import Flow, Waiter, WaitFor
-from raftcache.client.model.errors import AmbiguousResult, ClientClosed
+from raftcache.client.model.errors import AmbiguousResult, ClientClosed, may_have_applied
 from raftcache.client.model.ops import Operation
 from raftcache.client.model.results import Outcome
 from raftcache.errors import RaftCacheError
@@ -36,7 +36,7 @@ class FutureLike(Protocol):
         """Completes the future with the result of its operation."""
 
     def set_exception(self, exception: BaseException, /) -> None:
-        """Completes the future with the error of its operation."""
+        """Completes the future with the error of its operation. It is called even if the future is cancelled."""
 
     def done(self) -> bool:
         """Returns whether the future is completed or cancelled."""
@@ -62,7 +62,10 @@ class PipelineState:
         self._is_closed = self._is_aborted = False
         self._span = core.tracer.start("PIPELINE") if core.tracer.is_active() else None
         self._endpoint = ""
-        self._enqueued = 0
+        self.enqueued = 0
+        """The number of operations that have been queued."""
+        self.may_have_applied = False
+        """Whether any finished write may have been applied."""
 
     def connect(self) -> Flow[None]:
         """Checks that a node responds, so that a program which ignores its futures learns of a wrong address."""
@@ -84,7 +87,7 @@ class PipelineState:
                 return False
             self._queue.append((operation, future))
             self._unfinished += 1
-            self._enqueued += 1
+            self.enqueued += 1
             self._wake()
             return True
 
@@ -100,6 +103,7 @@ class PipelineState:
             self._is_aborted = True
             self._wake()
             running, queue, self._running, self._queue = self._running, self._queue, {}, []
+            self.may_have_applied |= any(each.kind.writes for each, _ in running.values())
         error = cause or ClientClosed("the pipeline was closed before the operation completed")
         unknown = AmbiguousResult(f"the write may have been applied: {error.message}")
         self._complete([(future, unknown if each.kind.writes else error) for each, future in running.values()])
@@ -107,7 +111,7 @@ class PipelineState:
         with self._lock:
             span, self._span = self._span, None
         if span is not None:
-            span.end(self._endpoint, operations=self._enqueued)
+            span.end(self._endpoint, operations=self.enqueued)
 
     def run(self, new_waiter: Callable[[], Waiter], defer: Callable[[Callable[[], None]], None] = call) -> Flow[None]:
         """Sends the operations until the pipeline is closed and has none left. `defer` runs what completes futures."""
@@ -141,7 +145,11 @@ class PipelineState:
         """Gives `sender` the queued operations and takes its outcomes. Returns whether any future still waits for it."""
         with self._lock:
             queue, self._queue, running, outcomes = self._queue, [], self._running, sender.outcomes
-            running.update(enumerate(queue, self._enqueued - len(queue)))
+            running.update(enumerate(queue, self.enqueued - len(queue)))
+            self.may_have_applied = self.may_have_applied or any(
+                at in running and running[at][0].kind.writes and may_have_applied(outcome)
+                for at, outcome in outcomes.items()
+            )
             settled = [(running.pop(at)[1], outcomes[at]) for at in sorted(outcomes) if at in running]
         outcomes.clear()
         sender.queue.add(operation for operation, _ in queue)
@@ -156,11 +164,9 @@ class PipelineState:
         for future, outcome in settled:
             if span is not None:
                 span.record_outcome(outcome)
-            if future.done():
-                continue
             if isinstance(outcome, RaftCacheError):
                 future.set_exception(outcome)
-            else:
+            elif not future.done():
                 future.set_result(outcome)
         with self._lock:
             self._unfinished -= len(settled)

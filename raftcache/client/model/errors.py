@@ -4,7 +4,10 @@ Nodes report the errors of `raftcache.errors`. Every error that a client raises 
 `shard`, `node`, `attempts` and `elapsed` if they are known.
 """
 
-from raftcache.client.model.results import Entry, Holder
+from collections import Counter
+from collections.abc import Sequence
+
+from raftcache.client.model.results import Entry, Holder, Outcome
 from raftcache.errors import RaftCacheError
 
 
@@ -45,6 +48,53 @@ class ConditionFailed(RaftCacheError):
     def __init__(self, message: str, *, current: Entry | None, metadata: dict[str, str] | None = None) -> None:
         super().__init__(message, metadata=metadata)
         self.current = current
+
+
+class BatchFailed(RaftCacheError):
+    """Operations of a batch or pipeline have failed. Nothing was changed, unless the error is a `BatchPartlyApplied`.
+
+    After `batch`, the `results` attribute contains the result or error of each operation, in order. After a pipeline,
+    `results` is empty, because the futures hold them. `__cause__` is one of the errors.
+    """
+
+    reason = "BATCH_FAILED"
+    definite = True
+
+    def __init__(
+        self, message: str, *, results: Sequence[Outcome] = (), metadata: dict[str, str] | None = None
+    ) -> None:
+        super().__init__(message, metadata=metadata)
+        self.results = list(results)
+
+
+class BatchPartlyApplied(BatchFailed, AmbiguousResult):
+    """Operations of a batch or pipeline have failed, but at least one of its writes was applied or may have been.
+
+    This error is both a `BatchFailed` and an `AmbiguousResult`. Repeat only the operations whose own errors are
+    `definite`, unless applying a write twice would do no harm.
+    """
+
+    reason = "BATCH_PARTLY_APPLIED"
+    definite = False
+
+
+def may_have_applied(outcome: Outcome) -> bool:
+    """Returns whether a write with this result or error may have changed anything."""
+    return not (isinstance(outcome, RaftCacheError) and outcome.definite)
+
+
+def batch_error(
+    reasons: Counter[str], example: RaftCacheError, *, total: int, applied: bool, results: Sequence[Outcome] = ()
+) -> BatchFailed:
+    """Returns the error for a batch or pipeline of `total` operations, whose failures are counted in `reasons`.
+    `applied` says whether any of its writes may have been applied.
+    """
+    counts = ", ".join(f"{count} {reason}" for reason, count in reasons.most_common())
+    effect = "some writes may have been applied" if applied else "nothing was changed"
+    message = f"{reasons.total()} of {total} operations failed ({counts}), and {effect}: {example.message}"
+    error = (BatchPartlyApplied if applied else BatchFailed)(message, results=results)
+    error.__cause__ = example
+    return error
 
 
 class LockHeld(RaftCacheError):

@@ -102,7 +102,9 @@ def test_operations_on_values_refuse_a_collection(space: Space) -> None:
     """In a batch only they fail. TTLs, puts and deletes work."""
     rc = space.client
     refused = [ops.get("h"), ops.incr("h"), ops.append("h", b"x"), ops.cas("h", b"", b"x"), ops.get_and_delete("h")]
-    *errors, _, entry = rc.batch([*refused, ops.put("h", b"", return_previous=True), ops.put("k", b"v"), ops.get("k")])
+    *errors, _, entry = rc.batch(
+        [*refused, ops.put("h", b"", return_previous=True), ops.put("k", b"v"), ops.get("k")], return_exceptions=True
+    )
     assert ([WrongType] * 6, b"v") == (list(map(type, errors)), entry.value)
     assert "holds a Redis hash" in space.cli("get", "h", code=ExitCode.PRECONDITION)
     assert not rc.txn([when.value("h") == b""], [ops.delete("h")])

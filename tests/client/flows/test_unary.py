@@ -406,7 +406,7 @@ def test_short_timeouts_add_up_until_the_endpoint_is_left(kind: str) -> None:
     for _ in range(5):
         with suppress(DeadlineExceeded, AmbiguousResult):
             if kind.startswith("batch"):
-                script.run(calls.batch(script.core, [ops.put(KEY1, b"v")], timeout=0.5))
+                script.run(calls.batch(script.core, [ops.put(KEY1, b"v")], return_exceptions=True, timeout=0.5))
             else:
                 (get if kind == "get" else put)(script, timeout=0.5)
     assert ["a:1"] * 4 == script.endpoints[:4]

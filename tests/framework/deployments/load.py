@@ -40,8 +40,7 @@ class GrpcStore:
         self._client.put(key, value)
 
     def put_many(self, values: dict[str, bytes]) -> None:
-        results = self._client.batch([raftcache.ops.put(key, value) for key, value in values.items()])
-        assert [] == [each for each in results if isinstance(each, raftcache.RaftCacheError)]
+        self._client.batch([raftcache.ops.put(key, value) for key, value in values.items()])
 
     def get_many(self, keys: list[str]) -> list[bytes | None]:
         return [None if entry is None else entry.value for entry in self._client.get_many(keys)]

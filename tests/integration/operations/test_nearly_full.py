@@ -45,9 +45,7 @@ def overwriting(client: Client, values: dict[bytes, bytes]) -> Iterator[None]:
     def write() -> None:
         while not stopped.wait(0.02):
             batch = {key: draw.randbytes(VALUE_BYTES) for key in draw.sample(keys, 4)}
-            assert not any(
-                isinstance(result, Exception) for result in client.batch([ops.put(*each) for each in batch.items()])
-            )
+            client.batch([ops.put(*each) for each in batch.items()])
             values.update(batch)
 
     with ThreadPoolExecutor(1) as thread:

@@ -27,7 +27,6 @@ from raftcache.client.flows.sessions import ReservedSequence
 from raftcache.client.flows.steps import POLL_SECONDS, Flow, Pause, Polling, PollingFlow
 from raftcache.client.flows.tracing import operation_name
 from raftcache.client.flows.unary import allows_stale, make_attempt, refresh_shard_map, reserve_sequence, stamp
-from raftcache.client.model.arguments import check_list
 from raftcache.client.model.ops import BATCH, Operation, fill_operation
 from raftcache.client.model.results import Entry, Outcome
 from raftcache.errors import Overloaded, RaftCacheError, SessionExpired, SessionWindow, StorageFull
@@ -47,7 +46,6 @@ def run_batch(
     core: ClientCore, operations: Sequence[Operation[Any]], timeout: float | None, consistency: str | None
 ) -> Flow[list[Outcome]]:
     """Returns the result or error of each operation, in their order. Its span fails if any operation does."""
-    operations = check_list("operations", operations, Operation, "raftcache.ops, as in [ops.get(key)],")
     sender = BatchSender(core, timeout, consistency)
     sender.queue.add(operations)
     if operations and core.tracer.is_active():

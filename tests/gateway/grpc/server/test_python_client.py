@@ -31,7 +31,7 @@ async def test_the_async_client_makes_calls_and_streams(bench: ServerHarness) ->
         with pytest.raises(InvalidRequest):
             await rc.put(b"", b"")
         too_many = [ops.put(f"{{one slot}}{number}", b"v") for number in range(BATCH_OPERATIONS_MAX + 1)]
-        assert {BatchTooLarge} == {type(outcome) for outcome in await rc.batch(too_many)}
+        assert {BatchTooLarge} == {type(outcome) for outcome in await rc.batch(too_many, return_exceptions=True)}
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(rc.put(f"k{number}", b"v"), name=f"put-{number}") for number in range(300)]
         assert all(task.result().revision > 0 for task in tasks)
