@@ -363,7 +363,7 @@ class ReplicaReader:
         self.check_replica()
         self._check_complete()
         namespaces = self._machine.namespaces
-        if refusal := namespaces.refusal(namespace):
+        if refusal := namespaces.refusal(namespace, self._namespaces_epoch):
             raise error_from_reason(refusal.reason, refusal.message, definite=True)
         self._note_read()
         return namespaces.key_set_tag_of(namespace)

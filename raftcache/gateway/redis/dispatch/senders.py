@@ -30,7 +30,7 @@ from raftcache.errors import (
 )
 from raftcache.gateway.redis.dispatch.slot_request import NO_REPLY_MEMORY, Sender, SenderContext, SlotRequest
 from raftcache.gateway.redis.dispatch.write_queue import SMALL_REPLY_BYTES_MAX
-from raftcache.redis.protocol.replies import OK, CommandError, encode, refusal
+from raftcache.redis.protocol.replies import OK, CommandError, encode, keyword, refusal
 from raftcache.redis.runtime.command_table import FastPath
 from raftcache.redis.runtime.leader_call import SEVERAL_SENDERS, LeaderCall
 from raftcache.redis.runtime.leader_codec import decode_leader_result
@@ -273,8 +273,10 @@ class LeaderCallSender(Sender):
             context.env.gateway.authorizer.deny(request.client.connection.login, "redis.eval", result.forbidden)
         if result.flushed_ms:
             access, namespace = request.client.access, request.origin.database
-            access.report_removal("namespace_flushed", "script", [namespace], result.flushed_ms)
-            access.record_change("redis.flushdb", f"namespace {namespace}, in a script", None)
+            in_multi = any(keyword(arguments[0]) == b"FLUSHDB" for arguments in request.commands)
+            command, place = ("FLUSHDB", "") if in_multi else ("script", ", in a script")
+            access.report_removal("namespace_flushed", command, [namespace], result.flushed_ms)
+            access.record_change("redis.flushdb", f"namespace {namespace}{place}", None)
         if result.messages:
             request.on_messages(result.messages, result.message_positions)
         if context.tracking and result.ttl_ms:

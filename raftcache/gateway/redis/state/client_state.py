@@ -22,8 +22,6 @@ commands, which should outlast an election.
 """
 WRITE_BYTES_MAX: Final = 1 << 20
 """Replies are joined into one write to the socket only up to this size, because joining copies them."""
-AHEAD_BYTES_MAX: Final = 1 << 20
-"""Once a client has this many bytes of finished replies, only the database of its oldest running command continues."""
 RELEASED_AT_ONCE_MAX: Final = 4096
 """The most withheld pub/sub messages that are released in one event-loop iteration. Messages are withheld while the
 client's rights are checked. Fewer than this can arrive in one iteration, so the backlog shrinks.
@@ -93,14 +91,6 @@ class ReplyQueue:
     def has_ready(self) -> bool:
         """Returns whether `take` has something to return."""
         return bool(self.pending) and self.pending[0].reply is not None
-
-    def is_too_far_ahead(self, database: str) -> bool:
-        """Returns whether further replies from `database` would only pile up behind a command for another database."""
-        if self.finished_bytes > AHEAD_BYTES_MAX:
-            for pending in self.pending:
-                if pending.reply is None:
-                    return pending.database != database
-        return False
 
     def is_awaited_since(self, time_ns: int) -> bool:
         """Returns whether the client has been waiting for a reply since the monotonic time `time_ns` or earlier."""
