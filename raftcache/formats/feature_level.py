@@ -83,6 +83,9 @@ SHORT_CURSORS: Final = 3
 REFILLS: Final = 3
 """A Redis transaction may fill a new namespace that then replaces its database (`gateway/redis/commands/refill.py`)."""
 
+USED_KEYS: Final = 3
+"""A leader reports which keys the scripts of a client with CLIENT TRACKING have used (`ResultWithKeys`)."""
+
 NEWEST: int = 3
 """The highest level that this release supports. It is not `Final`, so that compiled tests can make up another."""
 FIRST_RELEASES: Final = {1: "0.5.0", 2: "0.6.0", 3: "0.7.0"}

@@ -48,6 +48,7 @@ The stored value of `n` is 5. Two clients send `MULTI; INCR n; GET n; EXEC`, and
 3. The batch proposes one change: set `n` to 7, provided that it still has the version that the first INCR has read.
 """
 
+from collections.abc import KeysView
 from typing import Final
 
 from raftcache.catalog.metadata import ClusterMetadata
@@ -254,6 +255,10 @@ class SlotView:
 
     def _pages_of(self, stored: KeyEntry | None) -> CollectionPages:
         return CollectionPages(self.batch.reader, self.call, self.meter, stored)
+
+    def seen_keys(self) -> KeysView[bytes]:
+        """Returns the keys that these commands have looked at before changing them, if they did."""
+        return self._before.keys()
 
     def stored_keys(self) -> set[bytes]:
         """Returns the keys that these commands or the earlier ones of their batch have read from the shard."""
