@@ -8,6 +8,7 @@
 - `watch`: `raftcache watch`.
 - `lease`: `raftcache lease`.
 - `lock`: `raftcache lock`, which runs a program under a distributed lock.
+- `lock_supervisor`: the process that ends that program if the command is killed.
 - `bench`: `raftcache debug bench`, a simple load generator.
 - `latencies`: the latency histogram of `bench`.
 """

@@ -1,14 +1,13 @@
 """`raftcache lock NAME -- COMMAND`: runs a program under a lock.
 
-The lock is released only after the program has exited. If the lock is lost, the program is killed before another holder
-can get it.
+The lock is released only after the program has exited. If the lock is lost or this command is killed, the program and
+its children are killed before another holder can get it.
 """
 
 import os
 import re
 import signal
 import socket
-import subprocess
 import sys
 from collections.abc import Mapping
 from contextlib import suppress
@@ -16,6 +15,14 @@ from threading import Event
 
 import click
 
+from raftcache.cli.data.lock_supervisor import (
+    DETACH,
+    FORWARDED_SIGNALS,
+    POLL_SECONDS,
+    SIGNAL_EXIT_BASE,
+    TERMINAL_SIGNALS,
+    supervised,
+)
 from raftcache.cli.signals import signal_handlers
 from raftcache.cli.toolkit.connect import require_cluster
 from raftcache.cli.toolkit.exits import CliError, ExitCode
@@ -32,15 +39,7 @@ KILL_GRACE_RATIO = 0.05
 """The time between SIGTERM and SIGKILL after the lock is lost, as a fraction of its TTL. It is half of what remains of
 the TTL at that moment.
 """
-POLL_SECONDS = 0.02
-SIGNAL_EXIT_BASE = 128
-"""A program that is killed by signal n gets the exit code 128 + n, as in shells."""
-TERMINAL_SIGNALS = (signal.SIGINT, signal.SIGQUIT)
-"""The signals that a terminal sends to its whole foreground process group."""
-FORWARDED_SIGNALS = (*TERMINAL_SIGNALS, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGALRM)
-"""The signals that are forwarded to the program. By default each would end this process and leave the program running
-without the lock.
-"""
+REPORT_BYTES_MAX = 1024
 
 
 @click.command(cls=TextCommand)
@@ -66,7 +65,7 @@ def lock(
 
     The program receives the fencing token in RAFTCACHE_LOCK_TOKEN, and the argument for `put --guard` in
     RAFTCACHE_GUARD. It does not inherit RAFTCACHE_PASSWORD or RAFTCACHE_TOKEN unless you use --pass-credentials. If the
-    lock is lost, the program is sent SIGTERM and then SIGKILL.
+    lock is lost or this command is killed, the program and its children are sent SIGTERM and then SIGKILL.
 
     The command exits with the program's exit code, with 6 if another client holds the lock, or with 7 if the lock was
     lost.
@@ -103,7 +102,7 @@ def lock(
             raise CliError(
                 f"the lock {name} was lost; {command[0]} may not have finished", code=ExitCode.UNKNOWN
             ) from error
-    click.get_current_context().exit(code if code >= 0 else SIGNAL_EXIT_BASE - code)
+    click.get_current_context().exit(code)
 
 
 def _print_holder(name: str, holder: Holder | None, output: str) -> None:
@@ -128,37 +127,33 @@ def _without_credentials(environ: Mapping[str, str]) -> dict[str, str]:
 
 
 def _run_program(command: tuple[str, ...], environ: dict[str, str], name: str, held: Lock[Event], ttl: float) -> int:
-    """Runs `command`, forwards signals to it, and kills it if the lock is lost. Returns its exit status."""
+    """Runs `command`, forwards signals to it, and returns its exit code. Raises: `LockLost`, after killing it."""
     lock_variables = {"RAFTCACHE_LOCK_TOKEN": str(held.token), "RAFTCACHE_GUARD": f"{name}:{held.token}"}
     # In a process group of its own, signals reach its children too. But it could not read a terminal there.
-    own_process_group = not os.isatty(0)
+    own_group = not os.isatty(0)
     received: list[int] = []
-
-    def send(number: int) -> None:
-        if own_process_group:
-            with suppress(ProcessLookupError):
-                os.killpg(program.pid, number)
-        elif number not in TERMINAL_SIGNALS:
-            program.send_signal(number)
-
-    # Ctrl-Z would stop the lock's renewals but not a program in another process group.
     with (
         signal_handlers(FORWARDED_SIGNALS, lambda number, _: received.append(number)),
-        signal_handlers([signal.SIGTSTP] if own_process_group else [], lambda *_: None),
+        # Ctrl-Z would stop the lock's renewals but not a program in another process group.
+        signal_handlers([signal.SIGTSTP] if own_group else [], lambda *_: None),
+        supervised(
+            command, environ | lock_variables, own_group=own_group, grace_seconds=KILL_GRACE_RATIO * ttl
+        ) as supervisor,
     ):
-        try:
-            program = subprocess.Popen(
-                command, env=environ | lock_variables, process_group=0 if own_process_group else None
-            )
-        except OSError as error:
-            raise CliError(f"{command[0]} cannot be run: {error.strerror}", code=ExitCode.USAGE) from error
-        while program.poll() is None:
-            while received:
-                send(received.pop(0))
-            if held.lost.wait(POLL_SECONDS):
-                send(signal.SIGTERM)
-                with suppress(subprocess.TimeoutExpired):
-                    program.wait(KILL_GRACE_RATIO * ttl)
-                send(signal.SIGKILL)
-                break
-        return program.wait()
+        supervisor.settimeout(POLL_SECONDS)
+        report = None
+        with suppress(ConnectionError):
+            while report is None:
+                held.ensure()
+                while received:
+                    if (number := received.pop(0)) not in TERMINAL_SIGNALS or own_group:
+                        supervisor.sendall(bytes([number]))
+                with suppress(TimeoutError):
+                    report = supervisor.recv(REPORT_BYTES_MAX).decode()
+            held.ensure()
+            supervisor.sendall(DETACH)
+    if not report:
+        raise CliError(f"the supervisor of {command[0]} was killed; it may not have finished", code=ExitCode.UNKNOWN)
+    if not report.isdecimal():
+        raise CliError(f"{command[0]} cannot be run: {report}", code=ExitCode.USAGE)
+    return int(report)
