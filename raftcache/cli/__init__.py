@@ -4,6 +4,7 @@
 - `suggestions`: names the command that an unknown one probably means.
 - `debug`: the group `raftcache debug`, for the tools of experts.
 - `shell`: `raftcache shell`, which runs many commands in one process.
+- `shell_words`: splits its lines into words.
 - `login`: `raftcache auth login`, `logout` and `profile`, which save clusters with credentials.
 - `__main__`: makes `python -m raftcache.cli` work.
 - `help`: `raftcache help` with the documentation, and `debug version`.

@@ -1,8 +1,8 @@
 """`raftcache shell`: runs many commands in one process, typed or from a file.
 
 Rules of this file:
-- A line is what would follow `raftcache` on a command line, with shell quoting. The only built-in words are `exit`
-  and `quit`.
+- A line is what would follow `raftcache` on a command line, quoted as `shell_words` describes. The only built-in
+  words are `exit` and `quit`.
 - A failed command does not end the shell. Ctrl-C clears the line or interrupts the running command; Ctrl-D ends the
   shell.
 - Commands do not read the shell's standard input, because the next commands come from there.
@@ -13,18 +13,22 @@ import re
 import shlex
 import signal
 import sys
+from collections import deque
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
+from typing import BinaryIO
 
 import click
 
+from raftcache.cli.shell_words import split_words
 from raftcache.cli.toolkit import connect
 from raftcache.cli.toolkit import target as targets
 from raftcache.cli.toolkit.dev_state import state_directory
 from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.cli.toolkit.options import Target, keys_options
 from raftcache.cli.toolkit.output import note, output_option
+from raftcache.formats.text import decode_lines
 
 PROMPT = "raftcache> "
 HISTORY_LINES_MAX = 1_000
@@ -44,6 +48,8 @@ def shell(ctx: click.Context, target: Target, output: str) -> None:
     Type commands without the leading `raftcache`. Tab completes commands, options and keys, and Ctrl-C clears the line.
     To leave the shell, press Ctrl-D or type `exit`.
 
+    Put a word in quotes if it contains spaces. JSON without spaces and paths such as C:\\temp need no quotes.
+
     If standard input is not a terminal, the shell runs each line without a prompt, and exits with the code of the last
     command that failed.
 
@@ -62,15 +68,31 @@ def shell(ctx: click.Context, target: Target, output: str) -> None:
         for line in _read_lines(options):
             _run_line(line, options)
         return
-    lines, sys.stdin = sys.stdin or (), None
+    script, sys.stdin = sys.stdin, None
+    ctx.exit(ExitCode.OK if script is None else _run_script(script.buffer, options))
+
+
+def _run_script(script: BinaryIO, options: list[str]) -> int:
+    """Runs each line of `script`, and returns the exit code of the last one that failed.
+
+    Raises: `ConfigError` if it is not UTF-8. A file has then run no command, and a pipe those before the faulty line.
+    """
+    if script.seekable():
+        start = script.tell()
+        deque(decode_lines(script, "the script"), maxlen=0)
+        script.seek(start)
+    # A lone CR ends a line too, or else the next command would become arguments or part of a comment.
+    lines = (line for text in decode_lines(script, "the script") for line in text.rstrip("\r\n").split("\r"))
     status: int = ExitCode.OK
-    for line in lines:
+    for number, line in enumerate(lines, 1):
         if line.split() in EXIT_COMMANDS:
             break
-        status = _run_line(line, options) or status
+        if code := _run_line(line, options):
+            status = code
+            note(f"raftcache: line {number} failed with exit code {code}")
         if status == ExitCode.INTERRUPTED:
             break
-    ctx.exit(status)
+    return status
 
 
 def _close_clients() -> None:
@@ -97,13 +119,13 @@ def _run_line(line: str, options: list[str]) -> int:
     from raftcache.cli.main import main
 
     try:
-        words = shlex.split(line)
+        words = split_words(line)
     except ValueError as error:
-        note(f"raftcache: {str(error).lower()}")
+        note(f"raftcache: {error}")
         return ExitCode.USAGE
     if words[:1] == ["raftcache"]:
         del words[0]
-    if not words or words[0].startswith("#"):
+    if not words:
         return ExitCode.OK
     # `raftcache dev` installs its own signal handlers.
     handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
@@ -188,7 +210,7 @@ def completions(before: str, text: str, options: list[str]) -> list[str]:
     from raftcache.cli.main import main
 
     try:
-        words = shlex.split(before)
+        words = split_words(before)
     except ValueError:  # inside of quotes
         return []
     items = ShellComplete(main, {}, "raftcache", "").get_completions([*options, *words], text)

@@ -38,7 +38,9 @@ def test_a_file_of_commands_runs_to_its_end(run: Run, admin: FakeAdmin) -> None:
     for text in (
         "Did you mean `raftcache put`?",
         "Missing argument 'VALUE'",
-        "no closing quotation",
+        "unclosed or ambiguous quote",
+        "line 8 failed with exit code 2",
+        "line 9 failed with exit code 3",
         "has no node 'nobody'",
     ):
         assert text in result.stderr, text
