@@ -347,11 +347,22 @@ func TestURLs(t *testing.T) {
 		"", "http://SECRET", "ada:SECRET", "ada:SECRET@h", "ada:SECRET/@localhost", "SECRET@localhost", "h:0", "h:65536", "::1",
 		"h/a/SECRET", "h?SECRET=1", "h?tls=SECRET", "h?tls=1&tls=1", "h?ca=", "h?tls=0&ca=c", "h?key=SECRET", "h?ca=SECRET",
 		"localhost?token_file=SECRET", "ada:SECRET@localhost?token_file=t", ":SECRET%00@localhost",
+		"h/", "h/?tls=1", "@h", ":@h",
 	} {
 		err := errorOf(Connect(background, url))
 		if !errors.Is(err, ErrConfig) || strings.Contains(err.Error(), "SECRET") {
 			t.Errorf("%q gives %v", url, err)
 		}
+	}
+}
+
+func TestPasswordFilesAreUTF8WithOrWithoutAMark(t *testing.T) {
+	c := config{user: "ada", secretFile: t.TempDir() + "/password"}
+	for content, expected := range map[string]string{"\ufeffpw\r\n": "Basic YWRhOnB3", "pw \n": "", "p\x00w\x00": "", "p\xeb": ""} {
+		equal(t, nil, os.WriteFile(c.secretFile, []byte(content), 0o600))
+		header, err := c.authorization()
+		equal(t, expected, header)
+		equal(t, expected == "", errors.Is(err, ErrConfig))
 	}
 }
 

@@ -1,6 +1,7 @@
 package raftcache
 
 import (
+	"bytes"
 	"context"
 	"crypto/tls"
 	"crypto/x509"
@@ -9,9 +10,25 @@ import (
 	"net"
 	"os"
 	"strings"
+	"unicode"
+	"unicode/utf8"
 
 	"google.golang.org/grpc/credentials"
 )
+
+// readText returns the content of a UTF-8 file, without the byte order mark that Windows programs write.
+func readText(path string) ([]byte, error) {
+	content, err := os.ReadFile(path)
+	if err != nil { // The path is left out, in case it is the secret itself.
+		return nil, errors.Unwrap(err)
+	}
+	if !utf8.Valid(content) || bytes.IndexByte(content, 0) >= 0 {
+		return nil, errors.New("it is not UTF-8 text")
+	}
+	// A chain of certificates may have been joined from several such files.
+	content = bytes.ReplaceAll(content, []byte("\n\ufeff"), []byte("\n"))
+	return bytes.TrimPrefix(content, []byte("\ufeff")), nil
+}
 
 // authorization returns the value of the header that signs a call in, or "" without credentials.
 func (c *config) authorization() (string, error) {
@@ -20,11 +37,14 @@ func (c *config) authorization() (string, error) {
 		return "", nil
 	}
 	if secret == "" {
-		content, err := os.ReadFile(c.secretFile)
-		if err != nil { // The path is left out, in case it is the secret itself.
-			return "", newError(ErrConfig, "the URL's password_file or token_file cannot be read: %v", errors.Unwrap(err))
+		content, err := readText(c.secretFile)
+		if err != nil {
+			return "", newError(ErrConfig, "the URL's password_file or token_file cannot be read: %v", err)
 		}
 		secret = strings.TrimRight(string(content), "\r\n")
+		if c.user != "" && secret != strings.TrimRightFunc(secret, unicode.IsSpace) {
+			return "", newError(ErrConfig, "the URL's password_file has a space or tab at the end of the password; remove it")
+		}
 	}
 	if c.user != "" {
 		return "Basic " + base64.StdEncoding.EncodeToString([]byte(c.user+":"+secret)), nil
@@ -53,14 +73,16 @@ func (c *config) loadTLS() (credentials.TransportCredentials, error) {
 	settings := &tls.Config{MinVersion: tls.VersionTLS12}
 	if c.ca != "" {
 		settings.RootCAs = x509.NewCertPool()
-		if pem, err := os.ReadFile(c.ca); err != nil || !settings.RootCAs.AppendCertsFromPEM(pem) {
-			return nil, newError(ErrConfig, "the URL's ca is not a readable PEM file with a certificate")
+		if pem, err := readText(c.ca); err != nil || !settings.RootCAs.AppendCertsFromPEM(pem) {
+			return nil, newError(ErrConfig, "the URL's ca is not a readable UTF-8 PEM file with a certificate")
 		}
 	}
 	if c.cert != "" {
-		pair, err := tls.LoadX509KeyPair(c.cert, c.key)
-		if err != nil {
-			return nil, newError(ErrConfig, "the URL's cert and key are not readable PEM files with a certificate and its key")
+		cert, certErr := readText(c.cert)
+		key, keyErr := readText(c.key)
+		pair, err := tls.X509KeyPair(cert, key)
+		if certErr != nil || keyErr != nil || err != nil {
+			return nil, newError(ErrConfig, "the URL's cert and key are not readable UTF-8 PEM files with a certificate and its key")
 		}
 		settings.Certificates = []tls.Certificate{pair}
 	}

@@ -36,6 +36,7 @@ from raftcache.config.quantities import (
 from raftcache.config.settings import AUTO, Config, Setting, SettingType, setting_of
 from raftcache.config.validation import check
 from raftcache.errors import ConfigError
+from raftcache.formats.text import read_text
 from raftcache.net.addresses import parse_address
 
 ENVIRONMENT_PREFIX = "RAFTCACHE_"
@@ -198,12 +199,9 @@ def _collect(problems: list[ConfigError]) -> Iterator[None]:
 def _from_file(path: Path, problems: list[ConfigError]) -> dict[tuple[str, str], RawSetting]:
     """Returns the known settings in a TOML file, by `(section, key)`. Raises: `ConfigError` if it is unreadable."""
     try:
-        with path.open("rb") as file:
-            document = tomllib.load(file)
+        document = tomllib.loads(read_text(path))
     except OSError as error:
         raise ConfigError(f"{path}: cannot be read: {error.strerror}", metadata={"file": str(path)}) from error
-    except UnicodeDecodeError as error:
-        raise ConfigError(f"{path}: is not UTF-8 text", metadata={"file": str(path)}) from error
     except tomllib.TOMLDecodeError as error:
         raise ConfigError(f"{path}: is not valid TOML: {error}", metadata={"file": str(path)}) from error
 

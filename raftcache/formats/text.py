@@ -43,3 +43,15 @@ def decode_lines(lines: Iterable[bytes], source: str) -> Iterator[str]:
 def read_text(path: Path) -> str:
     """Returns the text of a file, as `decode_text` does. Raises: `OSError`; `ConfigError` if it is not UTF-8."""
     return decode_text(path.read_bytes(), str(path))
+
+
+def read_pem(path: Path) -> bytes:
+    """Returns a file of certificates or keys as ASCII, which is all that some TLS libraries accept. Other characters
+    can only be in comments, or be the marks of files that were joined into a chain.
+
+    Raises: `OSError`; `ConfigError` if it is not UTF-8.
+    """
+    try:
+        return read_text(path).encode("ascii", "ignore")
+    except ConfigError as error:
+        raise ConfigError(f"{error.message}, in PEM form", metadata=error.metadata) from None

@@ -26,6 +26,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raftcache.errors import ConfigError, Unauthenticated
+from raftcache.formats.text import read_pem
 from raftcache.net.certificate_names import CertificateUserRule, why_not_a_node
 from raftcache.net.tls_alerts import AlertKeepingContext, describe_dial_error
 from raftcache.net.tls_server import ServerContext, certificate_errors
@@ -204,8 +205,8 @@ def _why_not_a_client(certificate: x509.Certificate) -> str:
 def load_client_port_tls(files: TlsFiles, *, now: datetime | None = None) -> ClientPortTls:
     """Checks and reads the certificate files of the client port. Raises: `ConfigError`."""
     check_files(files, now=now)
-    authorities = b"" if files.authority is None else files.authority.read_bytes()
-    return ClientPortTls(files.certificate.read_bytes(), files.key.read_bytes(), authorities)
+    authorities = b"" if files.authority is None else read_pem(files.authority)
+    return ClientPortTls(read_pem(files.certificate), read_pem(files.key), authorities)
 
 
 def describe_peer_error(error: BaseException) -> str:
@@ -296,7 +297,7 @@ def load_certificates(path: Path, what: str) -> list[x509.Certificate]:
 def _read(path: Path, what: str) -> bytes:
     """Returns the contents of a PEM file. Raises: `ConfigError`, in which `what` describes the file."""
     try:
-        return path.read_bytes()
+        return read_pem(path)
     except FileNotFoundError:
         raise ConfigError(
             f"{path} ({what}) does not exist; correct the setting, or create the file with `raftcache certs`"

@@ -153,7 +153,7 @@ def test_a_file_that_is_missing_or_no_toml_is_refused_by_name(write: Write, tmp_
     assert "is not valid TOML: " in refusal(path=write("[raft\n"))
     binary = tmp_path / "binary.toml"
     binary.write_bytes(b"\xff\xfe")
-    assert f"{binary}: is not UTF-8 text" == refusal(path=binary)
+    assert refusal(path=binary).startswith(f"{binary} is not UTF-8 text")
 
 
 def test_an_assignment_of_the_command_line_is_split_at_its_first_equals_sign() -> None:

@@ -128,7 +128,7 @@ def test_the_bootstrap_token_never_opens_an_existing_cluster(config: Config) -> 
 def test_a_weak_bootstrap_token_is_refused_without_being_shown(config: Config, content: bytes) -> None:
     """An empty or short file must not become an administrator's secret."""
     Path(config.auth.bootstrap_token_file).write_bytes(content)
-    with pytest.raises(ConfigError, match="a single word of 32 to") as caught:
+    with pytest.raises(ConfigError, match=r"a single word of 32 to|not UTF-8 text") as caught:
         check_auth_settings(config)
     assert "abcdef" not in caught.value.message
     assert not admits(attach(config, InProcessCluster(1, init=False)[1]), content)

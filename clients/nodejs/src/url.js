@@ -2,6 +2,7 @@
 //
 // An error quotes no part of the URL, because a typo can move the password into any of them.
 
+import { isUtf8 } from "node:buffer";
 import { readFileSync } from "node:fs";
 import { homedir } from "node:os";
 import { unescape } from "node:querystring";
@@ -75,12 +76,15 @@ function readFile(parameters, name) {
   if (!parameters[name]) return undefined;
   let content;
   try {
-    content = readFileSync(parameters[name].replace(/^~(?=\/)/, homedir), "latin1").replace(/[\r\n]+$/, "");
+    content = readFileSync(parameters[name].replace(/^~(?=\/)/, homedir));
   } catch (error) {
     check(false, `has a ${name} that cannot be read: ${error.code}`);
   }
+  check(isUtf8(content) && !content.includes(0), `has a ${name} that is not UTF-8 text`);
+  content = content.toString().replace(/^\ufeff|[\r\n]+$/g, "");
+  check(name !== "password_file" || !/\s$/.test(content), "has a password_file with a space or tab at its end");
   check(content, `has a ${name} that is empty`);
-  return content;
+  return Buffer.from(content).toString("latin1");
 }
 
 function tlsContext(parameters) {

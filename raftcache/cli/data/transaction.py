@@ -26,7 +26,7 @@ from raftcache.cli.data.keys import entry_document
 from raftcache.cli.toolkit.connect import open_client
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.failures import translate_errors
-from raftcache.cli.toolkit.options import Target, keys_options, read_file
+from raftcache.cli.toolkit.options import Target, keys_options, read_file, source_name
 from raftcache.cli.toolkit.output import JSON, Document, note, output_option, plural, printable, write_json
 from raftcache.cli.toolkit.ttl_options import parse_ttl
 from raftcache.client import TxnResult
@@ -34,6 +34,7 @@ from raftcache.client.model import ops
 from raftcache.client.model.arguments import INT64_MAX, INT64_MIN, UINT64_MAX
 from raftcache.client.model.ops import Operation
 from raftcache.client.model.when import Condition
+from raftcache.formats.text import decode_text
 
 INT_DIGITS_MAX = 20
 """The length of the longest 64-bit numbers: 18446744073709551615 and -9223372036854775808."""
@@ -98,7 +99,8 @@ def txn(file: Path | None, target: Target, output: str) -> None:
 
     if file is None and (sys.stdin is None or sys.stdin.isatty()):
         raise click.UsageError("Missing argument 'FILE': specify a file, or pipe the transaction to standard input.")
-    conditions, then, otherwise = parse(read_file(file or Path("-")))
+    path = file or Path("-")
+    conditions, then, otherwise = parse(decode_text(read_file(path), source_name(path)))
     with translate_errors(writes=True), open_client(target) as client:
         result = client.txn(conditions, then=then, otherwise=otherwise)
     document = result_document(result, then if result.succeeded else otherwise)
@@ -119,10 +121,10 @@ def txn(file: Path | None, target: Target, output: str) -> None:
 Operations = list["Operation[Any]"]
 
 
-def parse(data: bytes) -> tuple[list[Condition], Operations, Operations]:
+def parse(text: str) -> tuple[list[Condition], Operations, Operations]:
     """Parses a transaction into its conditions and its `then` and `otherwise` operations. Raises: `UsageError`."""
     try:
-        document = json.loads(data)
+        document = json.loads(text)
     except (ValueError, RecursionError) as error:
         raise click.UsageError(f"the transaction is not JSON: {error}") from error
     fields = _check_fields(document, "the transaction", required=(), optional=("conditions", "then", "otherwise"))

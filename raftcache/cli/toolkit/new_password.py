@@ -11,8 +11,8 @@ import click
 
 from raftcache.auth.hashing import check_new_password
 from raftcache.cli.toolkit import target as targets
-from raftcache.cli.toolkit.options import read_file
-from raftcache.client.model.credentials import Credentials
+from raftcache.cli.toolkit.options import read_file, source_name
+from raftcache.client.model.credentials import Credentials, parse_password
 from raftcache.client.model.options import ClientOptions
 
 
@@ -47,14 +47,8 @@ class PasswordSource:
 
 
 def read_secret(path: Path) -> bytes:
-    """Returns the text in a file, or on standard input for `-`, without the line break at its end.
-
-    Raises: `UsageError` if it is unreadable, or not one line of UTF-8.
-    """
-    secret = read_file(path).rstrip(b"\r\n")
-    if b"\n" in secret or secret.decode(errors="ignore").encode() != secret:
-        raise click.UsageError("a password must be one line of UTF-8 text")
-    return secret
+    """Returns the password in a file, or on standard input for `-`. Raises: `UsageError`, `ConfigError`."""
+    return parse_password(read_file(path), source_name(path))
 
 
 def new_password_options(*, may_generate: bool) -> Callable[[Callable[..., Any]], Callable[..., Any]]:

@@ -303,6 +303,11 @@ def reject_extra_arguments(words: list[str]) -> None:
         raise click.UsageError(f"Got unexpected extra argument {words[0]!r}; put quotes around text with spaces.")
 
 
+def source_name(path: Path) -> str:
+    """Returns what an error calls the input that `read_file` reads from `path`."""
+    return "standard input" if str(path) == "-" else str(path)
+
+
 def read_file(path: Path) -> bytes:
     """Reads a file, or standard input for `-`. Raises: `UsageError` if it is unreadable or too large."""
     if str(path) == "-":
@@ -316,8 +321,7 @@ def read_file(path: Path) -> bytes:
         except OSError as error:
             raise click.UsageError(f"{path} cannot be read: {error.strerror}") from error
     if len(data) > FILE_BYTES_MAX:
-        name = "standard input" if str(path) == "-" else path
         raise click.UsageError(
-            f"{name} is larger than {FILE_BYTES_MAX >> 20} MiB, the most that a node can accept in one request"
+            f"{source_name(path)} is larger than {FILE_BYTES_MAX >> 20} MiB, the most that a node can accept in one request"
         )
     return data

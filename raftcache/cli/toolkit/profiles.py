@@ -11,6 +11,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
 from raftcache.cli.toolkit.exits import CliError, ExitCode
+from raftcache.formats.text import read_text
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -60,7 +61,9 @@ def profiles_path() -> Path:
 
 
 def load_profiles() -> Profiles:
-    """Returns the saved profiles. Raises: `CliError` if their file is damaged, or open to other users."""
+    """Returns the saved profiles. Raises: `CliError` if their file is damaged, or open to other users;
+    `ConfigError` if it is not UTF-8.
+    """
     path = profiles_path()
     # This is also false if the home directory is missing or closed, as for the user of a service.
     if not os.path.isabs(path) or not os.path.exists(path):
@@ -68,7 +71,7 @@ def load_profiles() -> Profiles:
     try:
         if os.name == "posix" and path.stat().st_mode & 0o077:
             raise CliError(f"{path} contains credentials, but other users can access it", hint=f"chmod 600 {path}")
-        document = json.loads(path.read_bytes())
+        document = json.loads(read_text(path))
         return Profiles({name: Profile(**each) for name, each in document["profiles"].items()}, document["current"])
     except OSError as error:
         problem = f"cannot be read: {error.strerror}"

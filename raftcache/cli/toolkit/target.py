@@ -146,13 +146,13 @@ def _with_connection_settings(
     over the `url` of its endpoints, and that over the target's profile and the environment.
     """
     from raftcache.client.model import options
-    from raftcache.client.model.credentials import Credentials, secret_from_file
+    from raftcache.client.model.credentials import Credentials, parse_password, parse_token, secret_from_file
 
     saved = profiles.by_name.get(target.profile) or Profile(endpoints=[])
     credentials = Credentials(
         given.get("sign_in_user") or "",
-        secret_from_file(given.get("sign_in_password_file"), "--password-file"),
-        secret_from_file(given.get("sign_in_token_file"), "--token-file"),
+        secret_from_file(given.get("sign_in_password_file"), "--password-file", parse_password),
+        secret_from_file(given.get("sign_in_token_file"), "--token-file", parse_token),
     )
     plaintext = given.get("allow_plaintext") or url.allow_plaintext or saved.allow_plaintext
     return replace(

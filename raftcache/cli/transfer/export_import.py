@@ -22,6 +22,8 @@ from raftcache.cli.transfer.migration.rdb_import import import_rdb
 from raftcache.cli.transfer.migration.report import LOSSES_SHOWN
 from raftcache.cli.transfer.namespace_commands import NamespaceCommands
 from raftcache.clock import SystemClock
+from raftcache.errors import ConfigError
+from raftcache.formats.text import decode_text
 from raftcache.rdb.files import HEADER
 from raftcache.rdb.parts import CollectionPart
 
@@ -159,17 +161,18 @@ def _import_file(file: IO[bytes], database: int | None, target: Target, output: 
         if not first:
             note("the input is empty")
         lines = chain([first], iter(partial(file.readline, LINE_BYTES_MAX), b"")) if first else ()
-        _import_lines(lines, target, output, yes=yes)
+        name = getattr(file, "name", "<stdin>")
+        _import_lines(_parse_lines(lines, "standard input" if name == "<stdin>" else name), target, output, yes=yes)
 
 
-def _import_lines(lines: Iterable[bytes], target: Target, output: str, *, yes: bool) -> None:
+def _import_lines(lines: Iterable[KeyLine | Exception | None], target: Target, output: str, *, yes: bool) -> None:
     """Runs an `Importer` on a file, and prints its counts. Raises: `CliError`, also if a line or key was left out."""
     changed, rejected = _ChangedCollections(), _RejectedLines()
     namespace = target.namespace or "default"
     with translate_errors(writes=True), open_client(target) as client, AdminClient(target) as admin:
         evicted_before = prepare_namespace(admin, target, yes=yes)
         importer = Importer(client, NamespaceCommands(admin, target.namespace), rejected.add)
-        importer.run(changed.check(line) if isinstance(line, KeyLine) else line for line in _parse_lines(lines))
+        importer.run(changed.check(line) if isinstance(line, KeyLine) else line for line in lines)
         if not is_database(namespace) and (importer.collections or (not target.namespace and has_databases(admin))):
             note("Redis clients see only the namespaces redis-N: for database 0, import with --namespace redis-0")
     imported, expired = importer.imported, importer.expired
@@ -181,12 +184,16 @@ def _import_lines(lines: Iterable[bytes], target: Target, output: str, *, yes: b
     changed.raise_if_any()
 
 
-def _parse_lines(lines: Iterable[bytes]) -> Iterator[KeyLine | Exception | None]:
+def _parse_lines(lines: Iterable[bytes], source: str) -> Iterator[KeyLine | Exception | None]:
     """Yields the input of `Importer.run`. Raises: `CliError` if the first line shows that the file is of another kind."""
     for number, line in enumerate(lines, 1):
         try:
-            yield None if line.isspace() else parse_line(line)
-        except (ValueError, RecursionError) as error:
+            text = decode_text(line, source, first_line=number)
+            if number == 1 and text.lstrip().startswith("["):
+                hint = "nothing was imported; convert it with: jq -c '.[]' FILE | raftcache import"
+                raise CliError(f"{source} is a JSON array, but the import needs one object per line", hint=hint)
+            yield parse_line(text) if text.strip() else None
+        except (ConfigError, ValueError, RecursionError) as error:
             if number == 1 and b'"key"' not in line:
                 hint = "nothing was imported; FILE must be uncompressed JSON lines, or an RDB file"
                 raise CliError(f"line 1: {error}", hint=hint) from error

@@ -86,17 +86,17 @@ def _short_document(data: bytes) -> str | dict[str, str]:
     return document.get("text", document)
 
 
-def parse_line(data: bytes) -> KeyLine:
+def parse_line(text: str) -> KeyLine:
     """Parses one line. Raises: `ValueError` if it is malformed; `RecursionError` if it is nested too deeply."""
-    fields = json.loads(data)
+    fields = json.loads(text)
     names = fields.keys() if isinstance(fields, dict) else set()
     if not ({"key", "value"} <= names <= _VALUE_FIELDS or {"key", "type", "elements"} <= names):
         raise ValueError(
             'a line must be an object with "key", either "value" or "type" and "elements", and optionally "expire_at_ms"'
         )
     key, at_ms = _parse_bytes(fields["key"]), fields.get("expire_at_ms")
-    if at_ms is not None and not isinstance(at_ms, int):
-        raise ValueError('"expire_at_ms" must be a whole number or null')
+    if at_ms is not None and type(at_ms) is not int:
+        raise ValueError('"expire_at_ms" must be null, or a whole number without quotes or a decimal point')
     content = _parse_part(key, fields) if "type" in fields else _parse_bytes(fields["value"])
     return KeyLine(key, content, at_ms, "expire_at_ms" not in fields)
 
@@ -178,5 +178,7 @@ def _parse_bytes(field: object) -> bytes:
             return text.encode()
         case {"b64": str(encoded)}:
             return base64.b64decode(encoded, validate=True)
+        case int() | float():
+            raise ValueError(f'keys and values must be strings: write "{json.dumps(field)}", with the quotes')
         case _:
             raise ValueError('keys and values must be "...", {"text": "..."} or {"b64": "..."}')

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftcache.errors import ConfigError
+from raftcache.formats.text import decode_text
 
 Secret = str | bytes | Callable[[], str | bytes]
 """A password or token, or a function that returns the current one."""
@@ -103,6 +104,25 @@ def _secret_bytes(kind: str, secret: Secret) -> bytes:
     return value
 
 
+def parse_password(data: bytes, source: str) -> bytes:
+    """Returns the password in the content of a file, without the line break at its end. `source` names the file.
+
+    Raises: `ConfigError` unless it is one line of UTF-8 text. White space at its end is an error too, because nobody
+    sees it, and neither keeping nor removing it is right for everybody.
+    """
+    password = decode_text(data, source).rstrip("\r\n")
+    if "\n" in password:
+        raise ConfigError(f"{source} has several lines; a password must be one line of UTF-8 text")
+    if password[-1:].isspace():
+        raise ConfigError(f"{source} has a space or tab at the end of the password; remove it")
+    return password.encode()
+
+
+def parse_token(data: bytes, source: str) -> bytes:
+    """Returns the token in the content of a file, without white space. Raises: `ConfigError` if it is not UTF-8."""
+    return decode_text(data, source).strip().encode()
+
+
 @dataclass(frozen=True, slots=True, repr=False)
 class _SecretFile:
     """A function that returns the password or token in the file at `path`."""
@@ -112,28 +132,32 @@ class _SecretFile:
     """The name of the option that gave the path. Errors show it instead of the path, in case the secret itself was
     passed as the path.
     """
+    parse: Callable[[bytes, str], bytes]
 
     def __call__(self) -> bytes:
-        """Returns the file's content without a final line break. Raises: `ConfigError` if it is unreadable or empty."""
+        """Returns the secret. Raises: `ConfigError` if the file is unreadable, malformed or empty."""
+        source = f"the file specified by {self.option}"
         try:
             with open(self.path, "rb") as file:
-                secret, problem = file.read(SECRET_BYTES_MAX + 3).rstrip(b"\r\n"), "is empty"
+                # This leaves room for a byte order mark and line breaks, and still shows that a secret is too long.
+                secret, problem = self.parse(file.read(2 * SECRET_BYTES_MAX), source), "is empty"
         except OSError as error:
             secret, problem = b"", f"cannot be read: {error.strerror}"
         if not secret:
-            raise ConfigError(f"the file specified by {self.option} {problem}")
+            raise ConfigError(f"{source} {problem}")
         return secret
 
 
-def secret_from_file(path: str | None, option: str) -> Secret:
+def secret_from_file(path: str | None, option: str, parse: Callable[[bytes, str], bytes]) -> Secret:
     """Returns a function that reads the password or token in the file at `path`, or "" if no path is given. A pipe can
-    be read only once, so its content is returned instead. `option` names the source of the path in errors.
+    be read only once, so its content is returned instead. `option` names the source of the path in errors, and `parse`
+    is `parse_password` or `parse_token`.
 
     Raises: `ConfigError` if there is no such file.
     """
     if not path:
         return ""
-    read = _SecretFile(os.path.abspath(os.path.expanduser(path)), option)
+    read = _SecretFile(os.path.abspath(os.path.expanduser(path)), option, parse)
     return read if os.path.isfile(read.path) else read()
 
 
@@ -154,7 +178,7 @@ def credentials_from_environment(environ: Mapping[str, str]) -> Credentials:
     if len(given := [name for name in SECRET_VARIABLES if read_variable(environ, name)]) > 1:
         raise ConfigError(f"{' and '.join(given)} are set; set only one of them")
     password, token = (
-        environ.get(name) or secret_from_file(environ.get(f"{name}_FILE"), f"{name}_FILE")
-        for name in ("RAFTCACHE_PASSWORD", "RAFTCACHE_TOKEN")
+        environ.get(name) or secret_from_file(environ.get(f"{name}_FILE"), f"{name}_FILE", parse)
+        for name, parse in (("RAFTCACHE_PASSWORD", parse_password), ("RAFTCACHE_TOKEN", parse_token))
     )
     return Credentials(read_variable(environ, "RAFTCACHE_USER") or "", password, token)

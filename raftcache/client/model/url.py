@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Final
 from urllib.parse import unquote, unquote_to_bytes
 
-from raftcache.client.model.credentials import TOKEN_PREFIX, Credentials, secret_from_file
+from raftcache.client.model.credentials import TOKEN_PREFIX, Credentials, parse_password, parse_token, secret_from_file
 from raftcache.errors import ConfigError
 
 SCHEME: Final = "raftcache://"
@@ -78,8 +78,8 @@ def parse_url(text: str) -> ClientUrl:
     if files and not tls:
         raise ConfigError("the URL has tls=false, but also specifies TLS files")
     inline = _parse_userinfo(userinfo)
-    password = secret_from_file(parameters.get("password_file"), "the URL's password_file")
-    token = secret_from_file(parameters.get("token_file"), "the URL's token_file")
+    password = secret_from_file(parameters.get("password_file"), "the URL's password_file", parse_password)
+    token = secret_from_file(parameters.get("token_file"), "the URL's token_file", parse_token)
     return ClientUrl(
         hosts=tuple(hosts.split(",")),
         namespace=path.rstrip("/"),

@@ -34,6 +34,7 @@ from raftcache.client.transport.http2.blocking_transport import BlockingTranspor
 from raftcache.client.transport.http2.exchange import parse_response
 from raftcache.client.transport.http2.tls import client_context
 from raftcache.clock import NS_PER_SECOND, SystemClock
+from raftcache.formats.text import read_pem
 from raftcache.net.http2 import grpc_wire
 
 DETAILS_TRAILER: Final = grpc_wire.DETAILS_TRAILER.decode()
@@ -161,7 +162,7 @@ def _new_channel(endpoint: str, tls: Tls | None) -> grpc.Channel | None:
     if not all(os.path.isfile(path) for path in paths if path):
         return None
     context = client_context(tls)  # grpcio would accept files that it cannot use, and fail at every connection.
-    ca, cert, key = (path.read_bytes() if path else None for path in paths)
+    ca, cert, key = (read_pem(path) if path else None for path in paths)
     if b"" in (ca, cert, key):
         return None  # grpcio aborts the process if it gets an empty key.
     if ca is None:

@@ -28,6 +28,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from raftcache.errors import ConfigError
+from raftcache.formats.text import read_pem
 
 AUTHORITY_NAME = "raftcache development authority"
 """The common name of the certificate authority that `raftcache certs` creates. A node may trust this one authority for
@@ -162,8 +163,8 @@ def _load_authority(directory: Path) -> tuple[x509.Certificate, ec.EllipticCurve
     """Reads the authority's certificate and key. Raises: `ConfigError` if they are unreadable or do not match."""
     certificate_path, key_path = directory / AUTHORITY_CERTIFICATE, directory / AUTHORITY_KEY
     try:
-        certificate = x509.load_pem_x509_certificate(certificate_path.read_bytes())
-        key = load_pem_private_key(key_path.read_bytes(), password=None)
+        certificate = x509.load_pem_x509_certificate(read_pem(certificate_path))
+        key = load_pem_private_key(read_pem(key_path), password=None)
     except FileNotFoundError as error:
         raise ConfigError(
             f"{error.filename} does not exist; create the certificate authority first with `raftcache certs ca`"

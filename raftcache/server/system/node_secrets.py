@@ -12,6 +12,7 @@ from pathlib import Path
 
 from raftcache.auth.hashing import NODE_TOKEN_ID, SECRET_BYTES_MAX, new_token, token_digest
 from raftcache.errors import ConfigError
+from raftcache.formats.text import read_text
 from raftcache.storage.data_directory import ADMIN_TOKEN
 
 DIGEST_VARIABLE = "RAFTCACHE_ADMIN_TOKEN_DIGEST"
@@ -46,7 +47,7 @@ def read_bootstrap_token(path: str) -> str:
     Raises: `ConfigError` if the file cannot be read, or does not hold one word of enough ASCII characters.
     """
     try:
-        token = Path(path).read_bytes().strip()
+        token = read_text(Path(path)).strip().encode()
     except OSError as error:
         problem = f"cannot be read: {error.strerror}"
     else:

@@ -22,6 +22,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from raftcache.errors import ConfigError, Corruption
+from raftcache.formats.text import decode_text, read_text
 from raftcache.storage.fs.disk import OsDisk
 
 KEY_FILE_BYTES_MAX = 1 << 20
@@ -81,7 +82,7 @@ class BackupKeyFile:
         if len(data) > KEY_FILE_BYTES_MAX:
             raise ConfigError(f"{self._path} is too large for a key file; {advice}")
         keys = []
-        for number, line in enumerate(map(str.strip, data.decode(errors="replace").splitlines()), 1):
+        for number, line in enumerate(map(str.strip, decode_text(data, str(self._path)).splitlines()), 1):
             if line and not line.startswith("#"):
                 try:
                     keys.append(BackupKey(line))
@@ -114,7 +115,7 @@ def generate_key(path: Path, *, rotate: bool, created: str) -> list[str]:
         try:
             draft.write(lines.encode())
             if rotate:
-                draft.write(path.read_bytes())
+                draft.write(read_text(path).encode())
                 status = path.stat()
                 os.fchown(draft.fileno(), status.st_uid, status.st_gid)
                 os.fchmod(draft.fileno(), stat.S_IMODE(status.st_mode))

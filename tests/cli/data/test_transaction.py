@@ -28,7 +28,7 @@ WHOLE = {
 
 def test_every_part_of_a_transaction_can_be_written() -> None:
     """A JSON transaction may hold text and bytes, and numbers both as numbers and as strings."""
-    conditions, then, otherwise = parse(json.dumps(WHOLE).encode())
+    conditions, then, otherwise = parse(json.dumps(WHOLE))
     assert [
         when.absent("k"),
         when.value("k") != b"\x00\xff",

@@ -2,7 +2,9 @@
 
 import assert from "node:assert/strict";
 import { EventEmitter, getEventListeners, once } from "node:events";
+import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
 import { createServer } from "node:net";
+import { tmpdir } from "node:os";
 import { test } from "node:test";
 import { inspect } from "node:util";
 
@@ -285,10 +287,28 @@ test("a URL gives the namespace and the credentials", async (t) => {
   }
 });
 
+test("a password file is UTF-8, with or without a byte order mark", async (t) => {
+  let sent;
+  const Get = ({ metadata }, reply) => {
+    sent = metadata.get("authorization");
+    reply(null, {});
+  };
+  const folder = mkdtempSync(`${tmpdir()}/raftcache-`);
+  t.after(() => rmSync(folder, { recursive: true }));
+  const url = `raftcache://ada@${await serve(t, { Get })}?password_file=${folder}/password`;
+  writeFileSync(`${folder}/password`, "\ufeffvoilà\r\n");
+  await connect(t, url).get("k");
+  assert.deepEqual(sent, [`Basic ${Buffer.from("ada:voilà").toString("base64")}`]);
+  for (const [content, message] of [["pw \n", /space/], [Buffer.from("pw", "utf16le"), /not UTF-8/]]) {
+    writeFileSync(`${folder}/password`, content);
+    assert.throws(() => new Client(url), { reason: "CONFIG", message });
+  }
+});
+
 test("a malformed URL is refused without being quoted", () => {
   const queries = ["SECRET=1", "tls=SECRET", "tls=1&tls=1", "ca=", "ca=SECRET", "tls=0&ca=SECRET", "token_file=SECRET"];
   const urls = ["", "redis://SECRET", "ada:SECRET", "ada:SECRET/@localhost", "SECRET@localhost", "ada:SECRET@remote", "h/a/SECRET"];
-  for (const url of [...urls, ...queries.map((query) => `localhost?${query}`)]) {
+  for (const url of [...urls, "h/", "h/?tls=1", "@h", ":@h", ...queries.map((query) => `localhost?${query}`)]) {
     assert.throws(() => new Client(url), (error) => error.reason === "CONFIG" && !inspect(error).includes("SECRET"), url);
   }
 });

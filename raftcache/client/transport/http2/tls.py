@@ -9,6 +9,7 @@ from pathlib import Path
 
 from raftcache.client.model.options import Tls
 from raftcache.errors import ConfigError, RaftCacheError, Unauthenticated, Unavailable
+from raftcache.formats.text import read_pem
 from raftcache.net.tls_alerts import AlertKeepingContext, describe_dial_error, is_certificate_refused
 
 
@@ -91,9 +92,15 @@ def _file_version(path: str) -> tuple[int, int, int] | None:
 
 
 def _check_readable(path: str) -> None:
-    """Raises a `ConfigError` that names the certificate or key file at `path` if it cannot be opened for reading."""
+    """Raises a `ConfigError` that names the certificate or key file at `path` if it is unreadable, or not UTF-8.
+
+    OpenSSL reads the file itself afterwards, because `ssl` takes keys only by path. It skips a byte order mark too.
+    """
+    file = Path(path).expanduser()
     try:
-        with Path(path).expanduser().open("rb"):
-            pass
+        if file.is_file():
+            read_pem(file)
+        else:
+            file.open("rb").close()  # A pipe can be read only once.
     except OSError as error:
         raise ConfigError(f"cannot read {error.filename!r} for TLS: {error.strerror}") from error
