@@ -6,11 +6,20 @@ field of `ClusterSettings`, and public or internal by the rule of `raftcache.con
 """
 
 from collections.abc import Container
-from contextlib import suppress
 from dataclasses import dataclass, field, fields, replace
 from typing import Any, Final
 
-from raftcache.config.quantities import GIB, MIB, TIB, format_duration, format_size, parse_duration, parse_size
+from raftcache.config.quantities import (
+    GIB,
+    MIB,
+    TIB,
+    UnclearUnit,
+    format_duration,
+    format_size,
+    parse_duration,
+    parse_size,
+    parse_switch,
+)
 from raftcache.errors import InvalidRequest
 from raftcache.formats.feature_level import BASE
 
@@ -23,7 +32,6 @@ KEYSPACE_EVENTS: Final = "redis.keyspace-events"
 EVENT_FLAGS: Final = "g$lshzxetdnKEm"
 """The flags of Redis' `notify-keyspace-events`, in the order of their bits. `A` stands for those before `n`."""
 _ALL_EVENTS: Final = EVENT_FLAGS[: EVENT_FLAGS.index("n")]
-_UNIT_ADVICE: Final = {"ms": "s for seconds, or use ms, m, h or d", "bytes": "B for bytes, or use KiB, MiB, GiB or TiB"}
 
 
 @dataclass(slots=True, frozen=True)
@@ -59,11 +67,11 @@ class _SettingFormat:
     def to_number(self, text: str) -> int:
         """Parses text in the setting's unit, without checking the range. Raises: `ValueError` if it is malformed."""
         if self.unit == "switch":
-            return ["off", "on"].index(text)
+            return int(parse_switch(text))
         if self.unit == "events":
             return sum({1 << EVENT_FLAGS.index(flag) for flag in text.replace("A", _ALL_EVENTS)})
         if self.unit == "ms":
-            return parse_duration(text, unit="ms")
+            return parse_duration(text, unit="ms", needs_unit=True)
         return parse_size(text) if self.unit == "bytes" else int(text.removesuffix(self.unit))
 
     def parse(self, name: str, text: str) -> Any:
@@ -71,16 +79,14 @@ class _SettingFormat:
 
         Raises: `InvalidRequest` if the text cannot be parsed, is out of range, or is a duration or size without a unit.
         """
-        if self.unit in _UNIT_ADVICE and text != "0" and text.strip().replace(".", "").isdigit():
-            message = f"{name} needs a unit: write {text.strip()}{_UNIT_ADVICE[self.unit]}"
-            raise InvalidRequest(message, metadata={"field": "value"})
-        with suppress(ValueError):
+        try:
             number = self.to_number(text)
-            if self.minimum <= number <= self.maximum:
-                # Compiled, one expression for both would turn the bool into an int.
-                if self.unit == "switch":
-                    return text == "on"
-                return number
+        except UnclearUnit as error:
+            raise InvalidRequest(f"{name} {error}", metadata={"field": "value"}) from None
+        except ValueError:
+            number = None
+        if number is not None and self.minimum <= number <= self.maximum:
+            return bool(number) if self.unit == "switch" else number
         raise InvalidRequest(f"{name} must be {self.allowed}, not {text!r}", metadata={"field": "value"})
 
 

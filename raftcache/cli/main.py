@@ -232,7 +232,17 @@ def _import_command(import_path: str) -> click.Command:
     module, _, attribute = import_path.partition(":")
     command = getattr(import_module(f"raftcache.cli.{module}"), attribute)
     assert isinstance(command, click.Command), import_path
+    _ignore_case_of_choices(command)
     return command
+
+
+def _ignore_case_of_choices(command: click.Command) -> None:
+    """Lets `command` and its subcommands take choices in any case, as in `-o JSON`."""
+    for parameter in command.params:
+        if isinstance(parameter.type, click.Choice):
+            parameter.type.case_sensitive = False
+    for subcommand in command.commands.values() if isinstance(command, click.Group) else ():
+        _ignore_case_of_choices(subcommand)
 
 
 def _unknown_command(ctx: click.Context, path: list[str], rest: list[str]) -> click.UsageError:
@@ -269,7 +279,7 @@ def _require_text(ctx: click.Context, number: int, argument: str) -> None:
 @click.version_option(f"{VERSION} ({BUILD})", "--version", prog_name="raftcache")
 @click.option(
     "--completion",
-    type=click.Choice(["bash", "zsh", "fish"]),
+    type=click.Choice(["bash", "zsh", "fish"], case_sensitive=False),
     callback=_print_completion,
     expose_value=False,
     help="Print the completion script for this shell.",

@@ -32,6 +32,7 @@ from raftcache.config.quantities import (
     format_size,
     parse_duration,
     parse_size,
+    parse_switch,
 )
 from raftcache.config.settings import AUTO, Config, Setting, SettingType, setting_of
 from raftcache.config.validation import check
@@ -302,9 +303,6 @@ def _error(path: str, where: str, problem: str) -> ConfigError:
 
 # --- Reading one value --------------------------------------------------------------------------------------------
 
-_TRUE = frozenset({"true", "1", "yes", "on"})
-_FALSE = frozenset({"false", "0", "no", "off"})
-
 
 def _reject_empty(path: str, found: RawSetting) -> None:
     """Raises `ConfigError` if the setting `path` is empty and must not be. A file may repeat an empty default."""
@@ -330,13 +328,17 @@ def _parse_value(path: str, setting: Setting, found: RawSetting) -> Value:
             case SettingType.SIZE | SettingType.DURATION_MS | SettingType.DURATION_US | SettingType.COUNT:
                 return _check_range(setting, _parse_integer(setting, raw))
             case SettingType.COUNT_OR_AUTO:
-                return AUTO if raw == AUTO else str(_check_range(setting, _parse_integer(setting, raw)))
+                return (
+                    AUTO
+                    if str(raw).strip().lower() == AUTO
+                    else str(_check_range(setting, _parse_integer(setting, raw)))
+                )
             case SettingType.RATIO:
                 return _parse_ratio(setting, raw)
             case SettingType.FLAG:
                 return _parse_flag(raw)
             case SettingType.CHOICE:
-                return _check_choice(setting, _parse_text(raw))
+                return _check_choice(setting, _parse_text(raw).strip().lower())
             case SettingType.PER_PORT:
                 return _check_per_port(setting, _parse_text(raw))
             case _:
@@ -368,7 +370,11 @@ def _check_choice(setting: Setting, text: str) -> str:
 
 
 def _check_per_port(setting: Setting, text: str) -> str:
-    """Returns `text` if it names only the setting's ports and choices. Raises: `ValueError` otherwise."""
+    """Returns `text` if it names only the setting's ports and choices. Choices become lower case.
+
+    Raises: `ValueError` otherwise.
+    """
+    text = text.lower() if setting.choices else text
     values = parse_per_port(text)
     for port in values:
         if port not in (ALL_PORTS, *setting.ports):
@@ -434,11 +440,5 @@ def _parse_ratio(setting: Setting, raw: object) -> float:
 
 
 def _parse_flag(raw: object) -> bool:
-    """Parses a boolean, or one of the words in `_TRUE` and `_FALSE`. Raises: `ValueError`."""
-    if isinstance(raw, bool):
-        return raw
-    if isinstance(raw, str) and raw.lower() in _TRUE:
-        return True
-    if isinstance(raw, str) and raw.lower() in _FALSE:
-        return False
-    raise ValueError("is not true or false")
+    """Parses a boolean, or a word such as `on`. Raises: `ValueError`."""
+    return raw if isinstance(raw, bool) else parse_switch(raw if isinstance(raw, str) else "")

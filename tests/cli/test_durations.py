@@ -7,7 +7,12 @@ import pytest
 
 from raftcache.catalog.settings import DEFAULTS, SETTINGS, with_changed_setting
 from raftcache.cli.toolkit.exits import ExitCode
+from raftcache.cli.toolkit.options import duration
+from raftcache.cli.toolkit.ttl_options import parse_ttl
+from raftcache.client.model.options import from_environment
+from raftcache.config.load import load
 from raftcache.errors import InvalidRequest
+from raftcache.gateway.redis.state.databases import EVICTIONS
 from tests.framework.cli.command_tree import ALL
 from tests.framework.cli.fake_admin import FakeAdmin
 from tests.framework.cli.shell import Run
@@ -43,6 +48,31 @@ def test_no_cluster_setting_takes_a_duration_without_a_unit(name: str, value: st
     """The number is refused although it would be in range as seconds or as milliseconds."""
     with pytest.raises(InvalidRequest, match="needs a unit"):
         with_changed_setting(DEFAULTS, name=name, value=value)
+
+
+@pytest.mark.parametrize(("text", "seconds"), [("1h30m", 5400), ("10min", 600), ("90 s", 90)])
+def test_a_duration_means_the_same_everywhere(text: str, seconds: int) -> None:
+    """Options, the client's variable, and the settings of nodes and of the cluster share one parser."""
+    assert seconds == duration(text) == parse_ttl(text)
+    assert seconds == from_environment({"RAFTCACHE_ENDPOINTS": "a", "RAFTCACHE_TIMEOUT": text})["timeout"]
+    assert 1000 * seconds == load(flags={"auth.grace_ms": text}).auth.grace_ms
+    assert 1000 * seconds == with_changed_setting(DEFAULTS, name="heal.after", value=text).heal_after_ms
+
+
+def test_choices_may_be_upper_case() -> None:
+    """That holds for every option, and for the settings of nodes and of the cluster."""
+    for parameter in (each for command in ALL.values() for each in command.params):
+        for choice in getattr(parameter.type, "choices", ()):
+            assert choice == parameter.type(choice.upper())
+    config = load(flags={"log.level": "DEBUG", "node.processes": "Auto", "tls.client_auth": "OFF"})
+    assert ("debug", "auto", "off") == (config.log.level, config.node.processes, config.tls.client_auth)
+    assert with_changed_setting(DEFAULTS, name="read-leases", value="ON").read_leases is True
+
+
+def test_eviction_policies_have_their_redis_names_too() -> None:
+    """Each name selects the same policy as in CONFIG SET."""
+    (option,) = (each for each in ALL["namespace", "create"].params if each.name == "evict")
+    assert [each.label for each in EVICTIONS.values()] == [option.type(name.upper()) for name in EVICTIONS]
 
 
 def test_the_shell_passes_its_timeout_on_with_a_unit(run: Run, admin: FakeAdmin) -> None:

@@ -188,7 +188,8 @@ def test_a_command_for_keys_or_status_imports_what_it_needs() -> None:
     imported = done.stdout.split()
     needless = (
         *("google.rpc", "structlog", "lmdb", "cryptography", "hashlib", "shutil", "tomllib"),
-        *("raftcache.server", "raftcache.config", "raftcache.node", "raftcache.transport", "raftcache.telemetry"),
+        *("raftcache.server", "raftcache.node", "raftcache.transport", "raftcache.telemetry"),
+        "raftcache.config.settings",
         *("raftcache.client.async_client", "raftcache.client.flows.calls", "raftcache.client.pipelines"),
     )
     assert "raftcache.client.sync_client" in imported, "the canary: this is how modules are called"

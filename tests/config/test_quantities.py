@@ -18,6 +18,7 @@ from raftcache.config.quantities import GIB, KIB, MIB, format_duration, format_s
         ("1.5 MiB", 3 * MIB // 2),
         ("1gib", GIB),
         ("2MB", 2_000_000),
+        ("0.3GiB", 322_122_547),
     ],
 )
 def test_sizes_are_read_in_powers_of_1024_and_of_1000(text: str, size: int) -> None:
@@ -26,7 +27,24 @@ def test_sizes_are_read_in_powers_of_1024_and_of_1000(text: str, size: int) -> N
 
 
 @pytest.mark.parametrize(
-    "text", ["", "4", "4.0", "MiB", "-1", "1e3", "1 MiB MiB", "1XB", "0x10", "٣MiB", "1_000", "0.3B", "NaN"]
+    "text",
+    [
+        "",
+        "4",
+        "4.0",
+        "MiB",
+        "-1",
+        "1e3",
+        "1 MiB MiB",
+        "1XB",
+        "0x10",
+        "٣MiB",
+        "1_000",
+        "0.3B",
+        "1.5B",
+        "0.0001kB",
+        "NaN",
+    ],
 )
 def test_what_is_no_size_is_refused(text: str) -> None:
     """No guess is made, not even for digits of other scripts."""
@@ -43,11 +61,23 @@ def test_what_is_no_size_is_refused(text: str) -> None:
         ("2m", "ms", 120_000),
         ("300us", "us", 300),
         ("1ms", "us", 1000),
+        ("1h30m", "ms", 5_400_000),
+        ("1H 30M", "ms", 5_400_000),
+        ("10min", "ms", 600_000),
+        ("90 s", "ms", 90_000),
+        ("2 Weeks", "ms", 1_209_600_000),
     ],
 )
 def test_durations_are_counted_in_the_unit_of_their_setting(text: str, unit: str, expected: int) -> None:
     """0.1s is 100 ms and not 99: the arithmetic is exact."""
     assert expected == parse_duration(text, unit=unit)
+
+
+@pytest.mark.parametrize("text", ["", "1h30", "30m1h", "1m1m", "1,5h", "1 000s", "6M", "1y", "-1s", "9999999999d"])
+def test_what_is_no_clear_duration_is_refused(text: str) -> None:
+    """No guess is made: 6M, for example, could mean months."""
+    with pytest.raises(ValueError):
+        parse_duration(text, unit="ms")
 
 
 def test_a_duration_finer_than_its_setting_is_refused() -> None:

@@ -18,6 +18,7 @@ from raftcache.cli.toolkit.output import as_document, format_bytes, note, output
 from raftcache.client.model.arguments import INT64_MAX
 from raftcache.config.quantities import format_duration
 from raftcache.errors import NamespaceNotFound
+from raftcache.model.eviction_names import REDIS_POLICIES
 from raftcache.model.ids import base_name
 
 NONE = "none"
@@ -43,13 +44,20 @@ def _or_none(parse: Callable[[str], int]) -> Callable[[str], int]:
     """Wraps the parser of a positive limit so that it also accepts `none`. That becomes 0, which means no limit."""
 
     def limit(text: str) -> int:
-        if text == NONE:
+        if text.lower() == NONE:
             return 0
         if not 0 < (number := parse(text)) <= INT64_MAX:
             raise click.BadParameter(f"{text!r} is not a positive amount; `{NONE}` removes the setting")
         return number
 
     return limit
+
+
+class _PolicyChoice(click.Choice[str]):
+    """The choice of an eviction policy, by its own name or by that in Redis."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
+        return super().convert(REDIS_POLICIES.get(value.lower(), value), param, ctx)
 
 
 def _settings_options(function: Callable[..., None]) -> Callable[..., None]:
@@ -66,10 +74,10 @@ def _settings_options(function: Callable[..., None]) -> Callable[..., None]:
     )
     @click.option(
         "--evict",
-        type=click.Choice([NONE, "s3fifo", "lru", "ttl", "volatile-s3fifo", "volatile-lru"]),
+        type=_PolicyChoice([NONE, "s3fifo", "lru", "ttl", "volatile-s3fifo", "volatile-lru"]),
         help="What to do when a limit is reached or a node is low on space: reject writes, or evict the keys that "
         "are not reused (recommended), were least recently used, or expire soonest. ttl and the volatile "
-        "policies evict only keys with a TTL.",
+        "policies evict only keys with a TTL. Redis' names, such as allkeys-lru, work too.",
     )
     @click.option(
         "--default-ttl",

@@ -11,7 +11,6 @@ Rules of this file:
 import base64
 import binascii
 import functools
-import re
 import sys
 from collections.abc import Callable
 from dataclasses import replace
@@ -43,22 +42,21 @@ FILE_BYTES_MAX = 32 << 20
 (`limits.batch_bytes_max`).
 """
 DURATION_SECONDS_MAX = 24 * 3600.0
-_UNITS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86_400.0}
-_DURATION = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,6})?)(ms|s|m|h|d|)")
 
 
 def parse_seconds(text: str) -> float:
-    """Returns a duration such as `500ms` or `7d` in seconds, or 0 if `text` is not a duration.
+    """Returns a duration such as `500ms` or `1h30m` in seconds, or 0 if `text` is not a duration.
 
-    Raises: `BadParameter` for a number above 0 without a unit.
+    Raises: `BadParameter` if its unit is missing or ambiguous.
     """
-    match = _DURATION.fullmatch(text.strip())
-    if match is None or not float(match[1]):
+    from raftcache.config import quantities
+
+    try:
+        return quantities.parse_seconds(text, needs_unit=True)
+    except quantities.UnclearUnit as error:
+        raise click.BadParameter(f"{text!r} {error}") from error
+    except ValueError:
         return 0.0
-    number, unit = match.groups()
-    if not unit:
-        raise click.BadParameter(f"{text!r} needs a unit: write {number}s for seconds, or use ms, m, h or d")
-    return float(number) * _UNITS[unit]
 
 
 def duration(value: str | float) -> float:

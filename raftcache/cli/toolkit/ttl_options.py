@@ -16,7 +16,7 @@ def parse_ttl(text: str) -> float | datetime:
     """Parses a TTL: a duration such as `30s` (returned in seconds), `never` (infinity), or an ISO 8601 time, which is
     local unless it names a zone. Raises: `BadParameter`.
     """
-    if seconds := math.inf if text == "never" else parse_seconds(text):
+    if seconds := math.inf if text.lower() == "never" else parse_seconds(text):
         return seconds
     if "-" in text:
         with contextlib.suppress(ValueError, OverflowError):

@@ -16,6 +16,7 @@ from typing import Any, Literal, Self, get_args
 from raftcache.client.model.arguments import check_seconds
 from raftcache.client.model.credentials import Credentials, Secret, credentials_from_environment, read_variable
 from raftcache.client.model.url import SCHEME, ClientUrl, is_url, parse_flag, parse_url
+from raftcache.config.quantities import parse_seconds
 from raftcache.errors import ConfigError, InvalidRequest
 from raftcache.net.addresses import is_loopback
 from raftcache.net.http2.grpc_wire import CLUSTER_FIELD, REPLY_BYTES_FIELD
@@ -248,17 +249,6 @@ def environment_allows_plaintext(environ: Mapping[str, str]) -> bool:
     return parse_flag("RAFTCACHE_ALLOW_PLAINTEXT", environ.get("RAFTCACHE_ALLOW_PLAINTEXT") or "false")
 
 
-def _parse_timeout(text: str) -> float:
-    """Returns a duration such as `500ms` or `5s` in seconds. A bare number counts in seconds, as all timeouts of the
-    Python client do. Raises: `ValueError`.
-    """
-    if not text[-1].isalpha():
-        return float(text)
-    from raftcache.config.quantities import parse_duration
-
-    return parse_duration(text, unit="us") / 1e6
-
-
 def from_environment(environ: Mapping[str, str]) -> dict[str, Any]:
     """Returns the keyword arguments of a client from the RAFTCACHE_* environment variables. Raises: `ConfigError`."""
     endpoints = environ.get("RAFTCACHE_ENDPOINTS", "")
@@ -268,7 +258,8 @@ def from_environment(environ: Mapping[str, str]) -> dict[str, Any]:
         )
     timeout_text = environ.get("RAFTCACHE_TIMEOUT") or str(DEFAULT_TIMEOUT_SECONDS)
     try:
-        timeout = _parse_timeout(timeout_text)
+        # A bare number counts in seconds, as all timeouts of the Python client do.
+        timeout = parse_seconds(timeout_text, needs_unit=False)
     except ValueError as error:
         raise ConfigError(f"RAFTCACHE_TIMEOUT must be a duration such as 500ms or 5s, not {timeout_text!r}") from error
     ca, cert, key = (read_variable(environ, f"RAFTCACHE_{name}") for name in ("CA", "CERT", "KEY"))

@@ -12,6 +12,7 @@ from typing import Final
 from urllib.parse import unquote, unquote_to_bytes
 
 from raftcache.client.model.credentials import TOKEN_PREFIX, Credentials, parse_password, parse_token, secret_from_file
+from raftcache.config.quantities import parse_switch
 from raftcache.errors import ConfigError
 
 SCHEME: Final = "raftcache://"
@@ -19,8 +20,6 @@ TLS_FILES: Final = ("ca", "cert", "key")
 """The parameters of a URL that give the paths of PEM files. Each switches TLS on."""
 PARAMETERS: Final = ("tls", *TLS_FILES, "password_file", "token_file", "allow_plaintext", "cache_prefix")
 """The names of all parameters that a URL may have."""
-
-_FLAGS: Final = dict.fromkeys(("true", "1", "yes", "on"), True) | dict.fromkeys(("false", "0", "no", "off"), False)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -46,9 +45,10 @@ def is_url(text: str) -> bool:
 
 def parse_flag(name: str, text: str) -> bool:
     """Returns the value of the yes-or-no setting `name` from `text`, such as `true` or `0`. Raises: `ConfigError`."""
-    if text.lower() not in _FLAGS:
-        raise ConfigError(f"{name} must be true or false")
-    return _FLAGS[text.lower()]
+    try:
+        return parse_switch(text)
+    except ValueError:
+        raise ConfigError(f"{name} must be true or false") from None
 
 
 def parse_url(text: str) -> ClientUrl:

@@ -25,7 +25,7 @@ def test_a_duration_has_a_unit(text: str, seconds: float) -> None:
     assert seconds == duration(text)
 
 
-@pytest.mark.parametrize("text", ["0", "", "-1s", "10 s", "25h", "2d", "nan", "1e3"])
+@pytest.mark.parametrize("text", ["0", "", "-1s", "1h30", "25h", "2d", "nan", "1e3"])
 def test_an_invalid_duration_is_refused(text: str) -> None:
     """An invalid duration is refused with the accepted forms."""
     with pytest.raises(click.BadParameter, match="write 500ms"):

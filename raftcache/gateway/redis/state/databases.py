@@ -12,6 +12,7 @@ from typing import Final
 from raftcache.catalog.namespaces import NamespaceChange, NamespaceList
 from raftcache.config.settings import RedisSection
 from raftcache.errors import RaftCacheError, Unavailable
+from raftcache.model.eviction_names import REDIS_POLICIES
 from raftcache.node.namespaces import NamespaceUpdater
 from raftcache.redis.commands.arguments import DATABASES, namespace_of_database
 from raftcache.statemachine.model.slots import is_pinned
@@ -22,16 +23,9 @@ MAXMEMORY_POLICY: Final = "maxmemory-policy"
 DATABASE_SETTINGS: Final = (MAXMEMORY, MAXMEMORY_POLICY)
 """The Redis settings that apply to one database in raftcache, and not to the whole server as in Redis."""
 EVICTIONS: Final[dict[str, Eviction]] = {
-    "volatile-lru": Eviction.VOLATILE_LRU,
-    "volatile-lfu": Eviction.VOLATILE_S3FIFO,
-    "volatile-random": Eviction.VOLATILE_S3FIFO,
-    "volatile-ttl": Eviction.TTL,
-    "allkeys-lru": Eviction.LRU,
-    "allkeys-lfu": Eviction.S3FIFO,
-    "allkeys-random": Eviction.S3FIFO,
-    "noeviction": Eviction.NONE,
+    name: Eviction[policy.upper().replace("-", "_")] for name, policy in REDIS_POLICIES.items()
 }
-"""The policy for each `maxmemory-policy` of Redis. It evicts among the same keys, but perhaps in another order."""
+"""The policy for each `maxmemory-policy` of Redis."""
 _POLICIES: Final[dict[Eviction, str]] = {
     Eviction.NONE: "noeviction",
     Eviction.LRU: "allkeys-lru",
