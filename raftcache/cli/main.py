@@ -264,7 +264,7 @@ def _print_completion(ctx: click.Context, _: click.Parameter, shell: str | None)
 def _require_text(ctx: click.Context, number: int, argument: str) -> None:
     """Fails the command with a usage error if `argument`, at position `number`, is not valid UTF-8."""
     # What is not valid in the locale's encoding arrives with surrogates, which no text has.
-    data = os.fsencode(argument)
+    data = argument.encode(errors="surrogateescape")  # A line of a shell script need not fit the locale.
     try:
         data.decode()
     except UnicodeDecodeError:

@@ -1,6 +1,9 @@
 """How `raftcache shell` reads its lines: quoting, comments, line endings and encodings."""
 
+import os
 import shlex
+import subprocess
+import sys
 
 import pytest
 from hypothesis import given
@@ -9,6 +12,7 @@ from hypothesis import strategies as st
 from raftcache.cli import shell
 from raftcache.cli.shell_words import split_words
 from raftcache.cli.toolkit.exits import ExitCode
+from tests.framework.cli.fake_admin import FakeAdmin
 from tests.framework.cli.shell import Run
 
 
@@ -68,3 +72,12 @@ def test_a_file_in_another_encoding_runs_no_command(
     """So the whole file can be run again after it has been converted."""
     result = run("shell", input="incr a\nput b Zoë\n".encode(encoding))
     assert (ExitCode.USAGE, True, []) == (result.exit_code, cause in result.stderr, words_run)
+
+
+@pytest.mark.slow
+def test_a_script_is_utf_8_in_any_locale(admin: FakeAdmin) -> None:
+    """An ASCII locale does not keep a command from getting its arguments."""
+    command = [sys.executable, "-m", "raftcache.cli", "shell", "--endpoints", admin.address]
+    environ = os.environ | {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
+    done = subprocess.run(command, input="shard locate Zoë".encode(), env=environ, capture_output=True, check=False)
+    assert (0, b"") == (done.returncode, done.stderr)

@@ -124,7 +124,7 @@ Operations = list["Operation[Any]"]
 def parse(text: str) -> tuple[list[Condition], Operations, Operations]:
     """Parses a transaction into its conditions and its `then` and `otherwise` operations. Raises: `UsageError`."""
     try:
-        document = json.loads(text)
+        document = json.loads(text, object_pairs_hook=_unique_fields)
     except (ValueError, RecursionError) as error:
         raise click.UsageError(f"the transaction is not JSON: {error}") from error
     fields = _check_fields(document, "the transaction", required=(), optional=("conditions", "then", "otherwise"))
@@ -133,6 +133,16 @@ def parse(text: str) -> tuple[list[Condition], Operations, Operations]:
     if not conditions and not any(branches):
         raise click.UsageError("the transaction is empty: it has neither conditions nor operations")
     return conditions, branches[0], branches[1]
+
+
+def _unique_fields(pairs: list[tuple[str, Any]]) -> Document:
+    """Returns the fields of a JSON object. Raises: `UsageError` for a repeated one, of which `json` keeps the last."""
+    fields: Document = {}
+    for name, value in pairs:
+        if name in fields:
+            _reject("the transaction", f"an object has {json.dumps(name)} twice; give each operation its own object")
+        fields[name] = value
+    return fields
 
 
 def _parse_list(fields: Document, name: str, read: Callable[[Any, str], Any]) -> list[Any]:

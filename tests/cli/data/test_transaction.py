@@ -3,6 +3,7 @@
 import json
 from typing import Any
 
+import click
 import pytest
 
 from raftcache.cli.data.transaction import parse
@@ -74,3 +75,9 @@ def test_a_mistake_is_named_with_its_place(document: Any, problem: str, run: Run
     result = run("txn", input=text)
     assert (ExitCode.USAGE, "") == (result.exit_code, result.stdout)
     assert problem in result.stderr
+
+
+def test_a_repeated_field_is_rejected() -> None:
+    """JSON parsers keep only the last one, which would silently drop a write or a condition."""
+    with pytest.raises(click.UsageError, match='"put" twice'):
+        parse(b'{"then": [{"put": {"key": "a", "value": "1"}, "put": {"key": "b", "value": "2"}}]}')
