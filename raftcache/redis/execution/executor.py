@@ -282,7 +282,7 @@ class CallExecutor:
             if run.steps is None:
                 if view.filled_keys and run.is_between_parts():
                     self._handoffs.on_filled(batch, view)
-                view.position, view.protocol = len(run.replies), run.call.protocol
+                view.position, view.protocol, view.is_one_way = len(run.replies), run.call.protocol, False
                 reply = self._table.run(view, run.call.commands[view.position])
                 if isinstance(reply, DeferredReply):
                     reply.start(partial(self._on_deferred_reply, batch, run))
