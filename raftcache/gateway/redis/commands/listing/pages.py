@@ -59,27 +59,38 @@ def check_pattern_length(argument: bytes, limits: LimitsSection) -> None:
     check_pattern(argument)
 
 
-class FoundKeys:
-    """Collects the keys for one reply of SCAN or KEYS. They count as the client's memory until `release` is called."""
+class ReplyMemory:
+    """Counts the keys for one reply of SCAN or KEYS as the client's memory, until `release` is called."""
 
     def __init__(self, client: RedisClient) -> None:
-        self.keys: list[bytes] = []
         self._client = client
         self._size = 0
 
-    def add(self, keys: list[bytes]) -> None:
-        """Appends `keys`. Raises: `BatchTooLarge` if the reply would exceed `limits.batch_reply_bytes_max`."""
-        size, bytes_max = command_memory(keys), self._client.env.limits.batch_reply_bytes_max
+    def charge(self, size: int) -> None:
+        """Adds `size` bytes, which may be negative. Raises: `BatchTooLarge` beyond `limits.batch_reply_bytes_max`."""
+        bytes_max = self._client.env.limits.batch_reply_bytes_max
         if self._size + size > bytes_max:
             raise BatchTooLarge(
                 f"the keys exceed limits.batch_reply_bytes_max ({bytes_max} bytes): use SCAN with a small COUNT"
             )
-        self.keys += keys
         self._size += size
         self._client.charge(size)
 
     def release(self) -> None:
         self._client.charge(-self._size)
+
+
+class FoundKeys(ReplyMemory):
+    """Collects the keys for one reply."""
+
+    def __init__(self, client: RedisClient) -> None:
+        super().__init__(client)
+        self.keys: list[bytes] = []
+
+    def add(self, keys: list[bytes]) -> None:
+        """Appends `keys`, and raises as `charge` does."""
+        self.charge(command_memory(keys))
+        self.keys += keys
 
 
 def keys_per_page(pattern: GlobPattern) -> int:
@@ -108,15 +119,13 @@ def read_in_key_order(
     parts: list[tuple[ShardId, KeyRange]],
     page_keys: int,
     on_page: Callable[[ScanResult], bool],
-    *,
-    count_only: bool = False,
 ) -> Rounds[bool]:
     """Passes the pages of each key range of `parts` to `on_page`. Returns False as soon as `on_page` does."""
     namespace = namespace_of(client)
     for shard, (lo, hi) in parts:
         start, more = b"", True
         while more:
-            scan = Scan(lo, hi, page_keys, PAGE_KEY_BYTES_MAX, True, count_only, namespace, start)
+            scan = Scan(lo, hi, page_keys, PAGE_KEY_BYTES_MAX, True, False, namespace, start)
             replies = yield [(shard, scan)]
             page = result_as(ScanResult, replies[0])
             if not on_page(page):
