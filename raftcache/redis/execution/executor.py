@@ -186,10 +186,14 @@ class CallExecutor:
 
     def _admit(self, run: RunningCall, read_index: ReadIndex | None) -> None:
         """Passes a call to the scheduler, once its commands have arrived and their memory is reserved."""
-        if run.call.stamp is None:
-            self._scheduler.run_beside(run, read_index)
-        else:
+        if run.call.stamp is not None:
             self._scheduler.enqueue(run)
+        elif run.call.waiter and self._handoffs.waiters.is_in_handoff(run.call):
+            # An XREAD must see the batch that has woken it, so it runs like a write.
+            run.allow_expiry()
+            self._scheduler.enqueue(run)
+        else:
+            self._scheduler.run_beside(run, read_index)
 
     def _begin_run(self, batch: CallBatch) -> BatchView | None:
         """Returns the view for a new run of the batch, or None if the batch must wait or has ended.

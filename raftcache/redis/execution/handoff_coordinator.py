@@ -5,7 +5,7 @@ The problem
 In Redis, an element that is pushed for a blocked client goes straight to that client. No other command sees it in the
 list, or takes it first. Here the blocked client is on another node, and takes the element by an ordinary leader call,
 its *attempt*. If the push were committed first, any other command could get in between, and each job of a queue would
-cost two commits.
+cost two commits. A client in XREAD takes nothing, but would likewise miss an entry that the next command removes.
 
 The design
 ----------

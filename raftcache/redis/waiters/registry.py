@@ -17,12 +17,18 @@ from raftcache.redis.runtime.leader_call import LeaderCall
 from raftcache.redis.runtime.pacing import Steps
 from raftcache.redis.waiters.handoff import Handoff
 from raftcache.redis.waiters.messages import HOLD_NS, SILENCE_NS, TICK_NS, WOKEN_ATTEMPTS_MAX, WaiterUpdate
-from raftcache.redis.waiters.queues import KeyQueue, NodeWaiters, ShardWaiters, release_claim
+from raftcache.redis.waiters.queues import KeyQueue, NodeWaiters, Registration, ShardWaiters, release_claim
 from raftcache.shard.rpc.endpoint import OnResponse
 from raftcache.statemachine.collections.collection import Collection
 
 HANDOFF_QUEUES_MAX: Final = 16
 """The most consumer groups of a stream for which a batch wakes clients, because it looks at each for every XADD."""
+HANDOFF_READERS_MAX: Final[int] = WOKEN_ATTEMPTS_MAX // 2
+"""A batch hands off to the clients in XREAD only if the stream has at most this many. The attempts of more would queue
+on their nodes, while the slot stands still.
+"""
+_UNCOMMITTED: Final = 1 << 62
+"""The revision of a write that no client can have seen."""
 
 
 class WaiterRegistry:
@@ -64,30 +70,40 @@ class WaiterRegistry:
         return list({key: None for key in keys if (handoff.namespace, key) in shard.queues})
 
     def hand_off(self, handoff: Handoff, key: bytes, collection: Collection) -> None:
-        """Wakes the clients that will take elements of the uncommitted `collection`, and adds them to `handoff`."""
+        """Wakes the clients that will take or read elements of the uncommitted `collection`, and adds them to `handoff`."""
         shard = self._shards.get(handoff.shard)
         queues = None if shard is None else shard.queues.get((handoff.namespace, key))
         if shard is None or queues is None:
             return
         now_ns = self._env.clock.monotonic_ns()
         for queue in islice(queues.values(), HANDOFF_QUEUES_MAX):
+            if not queue.takes and len(queue.waiters) > HANDOFF_READERS_MAX:
+                continue
             try:
-                available = queue.available(collection) if queue.takes else 0
+                available = queue.available(collection)
             except NotCached:
                 available = 1  # The attempt waits for the page, and finds out.
             except RaftCacheError:
                 available = 0  # The commit wakes the clients.
-            for each in queue.wake(available, 0, WOKEN_ATTEMPTS_MAX - handoff.woken_count):
+            for each in queue.wake(available, _UNCOMMITTED, WOKEN_ATTEMPTS_MAX - handoff.woken_count):
                 each.handoff, node = handoff, each.node
                 handoff.add((node.id, each.id), key, each.destinations, is_awaited=node.late_until_ns <= now_ns)
         shard.send_wake_ups(now_ns)
 
+    def is_in_handoff(self, call: LeaderCall) -> bool:
+        """Returns whether `call` is the attempt of a client that a batch has woken before its commit."""
+        registration = self._registration_of(call)
+        return registration is not None and registration.handoff is not None
+
     def on_attempt(self, call: LeaderCall) -> None:
         """Notes that the attempt of a woken client has run."""
+        if (registration := self._registration_of(call)) is not None:
+            release_claim(registration)
+
+    def _registration_of(self, call: LeaderCall) -> Registration | None:
         shard = self._shards.get(call.shard)
         node = None if shard is None else shard.nodes.get(NodeId(call.from_node))
-        if node is not None and call.waiter in node.waiters:
-            release_claim(node.waiters[call.waiter])
+        return None if node is None else node.waiters.get(call.waiter)
 
     def on_late(self, handoff: Handoff, *, has_batch_ended: bool) -> None:
         """Makes `handoff` stop waiting. If it has waited in vain, no batch waits for those nodes for a while."""

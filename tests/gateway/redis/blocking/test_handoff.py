@@ -265,3 +265,18 @@ def test_clients_behind_a_slow_script_do_not_delay_those_of_another_database() -
     servers.nodes.run()
     other_pusher.send("RPUSH q job")
     assert (1, [b"q", b"job"]) == (at_once(other_pusher), at_once(other))
+
+
+@pytest.mark.parametrize("reader", ["XREAD BLOCK 0 STREAMS s $", "XREADGROUP GROUP g c BLOCK 0 STREAMS s >"])
+@pytest.mark.parametrize("removal", ["XTRIM s MAXLEN 0", "XDEL s 1", "DEL s", "SET s v", "XADD s MAXLEN 1 2 f v"])
+def test_a_blocked_reader_gets_an_entry_that_the_next_command_removes(reader: str, removal: str) -> None:
+    """As in Redis, it is served between the commands of a pipeline, but not inside a transaction."""
+    servers = RedisServers(1)
+    writer = servers.connect(servers.nodes[1])
+    writer.call("XGROUP CREATE s g $ MKSTREAM")
+    waiter = block(servers.connect(servers.nodes[1]), reader)
+    writer.pipeline("MULTI", "XADD s 0-1 f v", "XTRIM s MAXLEN 0", "EXEC", "XADD s MAXLEN 0 0-2 f v")
+    assert not waiter.received
+    writer.pipeline("XADD s 1 f v", removal)
+    assert [[b"s", [[b"1-0", [b"f", b"v"]]]]] == at_once(waiter)
+    assert_nothing_waits(servers)

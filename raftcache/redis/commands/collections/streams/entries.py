@@ -2,6 +2,7 @@
 
 from typing import Final
 
+from raftcache.errors import KeyClaimed
 from raftcache.redis.commands.collections.streams.arguments import (
     AddOptions,
     check_entry,
@@ -75,6 +76,8 @@ def _trimmed_count(stream: EntryStream, options: AddOptions) -> int:
 def _trim(view: SlotView, key: bytes, stream: EntryStream, options: AddOptions) -> int:
     """Removes the oldest entries of the `stream` under `key` as `options` say, and returns their number."""
     if count := _trimmed_count(stream, options):
+        if key in view.claimed_keys:
+            raise KeyClaimed("the command may trim an entry for which a blocked client has been woken")
         stream.remove_oldest(count)
         view.save(key, stream.collection, b"xtrim")
     return count
