@@ -72,7 +72,7 @@ from raftcache.redis.execution.scheduler import TURN_BYTES_MAX, BatchScheduler
 from raftcache.redis.runtime.batch_view import BatchView
 from raftcache.redis.runtime.command_table import CommandTable
 from raftcache.redis.runtime.env import ExecutionEnv
-from raftcache.redis.runtime.leader_call import LeaderCall
+from raftcache.redis.runtime.leader_call import LeaderCall, UsedKeys
 from raftcache.redis.runtime.lookahead import NOT_RUN, Mispredicted
 from raftcache.redis.runtime.pacing import DeferredReply, SteppedReply
 from raftcache.redis.runtime.pausing import pause
@@ -275,6 +275,8 @@ class CallExecutor:
             self._handoffs.waiters.on_attempt(call)
         if view.filled_keys:
             self._handoffs.on_filled(batch, view)
+        if call.wants_keys:
+            view.result.used_keys = UsedKeys.of(view.seen_keys(), view.keys.changed)
         run.end(view)
         batch.finish_call()
         self._budget.response_bytes += len(run.response)

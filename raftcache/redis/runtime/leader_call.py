@@ -4,6 +4,7 @@ Nodes of different releases exchange them (`leader_codec.py`), and sessions stor
 a new RPC, or a class around the old one that waits for a feature level, such as `CallForPositions`.
 """
 
+from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Final
 
@@ -13,6 +14,9 @@ from raftcache.statemachine.operations import SessionStamp
 
 SEVERAL_SENDERS: Final = 1 << 32
 """The `LeaderCall.sender` of a *combined* call, whose commands are the short writes of different connections."""
+USED_KEYS_MAX: Final = 2048
+USED_KEYS_BYTES_MAX: Final = 128 << 10
+"""These limit `UsedKeys`, which the client's node handles without a pause, and a session keeps for a retry."""
 
 
 @dataclass(slots=True)
@@ -71,6 +75,8 @@ class LeaderCall:
     """When the call has waited too long. It moves on as the call makes progress."""
     caller: Local[CallingNode | None] = None
     """The node that has sent the call, or None if the call has come by no RPC."""
+    wants_keys: Local[bool] = False
+    """Whether the sender needs `LeaderResult.used_keys`."""
 
     @property
     def from_node(self) -> int:
@@ -101,6 +107,25 @@ class AbsenceTag:
     def parse(encoded: bytes) -> "AbsenceTag":
         revision, namespace, epoch = encoded[1:].split()
         return AbsenceTag(int(revision), int(namespace), int(epoch))
+
+
+@dataclass(slots=True)
+class UsedKeys:
+    """The keys that a call has used, including those that its scripts have not declared."""
+
+    read: list[bytes]
+    """The keys that it has not changed."""
+    changed: list[bytes]
+    is_complete: bool
+    """False if the keys were too many to report, so that both lists are empty."""
+
+    @staticmethod
+    def of(seen: Collection[bytes], changed: Collection[bytes]) -> "UsedKeys":
+        """Returns the report for the keys that a call has `seen` and `changed`, which may overlap."""
+        is_few = len(seen) + len(changed) <= USED_KEYS_MAX
+        if not is_few or sum([len(key) for key in [*seen, *changed]]) > USED_KEYS_BYTES_MAX:
+            return UsedKeys([], [], False)
+        return UsedKeys([key for key in seen if key not in changed], list(changed), True)
 
 
 @dataclass(slots=True)
@@ -135,6 +160,8 @@ class LeaderResult:
     """For each of `messages`, the position of the command that has published it, so that the sender can put its client's
     other messages between them. It is None if there are no messages, or the call has not asked.
     """
+    used_keys: Local[UsedKeys | None] = None
+    """The keys for CLIENT TRACKING, or None if the call has not asked."""
 
 
 @dataclass(slots=True)
@@ -150,3 +177,20 @@ class ResultWithPositions:
 
     result: LeaderResult
     positions: list[int]
+
+
+@dataclass(slots=True)
+class CallForKeys:
+    """A call that asks for `LeaderResult.used_keys`. It needs the feature level `USED_KEYS`."""
+
+    call: LeaderCall
+    wants_positions: bool
+
+
+@dataclass(slots=True)
+class ResultWithKeys:
+    """The form in which a result with `used_keys` travels."""
+
+    result: LeaderResult
+    positions: list[int] | None
+    keys: UsedKeys

@@ -247,6 +247,7 @@ class LeaderCallSender(Sender):
             waiter=request.waiter_id(),
             part_starts=request.part_starts(),
             deadline_ns=deadline_ns,
+            wants_keys=bool(context.tracking) and context.tracker.wants_used_keys(client, request.commands),
         )
 
     def on_response(self, context: SenderContext, request: SlotRequest, response: bytes) -> None:
@@ -281,6 +282,8 @@ class LeaderCallSender(Sender):
             request.on_messages(result.messages, result.message_positions)
         if context.tracking and result.ttl_ms:
             context.tracker.on_ttl_read(request.client, request.origin.database, request.commands, result.ttl_ms)
+        if context.tracking:
+            context.tracker.on_keys_used(request.client, request.origin.database, request.commands, result.used_keys)
         if result.wait_hint is not None:
             request.on_wait_hint(result.wait_hint)
         context.succeed(request, result.replies)

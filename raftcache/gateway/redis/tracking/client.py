@@ -70,6 +70,8 @@ class TrackingClient:
         """Whether CLIENT TRACKING ON has succeeded. Before that, the client has cached nothing."""
         self.caching = False
         """Whether CLIENT CACHING applies to the current command or transaction."""
+        self.has_tracked_script = False
+        """Whether the client has run a script whose reads it may cache."""
         self.is_redirect_broken = False
         self._connected = connected
         self._identity = self._current_identity()

@@ -75,6 +75,9 @@ class TrackingTable:
         entry = self._keys.get(key)
         return [] if entry is None else list(entry.readers)
 
+    def has_reader(self, key: DatabaseKey, reader: int) -> bool:
+        return key in self._keys and reader in self._keys[key].readers
+
     def add(self, key: DatabaseKey, reader: int, user: UserId) -> None:
         """Records that `reader`, a client of `user`, reads `key`, which becomes that user's most recently read key."""
         if key not in self._keys:

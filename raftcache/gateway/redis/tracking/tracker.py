@@ -5,7 +5,9 @@ Rules of this file:
   the read has not seen. A key that is read while its feed is not live is invalidated right behind the reply.
   So are very long keys, and those of a command with more than `STEP_ARGUMENTS_MAX` keys, which would fill the table.
 - A write through this node's Redis ports invalidates its keys with its reply, so that a client reads its own writes. That
-  only saves time: the feed reports the write too. Keys that a script does not declare are left to the feed.
+  only saves time: the feed reports the write too.
+- Only a script's result says which keys it has used without declaring them. That is too late to track them, so the
+  script's caller gets their invalidations right behind the reply.
 - A feed reports an expired key only when it is removed, which can take minutes. So a key is also invalidated when the
   TTL ends that it had when it was read.
 - The element that a blocking command gets follows the invalidations of all earlier writes, as in Redis. So a worker does
@@ -19,6 +21,7 @@ from itertools import count
 from typing import Final
 
 from raftcache.auth.permissions import PrefixSet
+from raftcache.formats.feature_level import USED_KEYS
 from raftcache.gateway.redis.state.client_state import ClientState
 from raftcache.gateway.redis.state.services import RedisServices
 from raftcache.gateway.redis.tracking.client import TrackingClient, TrackingOptions
@@ -32,6 +35,7 @@ from raftcache.redis.runtime.command_table import (
     RedisCommand,
     RequiredRight,
 )
+from raftcache.redis.runtime.leader_call import UsedKeys
 from raftcache.redis.runtime.pacing import Steps, run_at_once
 from raftcache.redis.runtime.pausing import AT_ONCE_MAX
 from raftcache.shard.watch.watcher import Barrier
@@ -149,6 +153,7 @@ class Tracker:
             return
         feed = self._feed_of(namespace)
         feed.readers[tracking] = None
+        tracking.has_tracked_script = tracking.has_tracked_script or command.needs is RequiredRight.EVAL
         reads_unnamed_keys = command.reads_any_key(arguments)
         for name in call.keys:
             key = namespace, name
@@ -212,6 +217,40 @@ class Tracker:
                     continue
                 if self.table.remove(key, writer.reader) or name.startswith(writer.options.prefixes):
                     writer.invalidate(key)
+
+    def wants_used_keys(self, client: ClientState, commands: list[list[bytes]]) -> bool:
+        """Returns whether the leader call with `commands` should report its keys for `on_keys_used`."""
+        if not self._may_hide_keys(client, commands):
+            return False
+        engine = self._env.node.engine
+        return engine is not None and engine.feature_level >= USED_KEYS
+
+    def _may_hide_keys(self, client: ClientState, commands: list[list[bytes]]) -> bool:
+        """Returns whether `client` tracks, and `commands` include a script or are too many to tell."""
+        return client in self.clients and (
+            len(commands) > STEP_ARGUMENTS_MAX
+            or any(self._commands.find(arguments).needs is RequiredRight.EVAL for arguments in commands)
+        )
+
+    def on_keys_used(
+        self, client: ClientState, namespace: str, commands: list[list[bytes]], used: UsedKeys | None
+    ) -> None:
+        """Invalidates what the scripts among `commands` have changed, or have read untracked, for their caller. If the
+        leader has not reported those keys, it invalidates all.
+        """
+        if not self._may_hide_keys(client, commands):
+            return
+        tracking = self.clients[client]
+        if used is None or not used.is_complete:
+            self._invalidate_all(tracking)
+            return
+        for name in used.changed:
+            was_tracked = self.table.remove((namespace, name), tracking.reader)
+            if was_tracked or tracking.has_tracked_script or name.startswith(tracking.options.prefixes):
+                tracking.invalidate((namespace, name))
+        for name in used.read if tracking.has_tracked_script else []:
+            if not self.table.has_reader((namespace, name), tracking.reader):
+                tracking.invalidate((namespace, name))
 
     def _invalidate_early(self, key: DatabaseKey, writer: TrackingClient | None) -> None:
         """Invalidates `key` for a limited number of readers other than `writer`, before the feed reports the write."""

@@ -236,16 +236,3 @@ def test_a_large_write_invalidates_only_its_own_keys() -> None:
     assert [b"{k}299"] == writer.take(0)
     writer.call("SET other 1")
     assert [b"other"] == writer.take(0)
-
-
-def test_the_watch_invalidates_a_key_that_a_script_does_not_declare() -> None:
-    """Only the declared key is invalidated with the reply."""
-    servers = RedisServers(1, kind="pinned")
-    writer = CachingWire(servers.connect(servers.nodes[1]))
-    writer.call("MGET declared other")
-    feed = writer.wire.connection.client.tracker._feeds["redis-0"]
-    feed._busy = True
-    writer.call(script("redis.call('mset', KEYS[1], 1, 'other', 1)", "declared"))
-    assert [b"declared"] == writer.take(0)
-    feed._on_handled(None)
-    assert [b"other"] == writer.take()
