@@ -2,8 +2,13 @@
 the members of a sorted set.
 
 A map that needs no pages keeps its fields in the order of their insertion, as Redis does for a small hash. A larger one
-is sorted by a hash of each field, which stands in front of it. That hash is the cursor of HSCAN, so a cursor is valid
-on every node and after any change.
+is sorted by a hash of each field, which stands in front of it. The cursor of HSCAN stands for a position among these
+hashes, so it is valid on every node and after any change.
+
+A hash has 15 digits, and Lua prints only 14. So a scan divides the hashes into *buckets*, returns whole buckets, and
+resumes at the start of one. A *short* cursor is `2 * bucket + 1`. Any other cursor is the position itself, as in release
+0.6. Below feature level 3 all cursors are positions, but multiples of 10, which Lua does not round. A short cursor is less
+than its position, so a node that takes it for a position repeats fields and misses none.
 
 Redis keeps the order of insertion in *small* hashes and sets, which may need many pages. So such a map also has
 `CountedTree.insertion_order`: for each item of the tree two bytes, a big-endian number that is higher for a later insertion.
@@ -24,9 +29,12 @@ from raftcache.statemachine.collections.tree import Chunk, Item
 from raftcache.statemachine.model.results import ValueType
 
 _HASH_BYTES: Final = 6
-"""The length of a field's hash, which is also the scan cursor. 48 bits fit into a JavaScript or Lua number."""
+"""The length of a field's hash."""
 
-_CURSOR_END: Final = 1 << 48
+_HASHES: Final = 1 << 48
+_BUCKET_HASHES: Final = 1 << 22
+"""The width of a bucket. In a map with a billion fields, a bucket has 15 on average."""
+_SHORT_CURSOR_END: Final = 2 * _HASHES // _BUCKET_HASHES
 
 SMALL_LENGTH_MAX: Final = {ValueType.HASH: 512, ValueType.SET: 128, ValueType.ZSET: 128}
 """The most elements of a small collection. These are Redis' defaults of `hash-max-listpack-entries` and its relatives."""
@@ -122,9 +130,9 @@ class FieldMap:
         for keys, values in self._tree.chunks(lo, self._tree.count if hi < 0 else hi):
             yield _fields_of(keys) if hashed else keys, values
 
-    def scan(self, cursor: int, count: int, bytes_max: int) -> tuple[int, list[bytes], list[bytes]]:
+    def scan(self, cursor: int, count: int, bytes_max: int, *, is_short: bool) -> tuple[int, list[bytes], list[bytes]]:
         """Returns (next cursor, fields, values) for about `count` fields from `cursor` on. It stops early once the
-        fields and values total `bytes_max` bytes.
+        fields and values total `bytes_max` bytes. `is_short` says whether the cluster uses short cursors.
 
         A scan begins with the cursor 0, and has ended when it gets 0 back. A field that exists throughout the scan is
         returned at least once. A small map is returned whole. Expired fields are returned too.
@@ -137,13 +145,16 @@ class FieldMap:
             return 0, all_fields, all_values
         found: list[bytes] = []
         found_values: list[bytes] = []
-        first = tree.rank(cursor.to_bytes(_HASH_BYTES, "big")) if cursor < _CURSOR_END else tree.count
+        width = _BUCKET_HASHES if is_short else 10
+        position = cursor // 2 * width if is_short and cursor % 2 and cursor < _SHORT_CURSOR_END else cursor
+        first = tree.rank(position.to_bytes(_HASH_BYTES, "big")) if position < _HASHES else tree.count
         end = min(first + count + 1, tree.count)  # It bounds the pages that are read ahead.
         for keys, values in chain(tree.chunks(first, end), tree.chunks(end, tree.count)):
             for at, key in enumerate(keys):
-                # Fields with the same hash must be returned together, because no cursor lies between them.
-                if found and (len(found) >= count or bytes_max <= 0) and not key.startswith(found[-1][:_HASH_BYTES]):
-                    return int.from_bytes(key[:_HASH_BYTES], "big"), _fields_of(found), found_values
+                if found and (len(found) >= count or bytes_max <= 0):
+                    bucket = _hash_of(key) // width
+                    if bucket != _hash_of(found[-1]) // width:
+                        return 2 * bucket + 1 if is_short else bucket * width, _fields_of(found), found_values
                 found.append(key)
                 found_values.append(values[at])
                 bytes_max -= len(key) + len(values[at])
@@ -210,6 +221,10 @@ class FieldMap:
             )
             tree.set_only_leaf(fields, values.copy())
             tree.insertion_order = b""
+
+
+def _hash_of(key: bytes) -> int:
+    return int.from_bytes(key[:_HASH_BYTES], "big")
 
 
 def _fields_of(keys: list[bytes]) -> list[bytes]:

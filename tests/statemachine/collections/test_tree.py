@@ -119,7 +119,7 @@ def test_a_scan_returns_every_field_that_stays() -> None:
         fields.put(name, b"")
     cursor, found = 0, []
     while not found or cursor:
-        cursor, names, _ = fields.scan(cursor, 7, 1 << 20)
+        cursor, names, _ = fields.scan(cursor, 7, 1 << 20, is_short=True)
         found += names
         assert len(names) == 7 or not cursor
         fields.put(b"%d" % draw.randrange(50), b"")

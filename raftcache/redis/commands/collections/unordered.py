@@ -6,6 +6,7 @@ from collections.abc import Callable, Generator, Iterator
 from random import Random
 from typing import Any, Final
 
+from raftcache.formats.feature_level import SHORT_CURSORS
 from raftcache.redis.commands.arguments import NOVALUES_ERROR
 from raftcache.redis.commands.collections.arguments import parse_negatable, preloaded
 from raftcache.redis.commands.collections.replies import ReplyBuilder
@@ -81,9 +82,10 @@ def scan_fields(
         return [b"0", []]
     count, pattern, no_values = _scan_options(options, value_type)
     reply, bytes_left = ReplyBuilder(view), SCAN_BYTES_MAX
-    whole = _all_in_order(fields)
+    whole, is_short = _all_in_order(fields), view.feature_level() >= SHORT_CURSORS
     while True:
-        cursor, names, values = (0, *whole) if whole else fields.scan(cursor, min(count, SCAN_COUNT_MAX), bytes_left)
+        most = min(count, SCAN_COUNT_MAX)
+        cursor, names, values = (0, *whole) if whole else fields.scan(cursor, most, bytes_left, is_short=is_short)
         for at, name in enumerate(names):
             bytes_left -= len(name) + len(values[at])
             if (pattern is None or _matches(view, pattern, name)) and not fields.is_expired(name):
