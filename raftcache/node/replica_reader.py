@@ -24,6 +24,7 @@ from raftcache.errors import (
     WrongShard,
     error_from_reason,
 )
+from raftcache.formats.feature_level import OVERDRAFTS
 from raftcache.model.ids import ShardId, Slot
 from raftcache.node.engine import Engine
 from raftcache.shard.request import ReadIndex
@@ -418,10 +419,16 @@ class ReplicaReader:
         return self._engine.feature_level
 
     def has_space(self, namespace: int, size: int) -> bool:
-        """Returns whether the disks accept new data, and `size` more bytes fit into the quota of `namespace`."""
+        """Returns whether the disks accept new data, and `size` more bytes fit into the quota or the overdraft of `namespace`."""
         namespaces = self._machine.namespaces
         exceeds_quota = namespace in namespaces.limited and size > namespaces.room(namespace)[0]
+        if exceeds_quota and self.has_overdraft(namespace, 50):
+            exceeds_quota = size > namespaces.overdraft(namespace)[0] // 2
         return not (exceeds_quota or self._engine.space_guard.growth_refusal(self._replica))
+
+    def has_overdraft(self, namespace: int, percent: int) -> bool:
+        """Returns whether a commit may exceed the quota of `namespace`, given that it may use `percent` of the overdraft."""
+        return self._machine.namespaces.has_overdraft(namespace, percent) and self.feature_level() >= OVERDRAFTS
 
     def refuses_new_ttls(self) -> bool:
         """Returns whether the disks are too full to give a TTL to a key that has none."""

@@ -154,7 +154,10 @@ class OperationExecutor:
         """
         state = WriteSet(self._keys, operation.namespace)
         result = operation.evaluate(state)
-        if refusal := self._keys.over_quota(state.writes, state.lifetimes, operation.namespace, state.collections):
+        may_overdraw = isinstance(operation, OptimisticCommit) and operation.may_overdraw()
+        if refusal := self._keys.over_quota(
+            state.writes, state.lifetimes, operation.namespace, state.collections, may_overdraw
+        ):
             return refusal
         result.revision = state.revision_after
         state.commit()

@@ -57,7 +57,7 @@ class SteppedCommit:
         """The first step that the current pass has not run yet."""
         self._table = table
         self._commit = commit
-        self._charge = QuotaCharge()
+        self._charge = QuotaCharge(may_overdraw=commit.may_overdraw())
 
     def steps(self) -> Iterator[list[bytes]]:
         """Yields before each step, with the keys of the records that it will read if the store is cold."""

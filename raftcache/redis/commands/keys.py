@@ -2,7 +2,8 @@
 
 COPY is defined in the gateway's `commands.databases`, because its option DB is checked against the client's database.
 
-Caveat: expiry is stored in shard time, so PEXPIRETIME shifts when a leader corrects the time of day.
+Caveat: a TTL that was given as a duration is stored only in shard time, so its PEXPIRETIME shifts when a leader corrects
+the time of day.
 """
 
 from typing import Final
@@ -22,13 +23,14 @@ from raftcache.redis.commands.collections.unordered import are_integers, encodin
 from raftcache.redis.protocol.replies import OTHER_DATABASE_HINT, SYNTAX_ERROR, CommandError, refusal, text
 from raftcache.redis.runtime.command_table import CommandAccess, MultiSlotRule, RedisCommand
 from raftcache.redis.runtime.pausing import paced
-from raftcache.redis.runtime.read_write_set import NO_EXPIRY, KeyExpiry, ViewEntry, expiry_at
+from raftcache.redis.runtime.read_write_set import NO_EXPIRY, KeyExpiry, ViewEntry, expiry_around
 from raftcache.redis.runtime.slot_view import SlotView
 from raftcache.redis.runtime.syntax import KEY, KEYS, OPTIONS, STRING, ArgumentReader, fixed, parse_integer
 from raftcache.statemachine.collections.element_list import ElementList
 from raftcache.statemachine.collections.field_map import SMALL_LENGTH_MAX, FieldMap
 from raftcache.statemachine.model.footprint import footprint
 from raftcache.statemachine.model.results import TYPE_NAMES, ValueType
+from raftcache.statemachine.model.ttl import TtlKind
 
 _EMBEDDED_BYTES_MAX: Final = 44
 _LISTPACK_BYTES_MAX: Final = 8192
@@ -64,11 +66,13 @@ def _expire(view: SlotView, key: bytes, time: bytes, options: ArgumentReader, un
     if item is None:
         return 0
     left_ms = item.expiry.left_ms
+    are_exact = expiry.unix_ms and item.expiry.unix_ms
+    later_ms = expiry.unix_ms - item.expiry.unix_ms if are_exact else expiry.left_ms - left_ms
     holds = {
         b"NX": left_ms == 0,
         b"XX": left_ms > 0,
-        b"GT": 0 < left_ms < expiry.left_ms,
-        b"LT": left_ms == 0 or expiry.left_ms < left_ms,
+        b"GT": left_ms > 0 and later_ms > 0,
+        b"LT": left_ms == 0 or later_ms < 0,
     }
     if not all(holds[flag] for flag in flags):
         return 0
@@ -102,7 +106,7 @@ def _ttl(view: SlotView, key: bytes, unit: TimeUnit) -> object:
         return -2
     if not item.expiry.left_ms:
         return -1
-    time_ms = item.expiry.left_ms + (view.now_ms if unit.absolute else 0)
+    time_ms = (item.expiry.unix_ms or view.now_ms + item.expiry.left_ms) if unit.absolute else item.expiry.left_ms
     return (time_ms + unit.ms // 2) // unit.ms
 
 
@@ -171,7 +175,10 @@ def run_copy(view: SlotView, key: bytes, destination: bytes, options: ArgumentRe
 
 def _same_expiry(view: SlotView, item: ViewEntry) -> KeyExpiry:
     """Returns the expiry with which the destination of a RENAME or COPY lives as long as its source `item` would."""
-    return expiry_at(view.now_ms + item.expiry.left_ms, now_ms=view.now_ms) if item.expiry.left_ms else NO_EXPIRY
+    left_ms, unix_ms = item.expiry.left_ms, item.expiry.unix_ms
+    if unix_ms:
+        return KeyExpiry(TtlKind.EXACT, unix_ms, left_ms, unix_ms)
+    return expiry_around(view.now_ms + left_ms, now_ms=view.now_ms) if left_ms else NO_EXPIRY
 
 
 def _memory_usage(view: SlotView, key: bytes, options: ArgumentReader) -> object:

@@ -5,7 +5,7 @@ from typing import Final
 
 from raftcache.config.settings import LimitsSection
 from raftcache.redis.runtime.batch_view import BatchView
-from raftcache.redis.runtime.read_write_set import ViewEntry
+from raftcache.redis.runtime.read_write_set import QuotaRule, ViewEntry
 from raftcache.shard.state.commit_space import CommitSize
 from raftcache.statemachine.codec import encode_operation
 from raftcache.statemachine.model.ttl import TtlKind
@@ -13,10 +13,12 @@ from raftcache.statemachine.operations import (
     CommitPart,
     Delete,
     DeleteOnlyCommit,
+    DeleteOnlyOverdraftCommit,
     DeleteOnlyPart,
     KeyOperation,
     Operation,
     OptimisticCommit,
+    OverdraftCommit,
     Put,
     PutCollection,
     SessionStamp,
@@ -137,10 +139,19 @@ class CommitBuilder:
         view.reader.reserve_space(commit_id, self._parts_size, grows=view.keys.grows)
         return (CommitPart if view.keys.grows else DeleteOnlyPart)(view.slot, commit_id, number, data)
 
+    def _commit_class(self) -> type[OptimisticCommit]:
+        """Returns the kind of commit, which says whether a full disk and a full quota accept it."""
+        view, rule = self._view, self._view.keys.quota_rule
+        if rule is not QuotaRule.ADDS and view.reader.has_overdraft(
+            view.namespace, 100 if rule is QuotaRule.DRAINS else 50
+        ):
+            return OverdraftCommit if view.keys.grows else DeleteOnlyOverdraftCommit
+        return OptimisticCommit if view.keys.grows else DeleteOnlyCommit
+
     def _last_operation(self, replies: list[tuple[SessionStamp, bytes]]) -> OptimisticCommit:
-        commit = self._commit
-        if not self._view.keys.grows:
-            commit = DeleteOnlyCommit(
+        commit, kind = self._commit, self._commit_class()
+        if kind is not OptimisticCommit:
+            commit = kind(
                 commit.slot,
                 commit.seen,
                 commit.changes,

@@ -386,11 +386,13 @@ class CommandTable:
             return "(send data commands to the port listen.redis, and SENTINEL to listen.redis_sentinel)"
         return ""
 
-    def run(self, view: SlotView, arguments: list[bytes]) -> object:
-        """Runs a command on `view`, and returns its reply. Ordinary Redis errors are returned, not raised.
+    def run(self, view: SlotView, arguments: list[bytes], allows_oom: bool = False) -> object:
+        """Runs a command on `view`, and returns its reply. Ordinary Redis errors are returned, not raised. `allows_oom`
+        is as in `SlotView`.
 
         Raises: `RaftCacheError` for a refusal that is specific to raftcache. The view must then not be committed.
         """
+        view.allows_oom = allows_oom
         try:
             command = self.find(arguments)
             if command.run is None:

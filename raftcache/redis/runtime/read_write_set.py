@@ -2,11 +2,20 @@
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from enum import IntEnum
 from typing import Final
 
+from raftcache.formats.feature_level import EXACT_EXPIRIES
+from raftcache.redis.protocol.replies import refusal
 from raftcache.statemachine.collections.collection import Collection
 from raftcache.statemachine.model.results import ValueType
-from raftcache.statemachine.model.ttl import TIME_OF_DAY_MS_MAX, TIME_OF_DAY_MS_MIN, TTL_MS_MAX, TtlKind, needs_renewal
+from raftcache.statemachine.model.ttl import (
+    EXPIRY_MS_MAX,
+    TIME_OF_DAY_MS_MAX,
+    TIME_OF_DAY_MS_MIN,
+    TtlKind,
+    needs_renewal,
+)
 from raftcache.statemachine.operations import KeyEntry
 
 
@@ -18,6 +27,8 @@ class KeyExpiry:
     ttl_ms: int = 0
     left_ms: int = 0
     """The time until the key expires. It is 0 if the key never expires, and negative if it has expired."""
+    unix_ms: int = 0
+    """The Unix time that was given as the expiry, or 0 if it is not kept."""
 
 
 DEFAULT_EXPIRY: Final = KeyExpiry(TtlKind.FIXED)
@@ -26,16 +37,35 @@ NO_EXPIRY: Final = KeyExpiry(TtlKind.FOREVER)
 
 
 def expiry_in(left_ms: int) -> KeyExpiry:
-    """Returns the expiry `left_ms` from now, capped at the longest TTL. 0 or less means already expired."""
-    left_ms = min(left_ms, TTL_MS_MAX)
+    """Returns the expiry `left_ms` from now. 0 or less means already expired."""
     return KeyExpiry(TtlKind.FIXED, left_ms, left_ms or -1)
 
 
 def expiry_at(time_ms: int, *, now_ms: int) -> KeyExpiry:
-    """Returns the expiry at a Unix time, or as a duration from `now_ms` if that has passed or cannot be stored."""
+    """Returns the expiry at a Unix time, which may have passed."""
+    left_ms = time_ms - now_ms
+    return KeyExpiry(TtlKind.EXACT, time_ms, left_ms, time_ms) if left_ms > 0 else expiry_in(left_ms)
+
+
+def expiry_around(time_ms: int, *, now_ms: int) -> KeyExpiry:
+    """Like `expiry_at`, but the key's record does not keep `time_ms`."""
     if time_ms > now_ms and TIME_OF_DAY_MS_MIN <= time_ms <= TIME_OF_DAY_MS_MAX:
         return KeyExpiry(TtlKind.UNTIL, time_ms, time_ms - now_ms)
     return expiry_in(time_ms - now_ms)
+
+
+def loggable(expiry: KeyExpiry, *, now_ms: int, feature_level: int) -> KeyExpiry:
+    """Returns a future `expiry` in a form that the cluster's log can hold. Raises: `InvalidRequest` if there is none."""
+    time_ms = expiry.unix_ms or now_ms + expiry.left_ms
+    if time_ms > EXPIRY_MS_MAX:
+        raise refusal("ERR invalid expire time")
+    if feature_level >= EXACT_EXPIRIES:
+        return KeyExpiry(TtlKind.EXACT, time_ms, expiry.left_ms, time_ms)
+    if time_ms > TIME_OF_DAY_MS_MAX:
+        raise refusal(
+            f"ERR an expire time after the year 2286 needs feature level {EXACT_EXPIRIES}: run `raftcache cluster upgrade`"
+        )
+    return expiry_around(time_ms, now_ms=now_ms)
 
 
 @dataclass(slots=True)
@@ -50,6 +80,19 @@ class ViewEntry:
     """The hash, list or other collection that the key holds. `SlotView.peek` may leave it out."""
     lacks_content: bool = False
     """Whether the value and the collection are left out, because only `SlotView.find` has looked at the key."""
+
+
+class QuotaRule(IntEnum):
+    """How a command may exceed the quota of its database. It may do so wherever a full Redis would accept it."""
+
+    DRAINS = 0
+    """The command lacks the flag `denyoom`, as SMOVE does. It may use the whole overdraft."""
+    CONTINUES = 1
+    """The command adds data for a script that has `allow-oom`, or that has no flags and has written already. It may use
+    half of the overdraft, so that such scripts cannot keep a database from being drained.
+    """
+    ADDS = 2
+    """The command must fit into the quota."""
 
 
 class ReadWriteSet:
@@ -75,6 +118,8 @@ class ReadWriteSet:
         """Whether the changes may add data, even if only by overwriting an element. Otherwise they can be committed on
         a full disk. `CommitBuilder` may still set it.
         """
+        self.quota_rule = QuotaRule.DRAINS
+        """The strictest rule of the commands that have stored something."""
 
     def note_ttl(self, ttl_ms: int) -> None:
         """Records that a command has seen something that expires in `ttl_ms`. 0 or less stands for no TTL."""
@@ -84,6 +129,7 @@ class ReadWriteSet:
     def add(self, later: "ReadWriteSet") -> None:
         """Adds the reads and changes of a call that has run on top of this set. `later` must not be changed afterwards."""
         self.grows = self.grows or later.grows
+        self.quota_rule = max(self.quota_rule, later.quota_rule)
         self.note_ttl(later.ttl_ms)
         self.event_count += later.event_count
         if self.events:

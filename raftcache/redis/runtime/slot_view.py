@@ -60,13 +60,20 @@ from raftcache.redis.runtime.batch_view import BatchView
 from raftcache.redis.runtime.collection_pages import CollectionPages
 from raftcache.redis.runtime.leader_call import AbsenceTag, LeaderCall, LeaderResult
 from raftcache.redis.runtime.limits import KEY_BYTES, CostMeter, check_string_read
-from raftcache.redis.runtime.read_write_set import DEFAULT_EXPIRY, KeyExpiry, ReadWriteSet, ViewEntry
+from raftcache.redis.runtime.read_write_set import (
+    DEFAULT_EXPIRY,
+    KeyExpiry,
+    QuotaRule,
+    ReadWriteSet,
+    ViewEntry,
+    loggable,
+)
 from raftcache.statemachine.collections.bitmap import Bitmap
 from raftcache.statemachine.collections.collection import Collection, decode_collection, new_collection
 from raftcache.statemachine.collections.hash import Hash, update_field_times
 from raftcache.statemachine.model.limits import check_key, check_value
 from raftcache.statemachine.model.results import ListKeysResult, ValueType
-from raftcache.statemachine.model.ttl import TtlKind, needs_renewal
+from raftcache.statemachine.model.ttl import TTL_MS_MAX, TtlKind, needs_renewal
 from raftcache.statemachine.operations import KeyEntry, ListKeys, PickKey, Scan, ScanResult
 from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES
 from raftcache.statemachine.operations.optimistic_commit import version_tag_of
@@ -88,7 +95,9 @@ def _view_entry_of(entry: KeyEntry | None) -> ViewEntry | None:
     if entry is None:
         return None
     left_ms = entry.sliding_ms if entry.sliding_ms and needs_renewal(entry) else entry.ttl_ms
-    return ViewEntry(entry.value, KeyExpiry(TtlKind.KEEP, 0, left_ms), entry.value_type, None, not entry.key)
+    return ViewEntry(
+        entry.value, KeyExpiry(TtlKind.KEEP, 0, left_ms, entry.unix_ms), entry.value_type, None, not entry.key
+    )
 
 
 class SlotView:
@@ -117,6 +126,8 @@ class SlotView:
         """Whether a script has called it, and ignores its reply unless that is an error."""
         self.may_add = False
         """Whether it may add data, as its flag `denyoom` says."""
+        self.allows_oom = False
+        """Whether a script has called it, which a full Redis would let add data."""
         self.is_suspended = False
         """Whether it waits for the disk or for other nodes, so that its next step would achieve nothing."""
 
@@ -482,7 +493,12 @@ class SlotView:
             self.meter.count_write(EVENTS_COUNTED_AT_ONCE * EVENT_BYTES, replaced=0)
 
     def _resolved(self, expiry: KeyExpiry) -> KeyExpiry:
-        """Returns `expiry`, with `DEFAULT_EXPIRY` replaced by the namespace's default TTL if it has one."""
+        """Returns `expiry` as it is logged. `DEFAULT_EXPIRY` becomes the namespace's default TTL if it has one.
+
+        Raises: `InvalidRequest` if it is too far away.
+        """
+        if expiry.kind is TtlKind.EXACT or (expiry.kind is TtlKind.FIXED and expiry.ttl_ms > TTL_MS_MAX):
+            return loggable(expiry, now_ms=self.now_ms, feature_level=self.feature_level())
         if expiry is DEFAULT_EXPIRY and (ttl_ms := self.batch.reader.default_ttl_ms(self.batch.namespace)):
             return KeyExpiry(TtlKind.FIXED, 0, ttl_ms)
         return expiry
@@ -493,6 +509,8 @@ class SlotView:
         size = KEY_BYTES + len(key) + len(item.value)
         self.meter.count_write(size, replaced=self.keys.written.get(key, 0))
         self.keys.written[key] = size
+        if self.may_add:
+            self.keys.quota_rule = max(self.keys.quota_rule, QuotaRule.CONTINUES if self.allows_oom else QuotaRule.ADDS)
         if key not in self.keys.changed:
             self._created.append(key)
         self._change(key, None if item.expiry.left_ms < 0 else item)
@@ -510,7 +528,9 @@ class SlotView:
         """Changes the key's expiry in this view, if the key exists. An expiry in the past deletes the key."""
         item = self.find(key)
         if item is not None and (expiry.left_ms or item.expiry.left_ms):
-            changed = ViewEntry(item.value, expiry, item.value_type, item.collection, item.lacks_content)
+            changed = ViewEntry(
+                item.value, self._resolved(expiry), item.value_type, item.collection, item.lacks_content
+            )
             self._change(key, None if expiry.left_ms < 0 else changed)
             self.notify(key, b"del" if expiry.left_ms < 0 else b"expire" if expiry.left_ms else b"persist")
 

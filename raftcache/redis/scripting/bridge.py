@@ -75,6 +75,8 @@ class ScriptBridge:
         self._name = name
         self._rights = rights
         self._writes = writes
+        self._allows_oom = script.flags is not None and b"allow-oom" in script.flags
+        """Whether a full Redis would run the script's next command even if that adds data."""
         self._outcome: EncodedReply | RaftCacheError | None = None
         """The refusal, or the error of a one-way call, that has ended the script. Whatever it does later is ignored."""
         self._steps: SteppedReply | None = None
@@ -145,7 +147,13 @@ class ScriptBridge:
         try:
             command = self._checked_command(arguments)
             self._table.on_script_command(self._view, arguments)
-            reply = self._serve(command, arguments) if command.run is None else self._table.run(self._view, arguments)
+            allows_oom = self._allows_oom
+            self._allows_oom = allows_oom or (self._script.flags is None and "write" in command.flags)
+            reply = (
+                self._serve(command, arguments)
+                if command.run is None
+                else self._table.run(self._view, arguments, allows_oom)
+            )
         except CommandError as error:
             return error
         return self._step(reply) if isinstance(reply, SteppedReply) else reply

@@ -204,7 +204,7 @@ class PendingWrites:
             return ()
         if isinstance(operation, (Purge, CollectGarbage, Expire)) and self.gates.removal.is_in_force():
             return SplitOperation, Evict, SetWriteLimit
-        return (SplitOperation,) if type(operation) is Evict or type(operation) is SetWriteLimit else None
+        return (SplitOperation,) if isinstance(operation, (Evict, SetWriteLimit)) else None
 
     def _insert_behind(self, request: Request, urgent: tuple[type[Operation], ...]) -> None:
         """Queues `request` behind the `urgent` operations at the front of the queue, and ahead of all other writes."""

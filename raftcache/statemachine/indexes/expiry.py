@@ -12,6 +12,8 @@ Changing an entry in a segment would cost a write a disk read, so such an entry 
     it expires later         nothing is written; its entry is moved to the new time when it is due
     it expires earlier       it gets a second entry
 
+Release 0.6 has stored the hashes that have only field TTLs in the queue `VOLATILE`. A search moves them to `PROTECTED`.
+
 `expiry_maintenance` fills the index after a start, and rebuilds it if it is damaged or has too many stale entries.
 
 Invariant: while a namespace `is_complete`, each of its keys with a TTL has an entry no later than its expiry.
@@ -25,15 +27,22 @@ from raftcache.errors import NotCached, RecordDamaged, RecordLost
 from raftcache.statemachine.indexes.expiry_queues import (
     FIELDS,
     KINDS,
-    LEASED,
     NEVER,
+    PROTECTED,
     VOLATILE,
     ExpiryQueue,
     NamespaceExpiries,
 )
 from raftcache.statemachine.indexes.memtable import Memtable
 from raftcache.statemachine.indexes.scored_keys import SCORE_BYTES, ScoredKeySet
-from raftcache.statemachine.model.layout import data_prefix, expiry_of, field_times_of, lease_of, verify_record
+from raftcache.statemachine.model.layout import (
+    data_prefix,
+    expiry_of,
+    field_times_of,
+    lease_of,
+    own_expiry_of,
+    verify_record,
+)
 from raftcache.statemachine.model.ttl import FieldTimes
 
 ENTRY_BYTES: Final = SCORE_BYTES + 1
@@ -46,6 +55,8 @@ SEGMENTS_PER_SEARCH: Final = 16
 """The most segments that one search loads."""
 SAMPLE_KEYS: Final = 5
 """A search that samples returns the soonest of every so many keys, as Redis does by default."""
+LATEST_MS: Final = NEVER - 1
+"""The time in the index of a key that expires even later, in 73 million years."""
 BYTES_PER_SEARCH: Final = 2 << 20
 """The most bytes of records that one search reads."""
 
@@ -54,7 +65,12 @@ def time_in_queue(kind: int, record: bytes) -> int:
     """Returns the shard time at which the key of a verified record is due in a queue, or 0 if it does not belong there."""
     if kind == FIELDS:
         return _first_field_expiry(field_times_of(record))
-    return expiry_of(record) if (kind == LEASED) == (lease_of(record) != 0) else 0
+    return min(expiry_of(record), LATEST_MS) if kind == queue_of(record) else 0
+
+
+def queue_of(record: bytes) -> int:
+    """Returns the kind of queue for the key of a verified record, if that key expires."""
+    return VOLATILE if own_expiry_of(record) and not lease_of(record) else PROTECTED
 
 
 def _first_field_expiry(times: FieldTimes | None) -> int:
@@ -157,7 +173,10 @@ class ExpiryIndex:
         for kind in KINDS:
             if time_ms := time_in_queue(kind, record):
                 expiries = self.of(namespace)
-                if expiries.is_complete and time_ms < expiries.queues[kind].first_ms():
+                first_ms = expiries.queues[kind].first_ms()
+                if kind == PROTECTED and not lease_of(record):
+                    first_ms = min(first_ms, expiries.queues[VOLATILE].first_ms())
+                if expiries.is_complete and time_ms < first_ms:
                     expiries.set_damaged("a key with a TTL has no entry")
 
     # --- Hints, which read nothing and may count stale entries --------------------------------------------------------
@@ -167,7 +186,7 @@ class ExpiryIndex:
         return [
             namespace
             for namespace, each in self.namespaces.items()
-            if min(each.queues[VOLATILE].first_ms(), each.queues[LEASED].first_ms()) <= now_ms
+            if min(each.queues[VOLATILE].first_ms(), each.queues[PROTECTED].first_ms()) <= now_ms
         ]
 
     def namespaces_with_fields_due(self, now_ms: int) -> list[int]:
@@ -184,8 +203,8 @@ class ExpiryIndex:
 
     def expired(self, namespace: int, now_ms: int, most: int) -> list[bytes]:
         """Returns the keys that `soonest` finds expired at `now_ms`, with or without a lease."""
-        leased = self.soonest(namespace, LEASED, now_ms, most)[0]
-        return leased + self.soonest(namespace, VOLATILE, now_ms, most - len(leased))[0]
+        protected = self.soonest(namespace, PROTECTED, now_ms, most)[0]
+        return protected + self.soonest(namespace, VOLATILE, now_ms, most - len(protected))[0]
 
     def soonest(
         self, namespace: int, kind: int, through_ms: int, most: int, *, may_sample: bool = False
@@ -202,11 +221,11 @@ class ExpiryIndex:
         expiries, through_ms = self.namespaces.get(namespace), min(through_ms, NEVER - 1)
         if expiries is None or most <= 0 or expiries.queues[kind].first_ms() > through_ms:
             return [], True
-        queue, records = expiries.queues[kind], self._records
+        records = self._records
         was_nonblocking, records.nonblocking = records.nonblocking, True
         try:
             self._load(expiries, kind, through_ms, most + min(most, STALE_PER_SEARCH))
-            seen, unread_ms = self._read(queue, kind, data_prefix(namespace), through_ms, most)
+            seen, unread_ms = self._read(expiries, kind, data_prefix(namespace), through_ms, most)
         finally:
             records.nonblocking = was_nonblocking
         self._maybe_spill()
@@ -242,11 +261,12 @@ class ExpiryIndex:
         return record
 
     def _read(
-        self, queue: ExpiryQueue, kind: int, prefix: bytes, through_ms: int, most: int
+        self, expiries: NamespaceExpiries, kind: int, prefix: bytes, through_ms: int, most: int
     ) -> tuple[list[tuple[int, bytes]], int]:
         """Compares the first entries with their records. Returns their keys with the true times, sorted, and the time
         of the first unread entry.
         """
+        queue = expiries.queues[kind]
         due_ms: dict[bytes, int] = {}
         stale: list[tuple[int, bytes]] = []
         unread_ms, exact, size = queue.stored_ms, 0, 0
@@ -270,6 +290,8 @@ class ExpiryIndex:
                 size += len(record)
                 if time_ms := time_in_queue(kind, record):
                     due_ms[key] = time_ms
+                elif kind == VOLATILE and not lease_of(record) and (time_ms := time_in_queue(PROTECTED, record)):
+                    self.buffered += expiries.queues[PROTECTED].buffer.add(time_ms, key)
             if due_ms.get(key) == entry_ms:
                 exact += 1
             else:

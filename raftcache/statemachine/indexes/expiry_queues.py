@@ -25,12 +25,12 @@ from raftcache.statemachine.model.footprint import PAGE_BYTES, PAGE_HEAD_BYTES
 from raftcache.statemachine.model.layout import HASH_BYTES, TABLE_EXPIRY, is_sealed, seal
 
 VOLATILE: Final = 0
-"""The kind of queue for keys with a TTL and without a lease. Only these may be evicted."""
-LEASED: Final = 1
-"""The kind of queue for keys with both a TTL and a lease."""
+"""The kind of queue for keys with a TTL of their own and without a lease. Only these may be evicted."""
+PROTECTED: Final = 1
+"""The kind of queue for the other keys that expire: those with a lease, and hashes that only end with their last field."""
 FIELDS: Final = 2
 """The kind of queue for hashes whose fields have TTLs, by the expiry of their first field."""
-KINDS: Final = (VOLATILE, LEASED, FIELDS)
+KINDS: Final = (VOLATILE, PROTECTED, FIELDS)
 NEVER: Final = NO_SCORE
 """A shard time after every expiry."""
 

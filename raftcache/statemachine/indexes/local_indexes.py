@@ -6,8 +6,8 @@ replaced a record. In all of them, `key` is a stored key, and an expiry or a lea
 
 from raftcache.statemachine.indexes.cursor_windows import CursorWindow, WindowBudget
 from raftcache.statemachine.indexes.eviction_policy import EvictionPolicy
-from raftcache.statemachine.indexes.expiry import ExpiryIndex
-from raftcache.statemachine.indexes.expiry_queues import LEASED, VOLATILE
+from raftcache.statemachine.indexes.expiry import LATEST_MS, ExpiryIndex, queue_of
+from raftcache.statemachine.indexes.expiry_queues import VOLATILE
 from raftcache.statemachine.indexes.leased_expiries import LeasedExpiries
 from raftcache.statemachine.indexes.memtable import Memtable
 from raftcache.statemachine.model.layout import field_times_of, is_recreated
@@ -39,8 +39,8 @@ class LocalIndexes:
                 window.update(key, exists=exists)
 
     def update_policy(self, namespace: int, key: bytes, added: int, new_ms: int, lease: int, evicted: bool) -> None:
-        """Tells the namespace's eviction policy of a write, which leaves the key with the expiry `new_ms`. `added` is
-        1 if the write has created the key, -1 if it has removed the key, and otherwise 0.
+        """Tells the namespace's eviction policy of a write, which leaves the key with its own expiry `new_ms`. `added`
+        is 1 if the write has created the key, -1 if it has removed the key, and otherwise 0.
         """
         if (policy := self.eviction_policies.get(namespace)) is not None:
             if evicted:
@@ -69,28 +69,31 @@ class LocalIndexes:
         """
         old_times = None if old is None else field_times_of(old)
         new_times = None if new is None else field_times_of(new)
+        old_kind = queue_of(old) if old is not None and (old_lease or old_times is not None) else VOLATILE
+        new_kind = queue_of(new) if new is not None and (new_lease or new_times is not None) else VOLATILE
         if (old_ms or old_times is not None) and old is not None and new is not None and is_recreated(old, new):
             # A rebuild of the expiry index skips the keys that were created since it began.
-            self._reindex(namespace, key, old_ms, 0, old_lease != 0, False)
+            self._reindex(namespace, key, old_ms, 0, old_kind, old_kind)
             self._reindex_fields(namespace, key, old_times, None)
             old_ms, old_times = 0, None
         if old_ms or new_ms:
-            self._reindex(namespace, key, old_ms, new_ms, old_lease != 0, new_lease != 0)
+            self._reindex(namespace, key, old_ms, new_ms, old_kind, new_kind)
         if old_times is not None or new_times is not None:
             self._reindex_fields(namespace, key, old_times, new_times)
         if old_lease or new_lease:
             self.leased_expiries.update(record_key, old if old_lease else None, new if new_lease else None)
 
-    def _reindex(self, namespace: int, key: bytes, old_ms: int, new_ms: int, was_leased: bool, is_leased: bool) -> None:
+    def _reindex(self, namespace: int, key: bytes, old_ms: int, new_ms: int, old_kind: int, new_kind: int) -> None:
         """Moves a key in the expiry index from the expiry `old_ms` to `new_ms`."""
         if (old_ms == 0) != (new_ms == 0):
             self.expiring += 1 if new_ms else -1
             self.expiries.added += 1 if new_ms else 0
-        if was_leased != is_leased:
-            self.expiries.move(namespace, LEASED if was_leased else VOLATILE, key, old_ms=old_ms, new_ms=0)
+        old_ms, new_ms = min(old_ms, LATEST_MS), min(new_ms, LATEST_MS)
+        if old_kind != new_kind:
+            self.expiries.move(namespace, old_kind, key, old_ms=old_ms, new_ms=0)
             old_ms = 0
         if old_ms != new_ms:
-            self.expiries.move(namespace, LEASED if is_leased else VOLATILE, key, old_ms=old_ms, new_ms=new_ms)
+            self.expiries.move(namespace, new_kind, key, old_ms=old_ms, new_ms=new_ms)
 
     def _reindex_fields(self, namespace: int, key: bytes, old: FieldTimes | None, new: FieldTimes | None) -> None:
         self.expiries.update_hash(namespace, key, old=old, new=new)

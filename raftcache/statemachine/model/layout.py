@@ -73,7 +73,14 @@ and the whole key then precede the value.
 """
 TOUCHED: Final = 0x10
 """The record flag which says that `KeyEntry.touch_revision` (u64) follows the head and the lifetime."""
-_LIFETIMES: Final = {HAS_LIFETIME: Struct(">QQ"), HAS_LIFETIME | SLIDING: Struct(">QQQ")}
+EXACT: Final = 0x20
+"""The record flag which says that `Lifetime.unix_ms` follows the expiry. It needs `HAS_LIFETIME`, and excludes `SLIDING`."""
+LIFETIME_FLAGS: Final = HAS_LIFETIME | SLIDING | EXACT
+_LIFETIMES: Final = {
+    HAS_LIFETIME: Struct(">QQ"),
+    HAS_LIFETIME | SLIDING: Struct(">QQQ"),
+    HAS_LIFETIME | EXACT: Struct(">QQQ"),
+}
 _MOD_REVISION: Final = Struct(">10xQ")
 _HEAD_BYTES: Final[int] = RECORD_HEAD.size
 _EXPIRY_AT: Final = RECORD_HEAD.size + 8
@@ -209,9 +216,9 @@ def decode_record(record_key: bytes, record: bytes) -> KeyEntry:
         )
     if version > RECORD_VERSION:
         raise newer_version_error(f"the record under {record_key[:80]!r}", found=version, known=RECORD_VERSION)
-    form = _LIFETIMES.get(flags & (HAS_LIFETIME | SLIDING))
+    form = _LIFETIMES.get(flags & LIFETIME_FLAGS)
     at = value_offset(record)
-    known = COLLECTION | LONG_KEY | TOUCHED | (0 if form is None else HAS_LIFETIME | SLIDING)
+    known = COLLECTION | LONG_KEY | TOUCHED | (0 if form is None else LIFETIME_FLAGS)
     if version != RECORD_VERSION or flags & ~known or len(record) < at + HASH_BYTES:
         raise damaged_record_error(
             record_key, record, f"has version {version} and flags {flags:#x}, which no release wrote"
@@ -223,6 +230,8 @@ def decode_record(record_key: bytes, record: bytes) -> KeyEntry:
         entry.lease, entry.expiry_ms = lifetime[0], lifetime[1]
         if flags & SLIDING:
             entry.sliding_ms = lifetime[2]
+        elif flags & EXACT:
+            entry.unix_ms = lifetime[2]
     if flags & TOUCHED:
         end = _fixed_fields_end(flags)
         entry.touch_revision = u32_at(record, end - 8) << 32 | u32_at(record, end - 4)
@@ -244,7 +253,7 @@ def _fixed_fields_end(flags: int) -> int:
     return (
         _HEAD_BYTES
         + (16 if flags & HAS_LIFETIME else 0)
-        + (8 if flags & SLIDING else 0)
+        + (8 if flags & (SLIDING | EXACT) else 0)
         + (8 if flags & TOUCHED else 0)
     )
 
@@ -278,6 +287,9 @@ def encode_lifetime(lifetime: Lifetime) -> tuple[int, bytes]:
     if lifetime.sliding_ms:
         flags = HAS_LIFETIME | SLIDING
         return flags, _LIFETIMES[flags].pack(lifetime.lease, lifetime.expiry_ms, lifetime.sliding_ms)
+    if lifetime.unix_ms:
+        flags = HAS_LIFETIME | EXACT
+        return flags, _LIFETIMES[flags].pack(lifetime.lease, lifetime.expiry_ms, lifetime.unix_ms)
     if lifetime.expiry_ms or lifetime.lease:
         return HAS_LIFETIME, _LIFETIMES[HAS_LIFETIME].pack(lifetime.lease, lifetime.expiry_ms)
     return 0, b""
@@ -298,20 +310,21 @@ def expiry_of(record: bytes) -> int:
     """Returns the shard time in milliseconds at which the key of a verified record expires, or 0 if it never does.
     A hash also expires with its last field.
     """
-    own_ms, times = _own_expiry_of(record), field_times_of(record)
+    own_ms, times = own_expiry_of(record), field_times_of(record)
     if times is None or not times.last_ms:
         return own_ms
     last_ms = times.shard_time_of(times.last_ms)
     return min(own_ms or last_ms, last_ms)
 
 
-def _own_expiry_of(record: bytes) -> int:
+def own_expiry_of(record: bytes) -> int:
+    """Like `expiry_of`, but ignores the TTLs of a hash's fields."""
     return int.from_bytes(record[_EXPIRY_AT : _EXPIRY_AT + 8]) if record[1] & HAS_LIFETIME else 0
 
 
 def ends_with_fields(record: bytes) -> bool:
     """Returns whether a verified record holds a hash whose last field expires before the key's own TTL is over."""
-    return expiry_of(record) != _own_expiry_of(record)
+    return expiry_of(record) != own_expiry_of(record)
 
 
 def field_times_of(record: bytes) -> FieldTimes | None:

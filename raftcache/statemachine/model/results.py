@@ -63,6 +63,8 @@ class KeyEntry:
     """
     touch_revision: Local[int] = 0
     """The revision at which a client has last changed only the TTL, or 0 if none has since the key was written."""
+    unix_ms: Local[int] = 0
+    """See `Lifetime.unix_ms`."""
 
     def without_value(self) -> "KeyEntry":
         return replace(self, value=b"")

@@ -15,7 +15,11 @@ if TYPE_CHECKING:
     from raftcache.statemachine.model.results import KeyEntry
 
 TTL_MS_MAX: Final = 100 * 365 * 86_400_000
-"""The longest TTL: 100 years. A longer one is a mistake, such as a negative number in an unsigned field."""
+"""The longest TTL that is given as a duration: 100 years. A longer one is a mistake, such as a negative number in an
+unsigned field. Redis clients use longer ones for "never", which become `TtlKind.EXACT`.
+"""
+EXPIRY_MS_MAX: Final = (1 << 63) - 1
+"""The latest expiry of a key, in Unix time as in Redis, and in shard time."""
 TIME_OF_DAY_MS_MIN: Final = 10**12
 TIME_OF_DAY_MS_MAX: Final = 10**13
 """The latest absolute expiry, in the year 2286; the earliest is in 2001.
@@ -41,6 +45,10 @@ class TtlKind(IntEnum):
     """The key keeps its current expiry, like Redis' KEEPTTL. `ttl_ms` must be 0."""
     FOREVER = 4
     """The key never expires, even if its namespace has a default TTL. `ttl_ms` must be 0."""
+    EXACT = 5
+    """Like `UNTIL`, for any time up to `EXPIRY_MS_MAX`, which the record keeps for Redis' EXPIRETIME. It needs feature
+    level 3, and only the commits of Redis commands use it.
+    """
 
 
 @dataclass(slots=True)
@@ -52,6 +60,8 @@ class Lifetime:
     sliding_ms: int = 0
     """The duration to which a read resets a sliding TTL, or 0 if the TTL is fixed."""
     lease: int = 0
+    unix_ms: int = 0
+    """The Unix time that a write of the kind `TtlKind.EXACT` gave. Only `expiry_ms` decides when the key expires."""
 
 
 FOREVER: Final = Lifetime()
@@ -104,7 +114,8 @@ def field_times_at(data: bytes, at: int) -> FieldTimes | None:
 
 def lifetime_after_use(entry: "KeyEntry", now_ms: int) -> Lifetime:
     """Returns the lifetime of `entry` after a use at `now_ms`, which restarts a sliding TTL."""
-    return Lifetime(now_ms + entry.sliding_ms if entry.sliding_ms else entry.expiry_ms, entry.sliding_ms, entry.lease)
+    expiry_ms = now_ms + entry.sliding_ms if entry.sliding_ms else entry.expiry_ms
+    return Lifetime(expiry_ms, entry.sliding_ms, entry.lease, entry.unix_ms)
 
 
 def needs_renewal(entry: "KeyEntry") -> bool:
@@ -120,6 +131,9 @@ def check_ttl(ttl_ms: int, kind: TtlKind) -> None:
                 f"the key is to expire at {ttl_ms}, which is not between the years 2001 and 2286: count milliseconds since 1970",
                 metadata={"field": "expire_at_ms"},
             )
+    elif kind is TtlKind.EXACT:
+        if not 0 < ttl_ms <= EXPIRY_MS_MAX:
+            raise InvalidRequest(f"the key is to expire at {ttl_ms}, which is not a time in milliseconds since 1970")
     elif kind is TtlKind.KEEP or kind is TtlKind.FOREVER:
         if ttl_ms:
             raise InvalidRequest(f"a TTL of the kind {kind.name} has no duration, and {ttl_ms} ms were given")

@@ -45,7 +45,7 @@ from raftcache.statemachine.model.results import (
 from raftcache.statemachine.model.ttl import TtlKind
 from raftcache.statemachine.operations.conditions import Comparison, Condition, ConditionKind
 from raftcache.statemachine.operations.internal.cached_slots import SetCachedSlots
-from raftcache.statemachine.operations.internal.eviction import Evict, SetWriteLimit
+from raftcache.statemachine.operations.internal.eviction import Evict, SetWriteLimit, StrictEvict
 from raftcache.statemachine.operations.internal.expiry import Expire, Renew
 from raftcache.statemachine.operations.internal.garbage import CollectGarbage
 from raftcache.statemachine.operations.internal.load import FindLoaded, LoadKeys, LoadPages, LoadRecords
@@ -82,8 +82,10 @@ from raftcache.statemachine.operations.optimistic_commit import (
     CheckUnchanged,
     CommitPart,
     DeleteOnlyCommit,
+    DeleteOnlyOverdraftCommit,
     DeleteOnlyPart,
     OptimisticCommit,
+    OverdraftCommit,
 )
 from raftcache.statemachine.operations.ranges.delete_many import DeleteMany
 from raftcache.statemachine.operations.ranges.keyspace import CountKeys, KeyspaceRead, ListKeys, PickKey
@@ -117,6 +119,7 @@ __all__ = [
     "DeleteMany",
     "DeleteManyResult",
     "DeleteOnlyCommit",
+    "DeleteOnlyOverdraftCommit",
     "DeleteOnlyPart",
     "Evict",
     "Expire",
@@ -151,6 +154,7 @@ __all__ = [
     "Operation",
     "OptimisticCommit",
     "OutOfBoundsResult",
+    "OverdraftCommit",
     "PickKey",
     "PickKeyResult",
     "Purge",
@@ -171,6 +175,7 @@ __all__ = [
     "SetNamespaces",
     "SetWriteLimit",
     "SplitOperation",
+    "StrictEvict",
     "TimeToLive",
     "Touch",
     "Transaction",
@@ -227,6 +232,9 @@ OPERATION_BY_TAG: Final[dict[int, type[Operation]]] = {
     95: LoadKeys,
     96: LoadPages,
     97: FindLoaded,
+    105: OverdraftCommit,
+    106: DeleteOnlyOverdraftCommit,
+    107: StrictEvict,
 }
 """The operations by the number that stands for each in logs and between nodes. A number is never reused."""
 TAG_BY_OPERATION: Final = {kind: tag for tag, kind in OPERATION_BY_TAG.items()}

@@ -19,6 +19,7 @@ from msgspec import Meta
 
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import BatchTooLarge, InvalidRequest
+from raftcache.formats.feature_level import OVERDRAFTS
 from raftcache.formats.struct_format import U32, Local
 from raftcache.model.ids import Slot
 from raftcache.statemachine.model.collection_records import PAGES, id_of_root, page_prefix, page_record_key
@@ -140,6 +141,10 @@ class OptimisticCommit(Operation):
     def _page_key(self, collection_id: bytes, number: int) -> bytes:
         return page_record_key(page_prefix(self.slot, collection_id), number)
 
+    def may_overdraw(self) -> bool:
+        """Returns whether the commit may exceed its namespace's quota, by up to `NamespaceTable.overdraft`."""
+        return False
+
     def collection_ids(self) -> set[bytes]:
         """Returns the ids of the collections that `changes` store."""
         return {id_of_root(change.root) for change in self.changes if isinstance(change, PutCollection)}
@@ -199,6 +204,30 @@ class OptimisticCommit(Operation):
 
 class DeleteOnlyCommit(OptimisticCommit):
     """An optimistic commit that writes no values, such as the release of a lock, and so does not grow the shard."""
+
+    __slots__ = ()
+
+    @staticmethod
+    def grows() -> bool:
+        return False
+
+
+class OverdraftCommit(OptimisticCommit):
+    """A commit of commands that a full Redis accepts, such as SMOVE. The leader decides whether it may exceed the quota
+    (`NamespaceTable.has_overdraft`).
+    """
+
+    __slots__ = ()
+
+    def feature_level(self) -> int:
+        return OVERDRAFTS
+
+    def may_overdraw(self) -> bool:
+        return True
+
+
+class DeleteOnlyOverdraftCommit(OverdraftCommit):
+    """An `OverdraftCommit` that a full disk accepts too, like a `DeleteOnlyCommit`."""
 
     __slots__ = ()
 

@@ -63,6 +63,7 @@ from raftcache.statemachine.idempotency.table import IdempotencyTable
 from raftcache.statemachine.indexes.cursor_windows import WindowBudget
 from raftcache.statemachine.indexes.eviction_policy import EvictionPolicy
 from raftcache.statemachine.indexes.expiry import ExpiryIndex
+from raftcache.statemachine.indexes.expiry_queues import VOLATILE
 from raftcache.statemachine.indexes.local_indexes import LocalIndexes
 from raftcache.statemachine.indexes.memtable import Memtable
 from raftcache.statemachine.indexes.split_copy_tracker import SplitCopyTracker
@@ -102,6 +103,7 @@ from raftcache.statemachine.model.layout import (
     long_key_of,
     mod_revision_of,
     namespace_of,
+    own_expiry_of,
     seal,
     seal_large,
     slot_of_record,
@@ -158,7 +160,7 @@ def record_keys_of(keys: list[bytes], namespace: int) -> list[bytes]:
 
 def is_tracked_by(policy: EvictionPolicy, entry: KeyEntry) -> bool:
     """Returns whether the key may be evicted by this policy."""
-    return policy.tracks(expiry_ms=entry.expiry_ms or _last_field_expiry(entry.root), lease=entry.lease)
+    return policy.tracks(expiry_ms=entry.expiry_ms, lease=entry.lease)
 
 
 def _last_field_expiry(root: bytes) -> int:
@@ -362,6 +364,7 @@ class KeyTable:
         lifetimes: dict[bytes, Lifetime],
         namespace: int,
         collections: set[bytes] | None = None,
+        may_overdraw: bool = False,
     ) -> Failure | None:
         """Returns a quota `Failure` if the namespace cannot take all `writes` together, and None if it can.
 
@@ -370,7 +373,7 @@ class KeyTable:
         """
         if namespace not in self.namespaces.limited:
             return None
-        charge = QuotaCharge()
+        charge = QuotaCharge(may_overdraw=may_overdraw)
         failure = self.add_charge(charge, writes, lifetimes, namespace, collections)
         return failure or self.quota_refusal(namespace, charge)
 
@@ -388,16 +391,18 @@ class KeyTable:
             record_key = prefix + stored_key(key)
             old = self._verified_record(record_key)
             before = 0 if old is None else record_footprint(len(key), old)
-            after = 0
+            after, is_evictable = 0, False
             if value is not None:
                 is_root = collections is not None and key in collections
                 after = collection_footprint(len(key), value) if is_root else footprint(len(key), len(value))
                 lifetime = lifetimes[key]
                 expiry_ms = lifetime.expiry_ms or _last_field_expiry(value if is_root else b"")
-                if namespaces.may_evict(namespace, expiry_ms=expiry_ms, lease=lifetime.lease):
+                is_evictable = namespaces.may_evict(namespace, expiry_ms=expiry_ms, lease=lifetime.lease)
+                if is_evictable:
                     charge.evictable_bytes += after
                     charge.sets_evictable_value |= not is_root
-            if after > max(before, namespaces.shares[namespace].namespace.bytes_max):
+            is_oversized = after > max(before, namespaces.shares[namespace].namespace.bytes_max)
+            if is_oversized and (is_evictable or not charge.may_overdraw):
                 return namespaces.refuse(namespace, QuotaCharge(added_bytes=after), self.clock.time_ms)
             charge.added_bytes += after - before
             charge.added_keys += int(old is None) - int(value is None)
@@ -433,6 +438,18 @@ class KeyTable:
         policy = self.indexes.eviction_policies.get(namespace)
         return policy if policy is not None and policy.is_volatile == (namespace in self.namespaces.volatile) else None
 
+    def evictable_keys_max(self, namespace: int) -> int:
+        """Returns at least the number of keys that the leader may choose as victims. The counters include the hashes
+        that have only field TTLs, and the expiry index has stale entries until searches have corrected them.
+        """
+        count, expiries = self.namespaces.evictable(namespace).keys, self.indexes.expiries
+        is_exact = (
+            namespace not in self.namespaces.volatile or not self.namespaces.usage(namespace).expiring_hashes.keys
+        )
+        if is_exact or not expiries.is_complete(namespace):
+            return count
+        return min(count, expiries.of(namespace).queues[VOLATILE].count)
+
     def count_use(self, entry: KeyEntry, namespace: int, *, in_log: bool) -> None:
         """Tells the namespace's eviction policy that `entry` was read.
 
@@ -446,10 +463,13 @@ class KeyTable:
             if not in_log:
                 self.indexes.hits.setdefault(namespace, []).append(key)
 
-    def evict(self, keys: list[bytes], namespace: int, chosen_at: Revision, space: tuple[int, int]) -> None:
+    def evict(
+        self, keys: list[bytes], namespace: int, chosen_at: Revision, space: tuple[int, int], *, is_strict: bool
+    ) -> None:
         """Evicts the stored `keys` in order, at one revision, until the namespace fits its `NamespaceTable.limits`.
 
-        It skips a key that was written after the revision `chosen_at`, or that the policy may not evict.
+        It skips a key that was written after the revision `chosen_at`, or that the policy may not evict. Only if
+        it `is_strict` does it spare a hash whose fields all have TTLs, but which has none itself.
         It stops after `MAINTENANCE_RECORD_BYTES_MAX` bytes of records.
         """
         prefix, revision = data_prefix(namespace), Revision(self.revision + 1)
@@ -467,7 +487,7 @@ class KeyTable:
             read_bytes += len(old)
             expiry_ms = expiry_of(old)
             if _unpack_head(old)[3] <= chosen_at and self.namespaces.may_evict(
-                namespace, expiry_ms=expiry_ms, lease=lease_of(old)
+                namespace, expiry_ms=own_expiry_of(old) if is_strict else expiry_ms, lease=lease_of(old)
             ):
                 self.revision = revision
                 kind = ChangeKind.EXPIRED if 0 < expiry_ms <= self.clock.time_ms else ChangeKind.EVICTED
@@ -756,7 +776,8 @@ class KeyTable:
         if flags:  # Two records without flags have neither a TTL nor a lease.
             indexes.update_expiries(namespace, key, record_key, old, new, old_ms, new_ms, old_lease, new_lease)
         if indexes.eviction_policies:
-            indexes.update_policy(namespace, key, added, new_ms, new_lease, evicted=kind is ChangeKind.EVICTED)
+            own_ms = own_expiry_of(new) if new is not None and flags & COLLECTION else new_ms
+            indexes.update_policy(namespace, key, added, own_ms, new_lease, evicted=kind is ChangeKind.EVICTED)
         self.namespaces.count_change(kind, namespace, is_created=added > 0, is_copied=self.is_filling)
         if not self.is_filling:
             if len(key) > PLAIN_KEY_BYTES_MAX:

@@ -10,6 +10,10 @@ Rules of this file:
   refused if the namespace was renamed since, so no node needs to have heard of a rename.
 - Without eviction, a write is refused if it adds bytes or keys beyond the shard's share. With eviction, a write is
   refused if it would not fit even after all other evictable keys are gone. Otherwise the leader evicts the excess.
+- A write that drains a full namespace, such as Redis' SMOVE, may need a little more space first. It may exceed the share
+  by an *overdraft*.
+- A hash whose fields all have TTLs counts as evictable here, because the stored counters and the log's results say so.
+  The leader never chooses it for a volatile policy. If only such hashes are left, it reports that it has found nothing.
 - Until a namespace has a write limit (`SetWriteLimit`), the rule of release 0.5 applies: a write is refused only if it
   exceeds the whole quota, or after the leader has found nothing to evict.
 - The internal namespaces, between `DEFAULT_NAMESPACE` and `FIRST_NAMED_NAMESPACE`, have neither settings nor quotas.
@@ -46,6 +50,13 @@ from raftcache.statemachine.tables.usage import KeyTotals, NamespaceUsage
 CREATIONS_TAG_BYTES: Final = 8
 """The number of leading bytes of `NamespaceTable.key_set_tag_of` that change only when a key is created."""
 
+OVERDRAFT_DIVISOR: Final = 8
+OVERDRAFT_BYTES_MIN: Final = 256 << 10
+OVERDRAFT_KEYS_MIN: Final = 64
+"""An overdraft is an eighth of the share, and at least enough to rename a few keys to the longest name. These numbers
+decide the results of log entries, so they must never change.
+"""
+
 _KEY_SET_TAG = Struct(">QQ")
 
 _OUTDATED: Final = Failure(
@@ -68,6 +79,9 @@ class QuotaDemand:
     """
     victim_bytes: int = 0
     """The moving average of the size of evicted keys, as charged to the quota. 0 before the first eviction."""
+    base_bytes: int = UNLIMITED
+    base_keys: int = UNLIMITED
+    """The usage from which the overdraft counts: the share or, if that was lowered, the lowest usage seen since."""
 
     def record_victim(self, size: int) -> None:
         """Updates the moving average `victim_bytes` with an evicted key of `size` bytes."""
@@ -81,7 +95,8 @@ class QuotaDemand:
 class QuotaCharge:
     """What one atomic write needs from the limits of its namespace."""
 
-    def __init__(self, added_bytes: int = 0, added_keys: int = 0) -> None:
+    def __init__(self, added_bytes: int = 0, added_keys: int = 0, may_overdraw: bool = False) -> None:
+        self.may_overdraw = may_overdraw
         self.added_bytes = added_bytes
         self.added_keys = added_keys
         self.evictable_bytes = 0
@@ -143,6 +158,12 @@ class NamespaceTable:
         # A flush gives a name a new number, and its writes may still be retried.
         until_ms = {of.namespace.name: self.stats[number].retryable_until_ms for number, of in self.shares.items()}
         names = {of.namespace.number: of.namespace.name for of in allocation.shares}
+        for number, old in self.shares.items():  # The usage may have risen as far as the old share.
+            demand = self.demand[number]
+            demand.base_bytes, demand.base_keys = (
+                max(demand.base_bytes, old.bytes_max),
+                max(demand.base_keys, old.keys_max),
+            )
         self.allocation, self.names = allocation, self.names if names == self.names else names
         self.shares = {share.namespace.number: share for share in allocation.shares}
         self.stats = {
@@ -309,11 +330,38 @@ class NamespaceTable:
         share, (size, keys) = self.shares[number], self.protected(number)
         return share.bytes_max - size, share.keys_max - keys
 
+    def overdraft(self, number: int) -> tuple[int, int]:
+        """Returns the `(bytes, keys)` that one write with `QuotaCharge.may_overdraw` may add to a full namespace."""
+        share = self.shares[number]
+        return (
+            max(OVERDRAFT_BYTES_MIN, share.bytes_max // OVERDRAFT_DIVISOR),
+            max(OVERDRAFT_KEYS_MIN, share.keys_max // OVERDRAFT_DIVISOR),
+        )
+
+    def has_overdraft(self, number: int, percent: int) -> bool:
+        """Returns whether a namespace has a limit, and has used less than `percent` of its `overdraft`. Only a leader
+        asks, before it proposes a write, so the answer need not be the same on all replicas.
+        """
+        if number not in self.limited:
+            return False
+        share, used, demand = self.shares[number], self.usage(number), self.demand[number]
+        demand.base_bytes = max(share.bytes_max, min(demand.base_bytes, used.record_bytes))
+        demand.base_keys = max(share.keys_max, min(demand.base_keys, used.keys))
+        size, keys = self.overdraft(number)
+        return (
+            used.record_bytes - demand.base_bytes < size * percent // 100
+            and used.keys - demand.base_keys < keys * percent // 100
+        )
+
     def admit(self, number: int, charge: QuotaCharge) -> bool:
         """Returns whether an existing namespace accepts a write with this `charge`.
 
         The shard stops asking for more quota once a write fits that is at least as large as its `QuotaDemand`.
         """
+        if charge.may_overdraw:
+            size, keys = self.overdraft(number)
+            if charge.added_bytes <= size and charge.added_keys <= keys:
+                return True
         if (write_limit := self.write_limits.get(number)) is not None:
             room_bytes, room_keys = self.room(number)
             if charge.exceeds_disk(write_limit) or charge.exceeds_bytes(room_bytes) or charge.exceeds_keys(room_keys):

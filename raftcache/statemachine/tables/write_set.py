@@ -18,7 +18,7 @@ from raftcache.statemachine.model.requester import Requester
 from raftcache.statemachine.model.results import KeyEntry
 from raftcache.statemachine.model.slots import slot_in
 from raftcache.statemachine.model.splices import apply_splices
-from raftcache.statemachine.model.ttl import FOREVER, Lifetime, TtlKind, lifetime_after_use
+from raftcache.statemachine.model.ttl import EXPIRY_MS_MAX, FOREVER, Lifetime, TtlKind, lifetime_after_use
 from raftcache.statemachine.tables import leases
 from raftcache.statemachine.tables.changes import ChangeKind
 from raftcache.statemachine.tables.keys import KeyTable
@@ -88,6 +88,7 @@ class WriteSet:
         else:
             entry = KeyEntry(key, value, entry.version + 1, entry.create_revision, self.revision)
         entry.lease, entry.expiry_ms, entry.sliding_ms = lifetime.lease, lifetime.expiry_ms, lifetime.sliding_ms
+        entry.unix_ms = lifetime.unix_ms
         return self._keys.if_alive(entry)
 
     def key_set_tag(self) -> bytes:
@@ -105,8 +106,11 @@ class WriteSet:
             return self._keys.fixed_lifetime(ttl_ms, self._namespace)
         if kind is TtlKind.SLIDING:
             return Lifetime(now_ms + ttl_ms, ttl_ms)
-        if kind is TtlKind.UNTIL:
-            return Lifetime(max(1, now_ms + ttl_ms - self._keys.clock.time_of_day_ms))
+        if kind is TtlKind.UNTIL or kind is TtlKind.EXACT:
+            expiry_ms = max(1, now_ms + ttl_ms - self._keys.clock.time_of_day_ms)
+            return (
+                Lifetime(expiry_ms) if kind is TtlKind.UNTIL else Lifetime(min(expiry_ms, EXPIRY_MS_MAX), 0, 0, ttl_ms)
+            )
         return FOREVER
 
     def leased_lifetime(self, ttl_ms: int, kind: TtlKind, entry: KeyEntry | None, lease: int) -> Lifetime:
@@ -116,7 +120,7 @@ class WriteSet:
             return own
         if not ttl_ms and (kind is TtlKind.FIXED or (kind is TtlKind.KEEP and entry is None)):
             return Lifetime(0, 0, lease)
-        return Lifetime(own.expiry_ms, own.sliding_ms, lease)
+        return Lifetime(own.expiry_ms, own.sliding_ms, lease, own.unix_ms)
 
     def require_lease(self, lease: int, requester: Requester) -> None:
         """Raises `LeaseExpired` if `lease` is not 0, and is gone or belongs to another user than `requester`."""

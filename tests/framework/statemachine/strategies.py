@@ -25,6 +25,7 @@ from raftcache.statemachine.operations import (
     Delete,
     DeleteMany,
     DeleteOnlyCommit,
+    DeleteOnlyOverdraftCommit,
     DeleteOnlyPart,
     Expire,
     Failure,
@@ -48,6 +49,7 @@ from raftcache.statemachine.operations import (
     OpenShard,
     Operation,
     OptimisticCommit,
+    OverdraftCommit,
     PickKey,
     Put,
     PutCollection,
@@ -168,7 +170,7 @@ STAMPS = st.builds(SessionStamp, U64, U64, U64, USERS)
 REPLIES = st.lists(st.tuples(STAMPS, VALUES), max_size=3)
 TRANSACTIONS |= st.one_of(
     st.builds(kind, COMMIT_SLOTS, SEEN, CHANGES, REPLIES, NAMESPACES, st.just(b""), SPLICED, IDS, st.integers(0, 1))
-    for kind in (OptimisticCommit, DeleteOnlyCommit)
+    for kind in (OptimisticCommit, DeleteOnlyCommit, OverdraftCommit, DeleteOnlyOverdraftCommit)
 )
 TRANSACTIONS |= st.one_of(st.builds(kind, COMMIT_SLOTS, IDS, U32, VALUES) for kind in (CommitPart, DeleteOnlyPart))
 

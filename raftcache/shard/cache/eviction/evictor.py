@@ -20,7 +20,7 @@ from functools import partial
 from typing import Final
 
 from raftcache.errors import RaftCacheError
-from raftcache.formats.feature_level import WRITE_LIMITS
+from raftcache.formats.feature_level import STRICT_EVICTIONS, WRITE_LIMITS
 from raftcache.model.ids import Term
 from raftcache.shard.cache.eviction.budget import EvictionBudget
 from raftcache.shard.cache.eviction.sampling import BackgroundSampling
@@ -35,7 +35,7 @@ from raftcache.shard.raft_groups.space_guard import SpaceGuard
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.routing.internal_proposals import InternalProposals
 from raftcache.statemachine.indexes.expiry_queues import NEVER, VOLATILE
-from raftcache.statemachine.operations import Evict, Result, SetWriteLimit
+from raftcache.statemachine.operations import Evict, Result, SetWriteLimit, StrictEvict
 from raftcache.statemachine.tables.keys import KeyTable
 from raftcache.statemachine.tables.namespace_table import NamespaceTable
 from raftcache.statemachine.tables.namespaces import NO_SPACE_LIMIT, UNLIMITED, Eviction
@@ -248,7 +248,8 @@ class Evictor:
             progress.in_flight = True
             progress.base_keys -= len(keys) // BACKLOG_DIVISOR
             progress.base_bytes -= len(keys) * mean_bytes // BACKLOG_DIVISOR
-            evict = Evict(progress.term, keys, namespace, table.revision, progress.space_limits)
+            kind = StrictEvict if self._registry.metadata.feature_level >= STRICT_EVICTIONS else Evict
+            evict = kind(progress.term, keys, namespace, table.revision, progress.space_limits)
             self._proposals.propose(replica.shard, evict, partial(self._on_evicted, replica, progress))
         elif knows_all:
             # Nothing can be evicted, so writes must not wait for that.
@@ -281,7 +282,7 @@ class Evictor:
         if is_urgent or not policy.awaits_peers:
             # The victims of the next `Evict` are sampled while this one is in flight.
             self._sampling.request(replica, table, namespace, 2 * most)
-        return keys, len(policy.sampled_victims) >= table.namespaces.evictable(namespace).keys
+        return keys, len(policy.sampled_victims) >= table.evictable_keys_max(namespace)
 
     def _without_cached(self, replica: Replica, namespace: int, victims: list[bytes]) -> list[bytes]:
         """Returns the `victims` that no client has cached. It recalls the others, so that they can be evicted later."""

@@ -86,13 +86,15 @@ class VictimSampler:
         """The keys of a collected sample whose records must still be read, the next one last."""
         self._victim_count = 0
         """How many victims the collected sample should yield."""
+        self._windows_failed = False
+        """Whether the last sample of windows had no evictable key. The counters cannot always predict that."""
 
     def can_add_victims(self) -> bool:
         """Returns False if every evictable key is a victim already. The expiry index begins with the same keys until
         they are evicted, so it is sampled only when no victim is left.
         """
         count = len(self.policy.sampled_victims)
-        return count < self.table.namespaces.evictable(self.namespace).keys and not (count and self._is_sparse())
+        return count < self.table.evictable_keys_max(self.namespace) and not (count and self._is_sparse())
 
     def step(self) -> None:
         """Takes the next step of a sample. Raises: `NotCached`, `Corruption`, `StateLost`."""
@@ -103,6 +105,7 @@ class VictimSampler:
         elif self._is_sparse() and (keys := self._expiring_keys()):
             self._value_bytes = 0
             self._rank(keys, are_evictable=True)
+            self._windows_failed = False
         else:
             self._add_windows()
             if self._windows >= WINDOWS or len(self._keys) >= self.table.namespaces.usage(self.namespace).keys:
@@ -120,7 +123,8 @@ class VictimSampler:
         """Returns whether the policy is volatile, and windows would contain hardly any key that it may evict."""
         used, evictable = self.table.namespaces.usage(self.namespace), self.table.namespaces.evictable(self.namespace)
         return self.policy.is_volatile and (
-            SPARSE_RATIO * evictable.keys < used.keys
+            self._windows_failed
+            or SPARSE_RATIO * self.table.evictable_keys_max(self.namespace) < used.keys
             or SPARSE_RATIO * evictable.record_bytes < used.record_bytes - used.paged_bytes()
         )
 
@@ -218,6 +222,7 @@ class VictimSampler:
 
     def _choose_victims(self) -> None:
         policy = self.policy
+        self._windows_failed = not policy.candidates
         for key in sorted(policy.candidates, key=policy.candidates.__getitem__)[: self._victim_count]:
             policy.sampled_victims[key] = None
         policy.candidates = {}

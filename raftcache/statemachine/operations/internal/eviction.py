@@ -8,7 +8,7 @@ the victims. `SetWriteLimit` makes a shard reject the writes that would be evict
 from dataclasses import dataclass
 
 from raftcache.config.settings import LimitsSection
-from raftcache.formats.feature_level import WRITE_LIMITS
+from raftcache.formats.feature_level import STRICT_EVICTIONS, WRITE_LIMITS
 from raftcache.formats.struct_format import U32, U64
 from raftcache.model.ids import Revision, Slot, Term
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
@@ -38,11 +38,26 @@ class Evict(MaintenanceOperation):
     space: tuple[U64, U64] = NO_SPACE_LIMIT
     """The most `(bytes, keys)` of the namespace that fit on the shard's nodes, as the leader knew it."""
 
+    def is_strict(self) -> bool:
+        return False
+
     def execute(self, table: KeyTable) -> None:
         namespaces = table.namespaces
         if self.namespace in namespaces.evicting:
-            table.evict(self.keys, self.namespace, self.chosen_at, self.space)
+            table.evict(self.keys, self.namespace, self.chosen_at, self.space, is_strict=self.is_strict())
             namespaces.stats[self.namespace].exhausted = not self.keys and namespaces.is_over_share(self.namespace)
+
+
+class StrictEvict(Evict):
+    """An `Evict` that spares a hash which has lost its own TTL since the leader chose it, even if its fields have TTLs."""
+
+    __slots__ = ()
+
+    def feature_level(self) -> int:
+        return STRICT_EVICTIONS
+
+    def is_strict(self) -> bool:
+        return True
 
 
 @dataclass(slots=True)

@@ -231,12 +231,12 @@ def test_a_full_disk_accepts_only_what_removes() -> None:
 
 
 def test_a_full_quota_undoes_a_whole_script() -> None:
-    """A script whose pushes do not fit has not popped either."""
+    """A script whose pushes do not fit into the overdraft has not popped either."""
     servers = RedisServers(1, kind="pinned")
     wire = servers.connect(servers.nodes[1])
     wire.pipeline("RPUSH waiting job", "CONFIG SET maxmemory 5000b")
     servers.until(lambda: bool(servers.nodes[1].replica().machine.namespaces.limited))
-    move = b"redis.call('lpop', 'waiting') for i = 1, 9 do redis.call('rpush', 'active', ('x'):rep(900)) end"
+    move = b"redis.call('lpop', 'waiting') for i = 1, 9 do redis.call('rpush', 'active', ('x'):rep(90000)) end"
     assert wire.call([b"EVAL", move, b"0"]).startswith("OOM")
     assert [1, 0] == wire.pipeline("LLEN waiting", "EXISTS active")
 
