@@ -26,7 +26,7 @@ from raftcache.rdb.encoding import (
 )
 from raftcache.rdb.packed import read_intset, read_listpack, read_ziplist, read_zipmap
 from raftcache.rdb.parts import CollectionPart, Element, into_parts
-from raftcache.statemachine.model.ttl import FIELD_EXPIRY_MS_MAX
+from raftcache.statemachine.model.ttl import EXPIRY_MS_MAX
 
 _STRING: Final = 0
 _OLDEST_TYPES: Final = {"list": 1, "set": 2, "zset": 3, "hash": 4}
@@ -64,7 +64,9 @@ def _elements(reader: RdbReader, type_name: str, width: int, items: Iterator[byt
             if type_name == "zset":
                 yield [words[0], _checked_score(words[1])]
             elif width == 3 and (at_ms := parse_number(words[2])):
-                yield [*words[:2], b"%d" % max(1, min(at_ms, FIELD_EXPIRY_MS_MAX))]
+                if at_ms > EXPIRY_MS_MAX:
+                    raise RdbError(f"a field expires at {at_ms}, which is not a time")
+                yield [*words[:2], b"%d" % max(1, at_ms)]
             else:
                 yield list(words[:2])
         except RdbError as error:

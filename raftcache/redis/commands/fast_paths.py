@@ -44,8 +44,8 @@ def _set(key: bytes, value: bytes, options: ArgumentReader) -> KeyOperation | No
         return _setex(key, options.integer(), value, TIME_UNITS[timing], options.name)
     wanted = SetOptions(options, SET_FLAGS)
     expiry = wanted.expiry(0)
-    is_capped = expiry is not None and expiry.ttl_ms == TTL_MS_MAX
-    if wanted.condition == b"IFEQ" or wanted.timing.endswith(b"AT") or is_capped:
+    is_far = expiry is not None and expiry.ttl_ms > TTL_MS_MAX
+    if wanted.condition == b"IFEQ" or wanted.timing.endswith(b"AT") or is_far:
         return None
     put = Put(key, value, return_previous=wanted.get)
     if expiry is None:
@@ -60,7 +60,7 @@ def _set(key: bytes, value: bytes, options: ArgumentReader) -> KeyOperation | No
 def _setex(key: bytes, time: int, value: bytes, unit: TimeUnit, name: str) -> KeyOperation | None:
     """Returns the `Put` for a SETEX or PSETEX, or None if its TTL is out of range."""
     ttl_ms = time * unit.ms
-    return Put(key, value, ttl_ms=ttl_ms) if 0 < ttl_ms < TTL_MS_MAX else None
+    return Put(key, value, ttl_ms=ttl_ms) if 0 < ttl_ms <= TTL_MS_MAX else None
 
 
 def _setnx(key: bytes, value: bytes) -> KeyOperation | None:

@@ -19,7 +19,7 @@ from raftcache.errors import FieldsDue
 from raftcache.statemachine.collections.collection import Collection
 from raftcache.statemachine.collections.field_map import FieldMap
 from raftcache.statemachine.collections.tree import Chunk, empty_tree
-from raftcache.statemachine.model.ttl import FieldTimes
+from raftcache.statemachine.model.ttl import TTL_MS_MAX, FieldTimes
 
 REMOVED_BYTES_MAX: Final = 256 << 10
 """`Hash.remove_expired` stops after this many bytes of fields and values, because it has to read them."""
@@ -27,8 +27,8 @@ REMOVED_BYTES_MAX: Final = 256 << 10
 LOOKUPS_PER_RANK: Final = 16
 """About how many lookups `Hash.few_live_ranks` needs for one field. Skipping an expired field takes one."""
 
-_LEFT_MS_MAX: Final = 1 << 60
-"""A longer TTL is cut to this, so that all times fit into 63 bits."""
+LEFT_MS_MAX: Final = 1 << 60
+"""A longer TTL is cut to this in hash time, so that all times fit into 63 bits. Its Unix time is kept as it was given."""
 _CLOCK_ERROR_MS_MAX: Final = 1000
 """The estimates of the time of day that two leaders have differ by less than this, unless the wall clocks were set."""
 _TIME_BYTES: Final = 8
@@ -126,13 +126,13 @@ class Hash(FieldMap):
     def ttl(self, field: bytes, day_offset_ms: int | None = None) -> tuple[int, int] | None:
         """Returns the milliseconds that an existing field has left, and the Unix time in milliseconds that was given
         as its expiry. Returns None if it has no TTL. With `day_offset_ms`, the Unix time minus the shard time, it
-        corrects the latter result if the wall clocks have been set since.
+        corrects the latter result if the wall clocks have been set since, unless it is so far away that it means "never".
         """
         expiry, times = self._expiry_of(field), self.collection.field_times
         if expiry is None or times is None:
             return None
         expiry_ms, unix_ms = expiry
-        if day_offset_ms is not None and unix_ms < _LEFT_MS_MAX:
+        if day_offset_ms is not None and expiry_ms - self._now_ms <= TTL_MS_MAX:
             actual_ms = times.shard_time_of(expiry_ms) + day_offset_ms
             unix_ms = unix_ms if abs(actual_ms - unix_ms) <= _CLOCK_ERROR_MS_MAX else actual_ms
         return expiry_ms - self._now_ms, unix_ms
@@ -144,7 +144,7 @@ class Hash(FieldMap):
             collection.add_trees(3)
             collection.field_times = FieldTimes(0, self._now_ms, 0, 0, 0)
             expiries = self._expiries = FieldMap(collection, 1)
-        encoded: bytes = _EXPIRY.pack(self._now_ms + min(left_ms, _LEFT_MS_MAX), unix_ms)
+        encoded: bytes = _EXPIRY.pack(self._now_ms + min(left_ms, LEFT_MS_MAX), unix_ms)
         old = expiries.put(field, encoded)
         if old is not None:
             collection.trees[2].remove(old[:_TIME_BYTES] + field)

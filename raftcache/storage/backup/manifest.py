@@ -14,11 +14,13 @@ from raftcache.statemachine.model.slots import SLOT_COUNT, is_pinned, pinned_slo
 from raftcache.statemachine.tables.namespaces import Namespace
 from raftcache.storage.backup.stream import BackupShardHeader
 
-FORMAT = 6
+FORMAT = 7
 """The format version of a backup, which covers its manifest, its shard streams and its users. Version 2 added the
 users, version 3 collections, long keys and pinned namespaces, version 4 the data types and functions of Redis 7.4,
-version 5 encryption, and version 6 the volatile eviction policies and large bitmaps.
+version 5 encryption, version 6 the volatile eviction policies and large bitmaps, and version 7 exact expiries.
 """
+FORMAT_WITHOUT_EXACT_EXPIRIES = 6
+"""The version of a backup that release 0.6 can still restore."""
 BASE_FORMAT = 5
 """The version of a backup that needs nothing newer, so that release 0.5 can still restore it."""
 FORMAT_WITHOUT_USERS = 1
@@ -46,6 +48,8 @@ class BackupPart:
     """How many of the `stored_bytes` encryption has added to the shard's stream."""
     has_large_bitmap: bool = False
     """Whether it holds a bitmap that only a cluster with the feature level `LARGE_BITMAPS` can have."""
+    has_exact_expiry: bool = False
+    """Whether it holds a record that needs the feature level `EXACT_EXPIRIES`."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -193,11 +197,17 @@ class BackupManifest:
         found = {number: _renamed_since(shard.head, listed) for number, shard in self.shards.items() if shard.complete}
         return {number: names for number, names in found.items() if names}
 
+    @property
+    def has_exact_expiry(self) -> bool:
+        return any(part.has_exact_expiry for shard in self.shards.values() for part in shard.parts)
+
     def encode(self) -> bytes:
         """Returns the content of the backup's `manifest.json`, with its format version and a SHA-256 checksum."""
+        if self.has_exact_expiry:
+            return encode_fields(asdict(self), FORMAT)
         policies = {each.eviction for shard in self.shards.values() for each in shard.head.namespaces}
         is_base = not self.has_large_bitmap and all(each.at_level(BASE) is each for each in policies)
-        return encode_fields(asdict(self), BASE_FORMAT if is_base else FORMAT)
+        return encode_fields(asdict(self), BASE_FORMAT if is_base else FORMAT_WITHOUT_EXACT_EXPIRIES)
 
     @staticmethod
     def decode(data: bytes, *, path: str) -> "BackupManifest":

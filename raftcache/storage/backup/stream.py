@@ -29,6 +29,7 @@ from raftcache.formats.struct_format import Format, JsonFormat
 from raftcache.statemachine.indexes.memtable import Memtable
 from raftcache.statemachine.model.layout import (
     COLLECTION,
+    EXACT,
     HASH_BYTES,
     TABLE_DATA,
     damage_at,
@@ -153,6 +154,13 @@ class BackupBlock:
             if namespace_of(key) in listed and string_bytes(decode_record(key, record)) > VALUE_BYTES_CEILING:
                 return True
         return False
+
+    def has_exact_expiry(self) -> bool:
+        """Returns whether a record of the block has the flag `EXACT`. Raises: `Corruption`."""
+        if not self.records:
+            return False
+        plain, _, bounds = self._layout()
+        return any(plain[lo + _FLAGS_AT] & EXACT for lo in bounds[:-1])
 
     def _layout(self) -> tuple[bytes, list[int], list[int]]:
         """Returns a block of records decompressed, and the offsets between its keys and between its records."""

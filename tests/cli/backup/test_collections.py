@@ -177,3 +177,22 @@ def test_a_large_bitmap_raises_the_format_of_a_backup(
     serve_admin_calls(new, monkeypatch)
     result = run("backup", "restore", str(tmp_path))
     assert 0 == result.exit_code, result.output
+
+
+@pytest.mark.parametrize("level", [2, 3])
+def test_a_backup_keeps_exact_expiries(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, level: int) -> None:
+    """Such a backup has a format that release 0.6 rejects, and is restored only at feature level 3."""
+    old, times = RedisServers(1), [1_800_000_000_499, (1 << 63) - 1]
+    old.connect(old.nodes[1]).pipeline(*[f"SET {at_ms} v PXAT {at_ms}" for at_ms in times])
+    (machine,) = machines(old, 1)
+    machine.flush()
+    archive = BackupArchive(str(tmp_path), "one")
+    archive.save_states([machine.table.records.stored], cluster=1, settings={}, auth=AuthTable(), now_ms=0)
+    assert 7 == json.loads((tmp_path / "one/manifest.json").read_bytes())["format"]
+    new = RedisServers(1, feature_level=level)
+    monkeypatch.setattr(loader, "THREADS", 1)
+    serve_admin_calls(new, monkeypatch)
+    result = run("backup", "restore", str(tmp_path))
+    assert (level == 2) == ("needs feature level 3" in result.output)
+    found = new.connect(new.nodes[1]).pipeline(*[f"PEXPIRETIME {at_ms}" for at_ms in times])
+    assert ([-2, -2] if level == 2 else times) == found

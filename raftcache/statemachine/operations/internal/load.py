@@ -16,7 +16,7 @@ from typing import Final
 
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import InvalidRequest, PreconditionFailed, WrongShard
-from raftcache.formats.feature_level import RECORD_LOADS
+from raftcache.formats.feature_level import EXACT_EXPIRIES, RECORD_LOADS
 from raftcache.formats.struct_format import I64, U32
 from raftcache.model.ids import Revision, Slot
 from raftcache.statemachine.model.collection_records import (
@@ -33,8 +33,10 @@ from raftcache.statemachine.model.collection_records import (
 )
 from raftcache.statemachine.model.layout import (
     COLLECTION,
+    EXACT,
     HAS_LIFETIME,
     HASH_BYTES,
+    LIFETIME_FLAGS,
     LONG_KEY,
     RECORD_BYTES_MIN,
     RECORD_VERSION,
@@ -52,7 +54,7 @@ from raftcache.statemachine.model.long_keys import FOLDED_KEY_BYTES, PLAIN_KEY_B
 from raftcache.statemachine.model.restore_revisions import LOADING_REVISIONS, RESTORED_MAX
 from raftcache.statemachine.model.results import Failure, InternalResult, Result
 from raftcache.statemachine.model.slots import SHARD_WIDE, slot_in, slots_in
-from raftcache.statemachine.model.ttl import TTL_MS_MAX
+from raftcache.statemachine.model.ttl import EXPIRY_MS_MAX, TTL_MS_MAX
 from raftcache.statemachine.operations.operation import (
     KEY_OVERHEAD_BYTES,
     REQUEST_OVERHEAD_BYTES,
@@ -63,14 +65,15 @@ from raftcache.statemachine.operations.ranges.keyspace import KeyspaceRead
 from raftcache.statemachine.tables.keys import KeyTable
 
 TIME_MS_MAX: Final = 1 << 50
-"""The bound on the expiries and clock offsets of a load, which keeps their sums within 63 bits. It is 35,000 years."""
+"""The bound on the clock offset of a load, and on the expiries of records without the flag `EXACT`: 35,000 years."""
 
 _VERSION_AT: Final = 18
 _LEASE_AT: Final = 26
 _EXPIRY_AT: Final = 34
 _SLIDING_AT: Final = 42
+_UNIX_AT: Final = 42
 """The offsets of the fields of a record that follow its revisions (`layout.RECORD_HEAD`)."""
-_KNOWN_FLAGS: Final = HAS_LIFETIME | SLIDING | COLLECTION | LONG_KEY | TOUCHED
+_KNOWN_FLAGS: Final = LIFETIME_FLAGS | COLLECTION | LONG_KEY | TOUCHED
 _pack_head: Final = Struct(">BBQQ").pack
 _pack_time: Final = Struct(">Q").pack
 
@@ -162,6 +165,9 @@ class LoadKeys(LoadRecords):
                 rest = _shifted_fields(record, shift_ms)
             if not (flags & COLLECTION and _was_removed(table, slot, record)):
                 table.load_record(namespace, key, prefix + key, slot, head + rest, since)
+
+    def feature_level(self) -> int:
+        return EXACT_EXPIRIES if any(len(each) > 1 and each[1] & EXACT for each in self.records) else RECORD_LOADS
 
     def whole_keys(self) -> list[bytes]:
         """Returns the keys as clients name them."""
@@ -278,8 +284,8 @@ def _shifted_fields(record: bytes, shift_ms: int) -> bytes:
     flags = record[1]
     fields = record[_VERSION_AT:_LEASE_AT]
     if flags & HAS_LIFETIME:
-        fields = record[_VERSION_AT:_EXPIRY_AT] + _pack_time(_u64_at(record, _EXPIRY_AT) + shift_ms)
-    if flags & SLIDING:
+        fields = record[_VERSION_AT:_EXPIRY_AT] + _pack_time(min(_u64_at(record, _EXPIRY_AT) + shift_ms, EXPIRY_MS_MAX))
+    if flags & (SLIDING | EXACT):
         fields += record[_SLIDING_AT : _SLIDING_AT + 8]
     if flags & LONG_KEY:
         fields += encode_long_key(long_key_of(record))
@@ -296,8 +302,14 @@ def _check_record(key: bytes, record: bytes, limits: LimitsSection) -> None:
     if value_bytes < 0 or record[_VERSION_AT] >> 6 or not _u64_at(record, _VERSION_AT):
         raise _malformed(key)
     if flags & HAS_LIFETIME:
-        if _u64_at(record, _LEASE_AT) or not 0 < _u64_at(record, _EXPIRY_AT) <= TIME_MS_MAX:
+        if _u64_at(record, _LEASE_AT) or not 0 < _u64_at(record, _EXPIRY_AT) <= (
+            EXPIRY_MS_MAX if flags & EXACT else TIME_MS_MAX
+        ):
             raise _malformed(key)
+    if flags & EXACT and not (
+        flags & LIFETIME_FLAGS == HAS_LIFETIME | EXACT and 0 < _u64_at(record, _UNIX_AT) <= EXPIRY_MS_MAX
+    ):
+        raise _malformed(key)
     if flags & SLIDING and not (flags & HAS_LIFETIME and 0 < _u64_at(record, _SLIDING_AT) <= TTL_MS_MAX):
         raise _malformed(key)
     whole_key = long_key_of(record) if flags & LONG_KEY else key

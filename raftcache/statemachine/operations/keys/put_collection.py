@@ -56,7 +56,7 @@ class PutCollection(KeyOperation):
     def evaluate(self, state: WriteSet) -> WriteResult:
         entry = state.get(self.key)
         if self.only_expires and entry is not None:
-            lifetime = Lifetime(entry.expiry_ms, entry.sliding_ms, entry.lease)
+            lifetime = Lifetime(entry.expiry_ms, entry.sliding_ms, entry.lease, entry.unix_ms)
             state.unversioned = state.unversioned or set()
             state.unversioned.add(self.key)
         else:

@@ -20,7 +20,7 @@ from raftcache.redis.protocol.replies import SYNTAX_ERROR, CommandError
 from raftcache.redis.runtime.command_table import RedisCommand
 from raftcache.redis.runtime.slot_view import SlotView
 from raftcache.redis.runtime.syntax import KEY, OPTIONS, ArgumentReader, fixed, parse_integer
-from raftcache.statemachine.collections.hash import Hash
+from raftcache.statemachine.collections.hash import LEFT_MS_MAX, Hash
 from raftcache.statemachine.model.limits import INTEGER_MAX, check_value
 from raftcache.statemachine.model.ttl import FIELD_EXPIRY_MS_MAX
 
@@ -115,7 +115,8 @@ def _httl(view: SlotView, key: bytes, options: ArgumentReader, unit: TimeUnit) -
         elif (ttl := fields.ttl(name, view.day_offset_ms() if unit.absolute else None)) is None:
             replies.append(_NO_TTL)
         else:
-            replies.append(((ttl[1] if unit.absolute else ttl[0]) + unit.ms - 1) // unit.ms)
+            time_ms = ttl[1] if unit.absolute else ttl[1] - view.now_ms if ttl[1] >= LEFT_MS_MAX else ttl[0]
+            replies.append((time_ms + unit.ms - 1) // unit.ms)
     return replies
 
 
