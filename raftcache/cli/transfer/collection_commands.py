@@ -45,9 +45,14 @@ def add_commands(key: bytes, type_name: str, elements: list[Element]) -> list[Co
         return [[b"SETRANGE", key, *element] for element in elements]
     step = -1 if type_name == "zset" else 1
     words = [word for element in elements for word in element[:2][::step]]
-    times = [(each[0], min(int(each[2]), FIELD_EXPIRY_MS_MAX)) for each in elements if len(each) == 3]
-    expire = [[b"HPEXPIREAT", key, b"%d" % at_ms, b"FIELDS", b"1", name] for name, at_ms in times]
-    return [[_ADD[type_name], key, *words], *expire]
+    return [[_ADD[type_name], key, *words], *[_expire_command(key, *each) for each in elements if len(each) == 3]]
+
+
+def _expire_command(key: bytes, name: bytes, value: bytes, at_ms: bytes) -> Command:
+    """Returns the command that gives a field its expiry. Only HSETEX, which Redis 7.4 lacks, accepts any time."""
+    if int(at_ms) > FIELD_EXPIRY_MS_MAX:
+        return [b"HSETEX", key, b"PXAT", at_ms, b"FIELDS", b"1", name, value]
+    return [b"HPEXPIREAT", key, at_ms, b"FIELDS", b"1", name]
 
 
 def _create_command(key: bytes, state: StreamMetadata) -> Command:

@@ -43,6 +43,7 @@ from raftcache.rdb.parts import (
     fits_one_part,
 )
 from raftcache.statemachine.model.slots import slot_of, tag_of
+from raftcache.statemachine.model.ttl import TTL_MS_MAX
 
 TEMPORARY_MARK = b":raftcache-import:"
 TEMPORARY_PREFIX_BYTES = 400
@@ -70,6 +71,10 @@ class KeyTtl:
         return (
             None if self.left_ms is None else self.left_ms - (SystemClock().monotonic_ns() - self.since_ns) // NS_PER_MS
         )
+
+    def is_far(self) -> bool:
+        """Returns whether the key lives for more than 100 years, as keys do whose expiry means "never"."""
+        return (self.left_ms or (self.at_ms or 0) - SystemClock().wall_ms()) > TTL_MS_MAX
 
     def command(self, key: bytes) -> Command:
         """Returns the Redis command that gives `key` this TTL."""
@@ -128,6 +133,10 @@ class CollectionWriter:
         except _REFUSALS as error:
             self.abandon()
             self._on_refused(part.key, error)
+
+    def write_string(self, key: bytes, value: bytes, ttl: KeyTtl) -> None:
+        """Buffers a plain value. Unlike `ValueWriter`, it accepts every TTL that Redis does."""
+        self.add_to_batch(key, [[b"SET", key, value], ttl.command(key)])
 
     def add_to_batch(self, key: bytes, commands: list[Command]) -> None:
         """Buffers the `commands` that replace `key`, after sending the buffer if that is full."""

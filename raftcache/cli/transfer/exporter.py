@@ -9,6 +9,7 @@ from raftcache.cli.toolkit.output import printable
 from raftcache.cli.transfer.collection_reader import UnreadableKey, read_parts, read_small
 from raftcache.cli.transfer.lines import KeyLine
 from raftcache.cli.transfer.namespace_commands import Command, ErrorReply, NamespaceCommands
+from raftcache.client.model.expiry import TTL_SECONDS_MAX
 from raftcache.client.model.results import Entry
 from raftcache.client.sync_client import Client
 from raftcache.config.settings import VALUE_BYTES_CEILING
@@ -38,9 +39,18 @@ class Exporter:
         """
         for page in self._client._scan_pages(prefix):
             now_ms = self._now_ms()  # TTLs count from here, however long the output blocks.
-            timed = [(each, None if each.ttl == math.inf else now_ms + round(each.ttl * 1000)) for each in page]
+            exact = self._far_expiries([each.key for each in page if TTL_SECONDS_MAX < each.ttl < math.inf])
+            timed = [
+                (each, None if each.ttl == math.inf else exact.get(each.key, now_ms + round(each.ttl * 1000)))
+                for each in page
+            ]
             for at in range(0, len(timed), GROUP_KEYS):
                 yield timed[at : at + GROUP_KEYS]
+
+    def _far_expiries(self, keys: list[bytes]) -> dict[bytes, int]:
+        """Returns the exact expiries of `keys`. Programs compare those that mean "never", and a float may not hold them."""
+        replies = self.read([[b"PEXPIRETIME", key] for key in keys]) if keys else []
+        return {key: at_ms for key, at_ms in zip(keys, replies, strict=True) if isinstance(at_ms, int) and at_ms > 0}
 
     def lines(self, groups: Iterable[list[tuple[Entry, int | None]]]) -> Iterator[KeyLine]:
         """Yields the lines of the export file. `groups` is what `entries` yields. Keys with a lease are counted and

@@ -19,7 +19,7 @@ from raftcache.client.sync_client import Client
 from raftcache.clock import NS_PER_MS, SystemClock
 from raftcache.errors import InvalidRequest, PermissionDenied, RaftCacheError
 from raftcache.rdb.parts import CollectionPart
-from raftcache.statemachine.model.ttl import TtlKind, check_ttl
+from raftcache.statemachine.model.ttl import EXPIRY_MS_MAX, TIME_OF_DAY_MS_MIN
 
 PROBE_EXPIRY_MS = 4_102_444_800_000
 """The expiry time (the year 2100) of the temporary key from whose TTL an import learns the cluster's clock."""
@@ -79,6 +79,8 @@ class Importer:
         """The collection part that was read last, or None if no further part of that collection is expected."""
         self._left_out: bytes | None = None
         """The key of a collection that was reported as incomplete. Its remaining parts cause no further errors."""
+        self._far_strings = 0
+        """The number of plain values that were passed to `_collections`, because of their expiry."""
         self._skips = False
         """Whether the key of the latest line has expired, so that its lines are skipped."""
 
@@ -90,7 +92,7 @@ class Importer:
     @property
     def collections(self) -> int:
         """The number of collections among the keys that are written."""
-        return self._collections.written
+        return max(0, self._collections.written - self._far_strings)
 
     def run(self, lines: Iterable[KeyLine | Exception | None]) -> None:
         """Imports `lines`, among which None stands for a blank line, and an exception for a malformed one.
@@ -142,6 +144,10 @@ class Importer:
             left_ms = (self._default_ttl_ms() or None) if line.has_default_ttl else None
             self._collections.write(content, KeyTtl(left_ms, at_ms))
             return
+        if KeyTtl(at_ms=at_ms).is_far():
+            self._collections.write_string(line.key, content, KeyTtl(at_ms=at_ms))
+            self._far_strings += 1
+            return
         forever = None if line.has_default_ttl else math.inf
         ttl = forever if at_ms is None else datetime.fromtimestamp(at_ms / 1000, UTC)
         self._values.write(line.key, content, ttl=ttl)
@@ -188,8 +194,7 @@ def _check_line(line: KeyLine) -> None:
     """Raises `ValueError` if the line's key or expiry is invalid."""
     if not line.key:
         raise ValueError("the key is empty")
-    if line.expire_at_ms is not None:
-        try:
-            check_ttl(line.expire_at_ms, TtlKind.UNTIL)
-        except InvalidRequest as error:
-            raise ValueError(error.message) from error
+    if line.expire_at_ms is not None and not TIME_OF_DAY_MS_MIN <= line.expire_at_ms <= EXPIRY_MS_MAX:
+        raise ValueError(
+            f"the key is to expire at {line.expire_at_ms}, which is before the year 2001 or too large: count milliseconds since 1970"
+        )

@@ -290,12 +290,31 @@ def test_a_user_with_a_prefix_imports_its_keys(both: Both, monkeypatch: pytest.M
     assert "raftcache namespace create redis-9" in missing
 
 
-def test_a_far_expiry_is_cut_like_a_long_ttl_at_the_redis_port(both: Both) -> None:
-    """An expiry such as 9999999999, which programs write for "never", is shortened as at the Redis port."""
-    both.old.set("far", 1, exat=9_999_999_999)
-    both.new.set("direct", 1, ex=9_999_999_999)
-    assert "shortened 1 TTL to 100 years" in both.run("import", both.url)
-    assert round(both.new.ttl("direct"), -4) == round(both.new.ttl("far"), -4)
+@pytest.mark.parametrize("way", ["server", "rdb", "json"])
+def test_a_far_expiry_arrives_as_it_was_set(both: Both, tmp_path: Path, way: str) -> None:
+    """The times that programs write for "never" survive an import and an export."""
+    times = {"9999": 253_402_300_799_000, "double": 1 << 53, "long": (1 << 63) - 1}
+    source, file = both.new if way == "json" else both.old, tmp_path / f"dump.{way}"
+    for name, at_ms in times.items():
+        source.set(name, 1, pxat=at_ms)
+        source.rpush(f"list:{name}", 1)
+        source.pexpireat(f"list:{name}", at_ms)
+    if way == "server":
+        both.run("import", both.url)
+    elif way == "rdb":
+        both.old.config_set("repl-diskless-sync-delay", 0)
+        port = str(both.old.get_connection_kwargs()["port"])
+        subprocess.run(["redis-cli", "-p", port, "-a", "p@ss", "--rdb", file], check=True, capture_output=True)
+        both.run("import", str(file))
+    else:
+        both.new.execute_command("HSETEX", "hash", "PXAT", times["9999"], "FIELDS", 1, "f", "v")
+        lines = both.run("export", "--namespace", "redis-2").splitlines(keepends=True)
+        file.write_text("".join(line for line in lines if line.startswith("{")))
+        both.new.flushall()
+        both.run("import", str(file), "--namespace", "redis-2")
+        assert [times["9999"]] == both.new.hpexpiretime("hash", "f")
+    for prefix in ("", "list:"):
+        assert times == {name: both.new.pexpiretime(prefix + name) for name in times}
 
 
 def test_errors_do_not_show_the_password(both: Both) -> None:

@@ -17,12 +17,10 @@ from raftcache.cli.transfer.migration.report import MigrationReport
 from raftcache.cli.transfer.namespace_commands import NamespaceCommands
 from raftcache.cli.transfer.value_writer import ValueWriter
 from raftcache.client.sync_client import Client
-from raftcache.clock import SystemClock
 from raftcache.config.settings import VALUE_BYTES_CEILING
 from raftcache.errors import InvalidRequest, PermissionDenied, RaftCacheError
 from raftcache.rdb.encoding import RdbError
 from raftcache.rdb.parts import CollectionPart, bitmap_parts
-from raftcache.statemachine.model.ttl import TTL_MS_MAX
 
 
 def string_as_bitmap(key: bytes, value: bytes) -> Iterator[CollectionPart]:
@@ -38,25 +36,19 @@ class NamespaceLoader:
     """
 
     def __init__(self, client: Client, commands: NamespaceCommands, report: MigrationReport) -> None:
-        self.cut_ttls = 0
         self.values = ValueWriter(client, self._refuse)
         self.collections = CollectionWriter(report.with_progress(commands.write), report.refuse)
         self._report = report
         self._clock = ClusterClock(client)
 
     def write(self, key: bytes, content: bytes | CollectionPart, ttl: KeyTtl) -> None:
-        """Writes or buffers a string or the next part of a collection. A TTL beyond 100 years is shortened, as on the
-        Redis port.
-        """
+        """Writes or buffers a string or the next part of a collection."""
         left_ms, at_ms = ttl.left_now_ms(), ttl.at_ms
         if (left_ms is not None and left_ms <= 0) or (at_ms is not None and self._clock.has_passed(at_ms)):
             self._report.count(content, is_expired=True)
             self.collections.abandon()
             return
         self._report.count(content)
-        if (at_ms - SystemClock().wall_ms() if at_ms else left_ms or 0) > TTL_MS_MAX:
-            left_ms, at_ms, ttl = TTL_MS_MAX, None, KeyTtl(TTL_MS_MAX)
-            self.cut_ttls += isinstance(content, bytes) or not content.more
         if isinstance(content, CollectionPart):
             self.collections.write(content, ttl)
         elif not key:
@@ -64,6 +56,8 @@ class NamespaceLoader:
         elif len(content) > VALUE_BYTES_CEILING:
             for part in string_as_bitmap(key, content):
                 self.collections.write(part, ttl)
+        elif ttl.is_far():
+            self.collections.write_string(key, content, ttl)
         else:
             seconds = (left_ms or math.inf) / 1000
             self.values.write(key, content, ttl=datetime.fromtimestamp(at_ms / 1000, UTC) if at_ms else seconds)
@@ -128,8 +122,6 @@ class DatabaseImport:
         """
         report = self.report
         others = sizes and {number: size for number, size in sizes.items() if not self.takes(number)}
-        if cut_ttls := sum(loader.cut_ttls for loader in self._loaders):
-            note(f"shortened {plural(cut_ttls, 'TTL')} to 100 years")
         for number, size in (others or {}).items():
             text = f"left out: database {number} with {plural(size, 'key')}"
             if self._mapping.includes(number):

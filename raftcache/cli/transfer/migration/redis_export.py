@@ -85,12 +85,13 @@ def _copy_namespace(
         for line in exporter.lines(exporter.entries(prefix)):
             key, content = line.key, line.content
             ttl = KeyTtl(None if line.expire_at_ms is None else line.expire_at_ms - now_ms())
+            ttl = KeyTtl(at_ms=line.expire_at_ms) if ttl.is_far() else ttl
             is_expired = ttl.left_ms is not None and ttl.left_ms <= 0
             report.count(content, is_expired=is_expired)
             if is_expired:
                 writer.abandon()
             elif isinstance(content, bytes):
-                writer.add_to_batch(key, [[b"SET", key, content], ttl.command(key)])
+                writer.write_string(key, content, ttl)
             else:
                 writer.write(content, ttl)
     writer.flush()

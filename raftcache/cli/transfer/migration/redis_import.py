@@ -9,6 +9,7 @@ Rules of this file:
 
 import re
 import zlib
+from collections.abc import Iterator
 
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.exits import CliError, ExitCode
@@ -98,14 +99,14 @@ def _copy_databases(source: RemoteRedis, run: DatabaseImport, sizes: dict[int, i
 
 def _copy_page(source: RemoteRedis, keys: list[bytes], loader: NamespaceLoader, report: MigrationReport) -> None:
     """Copies the keys of one SCAN page. Its last collections may still be on their way, but earlier pages are written."""
-    asked_ns, others, collections = SystemClock().monotonic_ns(), list[bytes](), list[tuple[bytes, str]]()
-    for key, value, ttl_ms in source.read_strings(keys):
+    others, collections = list[bytes](), list[tuple[bytes, str]]()
+    for key, value, ttl in _read_strings(source, keys):
         if isinstance(value, CliError):
             report.refuse(key, value.message)
         elif value is None:
             others.append(key)
         else:
-            loader.write(key, value, KeyTtl(None if ttl_ms == NO_TTL else ttl_ms, since_ns=asked_ns))
+            loader.write(key, value, ttl)
     loader.values.flush()
     for key, type_name in zip(others, source.types(others), strict=True):
         if type_name in COLLECTION_TYPES:
@@ -117,6 +118,32 @@ def _copy_page(source: RemoteRedis, keys: list[bytes], loader: NamespaceLoader, 
     for at in range(0, len(collections), GROUP_KEYS):
         _copy_collections(source, dict(collections[at : at + GROUP_KEYS]), loader, report)
     loader.collections.start_batch()
+
+
+def _read_strings(source: RemoteRedis, keys: list[bytes]) -> Iterator[tuple[bytes, bytes | CliError | None, KeyTtl]]:
+    """Like `RemoteRedis.read_strings`. It reads a key with a far expiry again, after asking for the exact time."""
+
+    def read(names: list[bytes]) -> Iterator[tuple[bytes, bytes | CliError | None, KeyTtl]]:
+        asked_ns = SystemClock().monotonic_ns()
+        for name, content, ttl_ms in source.read_strings(names):
+            yield name, content, KeyTtl(None if ttl_ms == NO_TTL else ttl_ms, since_ns=asked_ns)
+
+    far: list[bytes] = []
+    for key, value, ttl in read(keys):
+        if isinstance(value, bytes) and ttl.is_far():
+            far.append(key)
+        else:
+            yield key, value, ttl
+    if far:
+        exact = _read_far_expiries(source, far)
+        for key, value, ttl in read(far):
+            yield key, value, exact.get(key, ttl) if ttl.is_far() else ttl
+
+
+def _read_far_expiries(source: RemoteRedis, keys: list[bytes]) -> dict[bytes, KeyTtl]:
+    """Returns the far expiries of `keys` as Unix times, because programs compare them. Redis 6 cannot tell them."""
+    replies = zip(keys, source.read([[b"PEXPIRETIME", key] for key in keys]) if keys else [], strict=True)
+    return {key: ttl for key, at_ms in replies if isinstance(at_ms, int) and (ttl := KeyTtl(at_ms=at_ms)).is_far()}
 
 
 def _copy_collections(
@@ -143,4 +170,6 @@ def _read_ttls(source: RemoteRedis, keys: list[bytes]) -> list[KeyTtl]:
     times = [
         each if isinstance(each, int) else source.call(b"PTTL", key) for key, each in zip(keys, replies, strict=True)
     ]
-    return [KeyTtl(None if ttl_ms == NO_TTL else ttl_ms) for ttl_ms in times]
+    ttls = [KeyTtl(None if ttl_ms == NO_TTL else ttl_ms) for ttl_ms in times]
+    exact = _read_far_expiries(source, [key for key, ttl in zip(keys, ttls, strict=True) if ttl.is_far()])
+    return [exact.get(key, ttl) for key, ttl in zip(keys, ttls, strict=True)]

@@ -33,7 +33,6 @@ from raftcache.clock import NS_PER_SECOND, SystemClock
 from raftcache.errors import InvalidRequest
 from raftcache.rdb.hyperloglog import registers_of
 from raftcache.rdb.parts import COLLECTION_TYPES, CollectionPart, StreamMetadata
-from raftcache.statemachine.model.ttl import TTL_MS_MAX
 
 PAGE_KEYS = 160
 """How many keys are read together. Each takes three of the 512 commands that a call to the cluster may have."""
@@ -367,8 +366,7 @@ class Verification:
         if abs(found[0] - HELD_DEADLINE_MS) < _DAY_MS and is_followed():
             self.held_deadlines += 1
             return True
-        # The cluster has capped the TTL at 100 years when it was written.
-        return expected[0] > found[0] > _clock.wall_ms() + TTL_MS_MAX * 0.9
+        return False
 
     def _before_read(self) -> None:
         if (now_ns := _clock.monotonic_ns()) > self._give_up_ns:
