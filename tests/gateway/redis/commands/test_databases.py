@@ -437,7 +437,7 @@ def test_oom_suggests_a_policy_only_to_a_database_without_one(policy: str) -> No
 
 
 def test_the_write_limit_covers_a_hash_whose_fields_all_expire() -> None:
-    """A volatile policy may evict such a hash, although its key has no TTL."""
+    """Replicas count such a hash as evictable, as in release 0.6, although no leader chooses it."""
     servers = RedisServers(1, kind="pinned")
     wire, (table,) = servers.connect(servers.nodes[1]), tables(servers)
     wire.pipeline("CONFIG SET maxmemory-policy volatile-lru", "HSET kept f v", "HSETEX expiring EX 30 FIELDS 1 f v")
