@@ -235,7 +235,7 @@ def test_bad_lines_are_named_and_stop_no_others(space: Space) -> None:
         {"key": "h", "value": 1},
         {"key": "", "value": ""},
         {"key": "h", "value": "", "expire_at_ms": 60},
-        {"key": "h", "value": "", "expire_at_ms": 1 << 62},
+        {"key": "h", "value": "", "expire_at_ms": 1 << 63},
         {"key": "k" * 70_000, "value": ""},
         {"key": "h", "type": "list", "elements": ["a"], "more": True},
         {"key": "h", "type": "list", "elements": ["a"], "part": 1},
