@@ -26,6 +26,7 @@ from raftcache.cli.toolkit.output import note
 from raftcache.cli.toolkit.progress import TransferProgress
 from raftcache.config.quantities import parse_size
 from raftcache.errors import PermissionDenied, RaftCacheError, Unauthenticated
+from raftcache.formats.feature_level import EXACT_EXPIRIES
 from raftcache.statemachine.model.lease_records import FENCES
 from raftcache.statemachine.model.slots import SLOT_COUNT, is_pinned, pinned_slot
 from raftcache.statemachine.tables.namespaces import UNLIMITED, Eviction, Namespace
@@ -103,6 +104,12 @@ def restore_backup(
         status = admin.cluster()
         require_feature_level(status, "a restore")
         manifest = complete_manifest(archive)
+        if manifest.has_exact_expiry and status.feature_level < EXACT_EXPIRIES:
+            raise CliError(
+                f"the backup needs feature level {EXACT_EXPIRIES}, but the cluster has level {status.feature_level}; nothing was changed",
+                code=ExitCode.PRECONDITION,
+                hint="finish the upgrade with `raftcache cluster upgrade`",
+            )
         _warn_of_few_shards(manifest, sum(bool(shard.ranges) for shard in status.shards))
         loaded_bytes = {each.name: each.used_bytes for each in admin.with_retries(lambda: admin.namespaces(""))}
         if check_space:
