@@ -62,7 +62,10 @@ NAMESPACE_NAME_BYTES_MAX: Final = 120
 RESTORING_MARK, CONVERTING_MARK, REPLACED_MARK, OLD_SUFFIX = ".restoring-", ".converting-", ".replaced-", ".old"
 """What restores and conversions append to the name of a namespace. Eight hexadecimal digits follow each mark."""
 _TEMPORARY = rf"(?:\{RESTORING_MARK}|\{CONVERTING_MARK})[0-9a-f]{{8}}"
-_SUFFIX = rf"(?P<temporary>{_TEMPORARY})|\{REPLACED_MARK}[0-9a-f]{{8}}|\{OLD_SUFFIX}"
+REFILL_MARK = ".refill-"
+"""The mark of a namespace that a Redis transaction fills, and that then replaces the database which it flushes."""
+_SUFFIX = rf"(?P<temporary>{_TEMPORARY})|(?:\{REPLACED_MARK}|\{REFILL_MARK})[0-9a-f]{{8}}|\{OLD_SUFFIX}"
+_REFILL = re.compile(rf"redis-[0-9]+\{REFILL_MARK}[0-9a-f]{{8}}")
 _RESERVED = re.compile(rf"(?P<base>.+?)(?:{_SUFFIX})+")
 
 
@@ -81,6 +84,10 @@ def is_temporary(namespace: str) -> bool:
     """Returns whether the name is that of a copy which a restore or conversion fills."""
     found = _RESERVED.fullmatch(cut_name(namespace))
     return bool(found and found["temporary"])
+
+
+def is_refill(namespace: str) -> bool:
+    return _REFILL.fullmatch(namespace) is not None
 
 
 def cluster_id_in_realm(cluster: ClusterId, realm: str) -> ClusterId:

@@ -5,7 +5,8 @@
 Rules of this file:
 - a leader proposes the list that its own node knows, from whichever node that came. So no single link is needed;
 - what one replica has applied is committed. So its word is enough, and no change waits for a silent node;
-- the catalog's leader ends a suspension that has lasted too long, because the node that began it may have died.
+- the catalog's leader ends a suspension that has lasted too long, because the node that began it may have died. It
+  drops an abandoned refill of a Redis database for the same reason.
 """
 
 from collections import Counter
@@ -19,7 +20,7 @@ from raftcache.catalog.namespaces import NamespaceList
 from raftcache.clock import NS_PER_MS
 from raftcache.controller.quota_shares import scaled_share
 from raftcache.errors import RaftCacheError, Unavailable
-from raftcache.model.ids import CATALOG_SHARD, NodeId, ShardId
+from raftcache.model.ids import CATALOG_SHARD, NodeId, ShardId, is_refill
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.raft_groups.space_guard import SpaceGuard
@@ -39,6 +40,8 @@ ADOPTION_TIMEOUT_NS: Final = 4_000 * NS_PER_MS
 delegation of the client cache.
 """
 SUSPENSION_NS_MAX: Final = ADOPTION_TIMEOUT_NS + 1_000 * NS_PER_MS
+REFILL_NS_MAX: Final = 600_000 * NS_PER_MS
+"""How long a refill may exist. The scripts of the transaction that fills it may take three minutes."""
 ALLOCATOR_TIMEOUT_NS: Final = 2_000 * NS_PER_MS
 """How long a shard's leader waits for its share of a namespace's changed limit from the `QuotaAllocator`, before it
 computes the share itself. Waiting causes fewer evictions, because the allocator divides the limit by usage.
@@ -92,6 +95,7 @@ class NamespaceSync:
         self._unanswered: list[tuple[int, bool, Callable[[AdoptingShards | None], None]]] = []
         self._waits: list[_AdoptionWait] = []
         self._suspended_since_ns: dict[tuple[int, int], int] = {}
+        self._refills_since_ns: dict[str, int] = {}
 
     def tick(self) -> None:
         """Proposes the list to the shards that still lack it. It also answers and resends `ADOPT_NAMESPACES` requests,
@@ -100,6 +104,7 @@ class NamespaceSync:
         if self._registry.metadata.namespaces.epoch:
             self._update_leaders(self._registry.to_visit())
             self._end_overdue_suspensions()
+            self._drop_overdue_refills()
         self._respond()
         asked = Counter[tuple[frozenset[ShardId], bool]]()
         for wait in list(self._waits):
@@ -189,6 +194,15 @@ class NamespaceSync:
                 lambda metadata: metadata.with_namespaces(metadata.namespaces.with_resumed(overdue)), ignore_response
             )
 
+    def _drop_overdue_refills(self) -> None:
+        """Drops the refills that have existed for `REFILL_NS_MAX`, if this node leads the catalog."""
+        now_ns, names = self._env.clock.monotonic_ns(), filter(is_refill, self._registry.metadata.namespaces.by_name)
+        self._refills_since_ns = {name: self._refills_since_ns.get(name, now_ns) for name in names}
+        for name, since_ns in self._refills_since_ns.items():
+            if now_ns - since_ns >= REFILL_NS_MAX and self._registry.known_leader(CATALOG_SHARD) == self._registry.node:
+                self._refills_since_ns[name] = now_ns
+                self._metadata.update(partial(_without_namespace, name), ignore_response)
+
     # --- At the node that has changed the list ------------------------------------------------------------------------
 
     def shards_of(self, number: int) -> set[ShardId]:
@@ -250,6 +264,11 @@ class NamespaceSync:
             wait.done(Unavailable(f"shard {min(missing)} does not respond (see `raftcache status`)"))
         else:
             wait.done([part for shard in sorted(shards) for part in wait.confirmed[shard]])
+
+
+def _without_namespace(name: str, metadata: ClusterMetadata) -> ClusterMetadata:
+    listed = metadata.namespaces
+    return metadata.with_namespaces(listed.without(listed.named(name))) if name in listed.by_name else metadata
 
 
 def _suspended_parts(machine: StateMachine, numbers: list[int]) -> list[SuspendedPart]:

@@ -121,8 +121,8 @@ def run_random_key(view: SlotView) -> object:
 
 
 def delete_all_keys(view: SlotView) -> None:
-    """Deletes each key of the database, also those that the user may not read."""
+    """Deletes each key of the database, also those that the user may not read. As in Redis, that causes no events."""
     matcher = KeyMatcher(view, "flushdb", GlobPattern(b"*"))
     matcher.readable, matcher.ranges = PrefixSet([b""]), [(b"", None)]
     for key in paced(matcher.existing(view)):
-        view.delete(key)
+        view.delete(key, b"")

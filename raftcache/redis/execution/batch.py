@@ -33,6 +33,7 @@ from raftcache.statemachine.model.limits import COMMAND_VALUE_BYTES_CEILING
 from raftcache.statemachine.operations import CheckUnchanged, DeleteOnlyCommit, Operation, SessionStamp
 from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES
 from raftcache.statemachine.operations.optimistic_commit import version_tag_of
+from raftcache.statemachine.tables.namespaces import DESPITE_SUSPENSION
 
 BATCH_CALLS_MAX: Final = 256
 """The most leader calls that commit together. Each replica caches their replies in one step of about 1 ms."""
@@ -145,8 +146,8 @@ class CallBatch:
         """Moves the oldest calls of the queue into the batch, as many as may commit together."""
         queue, calls = self.queue.calls, self.unfinished
         calls.append(queue.popleft())
-        if not calls[0].alone:
-            while queue and not queue[0].alone and len(calls) < BATCH_CALLS_MAX:
+        if not (calls[0].alone or calls[0].is_trial):
+            while queue and not (queue[0].alone or queue[0].is_trial) and len(calls) < BATCH_CALLS_MAX:
                 if self.overlap.earlier and queue[0].forbids_overlap:
                     break
                 calls.append(queue.popleft())
@@ -174,7 +175,8 @@ class CallBatch:
 
     def namespaces_epoch(self) -> int:
         """Returns the oldest namespace epoch of the batch's calls."""
-        return min([run.call.namespaces_epoch for run in self.calls()])
+        calls = self.calls()
+        return DESPITE_SUSPENSION if calls[0].is_trial else min([run.call.namespaces_epoch for run in calls])
 
     def is_full(self, view: BatchView, now_ns: int) -> bool:
         """Returns whether the batch has reached a limit. Its first call always runs, so that it makes progress."""

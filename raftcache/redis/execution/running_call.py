@@ -19,6 +19,10 @@ CALL_OVERHEAD_BYTES: Final = 2048
 """The memory that is counted for a call at the leader in addition to its commands."""
 COMBINED_REPLY_BYTES_MAX: Final = 16 << 10
 """The largest reply of a command in a combined call. A session must be able to keep all of them for a retry."""
+END_OF_TRIAL: Final[list[bytes]] = [b"DISCARD"]
+"""The last command of a *trial run*, which drops the call's writes. Such a call may use a suspended namespace. It needs
+the feature level `REFILLS`.
+"""
 
 Fetch = Callable[[Callable[[RaftCacheError | None], None]], None]
 """Gets the commands of a call from its sender, and then calls back, with an error if that has failed."""
@@ -70,6 +74,11 @@ class RunningCall:
     def may_write(self) -> bool:
         """Whether the call may change keys. Without a stamp it only expires fields, which is safe to repeat."""
         return self.removed_fields_max > 0
+
+    @property
+    def is_trial(self) -> bool:
+        """Whether the call ends with `END_OF_TRIAL`. Its commands must have arrived."""
+        return self.call.commands[-1] == END_OF_TRIAL
 
     @property
     def is_divisible(self) -> bool:

@@ -6,7 +6,9 @@ The commands on keys are in `raftcache.redis.commands`.
 - `definition`: `gateway_command`, with which the other modules define their commands.
 - `listing`: SCAN, KEYS and RANDOMKEY.
 - `databases`: SELECT, FLUSHDB, FLUSHALL, SWAPDB, DBSIZE and COPY.
+- `database_changes`: how such commands change the list of namespaces.
 - `transactions`: MULTI, EXEC and WATCH.
+- `refill`: a transaction that flushes a large database.
 - `scripting`: EVAL, FCALL, SCRIPT and FUNCTION.
 - `pubsub`: SUBSCRIBE, PUBLISH and PUBSUB.
 - `cluster`: CLUSTER, READONLY and the redirection MOVED.

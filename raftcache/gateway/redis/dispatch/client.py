@@ -329,7 +329,8 @@ class RedisClient(ClientState):
             pending.method, self.info.last_command = command.method, command.name
             if command.needs is not RequiredRight.NOTHING:
                 self.access.admit(command.method)
-            if command.on_keys and not self._update_database_kind():
+            needs_kind = command.on_keys or (self.transaction.open and command.needs is RequiredRight.FLUSH_DATABASE)
+            if needs_kind and not self._update_database_kind():
                 self._wait_for_database(arguments, pending)
                 return
             if self.tracking is not None and self.tracker.must_wait(self.tracking, command):
@@ -470,7 +471,7 @@ class RedisClient(ClientState):
         self.after_earlier(pending, partial(self._run_here, call, wait, pending))
 
     def _queue(self, call: CommandCall, pending: PendingReply) -> Steps:
-        yield from self.transaction.queue(call, self.env.limits.redis_call_bytes_max)
+        yield from self.transaction.queue(call, self.namespace, self.env.limits.redis_call_bytes_max)
         self.complete(pending, QUEUED)
         return None
 

@@ -14,6 +14,7 @@ from raftcache.gateway.redis.dispatch.slot_request import SlotRequest
 from raftcache.gateway.redis.state.access import Origin
 from raftcache.gateway.redis.state.client_state import ClientState, PendingReply
 from raftcache.model.ids import Slot
+from raftcache.redis.execution.running_call import END_OF_TRIAL
 from raftcache.redis.protocol.replies import encode, is_error
 from raftcache.redis.runtime.command_table import CommandCall, CommandTable, MultiSlotRule, RedisCommand
 from raftcache.redis.runtime.limits import RedisReplyLimit, command_memory
@@ -40,6 +41,12 @@ class _SlotPart(SlotRequest):
     def pending_reply(self) -> PendingReply | None:
         return self.parent.pending
 
+    def on_messages(self, messages: list[bytes], positions: list[int] | None) -> None:
+        if self.parent.held_messages is None:
+            super().on_messages(messages, positions)
+        else:
+            self.parent.held_messages += messages
+
     def succeed(self, replies: list[bytes]) -> None:
         self.parent.on_part_done(self, replies)
 
@@ -65,6 +72,10 @@ class MultiSlotRequest:
         self.pending: PendingReply | None = None
         """See `SlotRequest.pending_reply`."""
         self.origin: Origin = client.origin()
+        self.held_messages: list[bytes] | None = None
+        """If it is a list, it collects the pub/sub messages of the commands, which are then not published. Such a request
+        is merged with no other.
+        """
         self._reply_limit = RedisReplyLimit(client.env.limits.batch_reply_bytes_max)
         self._client = client
         self._queues = queues
@@ -116,6 +127,8 @@ class MultiSlotRequest:
                 self._is_divisible = not part.writes and _rule_of(self._calls[0]) is not None
             if watch_versions:
                 part.sender, part.merged_max, part.needs_leader = LeaderCallSender(watch_versions), 1, True
+            elif self.held_messages is not None:
+                part.merged_max = 1
             self._queues.add(part)
             yield
         return None
@@ -137,7 +150,7 @@ class MultiSlotRequest:
         is_one_key = not part.commands and (command.multi_slot is None or len(arguments) == 2)
         use_fast_path(part, command.fast_path if is_one_key else None)
         part.command_bytes += size or command_memory(arguments)
-        part.writes = part.writes or command.writes
+        part.writes = part.writes or command.writes or arguments is END_OF_TRIAL
         part.commands.append(arguments)
         part.positions.append(len(self._pieces))
         self._pieces.append(b"")

@@ -5,6 +5,7 @@ Of one client:
 - `access`: its user, and the checks of its commands against that user's rights.
 - `client_state`: its protocol, database and subscriptions, and the queue of its replies.
 - `multi`: the keys that it has watched and the commands that it has queued since MULTI.
+- `multi_outline`: whether those commands can be atomic, and when each of them runs.
 
 Of the node:
 - `env`: extends `ExecutionEnv` with the gateway, the client limits and the statistics.

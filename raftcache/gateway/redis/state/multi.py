@@ -1,6 +1,7 @@
 """The state of a Redis client's transaction before EXEC. The module `commands.transactions` has its rules."""
 
 from raftcache.errors import RaftCacheError
+from raftcache.gateway.redis.state.multi_outline import MultiOutline
 from raftcache.model.ids import Slot
 from raftcache.redis.protocol.replies import CROSSSLOT, CommandError, error_text
 from raftcache.redis.runtime.command_table import CommandCall, RequiredRight
@@ -16,8 +17,7 @@ class MultiState:
         self.open = False
         """Whether the client has sent MULTI, so that its commands are queued."""
         self.queued: list[CommandCall] = []
-        self.has_key_commands = False
-        """Whether a command on keys or a script is queued."""
+        self.outline = MultiOutline()
         self.publishes = False
         self._steps = 0
         """The number of queued commands and keys. A command that EXEC must run exclusively counts as too many."""
@@ -30,15 +30,21 @@ class MultiState:
         self.watched_slot = Slot(0)
         self.selected = ""
         """The namespace of the database that the last queued SELECT will switch to, or "" if none is queued."""
+        self.selects: dict[int, str] = {}
+        """The namespace to which each queued SELECT of another database switches, by position."""
         self.watch_failure: RaftCacheError | None = None
         """The error of a WATCH that has failed, or None. After one, EXEC runs nothing."""
         self.slots: set[Slot] = set()
         """The slots of the keys of the queued commands."""
         self._sources: dict[bytes, bytes] = {}
         """The source of each queued script, which all its calls share."""
+        self.scripts: dict[bytes, bytes] = {}
+        """The scripts that the queued commands will have cached, by SHA-1."""
+        self.flushes_scripts = False
+        """Whether SCRIPT FLUSH is queued, so that a later EVALSHA finds only `scripts`."""
         self.phase_ends: set[int] = set()
-        """The positions of the queued commands that divide the transaction. Such a command runs on the client's node, so
-        the commands before it and those after it cannot be atomic together.
+        """The positions of the queued commands that divide a transaction in sharded databases. Such a command runs on the
+        client's node, so the commands before it and those after it cannot be atomic together.
         """
         self.divider = ""
         """The name of the first queued command that divides EXEC into phases, such as a SELECT that is not last."""
@@ -61,8 +67,13 @@ class MultiState:
             self.refused = True
             raise CommandError("ERR Command not allowed inside a transaction")
 
-    def why_not_atomic(self, *, with_watched: bool) -> str:
-        """Returns the error text that says why EXEC cannot be atomic as a whole, or "" if it can."""
+    def select(self, namespace: str) -> None:
+        """Notes that the next command to be queued is a SELECT of another database."""
+        self.selected = self.selects[len(self.queued)] = namespace
+        self.phase_ends.add(len(self.queued))
+
+    def why_divided(self, *, with_watched: bool) -> str:
+        """Returns the error text that says why EXEC is not atomic as a whole in sharded databases, or "" if it is."""
         slots = self.slots.copy()
         if with_watched and self.watched:
             slots.add(self.watched_slot)
@@ -70,8 +81,11 @@ class MultiState:
             return CROSSSLOT
         return self.divider and f"ERR '{self.divider}' cannot be part of an atomic transaction"
 
-    def queue(self, call: CommandCall, bytes_max: int) -> Steps:
-        """Adds a command to the transaction. Raises: `BatchTooLarge` if all together take more than `bytes_max`."""
+    def queue(self, call: CommandCall, namespace: str, bytes_max: int) -> Steps:
+        """Adds a command to the transaction, which has begun in the database `namespace`.
+
+        Raises: `BatchTooLarge` if all commands together take more than `bytes_max`.
+        """
         arguments = call.arguments
         call.size = command_memory(arguments)
         if call.command.needs is RequiredRight.EVAL:
@@ -81,8 +95,9 @@ class MultiState:
         self.held_bytes += call.size
         if len(self.queued) - 1 in self.phase_ends:
             self.divider = self.divider or self.queued[-1].command.name
-        if call.command.handler.in_multi == "between" and not (call.pinned and call.command.lists_keys):
+        if call.command.handler.in_multi == "between":
             self.phase_ends.add(len(self.queued))
+        self.outline.add(call, len(self.queued), self.selected or namespace)
         self.queued.append(call)
         self._steps += 1 + len(call.keys)
         if call.command.needs is RequiredRight.PUBLISH:
@@ -90,7 +105,6 @@ class MultiState:
         elif call.command.handler.serve is not None or not call.pinned:
             self._steps += AT_ONCE_MAX
         if call.command.handler.serve is None:
-            self.has_key_commands = True
             for key in call.keys[:1] if call.pinned else call.keys:
                 self.slots.add(call.slot_of(key))
                 yield

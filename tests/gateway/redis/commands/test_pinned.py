@@ -63,9 +63,7 @@ def test_any_keys_go_together_from_the_first_command_on(wire: Wire) -> None:
     assert [1, 1] == wire.pipeline("SELECT 2", "WATCH a b", "MULTI", "INCR c", "INCR d", "EXEC")[-1]
     source = "return redis.call('incr', 'x') + redis.call('incr', 'y') + #KEYS"
     assert [b"OK", 2, 6] == wire.pipeline("SELECT 3", script(source), script(source, "", "z"))
-    assert [1, b"OK", 1, 3] == wire.pipeline(
-        "MULTI", "INCR z", "SELECT 4", "MSETNX a 1 b 1", script("return 3"), "EXEC"
-    )[-1]
+    assert [b"OK", 1, 3] == wire.pipeline("MULTI", "SELECT 4", "MSETNX a 1 b 1", script("return 3"), "EXEC")[-1]
 
 
 @pytest.mark.slow

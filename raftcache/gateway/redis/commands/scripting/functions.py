@@ -35,7 +35,7 @@ from raftcache.catalog.libraries import (
 )
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.errors import InvalidRequest, PermissionDenied, RaftCacheError
-from raftcache.gateway.redis.commands.databases import DatabaseChange
+from raftcache.gateway.redis.commands.database_changes import DatabaseChange
 from raftcache.gateway.redis.commands.definition import gateway_command
 from raftcache.gateway.redis.commands.scripting.running import RunningScripts
 from raftcache.gateway.redis.dispatch.client import RedisClient

@@ -58,10 +58,12 @@ class ScriptCommands:
         script = STRING.checked(_check_source)
         commands: list[RedisCommand] = [
             gateway_command(
-                "script|load", "noscript stale", script, self._load, RequiredRight.SCRIPTS, on_accepted=self._cache_load
+                "script|load", "noscript stale", script, self._load, RequiredRight.SCRIPTS, on_accepted=_note_script
             ),
             gateway_command("script|exists", "noscript", STRINGS, self._exists, RequiredRight.SCRIPTS),
-            gateway_command("script|flush", "noscript", OPTIONS, self._flush, RequiredRight.SCRIPTS),
+            gateway_command(
+                "script|flush", "noscript", OPTIONS, self._flush, RequiredRight.SCRIPTS, on_accepted=_note_flush
+            ),
         ]
         for suffix, flags, may_write in [("", writing, True), ("_ro", reading, False)]:
             commands += [
@@ -96,11 +98,8 @@ class ScriptCommands:
     ) -> None:
         """Caches the script of an EVAL on the client's node, for later EVALSHAs of its user."""
         self._cache.add(_user_of(client), source)
-
-    def _cache_load(self, client: RedisClient, source: bytes) -> None:
-        """Caches the script at once inside MULTI, where a later EVALSHA needs it when it is queued."""
-        if client.transaction.open:
-            self._cache.add(_user_of(client), source)
+        if client.transaction.flushes_scripts:
+            _note_script(client, source)
 
     def _evalsha_to_eval(
         self, client: RedisClient, sha: bytes, key_count: bytes, inputs: list[bytes], may_write: bool
@@ -112,11 +111,14 @@ class ScriptCommands:
         not run that script anyway.
         """
         name = keyword(sha).lower()
-        source = self._cache.get(_user_of(client), name)
+        transaction = client.transaction
+        source = transaction.scripts.get(name)
+        if source is None and not transaction.flushes_scripts:
+            source = self._cache.get(_user_of(client), name)
         if source is not None:
             return [b"EVAL" if may_write else b"EVAL_RO", source, key_count, *inputs]
         arguments = [b"EVALSHA" if may_write else b"EVALSHA_RO", sha, key_count, *inputs]
-        if client.transaction.open:
+        if transaction.open:
             # The error belongs among the replies of EXEC.
             return arguments
         # Redis checks the number of keys first, if the name can be a SHA-1.
@@ -156,6 +158,19 @@ class ScriptCommands:
         options.accept_any((b"SYNC", b"ASYNC"))
         options.finish("ERR SCRIPT FLUSH only support SYNC|ASYNC option")
         return DeferredReply(lambda done: self._flushes.send(_user_of(client), lambda _: done("OK")))
+
+
+def _note_script(client: RedisClient, source: bytes) -> None:
+    """Notes a script that a queued command will cache, because a later EVALSHA needs it when it is queued."""
+    if client.transaction.open:
+        client.transaction.scripts[sha1_hex(source)] = source
+
+
+def _note_flush(client: RedisClient, options: ArgumentReader) -> None:
+    """Hides the cached scripts from the EVALSHAs that follow a valid SCRIPT FLUSH inside MULTI."""
+    options.accept_any((b"SYNC", b"ASYNC"))
+    if client.transaction.open and not options.left():
+        client.transaction.scripts, client.transaction.flushes_scripts = {}, True
 
 
 def _user_of(client: RedisClient) -> int:

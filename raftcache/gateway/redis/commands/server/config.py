@@ -15,7 +15,7 @@ from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.catalog.settings import EVENT_FLAGS, KEYSPACE_EVENTS, SETTINGS
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import OutcomeUnknown, RaftCacheError
-from raftcache.gateway.redis.commands.databases import DatabaseChange, change_author, rights_check
+from raftcache.gateway.redis.commands.database_changes import DatabaseChange, change_author, rights_check
 from raftcache.gateway.redis.commands.definition import gateway_command
 from raftcache.gateway.redis.commands.server.info import visible_memory_limit
 from raftcache.gateway.redis.dispatch.client import RedisClient
