@@ -170,3 +170,20 @@ def test_no_garbage_is_collected_during_a_large_call(tmp_path: Path, surge_secon
             clock.advance_ns(NS_PER_SECOND)
             collector.maybe_collect()
     assert second_at == second
+
+
+@pytest.mark.parametrize(("is_garbage", "milliseconds"), [(True, [500]), (False, [500, 2000, 3500])])
+def test_garbage_is_collected_before_writes_are_rejected(
+    tmp_path: Path, is_garbage: bool, milliseconds: list[int]
+) -> None:
+    """The engine never sees a shortage that a collection ends. If memory is really full, collections stay rare."""
+    clock, cpu_ns, collected, seen = ManualClock(), itertools.count(0, 30_000_000), [], []
+    memory = MemoryMonitor(400 * MIB, clock, process(tmp_path, *LAYOUTS["2, container"]))
+    collector, reserve = GarbageCollector(memory, clock, cpu_ns.__next__), memory.limit_bytes // 4
+    with patch("gc.collect") as collect, patch("ctypes.CDLL"):
+        memory.free_bytes = lambda: 2 * reserve if now < 500 or (is_garbage and collect.called) else reserve - 1
+        for now in range(100, 4000, 100):
+            clock.advance_ns(NS_PER_SECOND // 10)
+            seen.append(collector.free_bytes())
+            collected += [now] * (collect.call_count - len(collected))
+    assert (milliseconds, is_garbage) == (collected, min(seen) >= reserve)
