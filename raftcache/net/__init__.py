@@ -7,5 +7,6 @@ or Raft.
 - `certificate_names`: reads from a certificate whether it stands for a node or for a user.
 - `tls_server`: accepts TLS connections, limits concurrent handshakes, and reports the failed ones.
 - `tls_alerts`: makes a failed TLS handshake tell the other side why it failed.
+- `leftover_input`: reads what a client has sent before its connection ended.
 - `http2`: HTTP/2 and gRPC framing for servers and clients, without I/O.
 """

@@ -16,6 +16,7 @@ NOT_TLS = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LO
 class AlertKeepingSslObject(ssl.SSLObject):
     """An `SSLObject` that attaches its unsent TLS alert to the error of a failed handshake. `alert_of` reads it."""
 
+    incoming: ssl.MemoryBIO
     outgoing: ssl.MemoryBIO
 
     def do_handshake(self) -> None:
@@ -41,10 +42,10 @@ class AlertKeepingContext(ssl.SSLContext):
         server_hostname: str | bytes | None = None,
         session: ssl.SSLSession | None = None,
     ) -> ssl.SSLObject:
-        """Gives each new connection access to its outgoing buffer, where OpenSSL writes an alert."""
+        """Gives each new connection access to its buffers. OpenSSL writes an alert to the outgoing one."""
         made = super().wrap_bio(incoming, outgoing, server_side, server_hostname, session)
         assert isinstance(made, AlertKeepingSslObject), made
-        made.outgoing = outgoing
+        made.incoming, made.outgoing = incoming, outgoing
         return made
 
 

@@ -24,6 +24,7 @@ import ssl
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Self
 
 from raftcache.flow_control.fair_queue import FairQueue
@@ -121,6 +122,20 @@ class _PendingConnection:
     """Whether the handshake has failed, and the peer is being told why."""
 
 
+class _AfterHandshake(asyncio.Protocol):
+    """Creates a connection's protocol once its handshake has succeeded. After a failed handshake the event loop tells
+    the protocol nothing, so it could not free what it holds.
+    """
+
+    def __init__(self, make: Callable[[], asyncio.Protocol]) -> None:
+        self._make = make
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        protocol = self._make()
+        transport.set_protocol(protocol)
+        protocol.connection_made(transport)
+
+
 class TlsServer:
     """Accepts connections on listening sockets and runs their TLS handshakes, with limits against floods."""
 
@@ -145,7 +160,7 @@ class TlsServer:
         """
         self.context = context
         self._sockets = sockets
-        self._make = make
+        self._make = partial(_AfterHandshake, make)
         self._handshakes_max = handshakes_max
         self._handshake_seconds = handshake_seconds
         self._on_refused = on_refused

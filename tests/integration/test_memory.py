@@ -1,8 +1,6 @@
 """Real nodes stay within their memory, and free what they no longer need."""
 
 import contextlib
-import json
-import socket
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -14,7 +12,6 @@ from raftcache.config.quantities import MIB
 from raftcache.v1 import kv_pb2
 from tests.framework.costs import object_counts
 from tests.framework.processes.cluster import running, wait_until
-from tests.framework.processes.ports import free_port
 
 LIMIT = 256 * MIB
 CLIENTS, PUTS = 300, 900
@@ -49,18 +46,12 @@ def test_flooded_nodes_stay_below_their_limit_and_recover(tmp_path: Path) -> Non
 
 
 @pytest.mark.slow
-def test_node_frees_old_connections_and_could_free_recovered_replicas(tmp_path: Path) -> None:
-    """Both are reference cycles, which only a full collection frees once they are old, and none if they are frozen."""
+def test_node_could_free_recovered_replicas(tmp_path: Path) -> None:
+    """They are reference cycles, which no collection would free if they were frozen."""
     with running(tmp_path, nodes=1, shards=1) as cluster:
-        node, port = cluster.nodes[0], free_port()
+        node = cluster.nodes[0]
         node.stop()
-        node.module, node.settings["listen.redis"] = object_counts.__name__, f"127.0.0.1:{port}"
-        node.start()
-
-        def count(name: str) -> object:
-            return json.loads(node.ready_file.with_name("objects.json").read_text()).get(name, 0)
-
-        with socket.create_connection(("127.0.0.1", port)):
-            wait_until(lambda: 1 == count("RedisConnection"), "the connection to survive a collection")
-        wait_until(lambda: 0 == count("RedisConnection"), "the connection to be freed")
-        assert (2, 2) == (count("Replica"), count("StateMachine"))
+        node.module = object_counts.__name__
+        cluster.restart(node)
+        live, _ = object_counts.count_objects(node)
+        assert (2, 2) == (live["Replica"], live["StateMachine"])

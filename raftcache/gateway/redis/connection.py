@@ -58,10 +58,8 @@ the connection requests another turn. The turn that exhausts the input releases 
 been applied, `RedisClient.complete` stores the replies and requests a turn, which writes them to the socket together.
 """
 
-import os
 import socket
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
@@ -75,9 +73,10 @@ from raftcache.gateway.gateway import share_of
 from raftcache.gateway.listener import KEEPALIVE_TIME_MS, KEEPALIVE_TIMEOUT_MS, ClientLimiter, ClientListener
 from raftcache.gateway.redis.dispatch.client import PIPELINE_BYTES_MAX, RedisClient
 from raftcache.gateway.redis.dispatch.direct_reads import DirectQueue, DirectReads
-from raftcache.gateway.redis.state.client_socket import ClientSocket
+from raftcache.gateway.redis.state.client_socket import ClientSocket, ClosedSocket
 from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.net.addresses import format_address, host_of
+from raftcache.net.leftover_input import TlsLeftover, read_leftover
 from raftcache.redis.protocol.parser import RespParser
 from raftcache.redis.protocol.replies import QUEUED, CommandError, encode
 from raftcache.redis.runtime.pacing import COMMANDS_PER_CLOCK_READ
@@ -110,10 +109,6 @@ them per second, so the client keeps hearing from the node during an EXEC of up 
 """
 KEEPALIVE_PROBES: Final = 4
 TCP_ESTABLISHED: Final = b"\x01"
-LAST_READS_MAX: Final = 128
-"""The maximum number of reads that drain a failed socket. At `READ_AHEAD_BYTES_MAX` each they cover 32 MiB, the largest
-receive buffer that Linux has by default.
-"""
 DRAIN_TIMEOUT_NS: Final = 3_000 * NS_PER_MS
 """How long a stopping node keeps serving a client that sends commands without a pause. After that, it only finishes the
 commands that have started. This is below the 5 s after which the listener aborts its connections.
@@ -137,7 +132,7 @@ class RedisConnection(ClientSocket):
         self._scheduler = scheduler
         self._env = scheduler.env
         self._listener = listener
-        self._tls = False
+        self._tls: TlsLeftover | None = None
         self._parser = RespParser(self._env.limiter.limits.redis_call_bytes_max)
         self._turn_requested = False
         self._held_back = 0
@@ -148,17 +143,13 @@ class RedisConnection(ClientSocket):
         """The time at which `close_gracefully` was first called, or 0."""
         self._eof_received = False
         """Whether the client has closed its sending side."""
-        self.quitting = False
-        """Whether the connection accepts no further command."""
         self._closed_ns = 0
         """The time at which the last reply was written and the closing of the socket began, or 0."""
-        self.sign_in_deadline_ns = 0
-        """The time at which the connection is closed unless its client has signed in, or 0 if it need not sign in."""
         self._unauthenticated_reply_bytes = 0
         """The bytes of replies written while the client is not signed in. `_require_sign_in` resets the count."""
         self.client: RedisClient = new_client(self)
         self._direct = DirectQueue(scheduler.direct_reads, self.client)
-        self._memory = _ConnectionMemory(self, listener.limiter)
+        self._memory = _ConnectionMemory(self.client, listener.limiter)
 
     def unparsed_bytes(self) -> int:
         return self._parser.held_bytes()
@@ -195,7 +186,8 @@ class RedisConnection(ClientSocket):
             self._env.stats.rejected_connections += 1
             transport.abort()
             return
-        self._transport, self._tls = transport, transport.get_extra_info("ssl_object") is not None
+        secured = transport.get_extra_info("ssl_object")
+        self._transport, self._tls = transport, None if secured is None else TlsLeftover(secured)
         self.certificate_names = self._listener.certificate_names(transport)
         self.client.access.sign_out()
         self.client.services.connected[self.client.id] = self.client
@@ -214,6 +206,10 @@ class RedisConnection(ClientSocket):
         self._memory.transferred_bytes += len(data)
         if not self.quitting:
             has_backlog = self._turn_requested or self._parser.held_bytes() > 0
+            if self._tls is not None and (
+                has_backlog or len(data) > DIRECT_INPUT_BYTES_MAX or not self.client.is_idle()
+            ):
+                self._tls.hold_socket(self.descriptor, descriptors_max=self._listener.limiter.descriptors_max)
             self._parser.feed(data)
             self._memory.is_stalled = False
             if not has_backlog and len(data) <= DIRECT_INPUT_BYTES_MAX and self._read_directly(len(data)):
@@ -240,7 +236,7 @@ class RedisConnection(ClientSocket):
         self._hang_up()
         self.request_turn()
         # TLS has no half-closed connections.
-        return self.is_open() and not self._tls
+        return self.is_open() and self._tls is None
 
     def pause_writing(self) -> None:
         """Stops starting the client's commands, because the socket's write buffer is full of unread replies."""
@@ -260,24 +256,24 @@ class RedisConnection(ClientSocket):
         self.client.services.connected.pop(self.client.id, None)
         if transport is None or self.quitting:
             self._unregister()
-        elif exc is not None and not self._tls:
-            self._read_remaining_input(transport)
+        else:
+            self._read_remaining_input(transport, has_failed=exc is not None)
+        if self._tls is not None:
+            self._tls.release_socket()
         self.request_turn()
 
     def _hang_up(self) -> None:
         self.hung_up = True
         self.client.interrupt_blocking()
 
-    def _read_remaining_input(self, transport: Any) -> None:
-        """Feeds the parser the bytes that the kernel received before the socket failed. This works because the
-        transport closes the socket only after `connection_lost`.
-        """
-        with suppress(OSError):
-            tcp = transport.get_extra_info("socket")
-            for _ in range(0 if tcp is None else LAST_READS_MAX):
-                data = os.read(tcp.fileno(), READ_AHEAD_BYTES_MAX)
-                if not data:
-                    break
+    def _read_remaining_input(self, transport: Any, *, has_failed: bool) -> None:
+        """Feeds the parser the bytes that have arrived, and that the transport has not delivered."""
+        if self._tls is not None:
+            for data in self._tls.read():
+                self._parser.feed(data)
+        elif has_failed and (tcp := transport.get_extra_info("socket")) is not None:
+            # Without TLS, the transport closes the socket only after `connection_lost`.
+            for data in read_leftover(tcp.fileno()):
                 self._parser.feed(data)
 
     def _unregister(self) -> None:
@@ -416,6 +412,8 @@ class RedisConnection(ClientSocket):
             self._unregister()
         self.client.unsubscribe_all()
         self._memory.report_after_disconnect()
+        if self.lost and self.client.is_idle():
+            self.client.detach(ClosedSocket(self))
 
     def _hold_back(self, replies: bytes, *, needs_input: bool) -> bytes:
         """Returns what to write now. During a large MULTI, it keeps the last QUEUED replies for `check_timeouts`."""
@@ -519,6 +517,10 @@ class RedisConnection(ClientSocket):
         if self._held_back and self.is_open():
             self._held_back -= 1
             self._write(QUEUED)
+        if self._tls is not None and (
+            self.client.is_blocked() or (self.client.is_idle() and not self.unparsed_bytes())
+        ):
+            self._tls.release_socket()
         self._memory.check_progress(now_ns, is_reading=self._reading)
         if self._closed_ns and now_ns - self._closed_ns > KEEPALIVE_TIMEOUT_MS * NS_PER_MS:
             self.abort()
@@ -574,16 +576,15 @@ class RedisConnection(ClientSocket):
 class _ConnectionMemory:
     """Accounts for the memory of one connection, and reserves more for it while its user is short of memory."""
 
-    def __init__(self, connection: RedisConnection, limiter: ClientLimiter) -> None:
-        self.reservation: Reservation = limiter.new_reservation(connection.user)
+    def __init__(self, client: RedisClient, limiter: ClientLimiter) -> None:
+        self.reservation: Reservation = limiter.new_reservation(client.connection.user)
         self.transferred_bytes = 0
         """The bytes received and written so far. They show whether the client makes progress under its reservation."""
         self.is_stalled = False
         """Whether no input has arrived since a reservation was revoked."""
         self.unsent_bytes = 0
         """The bytes in the transport's write buffer at the last `report`."""
-        self._connection = connection
-        self._client: RedisClient = connection.client
+        self._client = client
         self._limiter = limiter
         self._has_replied = False
         """Whether a reply was written under the reservation."""
@@ -593,7 +594,7 @@ class _ConnectionMemory:
 
     def needs_reservation(self) -> bool:
         """Returns whether memory is short, and the connection has much input that only the node keeps from running."""
-        connection = self._connection
+        connection = self._client.connection
         return (
             connection.unparsed_bytes() + self._client.transaction.held_bytes > SMALL_CALL_BYTES
             and (self.reservation.size > 0 or self._limiter.is_short(connection.user))
@@ -609,14 +610,14 @@ class _ConnectionMemory:
     def reserve_for_reply(self, size: int) -> bool:
         """Like `reserve_for_input`, for a reply of `size` bytes. A client that is behind with reading gets nothing."""
         replies = self._client.replies
-        backlog = self._connection.buffered_bytes() + (replies.finished_bytes if replies.has_ready() else 0)
+        backlog = self._client.connection.buffered_bytes() + (replies.finished_bytes if replies.has_ready() else 0)
         return backlog <= PIPELINE_BYTES_MAX and self._reserve(size)
 
     def _reserve(self, size: int, *, headroom: int = 0) -> bool:
         """Returns whether the reservation covers what the connection holds and `size` more bytes. If it has to grow for
         that, it asks for `headroom` too.
         """
-        connection = self._connection
+        connection = self._client.connection
         # The input of a client that does not read is no call in progress, and must not be overcommitted.
         size += (connection.unparsed_bytes() if connection.writable else 0) + connection.buffered_bytes()
         size += self._client.held_bytes + self._client.transaction.held_bytes
@@ -626,7 +627,7 @@ class _ConnectionMemory:
         """Passes the reservation on once its commands have ended and their replies have left. Returns whether it stays.
         `has_replied` says whether this turn has written a reply.
         """
-        client, connection = self._client, self._connection
+        client, connection = self._client, self._client.connection
         self._has_replied = self.reservation.size > 0 and (self._has_replied or has_replied)
         is_done = self._has_replied and not client.transaction.open and connection.unparsed_bytes() < RECEIVING_BYTES
         is_idle = client.is_idle() and connection.writable
@@ -640,14 +641,14 @@ class _ConnectionMemory:
     def check_progress(self, now_ns: int, *, is_reading: bool) -> None:
         """Revokes the reservation if others wait for memory while the client neither sends nor reads."""
         if self.reservation.size:
-            awaits_client = not self._connection.writable or (is_reading and self._client.is_idle())
-            transferred = self.transferred_bytes - self._connection.buffered_bytes()
+            awaits_client = not self._client.connection.writable or (is_reading and self._client.is_idle())
+            transferred = self.transferred_bytes - self._client.connection.buffered_bytes()
             self.is_stalled = self.reservation.maybe_revoke(now_ns, transferred, awaits_client=awaits_client)
-            self._connection.request_turn()
+            self._client.connection.request_turn()
 
     def report(self) -> None:
         """Reports the memory of the connection's buffers, commands and transaction to the `ClientLimiter`."""
-        connection = self._connection
+        connection = self._client.connection
         self.unsent_bytes, held = connection.buffered_bytes(), connection.unparsed_bytes()
         if held > SMALL_CALL_BYTES and not (connection.sign_in_deadline_ns or connection.hung_up):
             # Backpressure begins only after one read. That counts a quarter, since the limit allows for the copies that
@@ -663,7 +664,7 @@ class _ConnectionMemory:
         """Counts the commands that still run among the user's requests in flight, because the `ClientLimiter` forgets a
         connection when it is unregistered.
         """
-        self._orphans = self._orphans or share_of(self._client.env.in_flight, self._connection.login)
+        self._orphans = self._orphans or share_of(self._client.env.in_flight, self._client.connection.login)
         self._orphans.add(self._client.held_bytes - self._orphaned_bytes)
         self._orphaned_bytes = self._client.held_bytes
 

@@ -478,6 +478,8 @@ class Http2Connection:
     def _end(self, code: int, reason: str) -> None:
         """Reports all open streams as reset and the connection as ended, and queues a GOAWAY."""
         self._ended = True
+        # Both hold methods of this connection, which only a garbage collection could then free.
+        self._handlers, self.sender.on_end = (), None
         for stream in self.streams.values():
             self.sender.discard(stream)
             self._events.append(StreamReset(stream, code))

@@ -63,7 +63,7 @@ class Http2Sender:
 
     def __init__(self, on_end: Callable[[Http2Stream], None]) -> None:
         """`on_end(stream)` is called after the last frame of a stream was produced."""
-        self._on_end = on_end
+        self.on_end: Callable[[Http2Stream], None] | None = on_end
         self.out: list[bytes] = []
         """The encoded frames that wait to be written to the transport, in order."""
         self._out_free_bytes = OUT_BYTES_MAX
@@ -304,7 +304,8 @@ class Http2Sender:
         """Records that this end has sent the stream's last frame, and tells the connection."""
         stream.local_ended = True
         self.finished += 1
-        self._on_end(stream)
+        if self.on_end is not None:
+            self.on_end(stream)
 
     def _encode_response_frames(self, template: ResponseTemplate) -> tuple[bytes, bytes, bytes, bytes]:
         """Encodes a response template as (header frame prefix, header block, trailer frame prefix, trailer block). The

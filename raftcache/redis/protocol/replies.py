@@ -102,10 +102,10 @@ def encode(value: object, protocol: int) -> bytes:
     if isinstance(value, dict):
         parts = [encode(each, protocol) for pair in value.items() for each in pair]
         return b"%" + b"%d\r\n" % len(value) + b"".join(parts) if protocol == 3 else array(parts)
-    if isinstance(value, RaftCacheError):
-        return b"-" + _line(error_text(value))
-    assert isinstance(value, CommandError), f"{type(value).__name__} is not a reply"
-    return b"-" + _line(str(value))
+    assert isinstance(value, (CommandError, RaftCacheError)), f"{type(value).__name__} is not a reply"
+    # The frames that have passed the error on as a value form a cycle with it, which would keep its client alive.
+    value.__traceback__ = value.__context__ = value.__cause__ = None
+    return b"-" + _line(error_text(value) if isinstance(value, RaftCacheError) else str(value))
 
 
 def format_double(number: float) -> bytes:

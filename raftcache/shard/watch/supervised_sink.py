@@ -15,7 +15,7 @@ class SupervisedSink:
 
     def __init__(self, sink: WatchSink, on_error: Callable[[Exception], None]) -> None:
         self._sink = sink
-        self._on_error = on_error
+        self._on_error: Callable[[Exception], None] | None = on_error
         self._failed = False
 
     def accepts_events(self) -> bool:
@@ -50,7 +50,9 @@ class SupervisedSink:
             self._sink.ended(error, "" if self._failed else position)
         except Exception as raised:  # noqa: BLE001 - the supervisor of sinks
             self._fail(raised)
+        self._on_error = None  # It refers to the watcher, which refers to this sink.
 
     def _fail(self, error: Exception) -> None:
         self._failed = True
-        self._on_error(error)
+        if self._on_error is not None:
+            self._on_error(error)

@@ -7,6 +7,6 @@ A *load* is a set of requests that are sent together. A *turn* is one iteration 
 - `rpcs`: the costliest loads of every gRPC method and every path of the admin port.
 - `metered_node`: a node process that measures its costliest turn.
 - `counted_node`: a metered node that also counts function calls.
-- `object_counts`: a node process that counts its objects.
+- `object_counts`: a node process that counts its objects and its garbage.
 - `measuring`: starts such a node, and returns what a load costs it.
 """

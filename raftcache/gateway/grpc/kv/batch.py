@@ -359,6 +359,7 @@ class BatchRunner:
     def stop(self) -> None:
         """Abandons all batches because the caller is gone. It drops unsubmitted operations, and ignores later replies."""
         self._stopped = True
+        self._on_complete = lambda batches: None  # Its owner refers to this runner, and must be freed.
         self._values_share.add(-self.unfinished_bytes)
         self._requests_share.add(-self._request_bytes - sum([each.batch.request_bytes for each in self._queued]))
         self.unfinished_bytes = self._request_bytes = 0

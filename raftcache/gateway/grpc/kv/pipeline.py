@@ -130,10 +130,8 @@ class PipelineStream:
 
     def cancel(self) -> None:
         self._subscription.close()
-        if not self._finished:
-            self._finished = True
-            self._closing = True
-            self._runner.stop()
+        self._finished = self._closing = True
+        self._runner.stop()
 
     def _start_batch(self, data: bytes, now_ns: int, done: list[Batch]) -> None:
         """Queues the operations of one `PipelineRequest`. A batch that is empty or refused as a whole goes to `done`."""

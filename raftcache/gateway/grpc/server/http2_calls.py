@@ -471,7 +471,13 @@ class StreamCall(Http2Call):
             self.finish(ErrorStatus(INTERNAL, BUG))
         else:
             if self.finished:
-                self._handler.cancel()
+                self._cancel_handler()
+
+    def _cancel_handler(self) -> None:
+        # The handler refers to this call, so neither would be freed if the call kept it.
+        handler, self._handler = self._handler, None
+        if handler is not None:
+            handler.cancel()
 
     def _count(self, difference: int) -> None:
         if self._signed_in:
@@ -617,5 +623,4 @@ class StreamCall(Http2Call):
         if not self.finished:
             super().end()
             self._count(-1)
-            if self._handler is not None:
-                self._handler.cancel()
+            self._cancel_handler()

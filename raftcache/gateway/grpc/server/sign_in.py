@@ -97,13 +97,15 @@ class RightsSubscription:
         self._permissions: Permissions | None = self._usable_permissions()
         """The client's permissions when the stream was opened or last told of a change."""
         self._on_change: Callable[[], None] | None = on_change
-        self._subscriber: Callable[[], None] = self._on_announced
-        authorizer.subscribe(self._subscriber)
+        subscriber = self._on_announced
+        self._subscriber: Callable[[], None] | None = subscriber
+        authorizer.subscribe(subscriber)
 
     def close(self) -> None:
         """Stops the calls of `on_change`. It may be called repeatedly."""
-        self._on_change = None
-        self._authorizer.unsubscribe(self._subscriber)
+        if self._subscriber is not None:
+            self._authorizer.unsubscribe(self._subscriber)
+        self._on_change = self._subscriber = None
 
     def is_waiting(self) -> bool:
         """Returns whether the client's rights are unknown for now, so that the stream must wait for `on_change`. That

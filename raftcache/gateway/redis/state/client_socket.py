@@ -35,6 +35,10 @@ class ClientSocket(asyncio.Protocol):
         """Whether the transport's write buffer has room. It fills when the client does not read its replies."""
         self.stopping = False
         """Whether the node is stopping, so that no command may block."""
+        self.quitting = False
+        """Whether the connection accepts no further command."""
+        self.sign_in_deadline_ns = 0
+        """The time at which the connection is closed unless its client has signed in, or 0 if it need not sign in."""
         self.lost = False
         """Whether the socket is closed and no further command will start. Later replies are dropped, because the memory
         limits no longer cover this connection.
@@ -99,3 +103,19 @@ class NoSocket(ClientSocket):
 
     def abort(self) -> None:
         """Does nothing: the commands end with errors instead."""
+
+
+class ClosedSocket(NoSocket):
+    """Takes the place of a connection that has ended. A connection and its parts refer to each other, so they would
+    otherwise wait for a full garbage collection. Timers and responses that still reach the client find this socket.
+    """
+
+    def __init__(self, connection: ClientSocket) -> None:
+        super().__init__(connection.login, connection.user)
+        self.hung_up = self.quitting = self.lost = True
+
+    def unparsed_bytes(self) -> int:
+        return 0
+
+    def quit(self) -> None:
+        """Does nothing."""

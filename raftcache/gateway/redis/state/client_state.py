@@ -192,6 +192,10 @@ class ClientState:
         self.replies = ReplyQueue()
         self._has_given_up = False
 
+    def detach(self, closed: ClientSocket) -> None:
+        """Replaces the connection by `closed`, once it has ended and no command runs. The client keeps no rights."""
+        self.connection, self.access = closed, ClientAccess(self.env, closed)
+
     def origin(self) -> Origin:
         """Returns the origin of requests for the selected database."""
         return self.access.origin_in(self.namespace)
