@@ -86,6 +86,9 @@ REFILLS: Final = 3
 USED_KEYS: Final = 3
 """A leader reports which keys the scripts of a client with CLIENT TRACKING have used (`ResultWithKeys`)."""
 
+MISSED_MESSAGES: Final = 3
+"""A node tells another that it has missed pub/sub messages, so that it disconnects their subscribers (`REPORT_MISSED`)."""
+
 NEWEST: int = 3
 """The highest level that this release supports. It is not `Final`, so that compiled tests can make up another."""
 FIRST_RELEASES: Final = {1: "0.5.0", 2: "0.6.0", 3: "0.7.0"}
