@@ -90,7 +90,8 @@ class PeerConnection(asyncio.Protocol):
         """An event that is set once the socket is closed and the owner's `on_closed` has run."""
         self.silent_rounds = 0
         """The housekeeping rounds since the peer's last byte. The owner increments it, and this class resets it."""
-        self._owner = owner
+        self._owner: ConnectionOwner | None = owner
+        """None once the socket is closed, so that an owner which refers to this connection is freed with it."""
         self._budget = budget
         self._deferred = False
         """Whether received frames wait for a later event-loop iteration. Reading pauses meanwhile."""
@@ -119,6 +120,7 @@ class PeerConnection(asyncio.Protocol):
             except RaftCacheError as error:
                 self.abort(error)
                 return
+        assert self._owner is not None
         self._owner.on_connected(self)
 
     def data_received(self, data: bytes) -> None:
@@ -141,7 +143,7 @@ class PeerConnection(asyncio.Protocol):
                     self._budget.defer(self._handle_deferred)
                     return
                 frame = parser.next_frame()
-                if frame is not None:
+                if frame is not None and self._owner is not None:
                     self._owner.on_frame(self, *frame)
         except (ProtocolError, UnsupportedVersion) as error:
             self.abort(error)
@@ -158,7 +160,10 @@ class PeerConnection(asyncio.Protocol):
         if self._error is None and isinstance(exc, OSError):
             self._error = exc
         self._transport = None
-        self._owner.on_closed(self, self._error)
+        owner, error = self._owner, self._error
+        self._owner = self._error = None  # The error's traceback may refer to this connection too.
+        if owner is not None:
+            owner.on_closed(self, error)
         self.closed.set()
 
     def pause_writing(self) -> None:
