@@ -318,7 +318,7 @@ class NodeProcess:
             disk_free=lambda: self._disk.free_bytes(data.path),
             cores=usable_cores(),
             cpu_ns=time.process_time_ns,
-            memory_free=self._memory.free_bytes,
+            memory_free=self._garbage_collector.free_bytes,
             fatal=telemetry.fatal,
             observer=telemetry.observer,
             tracer=telemetry.tracer,
