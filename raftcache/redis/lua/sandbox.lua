@@ -273,7 +273,7 @@ local IN_LUA = { redis = true } -- The libraries that are written in Lua here, a
 for _, name in ipairs({ "cjson", "cmsgpack", "bit", "struct" }) do
   shared[name], IN_LUA[name] = errors.positioned(name == "cjson" and cjson or library(name, errors, binary)), true
 end
-for name in ([[_VERSION assert coroutine error gcinfo getmetatable ipairs math next rawequal rawget rawset select
+for name in ([[_VERSION assert coroutine error gcinfo getmetatable ipairs math rawequal rawset select
   setmetatable string table tonumber tostring type]]):gmatch("%S+") do
   shared[name] = _G[name]
 end
@@ -358,21 +358,41 @@ local function refuse_change()
   error("Attempt to modify a readonly table", 2)
 end
 
--- Returns an empty table that looks its fields up in `index`. For `pairs` it has the keys of `listed`.
+-- Returns an empty table that looks its fields up in `index`. For `pairs`, `next` and `rawget` it has the keys of `listed`.
 local function read_only(index, listed)
   return setmetatable({}, { __index = index, __newindex = refuse_change, __metatable = false, listed = listed })
 end
 
 local metatable_of = debug.getmetatable
+-- Returns the metatable of a table that `read_only` has made, and nil for any other table.
+local function read_only_meta(value)
+  local meta = metatable_of(value)
+  if meta and rawget(meta, "__newindex") == refuse_change then return meta end
+end
+
+function shared.next(...)
+  local value, previous = ...
+  if type(value) ~= "table" then errors.raise(errors.bad_argument("next", 1, "table", ...)) end
+  local meta = read_only_meta(value)
+  if not meta then return next(value, previous) end
+  local key = next(meta.listed, previous)
+  if key == nil then return nil end
+  return key, value[key]
+end
+
 function shared.pairs(...)
   local value = ...
   if type(value) ~= "table" then errors.raise(errors.bad_argument("pairs", 1, "table", ...)) end
-  local meta = metatable_of(value)
-  if not meta or rawget(meta, "__newindex") ~= refuse_change then return next, value, nil end
-  return function(_, previous)
-    local key = next(meta.listed, previous)
-    return key, key and value[key]
-  end, value, nil
+  return read_only_meta(value) and shared.next or next, value, nil
+end
+
+function shared.rawget(...)
+  local value, key = ...
+  if type(value) ~= "table" then errors.raise(errors.bad_argument("rawget", 1, "table", ...)) end
+  local meta = read_only_meta(value)
+  if not meta or rawget(value, key) ~= nil then return rawget(value, key) end
+  if meta.listed[key] ~= nil then return value[key] end
+  return type(meta.__index) == "table" and rawget(meta.__index, key) or nil -- Such as KEYS, which only this run has.
 end
 
 local function noting_lines(functions)

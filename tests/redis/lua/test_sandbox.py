@@ -26,7 +26,8 @@ LOOP = "function() while true do end end"
 LIBRARIES = "_G redis string table math os coroutine cjson cmsgpack bit struct"
 # A script whose result stays the same as long as nothing in the sandbox has changed.
 PROBE = script(
-    f"local r = {{}} for name in ('{LIBRARIES}'):gmatch('%S+') do r[#r + 1] = type(next(_G[name])) .. type(_G[name].KEYS) end "
+    f"local r = {{}} for name in ('{LIBRARIES}'):gmatch('%S+') do local t = _G[name] "
+    "r[#r + 1] = type(rawget(t, 'x')) .. type(rawget(t, 1)) .. type(t.KEYS) end "
     "return {r, ('a'):rep(2), cjson.encode{0.25}, type(redis.call('get', KEYS[1])), ARGV, (pcall(function() return x end))}",
     "none",
 )
