@@ -11,7 +11,8 @@ changed.
 
 Rules of this file:
 - Deciding is synchronous. While nothing changes, it costs one comparison and, for a user with prefixes, one search.
-- While access control is off, everybody may do everything. Credentials are kept unchecked until it is switched on.
+- While access control is off, a client needs no credentials and may do everything. A password or token that it sends is
+  checked all the same, so that an open cluster does not pass for a protected one.
 - When in doubt, refuse: without a table, or with one that the catalog has not confirmed for too long.
 - After a pause of the process no client is ready, until the node has had a chance to learn what it has missed.
 - A refusal depends only on the request and the user's rights, never on what the cluster holds.
@@ -51,6 +52,7 @@ _NOT_SIGNED_IN: Final = (
     "access control is on, and the request has no credentials: provide a user and password, a token or a client "
     "certificate"
 )
+_NONE_NEEDED: Final = "; access control is off, so you can also connect without credentials"
 _WRONG_PASSWORD: Final = "the user name or the password is wrong"
 _WRONG_TOKEN: Final = "the token is incomplete, unknown or revoked"
 _WRONG_NODE_TOKEN: Final = (
@@ -120,6 +122,10 @@ class Authorizer:
         """A number that grows whenever the rights of any client may have changed."""
         self.state = TableState.CURRENT
         self.table = AuthTable()
+        self.awaits_users = False
+        """Whether access control is off and the users are yet to come, from joining a cluster or from a restore. No
+        keys are served meanwhile, and the check of credentials is put off.
+        """
         self._clock = clock
         self._verifier = verifier
         self._permissions: dict[str, Permissions] = {}
@@ -140,9 +146,12 @@ class Authorizer:
 
     # --- Following the table ------------------------------------------------------------------------------------------
 
-    def set_table(self, table: AuthTable, state: TableState = TableState.CURRENT) -> None:
-        """Checks all later requests against `table`. The call is cheap if neither argument has changed."""
-        if table is self.table and state is self.state:
+    def set_table(
+        self, table: AuthTable, state: TableState = TableState.CURRENT, *, awaits_users: bool = False
+    ) -> None:
+        """Checks all later requests against `table`. The call is cheap if no argument has changed."""
+        awaits_users = awaits_users and not (table.enabled or self.always_enabled)
+        if table is self.table and state is self.state and awaits_users == self.awaits_users:
             return
         if table is not self.table:
             users = table.users
@@ -151,7 +160,7 @@ class Authorizer:
         enabled = table.enabled or self.always_enabled or state is TableState.MISSING
         self._permissions = self._permissions_unchanged_by(table) if enabled == self.enabled else {}
         self._permissions_by_roles = {}
-        self.table, self.state, self.enabled = table, state, enabled
+        self.table, self.state, self.enabled, self.awaits_users = table, state, enabled, awaits_users
         self.generation += 1
 
     def _permissions_unchanged_by(self, table: AuthTable) -> dict[str, Permissions]:
@@ -309,8 +318,9 @@ class Authorizer:
         """Checks the credentials against the current table, and stores the outcome in `login`."""
         login.generation, login.permissions, login.unverified = self.generation, None, False
         secret = login.secret
-        if not self.enabled:
-            login.permissions = self._claimed_permissions(login)
+        if not self.enabled and not self._has_secret_to_check(login):
+            name = "" if secret else self._user_of_certificate(login)
+            login.permissions = self._permissions_of(name) if name else _ANONYMOUS_PERMISSIONS
         elif secret and self._is_node_secret(login):
             login.permissions = _NODE_ADMIN_PERMISSIONS
             self._audit_sign_in(login, "node secret", "ok", "")
@@ -326,6 +336,14 @@ class Authorizer:
             self._admit(login, "certificate", name, "")
         else:
             login.refusal = _NOT_SIGNED_IN
+
+    def _has_secret_to_check(self, login: Login) -> bool:
+        """Returns whether the client's password or token must be checked although access control is off."""
+        if self.awaits_users:
+            return False
+        if login.nopass and login.user not in self.table.users and not login.matched_hash:
+            return login.password_removed or login.secret.startswith(TOKEN_PREFIX)
+        return bool(login.user or login.secret)
 
     def _is_node_secret(self, login: Login) -> bool:
         return any(digests_match(login.secret_digest, digest) for digest in self.node_secret_digests)
@@ -379,28 +397,23 @@ class Authorizer:
                 return self._users_by_certificate[name]
         return ""
 
-    def _claimed_permissions(self, login: Login) -> Permissions:
-        """Returns the unrestricted permissions that a client has while access control is off. They carry the id of the
-        user that the client claims to be, so that it still owns its sessions and leases when access control is switched
-        on.
+    def _permissions_of(self, name: str) -> Permissions:
+        """Returns the permissions of the user `name`. While access control is off they are unrestricted, but carry the
+        user's id, so that it still owns its sessions and leases when access control is switched on.
         """
-        token = self.table.tokens.get(login.token_id)
-        name = token.user if token is not None else login.user or self._user_of_certificate(login)
-        if name not in self.table.users:
-            return _ANONYMOUS_PERMISSIONS
         if name not in self._permissions:
-            self._permissions[name] = Permissions(name, self.table.users[name].id, BUILTIN_ROLES[ADMIN_ROLE])
+            user = self.table.users[name]
+            like = self._permissions_by_roles.get(user.roles)
+            if like is not None:
+                rights = like.rights
+            else:
+                rights = self.table.rights_of(user) if self.enabled else BUILTIN_ROLES[ADMIN_ROLE]
+            self._permissions[name] = self._permissions_by_roles[user.roles] = Permissions(name, user.id, rights, like)
         return self._permissions[name]
 
     def _admit(self, login: Login, method: str, name: str, detail: str) -> None:
         """Gives `login` the permissions of the user `name`, and audits the sign-in."""
-        if name not in self._permissions:
-            user = self.table.users[name]
-            like = self._permissions_by_roles.get(user.roles)
-            merged = Permissions(name, user.id, self.table.rights_of(user) if like is None else like.rights, like)
-            self._permissions[name] = merged
-            self._permissions_by_roles[user.roles] = merged
-        login.permissions = self._permissions[name]
+        login.permissions = self._permissions_of(name)
         self._audit_sign_in(login, method, "ok", detail)
 
     def _reject(self, login: Login, method: str, refusal: str) -> None:
@@ -442,7 +455,7 @@ class Authorizer:
             action=action,
             result=Unauthenticated.reason,
         )
-        return Unauthenticated(login.refusal)
+        return Unauthenticated(login.refusal if self.enabled else login.refusal + _NONE_NEEDED)
 
     def _table_unusable(self) -> Unavailable:
         """Returns the error for a request that cannot be checked, because the table is not `CURRENT`."""

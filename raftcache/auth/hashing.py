@@ -71,6 +71,11 @@ def matching_hash(password: bytes, hashes: tuple[str, ...]) -> str:
     return ""
 
 
+def password_id(password_hash: str) -> str:
+    """Returns a short name for a stored password hash. Because of the hash's salt, it reveals nothing of the password."""
+    return hashlib.sha256(password_hash.encode()).hexdigest()[:16]
+
+
 def new_token(token_id: str = "") -> bytes:
     """Returns a new API token, `rct_<id>_<secret>`. The id is public and names the token; it is random unless given."""
     return TOKEN_PREFIX + f"{token_id or secrets.token_hex(6)}_{secrets.token_hex(32)}".encode()

@@ -15,7 +15,13 @@ class Login:
     """
 
     def __init__(
-        self, address: str, *, user: str = "", secret: bytes = b"", certificate_names: tuple[str, ...] = ()
+        self,
+        address: str,
+        *,
+        user: str = "",
+        secret: bytes = b"",
+        certificate_names: tuple[str, ...] = (),
+        nopass: bool = False,
     ) -> None:
         self.address = address
         """The client's socket address as `host:port`, for the audit log and for slowing down guessing."""
@@ -31,6 +37,10 @@ class Login:
         """The public id inside `secret`, or "" if that does not have the form of a token."""
         self.certificate_names = certificate_names
         """The names in the client's verified certificate. They count only if the client gave no user and no secret."""
+        self.nopass = nopass
+        """Whether any password will do while access control is off and `user` does not exist. Redis treats its user
+        `default` so, if a client names it.
+        """
 
         # Only the `Authorizer` reads and writes the following fields.
         self.generation = -1

@@ -7,6 +7,7 @@ Rules of this file:
 - The cluster's own users stay as they are, with their ids. The operator who restores is one of them, and so stays
   signed in.
 - No user and no token gains a right because two names are equal.
+- A saved login is not restored without the password that made it.
 """
 
 import json
@@ -77,12 +78,18 @@ def merge_saved_table(own: AuthTable, saved: AuthTable, *, always_enabled: bool)
     users = {name: replace(user, id=UserId(user.id + offset)) for name, user in saved.users.items()}
     common_users = users.keys() & own.users.keys()
     changed = {name for name in common_users if set(users[name].roles) != set(own.users[name].roles)}
+    removed = {name: set(users[name].password_hashes) - set(own.users[name].password_hashes) for name in common_users}
+    tokens = {
+        token_id: token
+        for token_id, token in saved.tokens.items()
+        if token.user not in changed and token.outlives(removed.get(token.user, set()))
+    }
     merged = AuthTable(
         enabled=saved.enabled,
         next_user_id=saved.next_user_id + offset,
         users=users | own.users,
         roles=saved.roles | own.roles,
-        tokens={token_id: token for token_id, token in saved.tokens.items() if token.user not in changed} | own.tokens,
+        tokens=tokens | own.tokens,
     )
     if merged.next_user_id > NODE_ADMIN or len(merged.encode()) > TABLE_BYTES_MAX:
         raise PreconditionFailed(f"the backup and this cluster together have too many users. {_ADVICE}")
@@ -96,6 +103,8 @@ def merge_saved_table(own: AuthTable, saved: AuthTable, *, always_enabled: bool)
         messages.append(
             f"these users have different roles in this cluster, so their saved tokens are not restored: {_listed(lost)}"
         )
+    if ended := {token.user for token_id, token in saved.tokens.items() if token_id not in merged.tokens} - changed:
+        messages.append(f"the tokens made with the saved passwords of these users are not restored: {_listed(ended)}")
     return merged, messages
 
 

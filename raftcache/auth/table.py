@@ -8,11 +8,15 @@ Rules of this file:
   a lost response. Hashes, ids of tokens and times are therefore passed in.
 - The name of a user may be used again, but the id never. Sessions and leases belong to ids.
 - While access control is on, some administrator can always sign in.
+- A token that stands for a login ends with the password that made it (`Token.outlives`).
 """
 
 from dataclasses import dataclass, field, replace
 from typing import Final
 
+from msgspec import UNSET, UnsetType
+
+from raftcache.auth.hashing import password_id
 from raftcache.auth.roles import ADMIN_ROLE, BUILTIN_ROLES, NAME_LENGTH_MAX, Role, check_name
 from raftcache.errors import InvalidRequest, PreconditionFailed
 from raftcache.formats.struct_format import JsonFormat
@@ -28,6 +32,10 @@ ROLES_PER_USER_MAX: Final = 32
 """The most roles that one user may have. It bounds the time to merge a user's rights."""
 TEXT_LENGTH_MAX: Final = 256
 """The most characters in the description of a token, and in the name that a user's certificate carries."""
+LOGIN_DESCRIPTION: Final = "raftcache auth login on "
+"""How the description begins of every token that `raftcache auth login` asks for."""
+_BOUND_DESCRIPTION: Final = "(ends with a password) "
+"""Marks any other token that ends with a password, where the feature level does not allow `Token.password_id`."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -54,6 +62,30 @@ class Token:
     expires_ms: int
     """From when the token is refused, in milliseconds since 1970 by the clock of the node that checks it."""
     description: str = ""
+    password_id: str | UnsetType = UNSET
+    """The `password_id` of the password whose removal ends the token. It is unset, and takes no space, for a service
+    token and below the feature level `PASSWORD_BOUND_TOKENS`.
+    """
+
+    @property
+    def ends_with_password(self) -> bool:
+        """Whether the token stands for a login by password, as opposed to a service token."""
+        return bool(self.password_id) or self.description.startswith((LOGIN_DESCRIPTION, _BOUND_DESCRIPTION))
+
+    def outlives(self, removed_hashes: set[str]) -> bool:
+        """Returns whether the token stays valid when its user loses the passwords with these hashes. A login whose
+        password is not recorded may have been made with any of them.
+        """
+        if self.password_id is not UNSET:
+            return self.password_id not in map(password_id, removed_hashes)
+        return not (removed_hashes and self.ends_with_password)
+
+    def bound_to_any_password(self) -> "Token":
+        """Returns the token without a `password_id`, but such that it ends when its user loses any password."""
+        token = replace(self, password_id=UNSET)
+        if token.ends_with_password:
+            return token
+        return replace(token, description=(_BOUND_DESCRIPTION + self.description)[:TEXT_LENGTH_MAX])
 
 
 @dataclass(slots=True, frozen=True)
@@ -147,12 +179,22 @@ class AuthTable:
         return replace(self, next_user_id=self.next_user_id + 1)._with_user(name, user)
 
     def with_changed_user(self, name: str, user: User) -> "AuthTable":
-        """Returns the table with the roles, passwords and certificate name of `user` given to the existing user `name`.
+        """Returns the table with the roles, passwords and certificate name of `user` given to the existing user `name`,
+        and without the tokens that end with a password that it loses.
 
         Raises: `InvalidRequest` for too many roles; `PreconditionFailed` if the user or a role does not exist, if it
         would have too many passwords, or if no administrator would be left.
         """
-        return self._with_user(name, replace(user, id=self.user(name).id))
+        old = self.user(name)
+        removed = set(old.password_hashes) - set(user.password_hashes)
+        tokens = {key: token for key, token in self.tokens.items() if token.user != name or token.outlives(removed)}
+        table = self if len(tokens) == len(self.tokens) else replace(self, tokens=tokens)
+        return table._with_user(name, replace(user, id=old.id))
+
+    def without_password_ids(self) -> "AuthTable":
+        """Returns the table in the form that a cluster below the feature level `PASSWORD_BOUND_TOKENS` may store."""
+        bound = {key: token.bound_to_any_password() for key, token in self.tokens.items() if token.password_id}
+        return replace(self, tokens=self.tokens | bound)
 
     def _with_user(self, name: str, user: User) -> "AuthTable":
         """Validates `user`, and returns the table with it stored under `name`."""

@@ -1,8 +1,8 @@
 """`raftcache auth login`, `logout` and `profile`: save a cluster with credentials, so that later commands need no options.
 
 Rules of this file:
-- A password is exchanged for a token that expires, and only the token is saved. The exception is a cluster whose access
-  control is off: it checks no password, so it must not hand out a token for one.
+- A password is exchanged for a token that expires, and only the token is saved. The exception is a node that
+  cannot check the password yet, such as one that waits for a restore.
 - A token that `login` has created is revoked when its profile forgets it. One that the user supplied is not, because
   others may use it.
 """
@@ -17,6 +17,7 @@ import click
 
 from raftcache.admin.v1 import auth_pb2
 from raftcache.auth.hashing import new_token
+from raftcache.auth.table import LOGIN_DESCRIPTION
 from raftcache.cli.terminal import table
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.exits import CliError, ExitCode
@@ -123,6 +124,8 @@ def _sign_in(target: Target, lifetime_ms: int) -> Profile:
     credentials = target.credentials
     with AdminClient(target) as admin:
         me = admin.call_with_retries(auth_pb2.WhoAmIRequest())
+        if not me.enabled:
+            note("access control is off, so the cluster also serves clients without credentials")
         profile = Profile(
             endpoints=list(target.endpoints),
             namespace=target.namespace,
@@ -138,17 +141,15 @@ def _sign_in(target: Target, lifetime_ms: int) -> Profile:
             )
         if me.method == "password":
             # With a secret that is drawn here, a repeated call creates no second token.
-            description = f"raftcache auth login on {socket.gethostname()}"[:256]
+            description = f"{LOGIN_DESCRIPTION}{socket.gethostname()}"[:256]
             request = auth_pb2.CreateTokenRequest(lifetime_ms=lifetime_ms, description=description, secret=new_token())
             token = admin.call_with_retries(request).token
             return replace(profile, token=request.secret.decode(), token_id=token.id, expires_ms=token.expires_ms)
-    if not me.enabled:
-        note("access control is off, so the cluster did not check your credentials")
-        if credentials.password:
-            note(
-                f"your password is stored in {profiles_path()}; once access control is enabled, run `raftcache auth login` to replace it with a token"
-            )
-            return replace(profile, password=_text_of(credentials.password))
+    if not me.method and credentials.password:
+        note(
+            f"the node has not checked your password, so it is stored in {profiles_path()}; run `raftcache auth login` later to replace it with a token"
+        )
+        return replace(profile, password=_text_of(credentials.password))
     return replace(profile, token=_text_of(credentials.token or credentials.password), expires_ms=me.token.expires_ms)
 
 

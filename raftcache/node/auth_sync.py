@@ -194,7 +194,7 @@ class AuthSync:
                 state = TableState.MISSING
             else:
                 state = TableState.NO_CLUSTER if authorizer.always_enabled else TableState.CURRENT
-            authorizer.set_table(authorizer.table, state)
+            authorizer.set_table(authorizer.table, state, awaits_users=state is TableState.CURRENT)
             return
         table = node.engine.metadata.auth
         is_new_member = self._confirmed_ns is None and not self._was_member_at_start
@@ -202,4 +202,5 @@ class AuthSync:
         if is_new_member or not (table.enabled or authorizer.always_enabled):
             self._confirmed_ns = now_ns
         is_current = self._confirmed_ns is not None and now_ns - self._confirmed_ns <= self._grace_ns
-        authorizer.set_table(table, TableState.CURRENT if is_current else TableState.EXPIRED)
+        awaits_users = not table.users and node.engine.metadata.restoring
+        authorizer.set_table(table, TableState.CURRENT if is_current else TableState.EXPIRED, awaits_users=awaits_users)

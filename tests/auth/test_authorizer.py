@@ -194,15 +194,21 @@ def test_token_ends_at_its_expiry(lifetimes_ms: tuple[int, int]) -> None:
     assert 2 == len(heard)
 
 
-def test_credentials_are_kept_unchecked_until_access_control_is_on() -> None:
-    """Everybody may do everything before, under the id of the user that it claims to be."""
+def test_credentials_are_checked_while_access_control_is_off() -> None:
+    """Right ones may do everything under their user's id, and so may none, but wrong ones are rejected."""
     bench = AuthBench(enabled=False)
     bench.add_user("ada")
     logins = [Login(ADDRESS, user="ada", secret=each) for each in (password_of("ada"), b"wrong")] + [Login(ADDRESS)]
-    assert [(True, 2), (True, 2), (True, 0)] == [
-        (each.all_keys, each.user_id) for each in (bench.authorizer.permissions(login, "test") for login in logins)
+    assert ["ada", "UNAUTHENTICATED", ""] == [outcome(bench, login) for login in logins]
+    assert [(True, 2), (True, 0)] == [
+        (each.all_keys, each.user_id) for each in (bench.authorizer.permissions(login, "test") for login in logins[::2])
     ]
-    assert (0, []) == (bench.scheduler.hashed, bench.audit_lines)
+    assert "ada" == outcome(bench, Login(ADDRESS, secret=bench.tokens["ada"]))
+    for wrong in (
+        Login(ADDRESS, secret=new_token()),
+        *(Login(ADDRESS, user=name, secret=b"a") for name in ("b", "default")),
+    ):
+        assert "UNAUTHENTICATED" == outcome(bench, wrong)
     bench.change(lambda table: table.with_enabled(True))
     assert ["ada", "UNAUTHENTICATED", "UNAUTHENTICATED"] == [outcome(bench, login) for login in logins]
     assert not bench.authorizer.permissions(logins[0], "test").all_keys

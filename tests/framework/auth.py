@@ -79,6 +79,11 @@ class AuthBench:
         self.authorizer.set_table(change(self.authorizer.table), self.authorizer.state)
         self.authorizer.tick()
 
+    def await_users(self) -> None:
+        """Switches access control off, and puts off the check of credentials until the next `change`."""
+        self.authorizer.set_table(self.authorizer.table.with_enabled(False), awaits_users=True)
+        self.authorizer.tick()
+
     def add_user(self, name: str, *roles: str | Role, expires_ms: int = FAR_FUTURE_MS) -> Login:
         """Adds a user with a password, a token and the given roles, and returns a login by that token."""
         hashed, token = cheap_hash(password_of(name)), new_token()

@@ -231,16 +231,14 @@ class WhoAmIResponse(_message.Message):
     RIGHTS_FIELD_NUMBER: _builtins.int
     TOKEN_FIELD_NUMBER: _builtins.int
     enabled: _builtins.bool
-    """True if the node enforces access control. If false, all callers have all permissions, and `user` is the unverified
-    name that the caller provided.
-    """
+    """True if the node enforces access control. If false, callers need no credentials and have all permissions."""
     user: _builtins.str
     """The caller's user name, or empty if there is none. It is `(node admin)` if the caller authenticated with one of the
     node's own secrets, such as its admin token.
     """
     method: _builtins.str
     """How the caller authenticated: `password`, `token`, `certificate` or `node secret`. Empty if access control is
-    disabled.
+    disabled and the node has checked no credentials.
     """
     @_builtins.property
     def roles(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -689,7 +687,7 @@ Global___ChangeUserResponse: _TypeAlias = ChangeUserResponse  # noqa: Y015
 
 @_typing.final
 class ChangePasswordRequest(_message.Message):
-    """A request to change a user's passwords. The user's API tokens remain valid."""
+    """A request to change a user's passwords. The logins made with a password end with it, and service tokens remain valid."""
 
     DESCRIPTOR: _descriptor.Descriptor
     _response_type: ChangePasswordResponse
@@ -1195,7 +1193,10 @@ Global___Token: _TypeAlias = Token  # noqa: Y015
 
 @_typing.final
 class CreateTokenRequest(_message.Message):
-    """A request to create an API token. A token has the same permissions as the user who owns it."""
+    """A request to create an API token. A token has the same permissions as the user who owns it. A token that callers
+    create for themselves ends with the password that their login came from, unless an administrator sends the password
+    itself with this call.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
     _response_type: CreateTokenResponse

@@ -24,8 +24,8 @@ from raftcache.cli.toolkit.output import (
 def auth() -> None:
     """Log in, and manage users, roles and tokens.
 
-    While access control is disabled, all requests are allowed and any credentials are accepted. To avoid errors, first
-    add the users and give the clients their passwords, and then enable access control.
+    While access control is disabled, clients need no credentials, but wrong ones are rejected. To avoid errors, first
+    add the users, then give the clients their passwords, and then enable access control.
 
     \b
     raftcache auth user add ada --role admin
@@ -41,7 +41,7 @@ def auth() -> None:
 def enable(force: bool, target: Target, output: str) -> None:
     """Enable access control, so that clients must authenticate.
 
-    Connections that are already open are checked against the credentials that they sent earlier. Run the command as an
+    Connections that are already open keep the user that they authenticated as, if any. Run the command as an
     administrator, which proves that you will not be locked out. The command succeeds only if every node confirms that
     it checks credentials.
 
@@ -126,7 +126,7 @@ def whoami(target: Target, output: str) -> None:
     """
     me = fetch(target, auth_pb2.WhoAmIRequest())
     if not me.enabled:
-        text = "access control is off: credentials are not checked, and all requests are allowed"
+        text = "access control is off: clients need no credentials, and all requests are allowed"
     else:
         method = f"token {me.token.id}, until {format_timestamp(me.token.expires_ms)}" if me.token.id else me.method
         roles = f"; roles: {', '.join(me.roles)}" if me.roles else ""

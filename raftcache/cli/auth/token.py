@@ -44,7 +44,8 @@ def create(user: str, expires: int | None, description: str, target: Target, out
     """Create a token and print it once.
 
     The token belongs to you unless you specify a user. If you are not an administrator, you must authenticate with a
-    password or a certificate, and the token can be valid for at most 90 days.
+    password or a certificate, and the token can be valid for at most 90 days. A token for yourself ends with the
+    password that you logged in with, unless you are an administrator and give this command the password itself.
 
     \b
     raftcache auth token create web --description 'shop on web-1' > web.token

@@ -97,9 +97,9 @@ def password(
 ) -> None:
     """Change the password of a user, by default your own.
 
-    The old password stops working immediately, even on open connections. Tokens remain valid. To change a password
-    without causing errors, add the new password, update all clients, and then remove the old password. If you are not
-    an administrator, you must enter your current password.
+    The old password stops working immediately, and so do the connections and logins made with it. Service tokens that
+    an administrator created remain valid. To change a password without causing errors, add the new password, update all
+    clients, and then remove the old password. If you are not an administrator, you must enter your current password.
 
     \b
     raftcache auth user password

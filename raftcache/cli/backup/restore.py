@@ -17,6 +17,7 @@ from functools import partial
 from raftcache.admin.v1 import admin_pb2
 from raftcache.auth.table import AuthTable
 from raftcache.catalog.settings import DEFAULTS
+from raftcache.cli.auth.calls import without_unknown_credentials
 from raftcache.cli.backup.loader import THREADS, RecordLoader, ShardRecords, require_feature_level
 from raftcache.cli.backup.restore_space import RestoreDestination, require_room
 from raftcache.cli.toolkit.admin_client import AdminClient
@@ -100,7 +101,9 @@ def restore_backup(
 
     Raises: `CliError`, `RaftCacheError`, `ArchiveError`.
     """
-    with AdminClient(target) as admin, _explain_refusals():
+    # The credentials may be those of an administrator in the backup, whom the cluster does not know yet.
+    first = without_unknown_credentials(target)
+    with AdminClient(first) as admin, _explain_refusals():
         status = admin.cluster()
         require_feature_level(status, "a restore")
         manifest = complete_manifest(archive)
@@ -125,7 +128,16 @@ def restore_backup(
             auth_table=auth.encode(),
             libraries=manifest.libraries.encode(),
         )
-        begun = admin.call_with_retries(begin)
+        try:
+            begun = admin.call_with_retries(begin)
+        except Unauthenticated:
+            if first is target:
+                raise
+            # An attempt whose response was lost has switched access control on.
+            with AdminClient(target, status.cluster) as signed_in:
+                begun = signed_in.call_with_retries(begin)
+    target = target if begun.access_control else first
+    with AdminClient(target, status.cluster) as admin, _explain_refusals():
         for message in begun.notes:
             note(message)
         if auth.enabled and auth.users:

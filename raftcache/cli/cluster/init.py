@@ -9,6 +9,7 @@ import click
 from raftcache.admin.v1 import admin_pb2, auth_pb2
 from raftcache.auth.roles import check_name
 from raftcache.catalog.settings import parse_replica_count
+from raftcache.cli.auth.calls import without_unknown_credentials
 from raftcache.cli.cluster.status_view import serving_shards
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.endpoints import check_address
@@ -118,7 +119,7 @@ def init(
     if existing is not None:
         _report_existing(existing, request, output)
         return
-    with AdminClient(as_admin) as admin:
+    with AdminClient(as_admin if request.admin else without_unknown_credentials(one)) as admin:
         cluster = _await_leaders(admin)
     _report_created(identity, cluster, request, output)
 

@@ -44,7 +44,7 @@ from raftcache.errors import (
     UnsupportedVersion,
     WrongShard,
 )
-from raftcache.formats.feature_level import RECORD_LOADS
+from raftcache.formats.feature_level import PASSWORD_BOUND_TOKENS, RECORD_LOADS
 from raftcache.model.ids import CATALOG_SHARD, NodeId, ShardId
 from raftcache.node.admin.peer_client import POLL_SECONDS, PeerClient, wait_for_callback
 from raftcache.node.node import Node
@@ -225,7 +225,8 @@ class BackupAdmin:
 
         def begin(metadata: ClusterMetadata) -> ClusterMetadata:
             if metadata.restore_job is None or metadata.restore_job.spec == RESTORE_AWAITED:
-                merged, notes[:] = merge_saved_table(metadata.auth, auth, always_enabled=always_enabled)
+                saved = auth if metadata.feature_level >= PASSWORD_BOUND_TOKENS else auth.without_password_ids()
+                merged, notes[:] = merge_saved_table(metadata.auth, saved, always_enabled=always_enabled)
                 restored = restored_libraries(libraries, saved=auth, own=metadata.auth, merged=merged)
                 if left_out := len(libraries) - len(restored):
                     notes.append(f"function libraries of users who were not restored are left out: {left_out}")

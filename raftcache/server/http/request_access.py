@@ -65,7 +65,7 @@ class RequestAccess:
             response = self._refusal(request, error)
         if connection_of(request).from_supervisor:
             verdict = "granted" if await self.may_monitor(request) else "denied"
-            response.headers[ACCESS_HEADER] = verdict if self._authorizer.enabled else "off"
+            response.headers[ACCESS_HEADER] = verdict if self._authorizer.enabled or verdict == "denied" else "off"
         return response
 
     async def may_monitor(self, request: web.Request) -> bool:
@@ -94,7 +94,7 @@ class RequestAccess:
 
     async def sign_in(self, request: web.Request) -> web.Response:
         """Begins a console session with the credentials in the Authorization header, and sets its cookie. It does
-        nothing while access control is off, because `admit` has then not checked the credentials.
+        nothing while access control is off, because the console then needs no credentials.
         """
         if not request.headers.get(hdrs.AUTHORIZATION):
             return web.json_response({"error": "send the credentials in the Authorization header"}, status=400)

@@ -152,7 +152,7 @@ def test_password_is_rotated_with_two_at_a_time(one: AuthCluster) -> None:
 def test_token_or_certificate_yields_no_password(one: AuthCluster) -> None:
     """Their holder must give the current password, whose guesses are audited; the call can then be repeated."""
     one.call("ChangeUser", ROOT, name="ada", certificate_name="ada.example")
-    token = by_token(one.call("CreateToken", by_password("ada")).secret)
+    token = by_token(one.call("CreateToken", ROOT, user="ada").secret)
     for login in (token, Login(ADDRESS, certificate_names=("ada.example",))):
         for current in (b"", b"a wrong guess", token.secret):
             with pytest.raises(PermissionDenied, match="current"):
@@ -251,11 +251,12 @@ def test_enable_refuses_to_lock_its_caller_out(monkeypatch: pytest.MonkeyPatch) 
     cluster.add_user("root", "admin")
     for login, why in (
         (ANONYMOUS, "no credentials"),
-        (by_password("root", b"mistyped password"), "password is wrong"),
         (cluster.add_user("ada", "operator"), "ada does not have the role admin"),
     ):
         with pytest.raises(PreconditionFailed, match=f"lock yourself out: .*{why}"):
             cluster.call("EnableAuth", login)
+    with pytest.raises(Unauthenticated, match="password is wrong"):
+        cluster.call("EnableAuth", by_password("root", b"mistyped password"))
     for login, force in ((ROOT, False), (by_token(NODE_SECRET), False), (ANONYMOUS, True)):
         assert cluster.call("EnableAuth", login, force=force).change.changed
         cluster.call("DisableAuth", ROOT)

@@ -241,7 +241,7 @@ def _change_message(change: AuthChange) -> auth_pb2.AuthChange:
 
 def _token_message(token_id: str, token: Token) -> auth_pb2.Token:
     """Converts what is stored of a token, except its hash, into its protobuf message."""
-    return to_message(auth_pb2.Token, token, omit=("digest",), id=token_id)
+    return to_message(auth_pb2.Token, token, omit=("digest", "password_id"), id=token_id)
 
 
 def _rights_message(role: Role) -> auth_pb2.Rights:

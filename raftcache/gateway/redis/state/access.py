@@ -15,7 +15,7 @@ from typing import Final
 
 from raftcache.auth.audit import AuditKind
 from raftcache.auth.authorizer import DEFAULT_USER, Authorizer
-from raftcache.auth.hashing import SECRET_BYTES_MAX
+from raftcache.auth.hashing import SECRET_BYTES_MAX, TOKEN_PREFIX
 from raftcache.auth.login import Login
 from raftcache.auth.permissions import Permissions
 from raftcache.auth.roles import NAME_LENGTH_MAX, Privilege, Role
@@ -42,6 +42,10 @@ RETRY_SECONDS: Final = 0.1
 """How long a connection waits before it retries a password check that the node was unable to run."""
 
 _WRONGPASS: Final = "WRONGPASS invalid username-password pair or user is disabled."
+_NO_PASSWORD: Final = (
+    "ERR AUTH <password> called without any password configured for the default user. Are you sure your configuration "
+    "is correct?"
+)
 _NOBODY: Final[Permissions] = Permissions("", NO_USER, Role())
 _PRIVILEGES: Final = {RequiredRight.SCRIPTS: Privilege.SCRIPTS, RequiredRight.OPERATE: Privilege.OPERATE}
 """The rights that are simply a privilege, besides that of an administrator."""
@@ -93,7 +97,7 @@ class ClientAccess:
         """The `Authorizer.generation` at the last `refresh`, or -1 if the client has given other credentials since."""
         self._adopted_ns = 0
         self._unchecked = False
-        """Whether `permissions` were fetched while access control was off, so that the login was not checked."""
+        """Whether `permissions` were fetched while access control was off, so that they allow everything."""
         self._key_rights: dict[str, KeyRights] = {}
         """The cached rights in the databases that the client has used with its current `permissions`."""
         self._origins: dict[str, Origin] = {}
@@ -140,7 +144,7 @@ class ClientAccess:
     def _load_permissions(self) -> None:
         """Sets `signed_in`, `usable`, `revoked` and `permissions`. The login must need no further password check."""
         authorizer, login = self._authorizer, self._connection.login
-        had_proved_identity = self.signed_in and not self._unchecked
+        had_proved_identity = self.signed_in and (bool(login.secret) or not self._unchecked)
         self.signed_in = self.usable = authorizer.is_signed_in(login)
         if not self.signed_in:
             self.revoked = self.revoked or had_proved_identity
@@ -156,15 +160,16 @@ class ClientAccess:
         """Checks the client's commands against `permissions` from now on."""
         self.permissions, self._key_rights = permissions, {}
         self._adopted_ns = self._env.clock.monotonic_ns()
-        self._unchecked = not self._authorizer.enabled
+        self._unchecked = not self._authorizer.enabled and permissions is not _NOBODY
 
-    def sign_in(self, user: bytes, secret: bytes, done: OnSignedIn) -> None:
-        """Checks a user name with a password or token, and makes them the client's credentials if they are valid or
-        access control is off. A failure changes nothing. `done` is called once, possibly before this returns.
+    def sign_in(self, user: bytes | None, secret: bytes, done: OnSignedIn) -> None:
+        """Checks a user name with a password or token, and makes them the client's credentials if they are valid. A
+        `user` of None means `default`. A failure changes nothing. `done` is called once, possibly before this returns.
         """
         # What is cut off here is too long to be valid, and so is the rest.
-        name = user[: NAME_LENGTH_MAX + 1].decode("utf-8", "replace")
-        login = Login(self._connection.address, user=name, secret=secret[: SECRET_BYTES_MAX + 1])
+        name = DEFAULT_USER if user is None else user[: NAME_LENGTH_MAX + 1].decode("utf-8", "replace")
+        nopass = user is not None and name == DEFAULT_USER
+        login = Login(self._connection.address, user=name, secret=secret[: SECRET_BYTES_MAX + 1], nopass=nopass)
         calls = self._connection.user.calls
 
         def finish(error: CommandError | RaftCacheError | None) -> None:
@@ -183,7 +188,7 @@ class ClientAccess:
         if self._on_signed_in is None:
             return
         authorizer = self._authorizer
-        must_wait = authorizer.needs_table(login) and not authorizer.is_signed_in(login)
+        must_wait = authorizer.awaits_users or (authorizer.needs_table(login) and not authorizer.is_signed_in(login))
         if must_wait and self._env.clock.monotonic_ns() < deadline_ns:
             self._env.loop.call_later(RETRY_SECONDS, partial(self._check_credentials, login, deadline_ns))
         else:
@@ -195,11 +200,17 @@ class ClientAccess:
         self._on_signed_in = None
         if done is None:
             return
-        if authorizer.is_signed_in(login):
+        if authorizer.awaits_users:
+            done(Unavailable("this node has no users yet, so it cannot check the password"))
+        elif authorizer.is_signed_in(login):
             self._use(login)
             done(None)
         elif authorizer.is_ready(login) and not authorizer.needs_table(login):
-            done(CommandError(_WRONGPASS))
+            has_no_password = login.user == DEFAULT_USER and not (
+                authorizer.enabled or login.user in authorizer.table.users
+            )
+            is_token = login.secret.startswith(TOKEN_PREFIX)
+            done(CommandError(_NO_PASSWORD if has_no_password and not is_token else _WRONGPASS))
         else:
             done(Unavailable("this node cannot check the password at the moment"))
 

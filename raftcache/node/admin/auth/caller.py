@@ -10,7 +10,7 @@ from raftcache.auth.permissions import Permissions
 from raftcache.auth.roles import Privilege
 from raftcache.catalog.jobs import JobOrigin
 from raftcache.errors import PermissionDenied
-from raftcache.model.ids import NODE_ADMIN
+from raftcache.model.ids import NO_USER, NODE_ADMIN
 from raftcache.shard.reconcile.change_queue import ADMINISTRATORS, user_author
 from raftcache.shard.rpc.messages import ChangeAuthor
 
@@ -50,15 +50,16 @@ class AdminCaller:
 
     @property
     def verified_user(self) -> str:
-        """The name of the client's user, or "" while access control is off and anybody could claim any name."""
+        """The name of the client's user, or "" while access control is off and anybody could have added that user."""
         return self.authorizer.user_name(self.login) if self.authorizer.enabled else ""
 
     @property
     def sign_in_method(self) -> str:
-        """One of `password`, `token`, `certificate` and `node secret`, or "" while access control is off."""
-        if not self.authorizer.enabled:
+        """One of `password`, `token`, `certificate` and `node secret`, or "" if the client has not signed in."""
+        user_id = self.permissions().user_id
+        if user_id == NO_USER:
             return ""
-        if self.permissions().user_id == NODE_ADMIN:
+        if user_id == NODE_ADMIN:
             return "node secret"
         if self.login.secret.startswith(TOKEN_PREFIX):
             return "token"

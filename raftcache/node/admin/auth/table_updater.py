@@ -47,6 +47,11 @@ class AuthTableUpdater:
         self._own_changes: dict[str, int] = {}
         """The number of changes that each non-administrator has requested in the minute `_minute`."""
 
+    @property
+    def feature_level(self) -> int:
+        """The cluster's feature level, as far as this node knows."""
+        return self._node.require_engine().feature_level
+
     async def read(self) -> AuthTable:
         """Returns the users, roles and tokens by a linearizable read. Raises: `Unavailable` or `DeadlineExpired`."""
         return (await self._peers.read_metadata()).auth

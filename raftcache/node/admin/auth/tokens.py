@@ -1,14 +1,16 @@
 """The admin calls that create and revoke API tokens."""
 
 import re
+from dataclasses import replace
 from typing import Final
 
-from raftcache.auth.hashing import TOKEN_PREFIX, new_token, token_digest, token_id_of
+from raftcache.auth.hashing import TOKEN_PREFIX, new_token, password_id, token_digest, token_id_of
 from raftcache.auth.roles import Privilege, check_name
 from raftcache.auth.table import AuthTable, Token
 from raftcache.catalog.settings import DAY_MS
 from raftcache.clock import Clock
 from raftcache.errors import InvalidRequest, PreconditionFailed
+from raftcache.formats.feature_level import PASSWORD_BOUND_TOKENS
 from raftcache.node.admin.auth.caller import AdminCaller
 from raftcache.node.admin.auth.table_updater import AuthChange, AuthTableUpdater
 
@@ -77,12 +79,37 @@ class TokenAdmin:
             return table.with_token(token_id, token)
 
         authorize()
+        token = self._bound_to_login(token, caller)
         self._updater.admit_own_change(caller)
         name = f"token {token_id} of user {user}"
         outcome = await self._updater.update(
             caller, change, done=f"{name} was created", unchanged=f"{name} already exists", authorize=authorize
         )
+        if token.ends_with_password:
+            outcome.warnings.append(
+                "this token ends when the password of your login is replaced or removed; for a service, have an "
+                "administrator create a token for the service's own user"
+            )
         return outcome, token, secret
+
+    def _bound_to_login(self, token: Token, caller: AdminCaller) -> Token:
+        """Returns the new `token`, made to end with the caller's password if it would prolong the caller's login.
+
+        That is so for a token that callers make for themselves, with a password or with a token that ends with one. The
+        exception is a service token that an administrator makes with the password itself.
+        """
+        if token.user != caller.permissions().user:
+            return token
+        login, method = caller.login, caller.sign_in_method
+        if method == "password" and (token.ends_with_password or not caller.has(Privilege.ADMIN)):
+            source = password_id(login.matched_hash)
+        elif method == "token" and (parent := caller.authorizer.table.tokens[login.token_id]).ends_with_password:
+            source = parent.password_id or ""
+        else:
+            return token
+        if source and self._updater.feature_level >= PASSWORD_BOUND_TOKENS:
+            return replace(token, password_id=source)
+        return token.bound_to_any_password()
 
     async def revoke(self, caller: AdminCaller, token_id: str) -> AuthChange:
         """Revokes a token if it exists. Unless the caller is an administrator, other users' tokens count as absent."""

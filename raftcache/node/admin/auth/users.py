@@ -98,7 +98,8 @@ class UserAdmin:
         self, caller: AdminCaller, name: str, action: PasswordAction, *, password: bytes, current_password: bytes
     ) -> AuthChange:
         """Sets, adds or removes passwords of the user `name`, or of the caller if that is empty, as `action` says.
-        `password` is the one to set or add, and must be empty for a removal.
+        `password` is the one to set or add, and must be empty for a removal. The logins made with a password end with
+        it, and the outcome's warnings say which tokens have ended and how many remain.
 
         A caller who is not an administrator may change only its own passwords, and may not remove them all. It must
         have signed in by password or give `current_password`, so that a stolen token or certificate cannot set one.
@@ -122,11 +123,16 @@ class UserAdmin:
         known = _password_hashes(await self._updater.read(), name)
         hashed = await password_hasher.stored_hash(password, known) if password else ""
 
+        warnings: list[str] = []
+
         def change(table: AuthTable) -> AuthTable:
             user = table.user(name)
             _check_hash_is_usable(hashed, known=known, current=user.password_hashes)
             hashes = action.apply_to(user.password_hashes, hashed)
-            return table.with_changed_user(name, replace(user, password_hashes=hashes))
+            changed = table.with_changed_user(name, replace(user, password_hashes=hashes))
+            if not set(user.password_hashes) <= set(hashes):
+                warnings[:] = _token_warnings(name, action, before=table, after=changed)
+            return changed
 
         def authorize() -> None:
             caller.permissions()
@@ -134,7 +140,25 @@ class UserAdmin:
                 caller.require(Privilege.ADMIN)
 
         state, done = f"user {name} {action.value}", f"user {name} now {action.value}"
-        return await self._updater.update(caller, change, done=done, unchanged=state, authorize=authorize)
+        outcome = await self._updater.update(caller, change, done=done, unchanged=state, authorize=authorize)
+        outcome.warnings += warnings
+        return outcome
+
+
+def _token_warnings(name: str, action: PasswordAction, *, before: AuthTable, after: AuthTable) -> list[str]:
+    """Says what has become of the tokens of the user `name`, who has lost a password by `action`."""
+    warnings = []
+    if ended := len(before.tokens) - len(after.tokens):
+        warnings.append(
+            f"tokens of user {name} that ended with the old password: {ended}; `raftcache auth login` logs in again"
+        )
+    kept = sum(token.user == name for token in after.tokens.values())
+    if kept and action is not PasswordAction.REMOVE_OLD:
+        warnings.append(
+            f"other tokens of user {name}, which were not revoked: {kept}; if the password has leaked, review "
+            f"`raftcache auth token list {name}`"
+        )
+    return warnings
 
 
 async def _prove_password(caller: AdminCaller, *, current: bytes, new: bytes) -> str:

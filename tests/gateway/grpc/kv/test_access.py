@@ -86,7 +86,7 @@ def reasons_of(client: Client) -> list[list[str]]:
 def before_switching_on(password: bytes) -> tuple[Scene, Login]:
     """Returns a scene whose access control is off, and a login of `ada` with a password that was never checked."""
     scene = Scene()
-    scene.auth.change(lambda table: table.with_enabled(False))
+    scene.auth.await_users()
     return scene, Login(ADDRESS, user="ada", secret=password)
 
 

@@ -178,7 +178,7 @@ async def test_a_password_check_that_was_one_too_many_can_be_retried(scene: Scen
 
 async def test_an_open_pipeline_sees_no_error_when_access_control_is_switched_on(scene: Scene, kind: str) -> None:
     """A batch that arrives while the stream's password is being checked waits, and then succeeds."""
-    scene.auth.change(lambda table: table.with_enabled(False))
+    scene.auth.await_users()
     bench = await scene.start(kind)
     pipeline: Any = bench.kv.Pipeline(metadata=[("authorization", ROOT)])
     request = kv_pb2.PipelineRequest(operations=[kv_pb2.Operation(put=kv_pb2.PutRequest(key=b"k"))])
@@ -196,7 +196,7 @@ async def test_an_open_pipeline_sees_no_error_when_access_control_is_switched_on
 @pytest.mark.parametrize("password", [password_of("root"), b"a wrong one"])
 async def test_queued_calls_wait_when_access_control_is_switched_on(scene: Scene, password: bytes) -> None:
     """Calls that were accepted without a check are decided by their password, and keep their order."""
-    scene.auth.change(lambda table: table.with_enabled(False))
+    scene.auth.await_users()
     bench, sink, login = await scene.start(), CollectingSink(), Login(ADDRESS, user="root", secret=password)
     queue = CallQueue(bench.handlers, bench.clients, sink, lambda: None)
     (service,) = {each for each in bench.handlers.unary.values() if isinstance(each, KvService)}

@@ -3,7 +3,6 @@
 from collections.abc import Callable
 from typing import Final
 
-from raftcache.auth.authorizer import DEFAULT_USER
 from raftcache.errors import RaftCacheError
 from raftcache.gateway.redis.commands.definition import gateway_command
 from raftcache.gateway.redis.commands.server.clients import check_name_length, check_printable
@@ -22,11 +21,11 @@ _HELLO_NOAUTH: Final = (
 
 def _auth(client: RedisClient, first: bytes, second: bytes | None) -> object:
     """Runs `AUTH [user] secret`, where the secret is a password or token. An omitted user means `default`."""
-    user, secret = (DEFAULT_USER.encode(), first) if second is None else (first, second)
+    user, secret = (None, first) if second is None else (first, second)
     return _sign_in(client, user, secret, lambda: "OK")
 
 
-def _sign_in(client: RedisClient, user: bytes, secret: bytes, on_success: Callable[[], object]) -> DeferredReply:
+def _sign_in(client: RedisClient, user: bytes | None, secret: bytes, on_success: Callable[[], object]) -> DeferredReply:
     """Signs the client in with the password or token `secret`, and replies with `on_success()` or the error."""
 
     def start(done: Callable[[object], None]) -> None:

@@ -17,6 +17,7 @@ from tests.framework.gateway.redis_servers import LONG_DEADLINE, SecuredServers,
 NOAUTH = "NOAUTH Authentication required."
 WRONGPASS = "WRONGPASS invalid username-password pair or user is disabled."
 ADA = [b"AUTH", b"ada", password_of("ada")]
+DEFAULT = [b"AUTH", b"default", password_of("default")]
 
 LIKE_REDIS = """
 GET m:a;NOSUCH a;GET;CLIENT nosuch;ACL WHOAMI;MULTI;EXEC;SUBSCRIBE m:a;PING
@@ -97,11 +98,41 @@ def test_no_reply_or_audit_line_repeats_a_password(servers: SecuredServers) -> N
     assert "hunter2" not in wire.received.decode() + "".join(servers.auth.audit_lines)
 
 
-def test_while_access_control_is_off_every_auth_succeeds(servers: SecuredServers) -> None:
-    """No password is hashed, and the client may do everything."""
+def test_while_access_control_is_off_auth_is_checked_as_in_valkey(servers: SecuredServers) -> None:
+    """A failure changes nothing, and a user `default` that does not exist takes any password if it is named."""
+    open_without_default(servers)
+    wire = servers.anonymous()
+    wrong = ("AUTH a b", "HELLO 2 AUTH a b", "AUTH ada wrong", "AUTH rct_0_0", "AUTH default rct_0_0")
+    assert [WRONGPASS] * 5 + [b"OK"] == wire.pipeline(*wrong, "SET o:a 1")
+    assert wire.call("AUTH a").startswith("ERR AUTH <password> called without any password configured")
+    assert [b"OK", b"OK", b"ada", b"1"] == wire.pipeline("AUTH default any", ADA, "ACL WHOAMI", "GET o:a")
+    servers.auth.add_user("default")
+    assert [WRONGPASS, WRONGPASS, b"OK"] == wire.pipeline("AUTH a", "AUTH default a", [b"AUTH", password_of("default")])
+
+
+def test_while_access_control_is_off_a_connection_ends_with_its_password(servers: SecuredServers) -> None:
+    """It does not go on as an anonymous one."""
     servers.switch(on=False)
-    replies = servers.anonymous().pipeline("AUTH a", "AUTH a b", "HELLO 2 AUTH a b", "AUTH ada wrong", "SET o:a 1")
-    assert ([], 0) == ([each for each in replies if isinstance(each, str)], servers.auth.scheduler.hashed)
+    wire = servers.anonymous()
+    wire.call(ADA)
+    servers.auth.change(lambda table: table.with_changed_user("ada", replace(table.user("ada"), password_hashes=())))
+    assert ([], True) == (received(wire), wire.closed)
+
+
+def test_a_node_that_awaits_its_users_confirms_no_password(servers: SecuredServers) -> None:
+    """AUTH waits for the users, and is then checked."""
+    servers.auth.await_users()
+    wire = servers.anonymous()
+    wire.send("AUTH ada wrong")
+    assert [] == received(wire)
+    servers.switch(on=False)
+    assert [WRONGPASS] == wire.replies(1)
+
+
+def open_without_default(servers: SecuredServers) -> None:
+    """Switches access control off and deletes the user `default`, so that `AUTH default ...` takes any password."""
+    servers.switch(on=False)
+    servers.auth.change(lambda table: table.without_user("default"))
 
 
 def test_switching_on_checks_the_credentials_of_open_connections(servers: SecuredServers) -> None:
@@ -137,22 +168,25 @@ def test_switching_on_in_the_middle_of_a_long_command_causes_no_error() -> None:
 
 def test_a_check_that_finds_no_room_is_tried_again(servers: SecuredServers) -> None:
     """Guesses from the same host delay a client whose password is right when access control is switched on, and no more."""
-    servers.switch(on=False)
+    closed = servers.auth.authorizer.table
+    open_without_default(servers)
     wires = [servers.anonymous() for _ in range(ATTEMPTS_WAITING_MAX + 1)]
     for number, wire in enumerate(wires):
-        wire.call(ADA if wire is wires[-1] else f"AUTH ada guess{number}")
-    servers.switch(on=True)
-    assert b"ada" == wires[-1].call("ACL WHOAMI")
+        wire.call(DEFAULT if wire is wires[-1] else f"AUTH default guess{number}")
+    servers.auth.change(lambda _: closed)
+    assert b"default" == wires[-1].call("ACL WHOAMI")
 
 
 def test_messages_wait_while_the_password_of_a_subscriber_is_checked(servers: SecuredServers) -> None:
     """With the right password it misses none that it may read; with a wrong one it gets none and is disconnected."""
-    servers.switch(on=False)
+    servers.auth.set_roles("default", prefix_role(b"m:"))
+    closed = servers.auth.authorizer.table
+    open_without_default(servers)
     right, wrong, publisher = servers.anonymous(), servers.anonymous(), servers.signed_in("root")
     publisher.call("CONFIG SET notify-keyspace-events AKE")
-    right.pipeline(ADA, "SUBSCRIBE m:c", "SUBSCRIBE __keyevent@0__:set")
-    wrong.pipeline("AUTH ada wrong", "SUBSCRIBE m:c")
-    servers.switch(on=True)
+    right.pipeline(DEFAULT, "SUBSCRIBE m:c", "SUBSCRIBE __keyevent@0__:set")
+    wrong.pipeline("AUTH default wrong", "SUBSCRIBE m:c")
+    servers.auth.change(lambda _: closed)
     servers.auth.scheduler.run, check_passwords = lambda: None, servers.auth.scheduler.run
     publisher.pipeline("PUBLISH m:c one", "SET o:a 1", "SET m:a 1")
     assert [] == received(right)
