@@ -12,6 +12,7 @@ until it has read the catalog, because a revocation may have been reported as do
 
 import asyncio
 import contextlib
+from collections.abc import Callable
 from functools import partial
 from typing import Final
 
@@ -62,14 +63,16 @@ class AuthSync:
         grace_ms: int,
         had_access_control: bool = False,
         plain_peer_port: bool = False,
+        would_refuse_peers: Callable[[], bool] = bool,
     ) -> None:
         """`had_access_control` is True if this node was reset to a new one, and its former cluster may have had access
         control on. The node then refuses clients until it is in a cluster again.
 
-        `plain_peer_port` is True if the peer port has no TLS. It is only reported, in `NodeAuthState`.
+        `plain_peer_port` and `would_refuse_peers` are only reported, in `NodeAuthState`.
         """
         self._was_closed = had_access_control
         self._plain_peer_port = plain_peer_port
+        self._would_refuse_peers = would_refuse_peers
         self._node = node
         self._authorizer = authorizer
         self._grace_ns = grace_ms * NS_PER_MS
@@ -176,6 +179,7 @@ class AuthSync:
             required=authorizer.always_enabled,
             table="unconfirmed" if is_old else authorizer.state.value,
             plain_peer_port=self._plain_peer_port,
+            would_refuse_peers=not authorizer.enabled and self._would_refuse_peers(),
         )
 
     def _on_read(self, started_ns: int, outcome: ClusterMetadata | RaftCacheError) -> None:

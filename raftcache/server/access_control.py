@@ -24,6 +24,7 @@ from raftcache.server.system.audit_output import AuditOutput
 from raftcache.server.system.node_secrets import DIGEST_VARIABLE, read_bootstrap_token, write_admin_token
 from raftcache.storage.fs.disk import OsDisk
 from raftcache.telemetry.samples import NodeSample
+from raftcache.transport.network import PeerNetwork
 
 TICK_NS = 100 * NS_PER_MS
 """How often open streams and subscriptions learn of changed rights, and tokens are checked for expiry."""
@@ -88,7 +89,7 @@ class LoopHashScheduler:
 class AccessControl:
     """The access control of one running node: its `Authorizer`, and the background work that keeps it current."""
 
-    def __init__(self, config: Config, node: Node, *, supervised: bool) -> None:
+    def __init__(self, config: Config, node: Node, network: PeerNetwork, *, supervised: bool) -> None:
         """Must be called on a running event loop, before the node's replicas are opened."""
         clock = node.clock
         self._scheduler = LoopHashScheduler()
@@ -108,6 +109,7 @@ class AccessControl:
             grace_ms=config.auth.grace_ms,
             had_access_control=had_access_control,
             plain_peer_port=plain_peer_port,
+            would_refuse_peers=lambda: not config.tls.insecure and network.has_peers_of_other_users(),
         )
         self._ticker = Ticker(clock, TICK_NS, self.sync.tick)
 

@@ -259,6 +259,10 @@ class NodeProcess:
             tls=self._certificates.peer,
             report=telemetry.observer.event,
             bootstrap_rpcs=frozenset(BOOTSTRAP_RPCS),
+            # A node that is starting does not know yet whether access control is on.
+            refuses_other_users=lambda: (
+                not config.tls.insecure and (handler.node is None or self._access.authorizer.enabled)
+            ),
         )
 
     def _metadata_entry(self, node: NodeId, name: str, peer: tuple[str, int]) -> NodeMetadata:
@@ -342,7 +346,7 @@ class NodeProcess:
         KeyReader(node).serve()
         self._outages = OutageReporter(node)
         self._event_replicator = EventReplicator(node, telemetry.journal)
-        self._access = AccessControl(config, node, supervised=self._hosted is not None)
+        self._access = AccessControl(config, node, network, supervised=self._hosted is not None)
         return node
 
     def _findings(self, telemetry: NodeTelemetry) -> ProcessFindings:

@@ -9,6 +9,7 @@ Every queue is bounded: when it is full, Raft messages are dropped and requests 
 - `snapshots`: sends and receives snapshots, each on a connection of its own.
 - `local_node`: the identity, settings and callbacks that all connections of this node share.
 - `connection`: one asyncio connection, with flow control in both directions.
+- `local_users`: refuses the machine's other users on a connection without TLS.
 - `outbox`: the send queues of one connection, and their priorities.
 - `requests`: the wire format of RPC requests and responses, and the table of requests in flight.
 - `handshake`: the first exchange on a connection, which refuses other clusters and stale copies of a node.

@@ -16,6 +16,7 @@ Rules of this file:
 
 import asyncio
 import socket
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Protocol, cast
 
@@ -23,6 +24,7 @@ from raftcache.errors import ProtocolError, RaftCacheError, UnsupportedVersion
 from raftcache.flow_control.time_budget import SharedBudget
 from raftcache.net.tls import check_peer_certificate
 from raftcache.transport.frames import HELLO_FRAME_BYTES_MAX, FrameParser, FrameType, encode_frame
+from raftcache.transport.local_users import LocalUserCheck, check_of
 from raftcache.transport.outbox import Outbox
 
 WRITE_BYTES = 1 << 20
@@ -78,6 +80,7 @@ class PeerConnection(asyncio.Protocol):
         *,
         idle_timeout_ms: int,
         node_names: tuple[str, ...],
+        refuses_other_users: Callable[[], bool],
     ) -> None:
         self.outbox = outbox
         self.traffic = traffic
@@ -97,6 +100,9 @@ class PeerConnection(asyncio.Protocol):
         """Whether received frames wait for a later event-loop iteration. Reading pauses meanwhile."""
         self._idle_timeout_ms = idle_timeout_ms
         self._node_names = node_names
+        self._refuses_other_users = refuses_other_users
+        self.user_check: LocalUserCheck | None = None
+        """The check of who owns the other end, or None under TLS."""
         self._transport: asyncio.Transport | None = None
         self.paused = False
         """Whether asyncio has paused writing, because its buffer is full."""
@@ -121,6 +127,7 @@ class PeerConnection(asyncio.Protocol):
                 self.abort(error)
                 return
         assert self._owner is not None
+        self.user_check = check_of(transport, self._refuses_other_users)
         self._owner.on_connected(self)
 
     def data_received(self, data: bytes) -> None:
@@ -144,6 +151,9 @@ class PeerConnection(asyncio.Protocol):
                     return
                 frame = parser.next_frame()
                 if frame is not None and self._owner is not None:
+                    # The sender of a refusal has closed its socket, which then has no owner.
+                    if self.user_check is not None and frame[0] is not FrameType.REFUSE:
+                        self.user_check.require_trusted()
                     self._owner.on_frame(self, *frame)
         except (ProtocolError, UnsupportedVersion) as error:
             self.abort(error)

@@ -303,6 +303,8 @@ class LocalNode:
     report: ReportEvent = ignore_report
     bootstrap_rpcs: frozenset[int] = frozenset()
     """The numbers of the RPCs that may pass between nodes that share no cluster, such as init and join."""
+    refuses_other_users: Callable[[], bool] = field(default=bool)
+    """Returns whether a connection without TLS must come from a trusted user of this machine (`local_users`)."""
     tasks: asyncio.TaskGroup = field(init=False)
     """The task group for dials and outgoing snapshots. It is set when the network starts."""
     inbound_links: dict[NodeId, InboundLink] = field(default_factory=dict)
@@ -323,7 +325,15 @@ class LocalNode:
     def new_connection(self, owner: ConnectionOwner, outbox: Outbox, traffic: PeerTraffic) -> PeerConnection:
         """Returns a connection that has no socket yet, with this node's settings and time budget."""
         timeout_ms, names = self.settings.idle_timeout_ms, self.settings.node_names
-        return PeerConnection(owner, outbox, traffic, self.budget, idle_timeout_ms=timeout_ms, node_names=names)
+        return PeerConnection(
+            owner,
+            outbox,
+            traffic,
+            self.budget,
+            idle_timeout_ms=timeout_ms,
+            node_names=names,
+            refuses_other_users=self.refuses_other_users,
+        )
 
     def traffic_of(self, node: NodeId) -> PeerTraffic:
         """Returns the traffic counters of the peer `node`, and creates them on first use."""

@@ -109,6 +109,15 @@ class PeerNetwork:
         if self._housekeeping is not None:
             self._housekeeping.cancel()
 
+    def has_peers_of_other_users(self) -> bool:
+        """Returns whether a connected node would be refused if `LocalNode.refuses_other_users` were true."""
+        checks = [
+            link.connection.user_check
+            for link in self._links.values()
+            if link.connection and link.connection.established
+        ]
+        return any(check.refusal() for check in checks if check is not None)
+
     # --- Called by the engine -----------------------------------------------------------------------------------------
 
     def send(self, node: NodeId, shard: ShardId, message: Message) -> None:

@@ -49,6 +49,7 @@ from raftcache.transport.handshake import (
     same_cluster,
 )
 from raftcache.transport.local_node import LocalNode, PeerSettings
+from raftcache.transport.local_users import check_of
 
 _CHECKSUM = struct.Struct("<I")
 READ_BYTES = 64 << 10
@@ -397,6 +398,8 @@ async def send_snapshot(
             reply = await frames.next_frame()
             on_handshake()
             frame_bytes_max = _check_handshake_frame(local, node, *reply)
+        if check := check_of(writer.transport, local.refuses_other_users):
+            check.require_trusted()
         begin = SnapshotBegin(shard, message, source.size)
         _write(writer, FrameType.SNAPSHOT_BEGIN, SNAPSHOT_BEGIN.encode(begin))
         async with asyncio.TaskGroup() as group:

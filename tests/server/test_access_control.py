@@ -5,6 +5,7 @@ import json
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
 
@@ -37,7 +38,9 @@ def settings(home: Path, flags: dict[str, Any] | None = None) -> Config:
 def attach(config: Config, nodes: InProcessCluster) -> closing[AccessControl]:
     """Returns the access control of node 1, for a `with` statement."""
     assert nodes[1].server is not None
-    return closing(AccessControl(config, nodes[1].server, supervised=False))
+    return closing(
+        AccessControl(config, nodes[1].server, SimpleNamespace(has_peers_of_other_users=bool), supervised=False)
+    )
 
 
 @pytest.mark.parametrize("is_member", [False, True])

@@ -424,3 +424,12 @@ def test_deleting_a_user_overtakes_its_queued_changes(one: AuthCluster) -> None:
     with pytest.raises(Unauthenticated):
         administer(one.nodes, race())
     assert "shop" not in one.nodes[1].engine.metadata.namespaces.by_name
+
+
+def test_enable_refuses_to_cut_nodes_off_from_each_other(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Nodes of different operating system users would lose their quorum, so not even `force` helps."""
+    cluster = AuthCluster(monkeypatch, 1)
+    cluster.add_user("root", "admin")
+    cluster.access[1].sync._would_refuse_peers = lambda: True
+    with pytest.raises(PreconditionFailed, match="another operating system user"):
+        cluster.call("EnableAuth", ROOT, force=True)

@@ -72,7 +72,15 @@ class AuthService:
                 continue
             age = "behind" if state.table == "current" and state.epoch < newest else state.table
             response.nodes.append(
-                to_message(auth_pb2.NodeAuthStatus, state, node=entry.node, name=entry.name, alive=True, table=age)
+                to_message(
+                    auth_pb2.NodeAuthStatus,
+                    state,
+                    omit=("would_refuse_peers",),
+                    node=entry.node,
+                    name=entry.name,
+                    alive=True,
+                    table=age,
+                )
             )
         return response
 

@@ -22,6 +22,8 @@ class NodeAuthState(Struct, kw_only=True):
     """
     plain_peer_port: bool
     """Whether the peer port listens beyond loopback without TLS, which needs `tls.insecure`."""
+    would_refuse_peers: bool = False
+    """Whether access control is off, and would cut the node off from nodes of another operating system user."""
 
 
 AUTH_STATE: Final = Rpc(90, None, NodeAuthState, timeout_ms=1500)

@@ -33,20 +33,26 @@ class AuthSwitch:
     async def enable(self, caller: AdminCaller, *, force: bool = False) -> AuthChange:
         """Switches access control on. It warns of exposed peer ports without TLS, which bypass access control.
 
-        Raises: `PreconditionFailed` if there is no administrator, or, without `force`, if the caller's own credentials
-        are not those of an administrator.
+        Raises: `PreconditionFailed` if there is no administrator, if nodes would refuse each other, or, without
+        `force`, if the caller's own credentials are not those of an administrator.
         """
         table = await self._updater.read()
         enabled = table.with_enabled(True)
         if enabled is not table and not force:
             await _check_no_lockout(caller, enabled)
+        states = (await self.status())[1]
+        if names := [entry.name for entry, state in states if state and state.would_refuse_peers]:
+            raise PreconditionFailed(
+                f"these nodes would reject their peers, which run as another operating system user: {', '.join(names)}. "
+                "First run all nodes as one user, or give their peer ports TLS"
+            )
         change = await self._updater.update(
             caller,
             lambda table: table.with_enabled(True),
             done="access control is on",
             unchanged="access control is already on",
         )
-        if plain := [entry.name for entry, state in (await self.status())[1] if state and state.plain_peer_port]:
+        if plain := [entry.name for entry, state in states if state and state.plain_peer_port]:
             change.warnings.append(
                 "the peer ports of these nodes listen on non-loopback addresses without TLS (tls.insecure): "
                 f"{', '.join(plain)}. Anyone who can reach these ports can read and change everything without "
