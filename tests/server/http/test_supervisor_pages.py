@@ -109,7 +109,9 @@ async def test_the_nodes_decide_who_sees_the_host(second: str) -> None:
     bench, empty = AuthBench(), AuthBench()
     bench.add_user("prometheus", "monitor")
     bench.add_user("app", "readwrite")
-    other = {"member": bench.authorizer, "outside": None}.get(second, empty.authorizer)
+    outside = AuthBench()
+    outside.await_users()
+    other = {"member": bench.authorizer, "outside": outside.authorizer}.get(second, empty.authorizer)
     async with host_of(bench.authorizer, other) as (port, _):
         routes = [each.canonical for each in port.application.app.router.resources()]
         assert ["/livez", "/readyz", "/metrics", "/{path}"] == routes
