@@ -114,6 +114,8 @@ class ProcessFindings(Struct):
     """The wall-clock time at which the node first saw each condition. The key is the condition's code, followed by
     `/shard` or `/node` if it concerns one.
     """
+    kernel: str = ""
+    """The boot id of the kernel, which all processes and containers of a machine share, or "" if it is unknown."""
 
 
 class NodeStatus(Struct, kw_only=True):

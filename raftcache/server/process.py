@@ -59,6 +59,7 @@ from raftcache.server.system.bind import bind_listener
 from raftcache.server.system.crash_report import CrashReport
 from raftcache.server.system.garbage_collector import GarbageCollector
 from raftcache.server.system.interpreter import require_assertions
+from raftcache.server.system.kernel import kernel_boot_id
 from raftcache.server.system.memory import MemoryMonitor, map_large_blocks
 from raftcache.server.system.process_count import joined_nodes, usable_cores
 from raftcache.server.system.tls_reload import CertificateReloader
@@ -358,7 +359,7 @@ class NodeProcess:
         since = telemetry.problem_times.since_ms | {"certificate_expired": self._certificates.first_expiry_ms()}
         confirmed_ms = self._clock.wall_ms() - self._access.sync.unconfirmed_ns() // NS_PER_MS
         since |= {code: confirmed_ms for code in problems.values() if code.startswith("auth_table_")}
-        return ProcessFindings(problems, notices, since)
+        return ProcessFindings(problems, notices, since, kernel_boot_id())
 
     async def _tick_events(self) -> None:
         """Reports outages and replicates events once a second, until the node stops."""

@@ -303,7 +303,7 @@ class LocalNode:
     report: ReportEvent = ignore_report
     bootstrap_rpcs: frozenset[int] = frozenset()
     """The numbers of the RPCs that may pass between nodes that share no cluster, such as init and join."""
-    refuses_other_users: Callable[[], bool] = field(default=bool)
+    refuses_other_users: Callable[[], bool] = bool
     """Returns whether a connection without TLS must come from a trusted user of this machine (`local_users`)."""
     tasks: asyncio.TaskGroup = field(init=False)
     """The task group for dials and outgoing snapshots. It is set when the network starts."""

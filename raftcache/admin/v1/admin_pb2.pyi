@@ -298,6 +298,7 @@ class GetClusterResponse(_message.Message):
     SNAPSHOTS_FIELD_NUMBER: _builtins.int
     RESTORES_FIELD_NUMBER: _builtins.int
     FAILURE_TOLERANCE_FIELD_NUMBER: _builtins.int
+    HOST_FAILURE_TOLERANCE_FIELD_NUMBER: _builtins.int
     HEALTHY_FIELD_NUMBER: _builtins.int
     MAINTENANCE_FIELD_NUMBER: _builtins.int
     PROBLEMS_FIELD_NUMBER: _builtins.int
@@ -314,6 +315,10 @@ class GetClusterResponse(_message.Message):
     failure_tolerance: _builtins.int
     """The number of additional nodes that can fail without any shard becoming unavailable, regardless of which nodes
     fail.
+    """
+    host_failure_tolerance: _builtins.int
+    """The number of additional machines that can fail without any shard becoming unavailable. It is lower than
+    `failure_tolerance` if voters of a shard run on the same machine, regardless of their labels.
     """
     healthy: _builtins.bool
     """True if the cluster has no problems."""
@@ -382,6 +387,7 @@ class GetClusterResponse(_message.Message):
         snapshots: _abc.Iterable[Global___Snapshot] | None = ...,
         restores: _abc.Iterable[Global___NamespaceRestore] | None = ...,
         failure_tolerance: _builtins.int = ...,
+        host_failure_tolerance: _builtins.int | None = ...,
         healthy: _builtins.bool = ...,
         maintenance: _builtins.bool = ...,
         problems: _abc.Iterable[_builtins.str] | None = ...,
@@ -392,11 +398,13 @@ class GetClusterResponse(_message.Message):
         auth_enabled: _builtins.bool = ...,
         default_settings: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_host_failure_tolerance", b"_host_failure_tolerance", "host_failure_tolerance", b"host_failure_tolerance"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["auth_enabled", b"auth_enabled", "cluster", b"cluster", "default_settings", b"default_settings", "epoch", b"epoch", "failure_tolerance", b"failure_tolerance", "feature_level", b"feature_level", "findings", b"findings", "healthy", b"healthy", "jobs", b"jobs", "maintenance", b"maintenance", "nodes", b"nodes", "notices", b"notices", "problems", b"problems", "restores", b"restores", "settings", b"settings", "shards", b"shards", "snapshots", b"snapshots"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_host_failure_tolerance", b"_host_failure_tolerance", "auth_enabled", b"auth_enabled", "cluster", b"cluster", "default_settings", b"default_settings", "epoch", b"epoch", "failure_tolerance", b"failure_tolerance", "feature_level", b"feature_level", "findings", b"findings", "healthy", b"healthy", "host_failure_tolerance", b"host_failure_tolerance", "jobs", b"jobs", "maintenance", b"maintenance", "nodes", b"nodes", "notices", b"notices", "problems", b"problems", "restores", b"restores", "settings", b"settings", "shards", b"shards", "snapshots", b"snapshots"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__host_failure_tolerance: _TypeAlias = _typing.Literal["host_failure_tolerance"]  # noqa: Y015
+    _WhichOneofArgType__host_failure_tolerance: _TypeAlias = _typing.Literal["_host_failure_tolerance", b"_host_failure_tolerance"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__host_failure_tolerance) -> _WhichOneofReturnType__host_failure_tolerance | None: ...
 
 Global___GetClusterResponse: _TypeAlias = GetClusterResponse  # noqa: Y015
 

@@ -116,7 +116,10 @@ def status_text(cluster: Cluster) -> str:
 def verdict_text(cluster: Cluster) -> str:
     """Returns a styled line that says whether the cluster is healthy, and how many node failures it survives."""
     health = green("healthy") if cluster.healthy else blue("MAINTENANCE") if cluster.maintenance else red("UNHEALTHY")
-    return wrap(_tolerance_text(cluster.failure_tolerance), prefix=f"cluster {cluster.cluster}: {health}; ")
+    return wrap(
+        _tolerance_text(cluster.failure_tolerance) + host_caveat(cluster),
+        prefix=f"cluster {cluster.cluster}: {health}; ",
+    )
 
 
 def _totals_text(cluster: Cluster) -> str:
@@ -222,6 +225,14 @@ def needs_attention(shard: admin_pb2.Shard) -> bool:
     weakened = shard.failure_tolerance < (len(shard.replicas) - 1) // 2
     unknown = any(replica.role == "unknown" for replica in shard.replicas)
     return not shard.leader or bool(shard.change) or unknown or weakened
+
+
+def host_caveat(cluster: Cluster) -> str:
+    """Returns a clause such as ", but no host failure" if the cluster survives fewer failures of machines than of nodes."""
+    count = cluster.host_failure_tolerance
+    if not cluster.HasField("host_failure_tolerance") or count >= cluster.failure_tolerance:
+        return ""
+    return f", but only {plural(count, 'host failure')}" if count else ", but no host failure"
 
 
 def _tolerance_text(tolerance: int) -> str:

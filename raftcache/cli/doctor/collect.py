@@ -9,7 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from raftcache.admin.v1 import admin_pb2
-from raftcache.cli.cluster.status_view import Cluster, node_name, serving_shards
+from raftcache.cli.cluster.status_view import Cluster, host_caveat, node_name, serving_shards
 from raftcache.cli.doctor.access_checks import check_access_control
 from raftcache.cli.doctor.checks import (
     FAILURE,
@@ -114,7 +114,8 @@ def _check_status(cluster: Cluster) -> Iterator[CheckResult]:
         )
     else:
         size = f"{len(cluster.nodes)} nodes; {plural(len(serving_shards(cluster)), 'shard')}"
-        yield CheckResult("cluster", OK, f"{size}; tolerates {plural(cluster.failure_tolerance, 'node failure')}")
+        tolerance = plural(cluster.failure_tolerance, "node failure") + host_caveat(cluster)
+        yield CheckResult("cluster", OK, f"{size}; tolerates {tolerance}")
     yield from _check_notices(cluster)
     advice = "finish the upgrade with `raftcache cluster upgrade`"
     if told := describe_differences([(node.name, node.version) for node in cluster.nodes if node.alive]):

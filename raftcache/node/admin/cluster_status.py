@@ -17,6 +17,7 @@ from raftcache.catalog.settings import settings_as_text
 from raftcache.catalog.shard_change import ClosedShard, ReplicaChange, ReplicaCountChange
 from raftcache.model.ids import CATALOG_SHARD, Index, ReplicaId
 from raftcache.node.admin.health import NodeStatuses, ReplicaStatuses, find_problems, find_restarts
+from raftcache.node.admin.hosts import find_hosts, host_tolerance
 from raftcache.node.admin.model import ClusterInfo, NodeInfo, ReplicaInfo, ShardInfo
 from raftcache.node.status import NodeStatus, ReplicaStatus
 from raftcache.raft.progress import FollowerHealth, replicates
@@ -55,6 +56,8 @@ def fill_in_steps(info: ClusterInfo, metadata: ClusterMetadata, statuses: NodeSt
     # Nothing depends on a shard without slots: a split is still filling it, or has closed it.
     needed = [shard for shard in info.shards if shard.ranges or shard.shard == CATALOG_SHARD]
     info.failure_tolerance = min((shard.failure_tolerance for shard in needed), default=0)
+    hosts = find_hosts(metadata, statuses)
+    info.host_failure_tolerance = min((host_tolerance(shard, hosts) for shard in needed), default=0)
     _fill_in_findings(info, metadata, statuses, reports, now_ms)
 
 

@@ -9,7 +9,7 @@ from raftcache.catalog.changes.replica_count import shards_to_resize
 from raftcache.catalog.jobs import format_nodes
 from raftcache.catalog.metadata import ClusterMetadata, format_shards
 from raftcache.catalog.placement import Locality, count_hosts, missing_label
-from raftcache.model.ids import ShardId
+from raftcache.model.ids import NodeId, ShardId
 from raftcache.node.admin.findings import Finding
 
 
@@ -24,8 +24,9 @@ def label_findings(metadata: ClusterMetadata) -> Iterator[Finding]:
         yield Finding("labels_missing", text)
 
 
-def spread_findings(metadata: ClusterMetadata) -> Iterator[Finding]:
-    """Yields a notice for each zone, rack or host whose failure would leave a shard without a quorum.
+def spread_findings(metadata: ClusterMetadata, hosts: dict[NodeId, str]) -> Iterator[Finding]:
+    """Yields a notice for each zone, rack or host whose failure would leave a shard without a quorum. `hosts` is the
+    result of `find_hosts`.
 
     Shards with one voter are ignored, and so is a cluster's only zone, rack or host. A shard is reported only at the
     widest level that endangers it.
@@ -35,7 +36,7 @@ def spread_findings(metadata: ClusterMetadata) -> Iterator[Finding]:
     levels = [
         {node: f"zone {locality.zone}" for node, locality in localities.items() if locality.zone},
         {node: _rack_name(locality) for node, locality in localities.items() if locality.rack},
-        {node: f"host {listed.host_key}" for node, listed in metadata.nodes.items()},
+        hosts,
     ]
     levels = [domains for domains in levels if len(set(domains.values())) > 1]
     for shard in metadata.shards.values():

@@ -47,7 +47,7 @@ NOTICES: Final = {
     "not_healing": "see `raftcache help membership`",
     "not_splitting": "see `raftcache help membership`",
     "labels_missing": "set the label with `raftcache node label`; see `raftcache help membership`",
-    "spread_lost": "start or add nodes in other zones, racks or hosts, and leave `balance` on; see `raftcache help membership`",
+    "spread_lost": "label the nodes, start or add nodes in other zones, racks or hosts, and leave `balance` on; see `raftcache help membership`",
     "too_few_hosts": "add nodes with `raftcache node join`, or lower the count with `raftcache cluster set replicas`; see `raftcache help membership`",
     "too_few_zones": "add nodes to the smaller zones or racks, or lower the count with `raftcache cluster set replicas`; see `raftcache help membership`",
     "under_replicated": "see `raftcache help membership`",

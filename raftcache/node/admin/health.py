@@ -20,6 +20,7 @@ from raftcache.formats.feature_level import MID_ENTRY_CHECKPOINTS
 from raftcache.model.ids import CATALOG_SHARD, NO_REPLICA, NodeId, ReplicaId, ShardId
 from raftcache.node.admin.failure_domains import label_findings, replica_count_findings, spread_findings
 from raftcache.node.admin.findings import NOTICES, PROBLEMS, UPGRADE_FREES_DISKS, Finding
+from raftcache.node.admin.hosts import find_hosts
 from raftcache.node.admin.model import ClusterInfo, ShardInfo
 from raftcache.node.restarts import restart_limit_ms
 from raftcache.node.status import LeaderStatus, NodeStatus, ReplicaStatus
@@ -104,7 +105,7 @@ def find_problems(
     found.extend(_cluster_findings(metadata, info))
     found.extend(_backup_findings(metadata.backup_status, now_ms))
     found.extend(label_findings(metadata))
-    found.extend(spread_findings(metadata))
+    found.extend(spread_findings(metadata, find_hosts(metadata, statuses)))
     found.extend(replica_count_findings(metadata))
     can_upgrade = info.feature_level < MID_ENTRY_CHECKPOINTS <= _common_feature_level(info)
     upgrade_may_help = can_upgrade and any(status.disk_full for status in statuses.values())

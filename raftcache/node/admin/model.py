@@ -128,6 +128,8 @@ class ClusterInfo:
     auth_enabled: bool = False
     maintenance: bool = False
     """Whether the cluster has problems, and all of them are planned."""
+    host_failure_tolerance: int | None = None
+    """Like `failure_tolerance`, for machines. It is lower if voters of a shard share one, whatever their labels say."""
 
 
 @dataclass(slots=True)

@@ -54,6 +54,7 @@ def cluster_document(info: ClusterInfo, realm: str = "") -> Document:
         "healthy": info.healthy,
         "maintenance": info.maintenance,
         "failure_tolerance": info.failure_tolerance,
+        "host_failure_tolerance": info.host_failure_tolerance,
         "feature_level": info.feature_level,
         "findings": [_finding_document(finding) for finding in info.findings],
         "nodes": [_node_document(node) for node in info.nodes],

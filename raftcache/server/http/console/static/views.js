@@ -31,7 +31,14 @@ export function verdict(cluster) {
 
 const restarting = (cluster) => new Set(cluster.nodes.filter((each) => each.maintenance).map((each) => each.node));
 
-function tolerance({ failure_tolerance: count }) {
+function hostCaveat({ failure_tolerance: nodes, host_failure_tolerance: hosts }) {
+  if ((hosts ?? nodes) >= nodes) return "";
+  return hosts ? `but only ${plural(hosts, "host")}` : "but no host";
+}
+
+function tolerance(cluster) {
+  const count = cluster.failure_tolerance;
+  if (hostCaveat(cluster)) return `Tolerates the failure of ${plural(count, "node")}, ${hostCaveat(cluster)}`;
   if (count < 0) return "A shard is unavailable";
   return count ? `Tolerates ${plural(count, "node failure")}` : "Cannot tolerate a node failure";
 }
@@ -59,7 +66,7 @@ function safety(cluster) {
   const { shards, last_backup_ms: backup } = cluster;
   return figures(
     ["Shards with a leader", `${shards.filter((each) => each.leader).length} of ${shards.length}`, ""],
-    ["Survives the loss of", plural(Math.max(0, cluster.failure_tolerance), "node"), ""],
+    ["Survives the loss of", plural(Math.max(0, cluster.failure_tolerance), "node"), hostCaveat(cluster)],
     ["Last backup", backup ? `${period(Date.now() - backup)} ago` : "never", ""]);
 }
 
