@@ -781,16 +781,16 @@ class RedisSection:
         default=False,
         metadata=_flag(
             description="Whether the node waits for each command of a Redis connection to finish before it starts the "
-            "next, which costs a round trip per command. If disabled, pipelined commands are ordered only within "
-            "each pinned database, and within each hash slot of a sharded database."
+            "next, which costs a round trip per command. Only sharded databases need this: without it, their "
+            "pipelined commands are ordered only within each hash slot."
         ),
     )
     strict_multi: bool = field(
         default=False,
         metadata=_flag(
-            description="Whether the node rejects a MULTI transaction that cannot run atomically, such as one that "
-            "spans several hash slots of a sharded database. If disabled, the transaction runs, but is atomic only "
-            "within each slot."
+            description="Whether the node rejects a MULTI transaction in sharded databases that cannot run atomically, "
+            "such as one that spans several hash slots. If disabled, the transaction runs, but is atomic only within "
+            "each slot. In pinned databases, a transaction is always atomic or rejected."
         ),
     )
     script_cpu_ms: int = field(
