@@ -19,6 +19,7 @@ from functools import partial
 from pathlib import Path
 
 from raftcache.clock import NS_PER_SECOND, SystemClock
+from raftcache.server.system.kernel import kernel_boot_id
 
 POLL_SECONDS = 0.02
 SIGNAL_SECONDS = 5.0
@@ -103,15 +104,7 @@ def _read_status(pid: int) -> tuple[str, str] | None:
     # The second field is the program's name, in parentheses, and may hold anything, even parentheses.
     fields = stat.rpartition(")")[2].split()
     state, started = fields[0], fields[19]
-    return None if state in "ZXx" else (f"{_kernel_boot_id()}/{started}", state)
-
-
-def _kernel_boot_id() -> str:
-    """Returns Linux's id of the current boot, from which start times count, or "" if it is unreadable."""
-    try:
-        return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-    except OSError:
-        return ""
+    return None if state in "ZXx" else (f"{kernel_boot_id()}/{started}", state)
 
 
 def _read_status_with_ps(pid: int) -> tuple[str, str] | None:
