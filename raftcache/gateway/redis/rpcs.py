@@ -148,6 +148,20 @@ PUBLISH: Final = Rpc(137, tuple[int, list[PublishedMessage]], int, timeout_ms=60
 Its timeout is much longer than a client waits, because the request takes room on the link until it is delivered.
 """
 
+
+class MissedReport(Struct, array_like=True):
+    """Says that a node may have missed published messages (see `missed_messages`)."""
+
+    node: NodeId
+    channels: list[tuple[bytes, bytes]] | None
+    """The kind and name of each channel, or None if there are too many."""
+    age_ns: int
+    """The messages are at least this old, so they were not meant for a client that has connected since."""
+
+
+REPORT_MISSED: Final = Rpc(158, MissedReport, None, timeout_ms=1000)
+"""Makes `MissedReport.node` disconnect the subscribers of the channels. Any other receiver passes the report on to it."""
+
 COUNT_RECEIVERS: Final = Rpc(156, tuple[bytes, bytes], int, timeout_ms=4500)
 """Returns what `PUBLISH` would for a message of this `(kind, channel)`."""
 

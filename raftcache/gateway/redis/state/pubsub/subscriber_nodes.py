@@ -118,6 +118,11 @@ class _NodesRequest:
         """Whether the message is read-only, so that it is safe to send again."""
         self.skips_unreachable = not is_query
         """Whether a node to which it cannot be sent is left out at once, and not only when its lease has ended."""
+        self.on_missed: Callable[[set[NodeId]], None] | None = None
+        """Gets the nodes that have not confirmed a message, unless its client gets an error."""
+        self.has_client = True
+        self.missed: set[NodeId] = set()
+        """The nodes that were given up without a response, although they may have subscribers."""
         self.responses: dict[NodeId, object] = {}
         self.missing: set[NodeId] = set()
         """The nodes whose responses are still needed."""
@@ -195,7 +200,7 @@ class SubscriberNodes:
         """The deadlines and callbacks of the subscriptions that wait for a lease."""
         self._announcing: deque[tuple[int, int]] = deque()
         """For each recent renewal, when it takes effect even if a publisher is silent, and when it ends."""
-        self._lease_servers = LeaseServers(env)
+        self.lease_servers = LeaseServers(env)
         self._holders: set[NodeId] = set()
         """The nodes that may have subscribers before `_list_ends_ns`."""
         self._list_ends_ns = 0
@@ -226,13 +231,13 @@ class SubscriberNodes:
     def check_lease(self) -> None:
         """Disconnects this node's subscribers if its lease has ended. A sole lease server lists itself without one."""
         has_ended = self._clock.monotonic_ns() >= self._lease_ends_ns
-        if has_ended and self._has_subscribers() and self._lease_servers.nodes != [self._env.node_id]:
+        if has_ended and self._has_subscribers() and self.lease_servers.nodes != [self._env.node_id]:
             self._disconnect_all()
 
     def _maybe_renew(self, now_ns: int) -> None:
         if now_ns >= self._renewal_due_ns:
             self._renewal_due_ns = now_ns + RENEW_EVERY_NS
-            self._lease_servers.ask_majority(partial(self._announce, now_ns + LEASE_NS), renews=True)
+            self.lease_servers.ask_majority(partial(self._announce, now_ns + LEASE_NS), renews=True)
 
     def _announce(self, ends_ns: int, publishers: set[NodeId]) -> None:
         """Extends the lease to `ends_ns` once all `publishers` know of this node, or their lists have expired."""
@@ -274,23 +279,51 @@ class SubscriberNodes:
         self._start(request)
 
     def send_once(
-        self, rpc: Rpc[RequestT, ResponseT], message: RequestT, user: int, size: int, done: OnResponse[list[ResponseT]]
+        self,
+        rpc: Rpc[RequestT, ResponseT],
+        message: RequestT,
+        user: int,
+        size: int,
+        done: OnResponse[list[ResponseT]],
+        on_missed: Callable[[set[NodeId]], None],
+        *,
+        has_client: bool,
     ) -> None:
         """Like `query`, but each node gets `message` at most once, and a user's messages in order. A timeout or an
-        overload gives `OutcomeUnknown`. A node that cannot be reached is left out.
+        overload gives `OutcomeUnknown`. A node that cannot be reached is left out, if the lease servers respond.
+
+        `on_missed` gets the nodes that may lack the message, unless it `has_client` who learns that from an error.
         """
-        self._start(_NodesRequest(rpc, message, user, size, done, self._clock.monotonic_ns(), is_query=False))
+        request = _NodesRequest(rpc, message, user, size, done, self._clock.monotonic_ns(), is_query=False)
+        request.on_missed, request.has_client = on_missed, has_client
+        self._start(request)
+
+    def possible_holders(self) -> set[NodeId]:
+        """Returns the nodes that may have subscribers now."""
+        engine = self._env.node.engine
+        if engine is None or self._clock.monotonic_ns() < self._list_ends_ns:
+            return set(self._holders)
+        return {*engine.metadata.nodes, self._env.node_id}
+
+    def may_have_subscribers(self, node: NodeId, *, since_ns: int) -> bool:
+        """Returns False if `node` is known to have been without subscribers at some time after `since_ns`. Otherwise it
+        asks the lease servers, so that a later call knows more.
+        """
+        if self._env.node.is_removed() or (self._list_ends_ns - LIST_NS >= since_ns and node not in self._holders):
+            return False
+        now_ns = self._clock.monotonic_ns()
+        if now_ns >= self._list_due_ns:
+            self._request_list(now_ns)
+        return True
 
     def has_capacity_for(self, user: int, size: int) -> bool:
         """Returns whether a client of `user` that has a message in flight may send another of `size` bytes."""
         return self._requests_by_user.get(user, 0) < self._pipelined_max and size <= PIPELINED_BYTES_MAX
 
     def _start(self, request: _NodesRequest) -> None:
-        nodes = self._env.node.require_engine().metadata.nodes
-        if request.begun_ns < self._list_ends_ns:
-            request.missing = set(self._holders)
-        elif not request.is_query:
-            request.missing = {*nodes, self._env.node_id}
+        self._env.node.require_engine()
+        if request.begun_ns < self._list_ends_ns or not request.is_query:
+            request.missing = self.possible_holders()
         self._requests[request] = None
         self._requests_by_user[request.user] = self._requests_by_user.get(request.user, 0) + 1
         self._send(request)
@@ -336,12 +369,17 @@ class SubscriberNodes:
             return
         elif isinstance(outcome, Overloaded) and node in request.missing:
             request.error = OutcomeUnknown(f"the subscribers on node {node} have missed the message: {outcome.message}")
+        if node in request.missing and isinstance(outcome, RaftCacheError) and not request.is_query:
+            request.missed.add(node)
+            # Without a list this node may be the one that is cut off, and could then not report the loss either.
+            if request.error is None and self._clock.monotonic_ns() >= self._list_ends_ns:
+                return
         request.missing.discard(node)
         self._maybe_finish(request)
 
     def _request_list(self, now_ns: int) -> None:
         self._list_due_ns = now_ns + LIST_NS // 2
-        self._lease_servers.ask_majority(partial(self._on_list, now_ns), renews=False)
+        self.lease_servers.ask_majority(partial(self._on_list, now_ns), renews=False)
 
     def _on_announcement(self, holder: NodeId) -> None:
         self._holders.add(holder)
@@ -357,7 +395,8 @@ class SubscriberNodes:
                 request.missing = holders - set(request.responses)
                 self._send(request)
             else:
-                request.missing &= holders
+                request.missed &= holders
+                request.missing &= holders - request.missed
             self._maybe_finish(request)
 
     def _maybe_finish(self, request: _NodesRequest) -> None:
@@ -366,7 +405,10 @@ class SubscriberNodes:
             self._requests_by_user[request.user] -= 1
             is_prompt = self._clock.monotonic_ns() - request.begun_ns < TIMEOUT_NS // 10
             self._pipelined_max = min(self._pipelined_max + 1, PIPELINED_MAX) if is_prompt else PIPELINED_MIN
-            request.message, request.payload = None, b""  # A silent node's RPC or window keeps the request for long.
+            if request.missed and request.on_missed is not None and not (request.error and request.has_client):
+                request.on_missed(request.missed)
+            # A silent node's RPC or window keeps the request for long.
+            request.message, request.payload, request.on_missed = None, b"", None
             request.done(request.error or list(request.responses.values()))
 
     def _fail(self, request: _NodesRequest) -> None:
@@ -376,7 +418,9 @@ class SubscriberNodes:
             node = min(request.missing - {here} or request.missing)
             reason = f"node {node} may have subscribers, but is unresponsive or far behind: see `raftcache status`"
         request.error = Unavailable(reason) if request.is_query else OutcomeUnknown(reason)
-        request.missing &= set() if request.is_query else request.pending & {here}
+        awaited = set() if request.is_query else request.pending & {here}
+        request.missed |= request.missing - awaited
+        request.missing &= awaited
         self._maybe_finish(request)
 
     # --- The timer ----------------------------------------------------------------------------------------------------

@@ -4,6 +4,7 @@ Rules of this file:
 - Messages bypass the Raft log. Each goes to all nodes with subscribers at most once. That holds for shard channels too,
   so no subscription has to move when a leader changes.
 - A publisher never waits for a subscriber. A subscriber that falls `BACKLOG_BYTES_MAX` behind is disconnected.
+- A subscriber that may have missed a message is disconnected too, unless the PUBLISH has failed (`missed_messages`).
 - Each user's messages wait in a queue of their own, and keyspace events in that of `NO_OWNER`. They are delivered in
   steps (see `pacing`), one pattern or subscriber at a time.
 - A subscriber gets only what its user may read at that moment. One that has lost the right to a subscription is
@@ -31,6 +32,7 @@ from raftcache.gateway.redis.rpcs import (
 from raftcache.gateway.redis.state.client_state import ClientState
 from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.gateway.redis.state.pubsub.delivery_queue import DELIVERY_BYTES, DeliveryQueue, count_bytes
+from raftcache.gateway.redis.state.pubsub.missed_messages import MissedMessages
 from raftcache.gateway.redis.state.pubsub.subscriber_nodes import SubscriberNodes
 from raftcache.model.ids import NodeId
 from raftcache.redis.protocol.packing import unpack
@@ -86,6 +88,7 @@ class PubSub:
         self._background_bytes: Resource = Resource()
         """The size of the scripts' messages that are on their way. Other messages count in their clients' memory."""
         self.nodes: SubscriberNodes = SubscriberNodes(env, self._has_subscribers, self._disconnect_all)
+        self._missed = MissedMessages(env, self.nodes, self._on_missed)
         env.rpc.serve_direct(PUBLISH, self._on_messages)
         env.rpc.serve_deferred(COUNT_RECEIVERS, self._on_count)
         env.rpc.serve_deferred(COUNT_SUBSCRIBERS, self._on_query)
@@ -98,6 +101,20 @@ class PubSub:
         reason = "subscribers were disconnected, because this node was paused or cut off from the catalog (shard 0)"
         for client in [each for each in self._connected.values() if each.subscriptions]:
             self.disconnect(client, reason)
+
+    def _on_missed(self, channels: list[tuple[bytes, bytes]] | None, missed_ns: int, done: OnResponse[None]) -> None:
+        self._env.pacer.run(self._disconnect_receivers(channels, missed_ns), cast("Callable[[object], None]", done))
+
+    def _disconnect_receivers(self, channels: list[tuple[bytes, bytes]] | None, missed_ns: int) -> Steps:
+        """Implements `missed_messages.Disconnect` in steps."""
+        found = set(self._connected.values()) if channels is None else set()
+        for kind, channel in channels or []:
+            yield from self.deliver(kind, channel, None, ("", channel), [0], found)
+        for client in sorted(found, key=lambda each: each.id):
+            if client.subscriptions and client.connection.opened_ns <= missed_ns:
+                self.disconnect(client, "the subscriber may have missed a message, after a broken link or an overload")
+            yield
+        return None
 
     def subscribe(self, client: ClientState, kind: bytes, name: bytes) -> None:
         """Subscribes `client` to `name`, unless it already is. `SubscriberNodes.acquire_lease` must have succeeded."""
@@ -211,7 +228,8 @@ class PubSub:
 
         Raises: `Unavailable` if this node belongs to no cluster.
         """
-        self.nodes.send_once(PUBLISH, (user, messages), user, _size_of(messages), partial(_add_up, done))
+        size, on_missed = _size_of(messages), partial(self._missed.add, messages)
+        self.nodes.send_once(PUBLISH, (user, messages), user, size, partial(_add_up, done), on_missed, has_client=True)
 
     def count_receivers(self, user: int, kind: bytes, channel: bytes, done: Callable[[object], None]) -> None:
         """Calls `done` with the number of receivers that a message would have, or with `Unavailable`. It may also raise
@@ -230,7 +248,9 @@ class PubSub:
         return receivers[0]
 
     def publish_in_background(self, user: int, messages: list[bytes]) -> None:
-        """Publishes a script's messages without waiting. Errors are only logged: they cannot change its reply."""
+        """Publishes a script's messages without waiting. An error cannot change its reply, so it disconnects the
+        subscribers instead.
+        """
         env, share, size = self._env, self._background_bytes.share_of(user), command_memory(messages) + DELIVERY_BYTES
 
         def on_published(outcome: object) -> None:
@@ -240,12 +260,14 @@ class PubSub:
 
         has_room = _has_room(share, size, env.limits.in_flight_bytes_max // 4)
         count_bytes(env, share, size)
+        packed: list[PublishedMessage] = list(messages)
+        on_missed = partial(self._missed.add, packed)
         try:
             if not has_room:
                 raise Overloaded(_NO_ROOM)
-            packed: list[PublishedMessage] = list(messages)
-            self.nodes.send_once(PUBLISH, (user, packed), user, size, on_published)
+            self.nodes.send_once(PUBLISH, (user, packed), user, size, on_published, on_missed, has_client=False)
         except RaftCacheError as error:
+            on_missed(self.nodes.possible_holders())
             on_published(error)
 
     def _on_messages(
@@ -277,22 +299,30 @@ class PubSub:
         return receivers[0]
 
     def deliver(
-        self, kind: bytes, channel: bytes, text: bytes | None, subject: tuple[str, bytes], receivers: list[int]
+        self,
+        kind: bytes,
+        channel: bytes,
+        text: bytes | None,
+        subject: tuple[str, bytes],
+        receivers: list[int],
+        found: set[ClientState] | None = None,
     ) -> Steps:
         """Sends a message to this node's subscribers, yielding between steps, and adds their number to `receivers[0]`.
-        Without `text`, it only counts them.
+        Without `text`, it only counts them, and adds them to `found`.
 
         A subscriber needs the right to read `subject`. That is `(namespace, key)` for a keyspace event, and `("",
         channel)` for any other message.
         """
-        yield from self._push_to_subscribers(kind, channel, [kind + b"message", channel, text], subject, receivers)
+        yield from self._push_to_subscribers(
+            kind, channel, [kind + b"message", channel, text], subject, receivers, found
+        )
         for length in list(self._patterns) if kind == PLAIN else []:
             if length > len(channel):
                 continue
             for pattern in list(self._patterns.get(length, {}).get(channel[:length], {}).values()):
                 if self._has_reader(pattern, subject) and pattern.matches(channel):
                     yield from self._push_to_subscribers(
-                        PATTERN, pattern.glob, [b"pmessage", pattern.glob, channel, text], subject, receivers
+                        PATTERN, pattern.glob, [b"pmessage", pattern.glob, channel, text], subject, receivers, found
                     )
                 yield
         yield
@@ -304,7 +334,13 @@ class PubSub:
         return any(each.access.may_receive(subject[0], subject[1]) for each in subscribers)
 
     def _push_to_subscribers(
-        self, kind: bytes, name: bytes, parts: list[object], subject: tuple[str, bytes], receivers: list[int]
+        self,
+        kind: bytes,
+        name: bytes,
+        parts: list[object],
+        subject: tuple[str, bytes],
+        receivers: list[int],
+        found: set[ClientState] | None,
     ) -> Steps:
         """Does the work of `deliver` for the channel or pattern `name`."""
         encoded: dict[int, bytes] = {}
@@ -315,6 +351,8 @@ class PubSub:
                 continue
             if parts[-1] is None:
                 receivers[0] += 1
+                if found is not None:
+                    found.add(client)
                 yield
                 continue
             if connection.buffered_bytes() + client.held_bytes - client.subscriptions_bytes > BACKLOG_BYTES_MAX:

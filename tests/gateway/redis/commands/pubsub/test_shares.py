@@ -193,7 +193,7 @@ def test_messages_of_scripts_are_dropped_beyond_their_users_share() -> None:
     pubsub.publish_in_background(QUIET, message(b"quiet"))
     assert 800_000 < servers.by_node[servers.nodes[2]].env.gateway.in_flight.total < MIB
     release(servers)
-    assert (12, 1) == (len(logged), [each[2] for each in subscriber.replies(9)].count(b"quiet"))
+    assert (12, True) == (len(logged), subscriber.closed)
     assert_no_memory_is_held(servers)
 
 
