@@ -73,7 +73,7 @@ def supervised(
 # --- In the supervisor ------------------------------------------------------------------------------------------------
 
 
-class Supervisor:
+class ProgramSupervisor:
     """Starts the program, and serves the command's socket."""
 
     def __init__(self, channel: socket.socket, command: list[str], *, own_group: bool) -> None:
@@ -159,7 +159,7 @@ def main() -> None:
             signal.signal(number, lambda *_: None)
     with socket.socket(fileno=int(descriptor)) as channel:
         try:
-            supervisor = Supervisor(channel, command, own_group=own_group == "1")
+            supervisor = ProgramSupervisor(channel, command, own_group=own_group == "1")
         except OSError as error:
             channel.sendall(str(error.strerror).encode())
         else:
