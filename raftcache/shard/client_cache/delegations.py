@@ -195,6 +195,7 @@ class CachingClient:
         """Notes the end of the stream. Writes to its keys still wait, because the client may not have noticed."""
         self.count_unsent(-self.usage.unsent_bytes)
         self.is_connected = False
+        self._send = lambda notices: None  # The stream refers to this client, and must be freed.
 
     def record_recall_latency(self, *, sent_ns: int, now_ns: int) -> None:
         """Records how long a recall took to be acknowledged. A client that is slow `SLOW_RECALLS_MAX` times in a row
