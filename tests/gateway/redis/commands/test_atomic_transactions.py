@@ -146,6 +146,26 @@ def test_flushall_takes_effect_in_all_shards_at_once() -> None:
 
 
 @pytest.mark.slow
+def test_refills_of_a_busy_database_succeed_and_wake_a_blocked_client() -> None:
+    """No increment is lost: each is either seen by the transaction, or follows it."""
+    servers, wire = filled(0, nodes=3)
+    busy, blocked = servers.connect(), servers.connect()
+    for _ in range(4):
+        fill(wire, 100)
+        blocked.send("BLPOP q 0")
+        wire.call("WATCH k0")
+        wire.send("MULTI", "HINCRBY busy n 0", "FLUSHDB", "RPUSH q job", "EXEC")
+        count = 0
+        while count < 50 and len(wire.unread) < 5:
+            count += 1
+            assert isinstance(busy.call("HINCRBY busy n 1"), int)
+        assert count < 50
+        seen = wire.replies(5)[-1][0]
+        assert (count, [[b"q", b"job"]]) == (seen + busy.call("HINCRBY busy n 0"), blocked.replies(1))
+        busy.call("DEL busy")
+
+
+@pytest.mark.slow
 def test_a_refill_whose_node_has_died_leaves_the_database_and_is_dropped() -> None:
     """The node stops while the database is suspended."""
     servers, _ = filled(100, nodes=3)

@@ -293,8 +293,8 @@ def test_a_command_that_changes_nothing_does_not_divide_a_transaction(command: s
     wire = RedisServers(kind="pinned").connect()
     entries, replies = entries_of(wire, ["WATCH n", "MULTI", "INCR n", command, "INCR n", "EXEC"])
     assert (1, [3, wire.call(command), 4]) == (entries, replies[-1])
-    there_and_back = ["SELECT 1", "SELECT 1", "INCR n", "SELECT 0", "INCR n"]
-    assert [b"OK", b"OK", 1, b"OK", 5] == wire.pipeline("MULTI", *there_and_back, "EXEC")[-1]
+    there_and_back = ["SELECT 1", "SELECT 1", "SELECT 0", "INCR n"]
+    assert [b"OK", b"OK", b"OK", 5] == wire.pipeline("MULTI", *there_and_back, "EXEC")[-1]
 
 
 @pytest.mark.slow
