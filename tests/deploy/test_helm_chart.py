@@ -252,6 +252,7 @@ def test_nothing_is_random_with_existing_secrets() -> None:
         ({"networkPolicy": {"clients": [{"podSelector": {"app": "web"}}]}}, "matchLabels"),
         ({"networkPolicy": {"enabled": True}, "metrics": EVERYTHING["metrics"]}, "networkPolicy.monitoring"),
         ({"tls": {"existingSecret": "a", "issuerRef": {"name": "b"}}}, "only one"),
+        ({"backup": {"encryption": {"existingSecret": ""}}}, "existingSecret"),
     ],
 )
 def test_wrong_values_are_refused(values: dict[str, Any], named: str) -> None:

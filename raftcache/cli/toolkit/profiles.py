@@ -75,6 +75,8 @@ def load_profiles() -> Profiles:
         return Profiles({name: Profile(**each) for name, each in document["profiles"].items()}, document["current"])
     except OSError as error:
         problem = f"cannot be read: {error.strerror}"
+    except json.JSONDecodeError as error:
+        problem = f"is damaged: line {error.lineno} is not valid JSON"
     except (ValueError, TypeError, KeyError, AttributeError):
         problem = "is damaged"
     # Raised here, so that it is not chained to the parser's error, which holds the file's content.
