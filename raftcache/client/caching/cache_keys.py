@@ -1,19 +1,24 @@
 """Turns the arguments of a `@cached` function into a cache key and tags.
 
-A call is identified by two strings. Its *name* is what an invalidation removes. Its *variant* holds everything that the name leaves out
-or may confuse, such as the order of a dict, or the type of a template's field. Each variant of a name has a result of its own. So two
-calls that differ in such a detail never get each other's result, and invalidating one also invalidates the other.
+A call is identified by two strings. Its *name* is what an invalidation removes, so equal arguments have the same name
+(`equality_text`). Its *variant* holds everything that a function could notice (`canonical_text`), such as the order of a
+dict, or whether a number is `1` or `1.0`. Each variant of a name has a result of its own. So two calls that differ in such
+a detail never get each other's result, and invalidating one also invalidates the other.
+
+Processes invalidate each other's results only if they agree on the names, so changing a name needs an upgrade step.
 
 Only values whose whole state is known are accepted. Types are compared exactly, because a subclass may have more state than it shows.
 """
 
 import hashlib
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from enum import Enum
-from functools import partial
+from functools import cached_property, partial
+from inspect import getattr_static
 from ipaddress import IPv4Address, IPv6Address
 from pathlib import PosixPath, PurePosixPath, PureWindowsPath, WindowsPath
 from string import Formatter
@@ -22,8 +27,9 @@ from urllib.parse import quote
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
+from raftcache.client.caching.equal_values import compared_state, representative
 from raftcache.client.caching.module_names import class_name
-from raftcache.client.caching.typed_codec import attribute_state, has_attribute_state
+from raftcache.client.caching.object_state import attribute_state, has_attribute_state
 
 _SCALARS = frozenset(
     {type(None), bool, int, float, complex, str, bytes, Decimal, UUID, date, timedelta, IPv4Address, IPv6Address}
@@ -46,12 +52,12 @@ class CallKey:
     """
 
 
-def canonical_text(value: Any, *, sort_dicts: bool = False, models: bool = False) -> str:
+def canonical_text(value: Any, *, models: bool = False, cached_properties: bool = True) -> str:
     """Converts an argument of a `@cached` function to text for its cache key. The text is the same for this value in
     every process, and different for every other value.
 
-    With `sort_dicts`, dicts that differ only in their order get the same text. With `models`, pydantic models and
-    dataclasses are accepted too, if all their attributes are.
+    With `models`, pydantic models and dataclasses are accepted too, if all their attributes are. Without
+    `cached_properties`, the values that their cached properties have stored are left out.
 
     Raises: `TypeError` if the value, or a part of it, has an unsupported type, whose state the text might not capture.
     """
@@ -60,10 +66,10 @@ def canonical_text(value: Any, *, sort_dicts: bool = False, models: bool = False
         return ascii(value)
     if kind in (datetime, time):
         return _time_text(value)
-    text_of = partial(canonical_text, sort_dicts=sort_dicts, models=models)
+    text_of = partial(canonical_text, models=models, cached_properties=cached_properties)
     if kind is dict:
         pairs = [f"{text_of(key)}:{text_of(item)}" for key, item in value.items()]
-        return f"dict({','.join(sorted(pairs) if sort_dicts else pairs)})"
+        return f"dict({','.join(pairs)})"
     if kind in _CONTAINERS:
         items = [text_of(item) for item in value]
         return f"{kind.__name__}({','.join(items if kind in (list, tuple) else sorted(items))})"
@@ -72,15 +78,48 @@ def canonical_text(value: Any, *, sort_dicts: bool = False, models: bool = False
         declared = kind.__members__.get(value.name) is value
         content = "" if declared and type(value.value) not in _SCALARS else canonical_text(value.value)
         return f"{class_name(kind)}({value.name!a},{content})"
-    if kind.__bases__ == (tuple,) and hasattr(kind, "_fields") and not hasattr(value, "__dict__"):
+    if _is_plain_named_tuple(value):
         return f"{class_name(kind)}({canonical_text(kind._fields)},{text_of(tuple(value))})"
     if models and has_attribute_state(kind):
-        # Keys appear in listings and logs, where the fields of an object such as the current user do not belong.
-        return f"{class_name(kind)}({hashlib.sha256(text_of(attribute_state(value)).encode()).hexdigest()[:32]})"
+        attributes, *others = attribute_state(value)
+        if not cached_properties:
+            attributes = {
+                name: item
+                for name, item in attributes.items()
+                if not isinstance(getattr_static(kind, name, None), cached_property)
+            }
+        return _hashed_text(kind, text_of([attributes, *others]))
     raise TypeError(
         f"cached cannot build a key or tag from a {kind.__name__}, because its text may not identify it: "
         "pass `key` as a template with an identifying field, as in key='user:{user.id}', or as a function"
     )
+
+
+def equality_text(value: Any) -> str:
+    """Converts a value that `canonical_text` accepts to a text that is the same for all values that equal it."""
+    kind: Any = type(value)
+    if kind is dict:
+        pairs = [f"{equality_text(key)}:{equality_text(item)}" for key, item in value.items()]
+        return f"dict({','.join(sorted(pairs))})"
+    if kind in (set, frozenset):
+        return f"set({','.join(sorted(map(equality_text, value)))})"
+    if isinstance(value, list | tuple) and kind.__eq__ in (list.__eq__, tuple.__eq__):
+        # The members of an enum may be tuples of anything.
+        with suppress(TypeError):
+            return f"{'list' if isinstance(value, list) else 'tuple'}({','.join(map(equality_text, value))})"
+    elif has_attribute_state(kind) or _is_plain_named_tuple(value):
+        compared_class, state = compared_state(value)
+        return _hashed_text(compared_class, equality_text(state))
+    return canonical_text(representative(value))
+
+
+def _is_plain_named_tuple(value: Any) -> bool:
+    return type(value).__bases__ == (tuple,) and hasattr(value, "_fields") and not hasattr(value, "__dict__")
+
+
+def _hashed_text(kind: type, state: str) -> str:
+    # Keys appear in listings and logs, where the fields of an object such as the current user do not belong.
+    return f"{class_name(kind)}({hashlib.sha256(state.encode()).hexdigest()[:32]})"
 
 
 def _time_text(value: datetime | time) -> str:
@@ -180,7 +219,7 @@ def _field(field: str, arguments: Mapping[str, Any]) -> Any:
 
 
 def _field_text(value: Any, conversion: str | None) -> str:
-    """Formats a template's field. Containers get a canonical form, because a set's order differs by process."""
+    """Formats a template's field, so that equal values get the same text."""
     if isinstance(value, _CONTAINERS):
-        return canonical_text(value, sort_dicts=True)
-    return format(_FORMATTER.convert_field(value, conversion))
+        return equality_text(value)
+    return format(_FORMATTER.convert_field(representative(value), conversion))

@@ -12,7 +12,7 @@ Rules of this file:
   at Facebook", 3.2.1);
 - invalidating a tag deletes its token. Tags are in other slots, so they are checked on every read: the fingerprint is a
   hash of the tokens as they were before the computation;
-- the fingerprint covers the name of the codec, so a client that does not have that codec sees a miss;
+- the variant covers the codec and the return annotation, so releases that differ in them keep separate results;
 - the fingerprint of another variant also covers the revision that created `{cached:KEY}`, so deleting that key
   invalidates all variants;
 - losing any of these keys, by expiry or eviction, causes a miss and never a wrong hit;
@@ -43,13 +43,12 @@ from typing import Any, TypeVar
 
 from raftcache.client.caching.cache_keys import CallKey
 from raftcache.client.caching.heartbeat import INTERVAL_SECONDS, ClaimHeartbeat
-from raftcache.client.caching.typed_codec import TypedCodec
+from raftcache.client.caching.result_codec import EncodedResult, ResultCodec
 from raftcache.client.flows.calls import get_many, grant_lease, revoke_lease
 from raftcache.client.flows.retry import ClientCore
 from raftcache.client.flows.steps import Flow, Pause, Waiter, WaitFor, shielded
 from raftcache.client.flows.unary import run_operation
-from raftcache.client.model import codecs, ops, when
-from raftcache.client.model.codecs import Codec
+from raftcache.client.model import ops, when
 from raftcache.client.model.errors import AmbiguousResult, DeadlineExceeded
 from raftcache.client.model.expiry import TTL_SECONDS_MAX
 from raftcache.client.model.keys import shorten_name, tag_key
@@ -88,7 +87,7 @@ _HEADER = Struct(">16s16sd?")
 """The header of a stored result: the call's variant (see `CallKey`), the fingerprint that detects invalidation,
 `stale_ttl` in seconds, and whether the result is None. The encoded value follows.
 """
-_FORMAT = b"raftcache memo 3"
+_FORMAT = b"raftcache memo 4"
 """The version of the storage format. It is part of the fingerprint, so results in another format are misses."""
 _CLAIMANTS: ContextVar[tuple["CachedCall", ...]] = ContextVar("raftcache_claimants", default=())
 """The `@cached` calls that took a claim in this `contextvars` context or an ancestor of it. A nested call checks them,
@@ -105,48 +104,9 @@ class CachePolicy:
     stale_ttl: float
     jitter: float
     compute_timeout: float
-    codec: Codec
-    typed_codec: TypedCodec | None = None
-    """Stores the results that `codec` rejects. It is None if the user has chosen the codec."""
+    codec: ResultCodec
     background: bool = False
     """Whether an old result is recomputed in the background, instead of by the caller that finds it."""
-
-    def encode(self, result: Any) -> "EncodedResult":
-        """Encodes `result` with the first codec that can keep it. Raises: `TypeError` if none can."""
-        try:
-            data, value = (None, None) if result is None else codecs.round_trip(self.codec, result)
-        except TypeError:
-            if self.typed_codec is None:
-                raise
-        else:
-            if self.typed_codec is not None:
-                self.typed_codec.on_json_result(value)
-            return EncodedResult(self.codec.name, data, value)
-        return EncodedResult(self.typed_codec.name, *self.typed_codec.round_trip(result))
-
-    def codec_names(self) -> list[str]:
-        """Returns the names of the codecs with which a result may be stored."""
-        return [codec.name for codec in (self.codec, self.typed_codec) if codec is not None]
-
-    def decode(self, codec_name: str, data: bytes | None) -> Any:
-        """Decodes a stored result. Raises: `ValueError` if it is unreadable, or not what the function returns."""
-        if self.typed_codec is not None and codec_name != self.codec.name:
-            return self.typed_codec.decode(data or b"")
-        value = None if data is None else self.codec.decode(data)
-        if self.typed_codec is not None and not self.typed_codec.accepts_json(value):
-            raise ValueError("the stored result does not match the function's return annotation")
-        return value
-
-
-@dataclass(frozen=True, slots=True)
-class EncodedResult:
-    """A result of the function that is ready to be stored."""
-
-    codec_name: str
-    data: bytes | None
-    """The encoded result, or None for a result of None."""
-    value: Any
-    """The result as it is decoded from `data`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,8 +128,8 @@ class ComputeClaim:
     key: bytes
     token: bytes
     """The random value that the claim's key must still have when the result is stored."""
-    fingerprints: dict[str, bytes]
-    """By codec name, a hash of the invalidation tags' tokens, taken before the computation and stored with the result.
+    fingerprint: bytes
+    """A hash of the invalidation tags' tokens, taken before the computation and stored with the result.
     Invalidating a tag changes the hash, which makes the result invalid.
     """
 
@@ -227,7 +187,7 @@ class CachedCall:
         self._policy = policy
         prefix = core.options.cache_prefix
         self._key = b"%b{cached:%b}" % (prefix.encode(), shorten_name(key.name))
-        self._variant = hashlib.sha256(key.variant.encode()).digest()[:16]
+        self._variant = hashlib.sha256(f"{policy.codec.name}\0{key.variant}".encode()).digest()[:16]
         self._claim_key = self._key + b":claim"
         self._tag_keys = sorted({tag_key(tag, prefix) for tag in tags})
         self._slots = [slot_of(each) for each in (self._key, *self._tag_keys)]
@@ -296,8 +256,7 @@ class CachedCall:
         if claim is None:
             return
         ttl = (policy.negative_ttl if data is None else policy.ttl) * self._core.random.uniform(1 - policy.jitter, 1)
-        fingerprint = claim.fingerprints[result.codec_name]
-        value = _HEADER.pack(self._variant, fingerprint, policy.stale_ttl, data is None) + (data or b"")
+        value = _HEADER.pack(self._variant, claim.fingerprint, policy.stale_ttl, data is None) + (data or b"")
         put = ops.put(claim.key, value, ttl=ttl + policy.stale_ttl)
         store = ops.txn([when.value(self._claim_key) == claim.token], [put, ops.delete(self._claim_key)])
         yield from self._run(store)
@@ -383,13 +342,10 @@ class CachedCall:
             return None
         _, fingerprint, stale_seconds, is_none = _HEADER.unpack_from(entry.value)
         policy, tokens = self._policy, [b"" if tag is None else tag.value for tag in found.tags]
-        codec_name = next(
-            (name for name in policy.codec_names() if fingerprint == _fingerprint(name, found, tokens)), None
-        )
-        if codec_name is None:
+        if fingerprint != _fingerprint(found, tokens):
             return None
         try:
-            value = policy.decode(codec_name, None if is_none else entry.value[_HEADER.size :])
+            value = policy.codec.decode(None if is_none else entry.value[_HEADER.size :])
         except ValueError:
             return None
         # The shortest TTL that jitter allows is used, so that a new result never needs a refresh at once.
@@ -419,8 +375,7 @@ class CachedCall:
             if (yield from self._run(ops.txn(unchanged, [ops.put(self._claim_key, token, ttl=ttl, lease=lease)]))):
                 self._claims_seen_ns[token] = self._core.clock.monotonic_ns()
                 tokens = yield from self._tag_tokens(found.tags)
-                fingerprints = {name: _fingerprint(name, found, tokens) for name in self._policy.codec_names()}
-                self._claim = ComputeClaim(found.key, token, fingerprints)
+                self._claim = ComputeClaim(found.key, token, _fingerprint(found, tokens))
                 _CLAIMANTS.set((*(outer for outer in _CLAIMANTS.get() if outer._claim), self))
         finally:
             if self._claim is None:
@@ -488,7 +443,7 @@ class CachedCall:
         return [self._core.routes.shard_of(slot) for slot in self._slots]
 
 
-def _fingerprint(codec_name: str, found: _Lookup, tokens: list[bytes]) -> bytes:
+def _fingerprint(found: _Lookup, tokens: list[bytes]) -> bytes:
     """Returns the hash that a stored result must have to be valid, given the current `tokens` of its tags."""
-    parts = [_FORMAT, codec_name.encode(), b"%d" % found.generation, *tokens]
+    parts = [_FORMAT, b"%d" % found.generation, *tokens]
     return hashlib.sha256(b"\0".join(parts)).digest()[:16]

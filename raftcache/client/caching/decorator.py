@@ -1,11 +1,10 @@
-"""`@cached` and its wrappers for threads and asyncio. `cache_keys` makes the keys, and `cached_call` talks to the
+"""`@cached` and its wrappers for threads and asyncio. `key_maker` makes the keys, and `cached_call` talks to the
 cluster.
 """
 
 import functools
 import inspect
 import logging
-import sys
 import warnings
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
@@ -14,28 +13,20 @@ from typing import Any, Literal, ParamSpec, Protocol, TypeVar, cast
 
 from raftcache.client.async_client import AsyncClient
 from raftcache.client.async_driver import AsyncDriver
-from raftcache.client.caching.cache_keys import CallKey, KeyTemplate, canonical_text, custom_key
+from raftcache.client.caching.cache_keys import CallKey
 from raftcache.client.caching.cached_call import CachedCall, CacheHit, CachePolicy
-from raftcache.client.caching.function_identity import identify
-from raftcache.client.caching.typed_codec import ANNOTATION_ERRORS, TypedCodec
+from raftcache.client.caching.key_maker import KeyMaker
+from raftcache.client.caching.result_codec import UNSTORABLE_ADVICE, ResultCodec
+from raftcache.client.caching.return_annotation import ANNOTATION_ERRORS
 from raftcache.client.flows.circuit_breaker import CircuitOpen
 from raftcache.client.flows.retry import ClientCore
 from raftcache.client.flows.steps import Flow
-from raftcache.client.model import codecs
 from raftcache.client.model.codecs import Codec
 from raftcache.client.model.errors import ClientClosed
 from raftcache.client.model.expiry import Duration, to_milliseconds
 from raftcache.client.sync_client import Client
 from raftcache.client.sync_driver import SyncDriver
 from raftcache.errors import InvalidRequest, RaftCacheError
-
-if sys.version_info >= (3, 14):
-    from annotationlib import Format
-
-    # An annotation may name a class that is defined later, or imported only for type checkers.
-    _signature_of = functools.partial(inspect.signature, annotation_format=Format.STRING)
-else:
-    _signature_of = inspect.signature
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -49,6 +40,7 @@ database with refreshes.
 """
 FAILURES_REMEMBERED_MAX = 4096
 """The most failed background refreshes that one function remembers in order to back off. They take about 2 MB."""
+_ARGUMENT_MODIFIED = "the key or tags have changed since the call; perhaps an argument was modified"
 
 
 @dataclass(slots=True)
@@ -82,7 +74,7 @@ class CachedFunction(Protocol[P, T_co]):
         """Returns the cached result for these arguments, or calls the original function and caches its result."""
 
     def invalidate(self, *args: P.args, **kwargs: P.kwargs) -> Any:
-        """Invalidates the cached result for these arguments, so that the next call computes it again.
+        """Invalidates the cached results for these and all equal arguments, so that the next call computes again.
 
         For an `async def` function, you must await this method. If the request fails, the method raises a
         `RaftCacheError` even with `fail_open=True`, and you must repeat the invalidation.
@@ -140,8 +132,8 @@ def cached(
       If you use `"background"` without `stale_ttl`, a hit in roughly the last 25% of the TTL starts the refresh.
     - `jitter`: the maximum fraction by which each TTL is randomly shortened, so that results computed together do not
       expire together. It must be at least 0 and less than 1.
-    - `codec`: the `Codec` that converts results to bytes. The default uses plain JSON where possible, and also supports
-      pydantic models, dataclasses, tuples, `datetime`, `Decimal` and similar types.
+    - `codec`: the `Codec` that converts results to bytes. The default supports the types of JSON, pydantic models,
+      dataclasses, enums, tuples, `datetime`, `Decimal` and similar types.
     - `compute_timeout`: how long other callers wait for a running computation before one of them also runs the
       function. No caller waits for more than twice this time. If the computing process dies, another caller takes over
       within 5 seconds regardless of this setting.
@@ -154,9 +146,9 @@ def cached(
     Raises: `TypeError` if the decorator cannot build a unique cache key, for example because the function is a lambda
     or an argument has an unsupported type. To fix this, pass `key`.
 
-    A call also raises `TypeError` if encoding and then decoding its result does not produce an equal value. A `Codec`
-    with `trusted=True` skips this comparison. If the function's return annotation names a type that the default codec
-    cannot store, a `RuntimeWarning` alerts you as soon as the function is decorated.
+    A call also raises `TypeError` if encoding and then decoding its result does not produce the same value and types. A
+    `Codec` with `trusted=True` skips this comparison. If the function's return annotation names a type that the default
+    codec cannot store, a `RuntimeWarning` alerts you as soon as the function is decorated.
     """
     if not 0 <= jitter < 1:
         raise InvalidRequest(f"jitter must be at least 0 and below 1, not {jitter!r}", metadata={"field": "jitter"})
@@ -166,21 +158,24 @@ def cached(
         )
     if not isinstance(codec, Codec | None):
         raise TypeError(f"codec must be a Codec such as `codecs.JSON`, not {codec!r}")
-    policy = CachePolicy(
+    new_policy = functools.partial(
+        CachePolicy,
         ttl=to_milliseconds("ttl", ttl) / 1000,
         negative_ttl=to_milliseconds("negative_ttl", ttl if negative_ttl is None else negative_ttl) / 1000,
         stale_ttl=to_milliseconds("stale_ttl", stale_ttl) / 1000 if stale_ttl else 0.0,
         jitter=jitter,
         compute_timeout=to_milliseconds("compute_timeout", compute_timeout) / 1000,
-        codec=codec or codecs.JSON,
         background=refresh == "background",
     )
 
     def decorate(function: Callable[P, T]) -> CachedFunction[P, T]:
         if inspect.iscoroutinefunction(function) != isinstance(client, AsyncClient):
             raise TypeError(f"{function!r}: use a Client to cache a `def` function, and an AsyncClient for `async def`")
-        own_policy = policy if codec else replace(policy, typed_codec=_typed_codec(function))
-        cache = _FunctionCache(function, own_policy, _key_maker(client, function, key), tags, fail_open=fail_open)
+        options = client._options
+        key_space = (frozenset(options.endpoints), options.namespace, options.cache_prefix)
+        keys = KeyMaker(function, key_space, key=key, tags=tags)
+        policy = new_policy(codec=_result_codec(function, keys.signature.return_annotation, codec))
+        cache = _FunctionCache(function, policy, keys, fail_open=fail_open)
         call, invalidate = cache.for_asyncio(client) if isinstance(client, AsyncClient) else cache.for_threads(client)
         # A real function, so that it works as a method and frameworks see whether to await it.
         wrapper: Any = functools.wraps(function)(call)
@@ -194,40 +189,14 @@ def cached(
     return decorate
 
 
-def _typed_codec(function: Callable[..., Any]) -> TypedCodec:
-    """Returns the typed codec for `function`, and warns if its return annotation has a class that cannot be stored."""
-    codec = TypedCodec(function, _signature_of(function).return_annotation)
+def _result_codec(function: Callable[..., Any], annotation: Any, chosen: Codec | None) -> ResultCodec:
+    """Returns the codec for `function`, and warns if its return annotation has a class that cannot be stored."""
+    codec = ResultCodec(function, annotation, chosen)
     if problems := codec.problems():
         name = getattr(function, "__qualname__", function)
-        message = f"cached cannot store the declared return type of {name} ({'; '.join(problems)}): {codecs.UNSTORABLE_ADVICE}"
+        message = f"cached cannot store the declared return type of {name} ({'; '.join(problems)}): {UNSTORABLE_ADVICE}"
         warnings.warn(message, RuntimeWarning, stacklevel=3)
     return codec
-
-
-def _key_maker(
-    client: Client | AsyncClient, function: Callable[..., Any], key: str | Callable[..., str] | None
-) -> Callable[[inspect.BoundArguments], CallKey]:
-    """Returns a function that computes the cache key of a call. `key` is the parameter of `cached`."""
-    if callable(key):
-        return lambda bound: custom_key(key(*bound.args, **bound.kwargs), bound.arguments)
-    if key is not None:
-        template = KeyTemplate(key)
-        template.check_lossless()
-        return lambda bound: template.key(bound.arguments)
-    options = client._options
-    identity = identify(function, (frozenset(options.endpoints), options.namespace, options.cache_prefix))
-
-    def default_key(bound: inspect.BoundArguments) -> CallKey:
-        texts = []
-        for parameter, value in bound.arguments.items():
-            try:
-                texts.append(canonical_text(value, sort_dicts=True, models=True))
-            except TypeError as error:
-                raise TypeError(f"in the argument `{parameter}` of {identity.name}: {error}") from None
-        variant = identity.variant + canonical_text(tuple(bound.arguments.values()), models=True)
-        return CallKey(f"{identity.name}({','.join(texts)})", variant)
-
-    return default_key
 
 
 @dataclass(slots=True)
@@ -240,26 +209,18 @@ class _RefreshRequest:
     """The cache key and tags that the arguments had during the call (`CachedCall.identity`)."""
     revision: int
     """The revision at which the old result was stored."""
+    keys_at_start: tuple[CallKey, set[str]] | None = None
+    """`_FunctionCache._stable_keys` at the start of the refresh."""
 
 
 class _FunctionCache:
     """The settings and statistics of one function that `cached` has decorated. It builds the function's wrappers."""
 
-    def __init__(
-        self,
-        function: Callable[..., Any],
-        policy: CachePolicy,
-        key_of: Callable[[inspect.BoundArguments], CallKey],
-        tags: Sequence[str] | Callable[..., Iterable[str]],
-        *,
-        fail_open: bool,
-    ) -> None:
+    def __init__(self, function: Callable[..., Any], policy: CachePolicy, keys: KeyMaker, *, fail_open: bool) -> None:
         self._function = function
         self._name = f"{function.__module__}.{getattr(function, '__qualname__', type(function).__name__)}"
-        self._signature = _signature_of(function)
         self._policy = policy
-        self._key_of = key_of
-        self._tags = tags if callable(tags) else [KeyTemplate(tag) for tag in _tag_list(tags)]
+        self._keys = keys
         self._fail_open = fail_open
         # The counters have no lock, which a forked child could inherit in the locked state.
         self._info = CacheInfo()
@@ -293,7 +254,7 @@ class _FunctionCache:
 
         def invalidate(*args: Any, **kwargs: Any) -> None:
             driver = client._current_driver()
-            driver.run(self._new_call(driver.core, args, kwargs).invalidate())
+            driver.run(self._invalidate(driver.core, args, kwargs))
 
         return call, invalidate
 
@@ -320,7 +281,7 @@ class _FunctionCache:
 
         async def invalidate(*args: Any, **kwargs: Any) -> None:
             driver = client._current_driver()
-            await driver.run(self._new_call(driver.core, args, kwargs).invalidate())
+            await driver.run(self._invalidate(driver.core, args, kwargs))
 
         return call, invalidate
 
@@ -342,7 +303,7 @@ class _FunctionCache:
                 if driver.run(cached_call.claim_refresh(request.revision)):
                     self._info.refreshes += 1
                     result = self._function(*request.args, **request.kwargs)
-                    driver.run(self._store_refreshed(driver.core, request, cached_call, result))
+                    driver.run(self._store_refreshed(request, cached_call, result))
             finally:
                 driver.run(cached_call.release())
         except BaseException as error:  # noqa: BLE001 - the thread must also survive `SystemExit` and `gevent.Timeout`
@@ -358,7 +319,7 @@ class _FunctionCache:
                 if await driver.run(cached_call.claim_refresh(request.revision)):
                     self._info.refreshes += 1
                     result = await self._function(*request.args, **request.kwargs)
-                    await driver.run(self._store_refreshed(driver.core, request, cached_call, result))
+                    await driver.run(self._store_refreshed(request, cached_call, result))
             finally:
                 await driver.run(cached_call.release())
         except Exception as error:  # noqa: BLE001 - no caller is left to receive it
@@ -369,20 +330,25 @@ class _FunctionCache:
 
         Raises: `RuntimeError` if the arguments now give a different cache key or different tags.
         """
+        request.keys_at_start = self._stable_keys(request)
         cached_call = self._new_call(core, request.args, request.kwargs)
         if cached_call.identity != request.identity:
-            raise RuntimeError("the key or tags have changed since the call; perhaps an argument was modified")
+            raise RuntimeError(_ARGUMENT_MODIFIED)
         return cached_call
 
-    def _store_refreshed(
-        self, core: ClientCore, request: _RefreshRequest, cached_call: CachedCall, result: Any
-    ) -> Flow[None]:
+    def _stable_keys(self, request: _RefreshRequest) -> tuple[CallKey, set[str]]:
+        """Returns the key and tags of the request, without the cached properties that the function itself may fill."""
+        key, tags = self._keys.key_and_tags(request.args, request.kwargs, cached_properties=False)
+        return key, set(tags)
+
+    def _store_refreshed(self, request: _RefreshRequest, cached_call: CachedCall, result: Any) -> Flow[None]:
         """Stores the result of a background refresh.
 
         Raises: `RuntimeError` if the arguments were modified meanwhile, so that the result may belong to another key.
         """
-        self._repeat_call(core, request)
-        yield from cached_call.store(self._policy.encode(result))
+        if self._stable_keys(request) != request.keys_at_start:
+            raise RuntimeError(_ARGUMENT_MODIFIED)
+        yield from cached_call.store(self._policy.codec.encode(result))
 
     def _is_backing_off(self, core: ClientCore, cached_call: CachedCall) -> bool:
         """Returns whether a background refresh of this call's result has failed too recently to start another."""
@@ -400,17 +366,15 @@ class _FunctionCache:
 
     def _new_call(self, core: ClientCore, args: tuple[Any, ...], kwargs: dict[str, Any]) -> CachedCall:
         """Returns a `CachedCall` with the key and tags that follow from these arguments."""
-        bound = self._signature.bind(*args, **kwargs)
-        bound.apply_defaults()
-        if callable(self._tags):
-            tags = _tag_list(self._tags(*bound.args, **bound.kwargs))
-        else:
-            tags = [tag.tag(bound.arguments) for tag in self._tags]
-        return CachedCall(core, self._policy, self._key_of(bound), tags)
+        return CachedCall(core, self._policy, *self._keys.key_and_tags(args, kwargs))
+
+    def _invalidate(self, core: ClientCore, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Flow[None]:
+        for name in self._keys.names_to_invalidate(args, kwargs):
+            yield from CachedCall(core, self._policy, CallKey(name, ""), []).invalidate()
 
     def _store_result(self, cached_call: CachedCall, result: Any) -> Flow[Any]:
         """Stores `result` and returns it encoded and decoded again, so that a miss gives the same value as a hit."""
-        encoded = self._policy.encode(result)
+        encoded = self._policy.codec.encode(result)
         yield from self._with_fail_open(cached_call.store(encoded))
         return encoded.value
 
@@ -425,10 +389,3 @@ class _FunctionCache:
             if not isinstance(error, CircuitOpen):
                 _LOG.warning("%s is running without its cache: %s", self._name, error)
             return None
-
-
-def _tag_list(tags: Iterable[str]) -> list[str]:
-    """Returns the tags as a list. Raises: `TypeError` for a single string, which would become a list of letters."""
-    if isinstance(tags, str):
-        raise TypeError(f"tags must be a list of tags, not the single tag {tags!r}")
-    return list(tags)

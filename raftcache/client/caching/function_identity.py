@@ -72,9 +72,9 @@ def identify(function: Callable[..., Any], key_space: Hashable) -> CallKey:
     if _DEFINITIONS.setdefault(identity_key, definition).conflicts_with(definition):
         raise TypeError(f"another cached function is also named {name}, and would share its results: pass `key`")
     _DEFINITIONS[identity_key] = definition
-    for value in _captured(inner):
+    for value in definition.parts:
         with suppress(TypeError, RecursionError):
-            digest.update(b"\0" + canonical_text(value).encode())
+            digest.update(b"\0" + canonical_text(value, models=True).encode())
     return CallKey(name, digest.hexdigest())
 
 

@@ -16,7 +16,6 @@ reads it.
 
 import hmac
 import json
-import math
 import pickle
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -36,8 +35,6 @@ _PURPOSE = b"raftcache pickle\0"
 """A prefix that is signed with each pickle, so that other data signed with the same secret is never accepted as a
 pickle.
 """
-UNSTORABLE_ADVICE = "convert the result, or choose another codec; `codecs.signed_pickle(secret)` supports most objects"
-"""What to do about a result that `cached` cannot store."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,43 +50,9 @@ class Codec:
     decode: Callable[[bytes], Any]
     """Converts bytes back to an object. It must raise `ValueError` if the bytes are invalid."""
     trusted: bool = False
-    """If True, `@cached` does not check that a decoded result equals the original. Set this if your objects cannot be
-    compared with `==`.
+    """If True, `@cached` does not check that a decoded result has the value and types of the original. Set this if
+    your objects cannot be compared with `==`.
     """
-
-
-def round_trip(codec: Codec, value: Any) -> tuple[bytes, Any]:
-    """Returns `value` encoded, and decoded again. Raises: `TypeError` with advice if it does not come back equal."""
-    try:
-        data = codec.encode(value)
-        decoded = codec.decode(data)
-        if not codec.trusted:
-            _check_equal(value, decoded)
-    except (TypeError, ValueError, OverflowError) as error:
-        if codec.trusted:
-            raise
-        raise TypeError(f"the codec {codec.name} cannot store this result ({error}): {UNSTORABLE_ADVICE}") from error
-    return data, decoded
-
-
-def _check_equal(value: Any, decoded: Any) -> None:
-    """Raises `ValueError` if `decoded` differs from `value`; NaN equals NaN. The message names only the types at the
-    first difference, since values may be secret.
-    """
-    if value == decoded or all(isinstance(each, float) and math.isnan(each) for each in (value, decoded)):
-        return
-    if isinstance(value, dict) and isinstance(decoded, dict) and len(value) >= len(decoded):
-        for key, item in value.items():
-            if key not in decoded:
-                raise ValueError(f"a dict key of type {type(key).__name__} would not be preserved")
-            _check_equal(item, decoded[key])
-    elif isinstance(value, list) and isinstance(decoded, list) and len(value) == len(decoded):
-        for pair in zip(value, decoded, strict=True):
-            _check_equal(*pair)
-    else:
-        raise ValueError(
-            f"a value of type {type(value).__name__} would be decoded as an unequal {type(decoded).__name__}"
-        )
 
 
 def signed_pickle(secret: bytes, *older: bytes) -> Codec:

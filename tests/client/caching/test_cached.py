@@ -6,11 +6,13 @@ import math
 import subprocess
 import sys
 import uuid
+from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import Context
 from functools import partial
+from http import HTTPStatus
 from threading import Event, get_ident
 from typing import Any
 
@@ -19,6 +21,7 @@ import pytest
 from raftcache import AsyncClient, Client, DeadlineExceeded, InvalidRequest, cached, codecs, ops
 from raftcache.client.caching import cached_call, heartbeat
 from raftcache.client.caching.cache_keys import custom_key
+from raftcache.client.caching.result_codec import ResultCodec
 from raftcache.client.flows.steps import Flow, Pause
 from tests.framework.client.shared_cluster import TIMEOUT_SECONDS
 from tests.framework.processes.cluster import Cluster
@@ -39,7 +42,11 @@ def client(cluster: Cluster) -> Iterator[Client]:
 
 def call(client: Client, function: Callable[[], Any], **options: Any) -> Any:
     """One caller of the key `k`, who would compute it with `function`. Its new context makes it a stranger to outer calls."""
-    return Context().run(cached(client, **{"ttl": HOUR, "key": "k", "fail_open": False, **options})(function))
+
+    def caller() -> Any:
+        return function()
+
+    return Context().run(cached(client, **{"ttl": HOUR, "key": "k", "fail_open": False, **options})(caller))
 
 
 @pytest.mark.slow
@@ -118,7 +125,7 @@ def test_an_overdue_computation_is_taken_over(client: Client) -> None:
 def test_a_function_that_is_always_overdue_is_cached(client: Client) -> None:
     """The first result counts, though another caller has taken over."""
     policy = cached_call.CachePolicy(
-        ttl=HOUR, negative_ttl=HOUR, stale_ttl=0, jitter=0, compute_timeout=HOUR, codec=codecs.JSON
+        ttl=HOUR, negative_ttl=HOUR, stale_ttl=0, jitter=0, compute_timeout=HOUR, codec=ResultCodec(call, Any, None)
     )
 
     def slow() -> str:
@@ -150,7 +157,10 @@ def test_a_function_that_raises_leaves_nothing(client: Client, function: Any, er
     [
         (codecs.JSON, {42: "spam"}, "dict key of type int"),
         (codecs.JSON, [math.nan, {"1": 0, 1: 0}], "dict key of type int"),
-        (codecs.JSON, {"rows": [(1, 2)]}, "tuple would be decoded as an unequal list"),
+        (codecs.JSON, {"rows": [(1, 2)]}, "tuple would be decoded as list"),
+        (codecs.JSON, {"status": [HTTPStatus.OK]}, "HTTPStatus would be decoded as int"),
+        (codecs.MSGPACK, {HTTPStatus.OK: 1}, "HTTPStatus would be decoded as int"),
+        (codecs.MSGPACK, [Counter("a")], "Counter would be decoded as dict"),
         (codecs.MSGPACK, {(1, 2): 3}, "key"),
         (codecs.BYTES, "text", "str"),
         (codecs.Codec("rounding", lambda value: b"%.1f" % value, float), 0.25, "unequal float"),
@@ -336,7 +346,7 @@ def test_no_key_mistakes_one_object_for_another(client: Client) -> None:
     for function in (Event().is_set, partial(abs, -1)):
         with pytest.raises(TypeError, match="pass `key`"):
             cached(client, ttl=1)(function)
-    assert 1 == call(client, partial(abs, -1))
+    assert 1 == cached(client, ttl=1, key="k")(partial(abs, -1))()
 
 
 @pytest.mark.parametrize(

@@ -284,7 +284,11 @@ def test_refreshes_stay_with_the_parent_and_finish_at_exit(cluster: Cluster, cli
     command = [sys.executable, "-m", "tests.framework.client.refresh_main", cluster.endpoints, kind]
     done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_SECONDS, check=False)
     assert (0, "parent running\nchild forked\nparent queued\n") == (done.returncode, done.stdout), done.stderr
-    load = cached(client, ttl=HOUR, key="{key}")(lambda key: "missing")
+
+    @cached(client, ttl=HOUR, key="{key}")
+    def load(key: str) -> str:
+        return "missing"
+
     assert ["new parent", "new parent", "new child"] == [load(key) for key in ("running", "queued", "forked")]
 
 

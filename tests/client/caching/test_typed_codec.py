@@ -1,17 +1,20 @@
-"""`@cached` stores results with their types. Each `CachePolicy` here stands for the same function in another process."""
+"""`@cached` stores results with their types. Each `ResultCodec` here stands for the same function in another process."""
 
 import inspect
+import json
 import math
+import re
 import sys
-from collections import defaultdict, namedtuple
-from collections.abc import Iterator, Mapping, Sequence
+from collections import Counter, OrderedDict, defaultdict, deque, namedtuple
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum, Flag, StrEnum
 from ipaddress import IPv4Address
 from pathlib import PurePosixPath
-from typing import Annotated, Any, Generic, Literal, NamedTuple, NewType, Protocol, TypedDict, TypeVar
+from time import gmtime, struct_time
+from typing import Annotated, Any, Generic, NamedTuple, NewType, Protocol, TypedDict, TypeVar
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
@@ -30,8 +33,7 @@ from pydantic import (
 )
 
 from raftcache import AsyncClient, Client, cached, codecs
-from raftcache.client.caching.cached_call import CachePolicy
-from raftcache.client.caching.typed_codec import TypedCodec
+from raftcache.client.caching.result_codec import ResultCodec
 from tests.framework.client.shared_cluster import TIMEOUT_SECONDS
 from tests.framework.processes.cluster import Cluster
 
@@ -108,6 +110,19 @@ class Event(TypedDict):
     user: User
 
 
+class Tags(list[str]):
+    """Its constructor differs from that of its base, and its slot has the name of a method."""
+
+    __slots__ = ("index",)
+
+    def __init__(self, index: str, tags: list[str]) -> None:
+        super().__init__(tags)
+        self.index = index
+
+    def __repr__(self) -> str:
+        return f"Tags({self.index!r}, {list(self)})"
+
+
 class Named(Protocol):
     name: str
 
@@ -121,19 +136,16 @@ class Account:
     password: SecretStr
 
 
-def process(annotation: Any) -> CachePolicy:
-    """Returns the policy of a function with this return annotation, in a process that has not called it yet."""
-    typed = TypedCodec(process, annotation)
-    return CachePolicy(
-        ttl=1, negative_ttl=1, stale_ttl=0, jitter=0, compute_timeout=1, codec=codecs.JSON, typed_codec=typed
-    )
+def process(annotation: Any, codec: codecs.Codec | None = None) -> ResultCodec:
+    """Returns the codec of a function with this return annotation, in a process that has not called it yet."""
+    return ResultCodec(process, annotation, codec)
 
 
-def transfer(value: Any, *, writer: CachePolicy, reader: CachePolicy) -> Any:
+def transfer(value: Any, *, writer: ResultCodec, reader: ResultCodec) -> Any:
     """Returns what `reader` gets after `writer` has stored `value`, or "miss"."""
     stored = writer.encode(value)
     try:
-        return reader.decode(stored.codec_name, stored.data) if stored.codec_name in reader.codec_names() else "miss"
+        return reader.decode(stored.data) if writer.name == reader.name else "miss"
     except ValueError:
         return "miss"
 
@@ -153,7 +165,11 @@ def transfer(value: Any, *, writer: CachePolicy, reader: CachePolicy) -> Any:
         (tuple[Size, Access], (Size.SMALL, Access.READ | Access.WRITE)),
         (list[str | UUID | bytes], [str(UUID(int=1)), UUID(int=1), b"\xff\x00"]),
         (tuple[HttpUrl, IPv4Address, PurePosixPath], (HttpUrl("http://a/"), IPv4Address(1), PurePosixPath("a"))),
-        (Any, {(1, 2): {frozenset({3})}, 4: [timedelta.min, time(1, tzinfo=UTC)], None: {"tuple": []}}),
+        (Any, {(1, 2): {frozenset({3})}, 4: [timedelta.min, time(1, tzinfo=UTC)], None: {"!tuple": []}}),
+        (dict[str, Color | None], {"color": Color.RED, "until": None}),
+        (Any, [Counter("aab"), OrderedDict(b=1, a=2), defaultdict(list, a=[1]), deque([(1,)], 3), bytearray(b"a")]),
+        (struct_time, gmtime(0)),
+        (list[Tags], [Tags("admin", ["a"])]),
     ],
 )
 def test_a_result_comes_back_as_it_was(annotation: Any, value: Any) -> None:
@@ -176,11 +192,39 @@ def test_nan_is_kept_inside_other_values() -> None:
     assert repr(value) == repr(process(Any).encode(value).value)
 
 
-def test_a_subclass_of_a_standard_type_comes_back_as_its_base() -> None:
-    """Database drivers return such subclasses, and create a new class of named tuples for each query."""
+def test_the_classes_of_database_drivers_are_restored() -> None:
+    """They subclass standard types, and create a new class of named tuples for each query."""
     rows = [namedtuple("Row", "a")(number) for number in range(2)]
-    value = defaultdict(list, {type("DriverUUID", (UUID,), {})(int=1): rows})
-    assert value == process(Any).encode(value).value
+    value = {type("DriverUUID", (UUID,), {})(int=1): rows}
+    assert repr(value) == repr(process(Any).encode(value).value)
+
+
+def test_a_defaultdict_keeps_a_factory_that_is_a_lambda() -> None:
+    """Another process knows the lambda once its function has returned it, and tells it from other lambdas."""
+
+    def table(is_nested: bool) -> Any:
+        return defaultdict((lambda: defaultdict(lambda: 7)) if is_nested else (lambda: 0))
+
+    writer, reader = process(Any), process(Any)
+    reader.encode(table(False))
+    assert "miss" == transfer(table(True), writer=writer, reader=reader)
+    reader.encode(table(True))
+    assert 7 == transfer(table(True), writer=writer, reader=reader)["a"]["b"]
+
+
+def test_a_subclass_of_datetime_keeps_the_class_of_its_zone() -> None:
+    """pendulum's times work only with pendulum's zones."""
+    zone = type("LibraryZone", (ZoneInfo,), {})("Europe/Berlin")
+    value = type("LibraryTime", (datetime,), {})(2030, 10, 27, 2, 30, fold=1, tzinfo=zone)
+    assert repr(value) == repr(process(Any).encode(value).value)
+
+
+def test_a_chosen_codec_may_reorder_dicts_and_replace_time_zones() -> None:
+    """Neither changes the value, even in the hour that autumn repeats."""
+    ordering = codecs.Codec("sorted", lambda value: json.dumps(value, sort_keys=True).encode(), json.loads)
+    assert {"a": 2, "b": 1} == process(Any, ordering).encode({"b": 1, "a": 2}).value
+    text = codecs.Codec("iso", lambda at: at.isoformat().encode(), lambda data: datetime.fromisoformat(data.decode()))
+    assert AMBIGUOUS_TIME.timestamp() == process(Any, text).encode(AMBIGUOUS_TIME).value.timestamp()
 
 
 @pytest.mark.parametrize("annotation", [User, Any, "OnlyForTypeCheckers", "not an expression", dict[str, int]])
@@ -195,7 +239,7 @@ def test_an_undeclared_class_is_a_miss_until_the_function_has_returned_it(annota
 def test_a_forward_reference_is_resolved_at_the_first_call(monkeypatch: pytest.MonkeyPatch) -> None:
     """The class may be defined further down in the module."""
     reader = process("Later")
-    assert [] == reader.typed_codec.problems()
+    assert [] == reader.problems()
     monkeypatch.setitem(globals(), "Later", Point)
     assert Point(1) == transfer(Point(1), writer=process(Point), reader=reader)
 
@@ -204,7 +248,7 @@ def test_a_forward_reference_is_resolved_at_the_first_call(monkeypatch: pytest.M
 def test_a_result_of_another_version_of_a_class_is_a_miss(declared: bool) -> None:
     """That holds for a new field with a default and for a changed type, however deep they are nested."""
 
-    def release(**fields: Any) -> tuple[CachePolicy, Any]:
+    def release(**fields: Any) -> tuple[ResultCodec, Any]:
         inner = create_model("Inner", **fields)
         outer = make_dataclass("Outer", [("inner", inner)])
         policy, value = process(outer if declared else Any), outer(inner(a=1))
@@ -218,40 +262,31 @@ def test_a_result_of_another_version_of_a_class_is_a_miss(declared: bool) -> Non
         assert "miss" == transfer(value, writer=old, reader=new)
 
 
-@pytest.mark.parametrize(
-    ("annotation", "value", "is_hit"),
-    [
-        (Mapping[str, Any], {"name": "Ada"}, True),
-        (int, "an inaccurate annotation", True),
-        (Color, Color.RED, True),
-        (list[User], [], True),
-        (User | Literal["gone"] | None, None, True),
-        (User | Literal["gone"] | None, "gone", True),
-        (User, {"name": "Ada"}, False),
-        (list[User], [{"name": "Ada"}], False),
-        (dict[int, str], {"1": "Ada"}, False),
-        (Decimal, 1.5, False),
-        ("OnlyForTypeCheckers", {"name": "Ada"}, True),
-    ],
-)
-def test_plain_json_is_used_if_the_function_can_return_it(annotation: Any, value: Any, is_hit: bool) -> None:
-    """JSON that contradicts the annotation may be from an earlier release, until the function itself returns such JSON."""
-    reader = process(annotation)
-    assert (value if is_hit else "miss") == transfer(value, writer=process(Any), reader=reader)
-    assert "json" == reader.encode(value).codec_name
-    assert value == transfer(value, writer=process(Any), reader=reader)
+@pytest.mark.parametrize("codec", [None, codecs.JSON])
+def test_a_result_of_another_annotation_is_a_miss(codec: codecs.Codec | None) -> None:
+    """That holds for every codec and for plain JSON, even if the value would fit the new annotation."""
+    users = [TypedDict("User", {"name": str}), TypedDict("User", {"first": str}), TypedDict("User", {"name": int})]
+    users.append(TypedDict("User", {"name": str}, total=False))
+    annotations = [Any, int, float, int | None, Annotated[int, "cents"], Annotated[int, "euros"], list[int], *users]
+    hits = [
+        (old, new)
+        for old in annotations
+        for new in annotations
+        if 1 == transfer(1, writer=process(old, codec), reader=process(new, codec))
+    ]
+    assert [(each, each) for each in annotations] == hits
 
 
 def test_a_result_that_cannot_be_stored_is_rejected() -> None:
     """The error names the type but not the value, which may be a secret."""
     cycle: list[Any] = []
     cycle.append((cycle,))
-    never_equal = type("Text", (str,), {"__ne__": lambda *_: True})
     for value, reason in [
         (Box(Connection()), "Connection is not a supported type"),
         (Account(SecretStr("hunter2")), "SecretStr is a secret"),
         (type("Mapped", (Box,), {"__mapper__": None})(1), "database session"),
-        ((never_equal("hunter2"),), "Text cannot be restored to an equal value"),
+        (re.compile("hunter2", re.IGNORECASE), "unequal Pattern"),
+        (defaultdict(lambda: cycle), "must not capture variables"),
         ([make_dataclass("Twin", [])() for _ in range(2)], "two different classes"),
         (cycle, "recursion"),
     ]:
@@ -260,11 +295,11 @@ def test_a_result_that_cannot_be_stored_is_rejected() -> None:
         assert "hunter2" not in str(raised.value)
 
 
-@pytest.mark.parametrize("data", [b"", b"{}", b'{"os.system":"id"}', b'{"Decimal":"x"}', b'{"UUID":1}', b"\xff"])
+@pytest.mark.parametrize("data", [b"", b"{", b'{"!os.system":"id"}', b'{"!Decimal":"x"}', b'{"!UUID":1}', b"\xff"])
 def test_malformed_data_is_a_miss(data: bytes) -> None:
     """`ValueError` is the one exception that a lookup treats as a miss."""
     with pytest.raises(ValueError):
-        TypedCodec(process, Any).decode(data)
+        process(Any).decode(data)
 
 
 def test_pydantic_is_optional(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -304,24 +339,20 @@ def test_the_wrapper_has_evaluated_annotations(client: Client) -> None:
 
 
 def test_releases_share_a_key_in_a_cluster(client: Client) -> None:
-    """JSON keeps its bytes, and neither a release that returns dicts nor one that returns models gets the other's."""
-    as_dict = {"name": "Ada"}
-    old = cached(client, ttl=HOUR, key="typed", codec=codecs.JSON)(lambda: as_dict)
+    """Each release keeps its own result without displacing the other's, and an invalidation removes both."""
 
     @cached(client, ttl=HOUR, key="typed")
-    def inaccurate() -> User:
-        return as_dict
+    def old() -> int:
+        return 1990
 
     @cached(client, ttl=HOUR, key="typed")
-    def new() -> User:
-        return User(name="Ada")
+    def new() -> float:
+        return 19.9
 
-    old()
-    stored = client.get("{cached:typed}").value
-    assert [User(name="Ada")] * 2 + [as_dict] == [new(), new(), old()]
-    assert ([as_dict] * 2, stored) == ([inaccurate(), inaccurate()], client.get("{cached:typed}").value)
-    assert [1, 0, 1] == [function.cache_info().hits for function in (new, old, inaccurate)]
-    new.invalidate()
+    for _ in range(2):
+        assert [1990, 19.9] * 2 == [old(), new(), old(), new()]
+        new.invalidate()
+    assert [(2, 2)] * 2 == [(each.cache_info().hits, each.cache_info().misses) for each in (old, new)]
 
 
 @pytest.mark.slow

@@ -69,6 +69,15 @@ def seconds_until_overdue(client: Client) -> float:
     return (client.ttl(CLAIM) or 0) - OVERDUE_SECONDS
 
 
+def returning(text: str) -> Callable[[], str]:
+    """Returns a function that can share the results of others that are annotated to return a `str`."""
+
+    def function() -> str:
+        return text
+
+    return function
+
+
 def await_heartbeat(client: Client) -> None:
     assert client.touch(CLAIM, OVERDUE_SECONDS - 1)
     until(lambda: seconds_until_overdue(client) > 0)
@@ -107,7 +116,7 @@ def test_a_blocked_child_process_keeps_its_claim(cluster: Cluster, client: Clien
     with holder(cluster, kind):
         await_heartbeat(client)
         await_heartbeat(client)
-    assert "holder" == cached(client, **OPTIONS)(lambda: "unused")()
+    assert "holder" == cached(client, **OPTIONS)(returning("unused"))()
 
 
 @pytest.mark.long
@@ -195,7 +204,7 @@ async def test_a_read_from_before_an_invalidation_is_not_shared_with_a_later_cal
 
     def store_old_result(_: float) -> Pause:
         client.delete(CLAIM)
-        cached(client, **OPTIONS)(lambda: "old")()
+        cached(client, **OPTIONS)(returning("old"))()
         return Pause(0)
 
     def delay_hits(*args: Any, **options: Any) -> Flow[Any]:

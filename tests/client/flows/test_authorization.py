@@ -10,6 +10,7 @@ from raftcache import AmbiguousResult, ConfigError, LockLost, PermissionDenied, 
 from raftcache.auth.authorizer import TableState
 from raftcache.client.caching.cache_keys import CallKey
 from raftcache.client.caching.cached_call import CachedCall, CachePolicy
+from raftcache.client.caching.result_codec import ResultCodec
 from raftcache.client.flows import calls
 from raftcache.client.flows.authorization import REFRESH_SECONDS
 from raftcache.client.flows.circuit_breaker import SHARD_OPEN_SECONDS
@@ -175,7 +176,9 @@ def test_a_refusal_closes_the_circuit_breaker(kind: type[Unauthenticated]) -> No
     script = signed_in("t", *[refused(kind("no"))] * 3)
     script.core.breaker.on_timeout([1])
     script.clock.advance_ns(int(SHARD_OPEN_SECONDS * 1e9))
-    policy = CachePolicy(ttl=1, negative_ttl=1, stale_ttl=0, jitter=0, compute_timeout=1, codec=JSON)
+    policy = CachePolicy(
+        ttl=1, negative_ttl=1, stale_ttl=0, jitter=0, compute_timeout=1, codec=ResultCodec(len, int, JSON)
+    )
     for _ in range(3):
         with pytest.raises(kind):
             script.run(CachedCall(script.core, policy, CallKey("k", ""), []).lookup())
