@@ -92,6 +92,14 @@ def _dump_pairs(base: Any, value: Any) -> list[Any]:
     return list(map(list, base.items(value)))
 
 
+def _load_distinct(base: Any, items: list[Any]) -> Any:
+    """Builds a set or a dict. Times in the repeated hour are unequal between zones, but equal as fixed offsets."""
+    value = base(items)
+    if len(value) != len(items):
+        raise ValueError(f"different keys of a {base.__name__} would become equal")
+    return value
+
+
 def _dump_defaultdict(value: defaultdict[Any, Any]) -> list[Any]:
     factory = value.default_factory
     return [None if factory is None else Factory(factory), dict(dict.items(value))]
@@ -113,11 +121,11 @@ STANDARD: dict[type, StateConverter] = {
     float: StateConverter(float.__float__, float),
     list: StateConverter(list.copy, list),
     tuple: StateConverter(lambda value: list(tuple.__iter__(value)), tuple),
-    set: StateConverter(lambda value: list(set.__iter__(value)), set),
-    frozenset: StateConverter(lambda value: list(frozenset.__iter__(value)), frozenset),
+    set: StateConverter(lambda value: list(set.__iter__(value)), partial(_load_distinct, set)),
+    frozenset: StateConverter(lambda value: list(frozenset.__iter__(value)), partial(_load_distinct, frozenset)),
     deque: StateConverter(lambda value: [list(deque.__iter__(value)), value.maxlen], lambda state: deque(*state)),
-    dict: StateConverter(partial(_dump_pairs, dict), dict),
-    OrderedDict: StateConverter(partial(_dump_pairs, OrderedDict), OrderedDict),
+    dict: StateConverter(partial(_dump_pairs, dict), partial(_load_distinct, dict)),
+    OrderedDict: StateConverter(partial(_dump_pairs, OrderedDict), partial(_load_distinct, OrderedDict)),
     defaultdict: StateConverter(_dump_defaultdict, lambda state: defaultdict(*state)),
     bytes: StateConverter(_dump_bytes, base64.b64decode),
     bytearray: StateConverter(_dump_bytes, lambda text: bytearray(base64.b64decode(text))),

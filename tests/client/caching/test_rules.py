@@ -87,7 +87,7 @@ LEAVES = [
     *(None, True, 1, 1.0, -0.0, math.nan, math.inf, 2**70, "", "!", '{"!', "\ud800", b"\xff", UUID(int=1), Path("a")),
     *(Decimal("1.0"), Decimal("NaN"), Role.ADMIN, Level.LOW, Access(3), Access(8), Ratio.HALF, date.max, timedelta.min),
     *(REPEATED, REPEATED.astimezone(BERLIN), REPEATED.astimezone(timezone(timedelta(hours=1), "CET")), time(1, fold=1)),
-    *(datetime(2026, 10, 25, 2, 30, fold=fold, tzinfo=LibraryZone()) for fold in (0, 1)),
+    *(datetime(2026, 10, 25, 2, 45, fold=fold, tzinfo=LibraryZone()) for fold in (0, 1)),
     *(SUBCLASSES[base](1) for base in (str, int, float, bytes, Decimal)),
     OwnTime(2026, 10, 25, 2, 30, fold=1, tzinfo=BERLIN),
 ]
@@ -122,6 +122,13 @@ def observed(value: Any) -> Any:
     else:
         content = None if isinstance(value, Account | Query) else repr(value)
     return type(value), content, [(name, observed(item)) for name, item in getattr(value, "__dict__", {}).items()]
+
+
+def test_keys_that_would_become_equal_are_rejected() -> None:
+    """Otherwise the dict would lose an entry."""
+    value = {REPEATED: 1, datetime(2026, 10, 25, 2, 30, fold=1, tzinfo=LibraryZone()): 2}
+    with pytest.raises(TypeError, match="would become equal"):
+        ResultCodec(len, Any, None).encode(value)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
