@@ -275,7 +275,7 @@ def test_sessions_and_leases_outlast_switching_access_control(world: World) -> N
 def test_a_lease_without_an_owner_goes_to_a_user_who_could_have_made_it(world: World) -> None:
     """A lock that was taken before its user existed is still held after access control is on, and is then hers alone."""
     world.switch(on=False)
-    eve = world.user(Login(ADDRESS, user="eve", secret=password_of("eve")))
+    eve = world.user(Login(ADDRESS))
     claim = eve.ok("Lock", name=b"e:{t}", ttl_ms=HOUR_MS).lease
     session = eve.open_session()
     eve.peer.login = world.auth.add_user("eve", prefix_role(b"e:"))
@@ -323,7 +323,7 @@ def test_a_wait_for_a_lock_is_checked_again_when_it_ends(world: World) -> None:
 
 def test_a_wait_for_a_lock_outlasts_switching_access_control_on(world: World) -> None:
     """A waiter whose password is not checked yet when its wait ends gets its response, and no error."""
-    world.switch(on=False)
+    world.auth.await_users()
     ada = world.user(Login(ADDRESS, user="ada", secret=password_of("ada")))
     token = ada.ok("Lock", name=b"a:lock", ttl_ms=HOUR_MS).token
     world.node.hold = True
