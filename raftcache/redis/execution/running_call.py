@@ -78,7 +78,8 @@ class RunningCall:
     @property
     def is_trial(self) -> bool:
         """Whether the call ends with `END_OF_TRIAL`. Its commands must have arrived."""
-        return self.call.commands[-1] == END_OF_TRIAL
+        commands = self.call.commands
+        return bool(commands) and commands[-1] == END_OF_TRIAL
 
     @property
     def is_divisible(self) -> bool:

@@ -46,8 +46,10 @@ def finish(servers: SecuredServers, wire: Wire) -> list[bytes]:
 @pytest.mark.slow
 @pytest.mark.parametrize("revoke", REVOCATIONS.values(), ids=REVOCATIONS)
 def test_exec_loses_its_rights_after_its_connection_was_aborted(revoke: Revocation) -> None:
-    """A client can have its connection aborted on purpose, by falling behind as a subscriber."""
-    servers = SecuredServers(3)
+    """A client can have its connection aborted on purpose, by falling behind as a subscriber. Only a transaction in a
+    sharded database runs in parts.
+    """
+    servers = SecuredServers(3, kind="sharded")
     wire = begin_held(servers, ["SETRANGE m:before 0 x", "SELECT 1", "SELECT 0", "SET m:after x"])
     wire.connection.abort()
     revoke(servers)

@@ -288,10 +288,12 @@ class DatabaseFlush(SuspendingChange):
 
     def _next_list(self, listed: NamespaceList) -> NamespaceList:
         found = [listed.by_name[name] for name in self._names if name in listed.by_name]
+        numbers = {each.number for each in listed.by_name.values()}
+        for earlier in self._flushed:
+            if self._is_in_doubt or earlier.number in numbers:
+                listed.check_not_renamed(earlier)
         if self._is_in_doubt and self._flushed:
             # Only the same numbers are replaced again, so that a retry does not flush twice.
-            for each in self._flushed:
-                listed.check_not_renamed(each)
             found = [each for each in found if any(each.number == old.number for old in self._flushed)]
         pinned = [each for each in found if is_pinned(each.number)]
         if len({shard_slots_of(self._client, each) for each in pinned}) > 1 and not self._holds(pinned):
