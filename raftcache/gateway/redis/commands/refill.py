@@ -84,7 +84,7 @@ class FlushingTransaction:
     flushes_all: bool
 
 
-class Refill:
+class DatabaseRefill:
     """One such transaction in progress. No other command of its client may run meanwhile."""
 
     def __init__(self, client: RedisClient, transaction: FlushingTransaction, done: Done) -> None:

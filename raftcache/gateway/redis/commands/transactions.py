@@ -24,7 +24,7 @@ from typing import Final
 
 from raftcache.errors import BatchTooLarge, InvalidRequest, PermissionDenied, RaftCacheError, Unavailable
 from raftcache.gateway.redis.commands.definition import gateway_command
-from raftcache.gateway.redis.commands.refill import FlushingTransaction, Refill, check_size, why_no_refill
+from raftcache.gateway.redis.commands.refill import DatabaseRefill, FlushingTransaction, check_size, why_no_refill
 from raftcache.gateway.redis.dispatch.client import RedisClient, on_rejected
 from raftcache.gateway.redis.dispatch.multi_slot import MultiSlotRequest
 from raftcache.gateway.redis.state.multi import MultiState, execabort_error
@@ -357,7 +357,7 @@ class _AtomicExec(_RunningExec):
             calls[at] = CommandCall(self._client.table.find([b"FLUSHDB"]), [b"FLUSHDB"], [], True)
         versions = list(self._watched.values())
         transaction = FlushingTransaction(self._with_watches(calls[:first]), calls[first + 1 :], versions, flushes_all)
-        Refill(self._client, transaction, partial(self._on_refilled, positions)).start()
+        DatabaseRefill(self._client, transaction, partial(self._on_refilled, positions)).start()
 
     def _on_refilled(self, positions: list[int], outcome: object) -> None:
         if isinstance(outcome, list):

@@ -62,17 +62,16 @@ def test_commands_around_a_flush_see_the_old_and_the_new_keys(keys: int) -> None
 
 @SIZES
 def test_no_reader_sees_the_database_between_flush_and_refill(keys: int) -> None:
-    """A read starts at every step of the node."""
-    servers, wire = filled(keys)
-    node = servers.nodes[1]
-    readers = []
-    wire.send("MULTI", "FLUSHDB", "SET k0 new", "EXEC")
-    while len(wire.unread) < 4 and len(readers) < 300:
-        readers.append(servers.connect(node))
-        readers[-1].send("GET k0")
-        node.scheduler.step()
-    assert [b"OK", b"OK"] == wire.replies(4)[-1]
-    assert {reader.replies(1)[0] for reader in readers} <= {b"old", b"new"}
+    """The write after the flush is held up on its way to the leader."""
+    servers, _ = filled(keys, nodes=3)
+    wire, reader = servers.connect(), servers.connect()
+    servers.nodes.hold_calls = lambda call: call.kind == LEADER_CALL.number and b"SETRANGE" in call.payload
+    wire.send("MULTI", "FLUSHDB", "SETRANGE k0 0 new", "EXEC")
+    servers.until(lambda: bool(servers.nodes.held))
+    assert b"old" == reader.call("GET k0")
+    servers.nodes.hold_calls = lambda call: False
+    servers.nodes.let_go(*servers.nodes.held)
+    assert ([b"OK", 3], b"new") == (wire.replies(4)[-1], reader.call("GET k0"))
 
 
 @SIZES
