@@ -245,11 +245,15 @@ def test_failed_handshake_is_freed(target: Target, port: str) -> None:
 
 def test_commands_of_a_client_that_does_not_read_all_run(target: Target) -> None:
     """The client resets its connection as soon as the node's kernel has everything, which the node has not read yet."""
-    count = 3000
+    count = 15_000
     converse(target, target.redis_port, packed("SET unread 0"), b"OK")
     with target.connect(target.redis_port) as connection:
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", True, 0))
-        connection.sendall(packed(*[f"SET unread {number:0400}" for number in range(1, count + 1)]))
+        commands = [f"SET unread {number:080}" for number in range(1, count + 1)]
+        first, rest = packed(*commands[:10_000]), packed(*commands[10_000:])
+        connection.sendall(first)
+        connection.recv(1)  # The node now has a backlog, and has stopped reading.
+        connection.sendall(rest)
         wait_until(lambda: not any(fcntl.ioctl(connection, termios.TIOCOUTQ, bytes(4))), "the ack", poll_seconds=0.001)
     with target.connect(target.redis_port) as connection, connection.makefile("rb") as replies:
 
@@ -258,7 +262,7 @@ def test_commands_of_a_client_that_does_not_read_all_run(target: Target) -> None
             replies.readline()
             return int(replies.readline())
 
-        wait_until(lambda: count == last_value(), "the last command to run", 30)
+        wait_until(lambda: count == last_value(), "the last command to run", 60)
 
 
 def test_connections_are_freed_under_access_control(target: Target) -> None:
