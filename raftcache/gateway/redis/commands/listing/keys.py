@@ -24,7 +24,7 @@ from raftcache.gateway.redis.commands.listing.pages import (
     readable_keys,
     readable_parts,
 )
-from raftcache.gateway.redis.commands.listing.snapshot import KeyChange, SnapshotReader
+from raftcache.gateway.redis.commands.listing.snapshot import KeyChange, SnapshotListing
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.dispatch.multi_shard import FanoutRounds, fan_out, fan_out_with_known_slots, shards_served
 from raftcache.redis.commands.listing import key_prefix, run_keys, run_random_key
@@ -131,7 +131,7 @@ def _shard_time_of(entries: list[KeyEntry]) -> int:
 def count_readable_keys(client: RedisClient) -> FanoutRounds:
     """Counts the keys of the client's database that its user may read, one page per round, and returns their number."""
     counter = _KeyCounter()
-    with closing(SnapshotReader(client, b"", counter)) as reader:
+    with closing(SnapshotListing(client, b"", counter)) as reader:
         yield from reader.read_pages(PAGE_KEYS_MAX)
         yield from reader.finish()
     return counter.count
@@ -149,7 +149,7 @@ def _keys_rounds(client: RedisClient, pattern: GlobPattern) -> Rounds[list[bytes
     passed its expiry.
     """
     found, is_one_shard = _MatchingKeys(client, pattern), is_pinned(namespace_of(client))
-    reader = SnapshotReader(client, key_prefix(pattern), found)
+    reader = SnapshotListing(client, key_prefix(pattern), found)
     absent: list[tuple[int, bytes]] = []
     try:
         yield from reader.read_pages(keys_per_page(pattern))

@@ -81,7 +81,7 @@ class Listing(Protocol):
         """Takes the next change. Earlier pages may include it already, and all later ones will."""
 
 
-class SnapshotReader:
+class SnapshotListing:
     """Feeds one `Listing` with the readable keys under a prefix. In a sharded database it passes on no changes.
 
     Its owner calls `read_pages`, optionally `read_key`, then `finish`, and in any case `close`. It is also the
