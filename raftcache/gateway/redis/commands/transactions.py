@@ -480,7 +480,7 @@ def _check_sharded(client: RedisClient, transaction: MultiState) -> None:
 def _check_atomic(client: RedisClient, transaction: MultiState) -> None:
     """Raises `CommandError` unless a transaction that uses a pinned database can be atomic."""
     outline, has_watch = transaction.outline, bool(transaction.watched)
-    reason = outline.why_not_atomic(has_watch=has_watch)
+    reason = outline.why_not_atomic(has_watch=has_watch, checks_rights=client.env.gateway.authorizer.enabled)
     watched = transaction.namespace, transaction.watched_slot == WHOLE_DATABASE
     if not reason and has_watch and outline.databases and watched not in outline.databases:
         reason = "the watched keys are in another database. Keep them in the database that the transaction uses"

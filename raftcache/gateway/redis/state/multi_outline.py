@@ -84,8 +84,11 @@ class MultiOutline:
         self._first_message = _NONE
         self._connection_end = 0
         """The position after the last command with `Effect.CONNECTION`."""
-        self._trailing: dict[Effect, str] = {}
-        """The name of a command of each kind that is atomic only as long as no command on keys depends on it."""
+        self._affecting: dict[str, None] = {}
+        """The names of the commands with `Effect.CONNECTION` that would change earlier commands if they ran first."""
+        self._misplaced: dict[str, None] = {}
+        """Those of them that have to run first."""
+        self._counts_after_write = False
         self._obstacle = ""
 
     def add(self, call: CommandCall, position: int, namespace: str) -> None:
@@ -98,15 +101,14 @@ class MultiOutline:
         elif effect is Effect.CONNECTION:
             self._connection_end = position + 1
             if self._affects_earlier(call):
-                self._trailing[effect] = _name_of(call)
+                self._affecting[_name_of(call)] = None
         elif effect is Effect.SUBSCRIPTION:
             self._run_early(position + 1)
         elif effect is Effect.MESSAGE:
             self._first_message = min(self._first_message, position)
         elif effect is Effect.KEY_COUNTS:
             self.counts_keys = True
-            if self.first_write < position:
-                self._trailing[effect] = _name_of(call)
+            self._counts_after_write = self.first_write < position
 
     def _add_on_keys(self, call: CommandCall, effect: Effect, position: int, namespace: str) -> None:
         command = call.command
@@ -125,7 +127,7 @@ class MultiOutline:
             self._run_early(self._connection_end)
         if command.writes:
             self.first_write = min(self.first_write, position)
-            if Effect.KEY_COUNTS in self._trailing:
+            if self._counts_after_write:
                 self._obstacle = "INFO cannot count keys between two writes. Use DBSIZE, or move INFO to the end"
 
     def _affects_earlier(self, call: CommandCall) -> bool:
@@ -140,15 +142,16 @@ class MultiOutline:
 
     def _run_early(self, end: int) -> None:
         self.early_end = max(self.early_end, end)
-        if name := self._trailing.get(Effect.CONNECTION):
-            self._obstacle = f"{name} would apply to only some of its commands. Send {name} before MULTI"
+        self._misplaced.update(self._affecting)
 
     def needs_commit(self, *, has_watch: bool) -> bool:
         """Returns whether commands must run together at the leader. A lone KEYS or FLUSHDB runs as it does outside MULTI."""
         return has_watch or self._names_keys or self._key_commands > 1
 
-    def why_not_atomic(self, *, has_watch: bool) -> str:
-        """Returns why the transaction cannot be atomic and what to do, or "" if it can be."""
+    def why_not_atomic(self, *, has_watch: bool, checks_rights: bool) -> str:
+        """Returns why the transaction cannot be atomic and what to do, or "" if it can be. `checks_rights` says that
+        access control is on.
+        """
         if len(self.databases) > 1:
             return (
                 "it uses the keys of several databases. Use one transaction for each, or keep the keys in one database"
@@ -163,6 +166,9 @@ class MultiOutline:
                 "AUTH, HELLO, CLIENT TRACKING, CLIENT CACHING and SUBSCRIBE have to run before its commands on keys, so "
                 "they cannot follow WATCH or PUBLISH. Send them before WATCH and MULTI"
             )
+        for misplaced in self._misplaced:
+            if checks_rights or misplaced != "AUTH":
+                return f"{misplaced} would apply to only some of its commands. Send {misplaced} before MULTI"
         return self._obstacle
 
     def changes_connection_early(self) -> bool:

@@ -219,6 +219,7 @@ def test_an_auth_between_writes_applies_to_the_later_ones() -> None:
     replies = run(wire, "INCR a:", [b"AUTH", servers.auth.tokens["bob"]], "INCR a:", "INCR b:")
     assert [1, b"OK", "NOPERM", 2] == [*replies[:2], replies[2].split()[0], replies[3]]
     assert raft.last_index - before <= 2  # The new user needs a session.
+    assert "Send AUTH before MULTI" in run(wire, "KEYS *", [b"AUTH", servers.auth.tokens["ada"]], "INCR b:")
 
 
 @pytest.mark.parametrize("cause", ["upgrade", "events"])
