@@ -32,8 +32,10 @@ that after a whole read or a whole list of responses, so many calls share one sy
 
 Rejected alternatives
 ---------------------
-- *grpcio's server, with a coroutine for each call.* With release 0.3.0, a Get took 470 to 610 us of CPU time through
-  grpcio, and 12 to 15 us through this server (benchmarks/TARGETS.md). It remains available as `grpcio_server`.
+- *grpcio's server, with a coroutine for each call.* A Get takes 30 to 40 times as much CPU time through grpcio as
+  through this server, and grpclib is no cheaper. It remains available as `grpcio_server`.
+- *A library for HTTP/2 alone.* For the framing of one call, h2 needs about 90 times as much CPU time as this code, jh2
+  65 times, and ngh2, which is an alpha release, three to four times.
 - *A time budget for each connection.* An iteration would then take longer with every busy connection, and delay the
   heartbeats.
 - *Pausing reads whenever responses are waiting.* If they wait for a flow-control window, only the client's
