@@ -1,5 +1,5 @@
 """The deterministic simulator: whole clusters of the production engine in one thread, on simulated clocks, disks and
-network. tests/simulation/README.md describes what it proves.
+network. tests/simulation/README.md says how to run and extend it.
 
 A *seed* determines a *plan*: the cluster's size and settings, the workload, and a script of faults. A *world* is one
 simulated cluster that runs a plan.

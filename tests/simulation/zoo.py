@@ -9,6 +9,10 @@ Rules of this file:
 - a patch replaces as little as possible, and by name. If its target no longer exists it raises, and so does not pass
   for a bug that was not found;
 - this module needs nothing but the product, so whatever runs the product can import it.
+
+One apparent bug is deliberately absent: a leader that checks its lease, is paused, and only then reads the value. This
+is correct, because the lease was valid at a moment after the request arrived. The real bug is to check the lease
+against a time from before the request, which is `lease_by_an_old_clock`.
 """
 
 from __future__ import annotations

@@ -9,6 +9,9 @@
     checkpoint space    on a small disk, no commit runs out of space, and checkpoints continue while it is full
 
 `liveness` checks that a shard recovers from the loss of a state.
+
+The simulated storage engine reads records from memory. Apart from lost writes and flipped records, it therefore notices
+corruption in a running replica only when the file is verified or copied. Real LMDB is covered by `tests/storage/`.
 """
 
 from __future__ import annotations

@@ -11,6 +11,27 @@ power cut at this moment would leave of its disk (`SimulatedDisk.survivor`).
 
 Caveat: `look` compares only the terms of entries. Equal terms with different bytes are found by `compare` and by the
 state hashes.
+
+The invariants:
+
+- Each term has one leader, leaders only append, and terms and commit indexes never decrease.
+- Committed entries are the same everywhere, and a new leader has all of them.
+- Only entries of the current term are committed by counting replicas.
+- Consecutive configurations have overlapping majorities.
+- The active configuration is in the log or in the preceding checkpoint.
+- A committed entry is durable on a majority.
+- Promises are durable before they are sent.
+- A replica votes once per term, even across restarts.
+- No promise is forgotten. After corruption, a vote floor may replace lost entries.
+- Corruption is detected and repaired.
+- Logs match.
+- Replicas at the same index have the same state.
+- Memory is bounded.
+- Reads and writes are linearizable.
+- A follower's read index is recent and confirmed.
+- A retried write is applied once.
+- A stale read reports its age correctly.
+- Subscribers receive every change to a key.
 """
 
 from __future__ import annotations

@@ -18,6 +18,23 @@ cut leaves one: the rest of its batch is the witness. Damage without a witness l
 left too, so no recovery can detect it. The budget "unwitnessed" allows only such damage, to show that it does harm.
 
 Rule of this file: it judges by the bytes before and after, never by what the product's recovery makes of the damage.
+
+There is no witness in these cases:
+
+- The last synced batch loses a sector, its header or its end, and the node crashes before it writes anything else.
+- The log loses everything from some point after the last save of the hard state, which is at most about a second old.
+- A disk ignores all syncs until the power fails, or both copies of the hard state revert.
+
+The node then forgets promises, as `test_damage_without_a_witness_is_not_survived` demonstrates. Unless a peer remembers
+the node's progress, a single such disk can lose an acknowledged write. This happens if only that node and the leader
+had the write, and the leader fails next.
+
+Limitations:
+
+- Real LMDB files, the identity file and the saved cluster metadata are corrupted only by `make flips`.
+- A bad write becomes visible only when the budget allows it, as if the page cache had hidden it until then.
+- A node whose open log segment disappears is killed immediately.
+- With corruption, all nodes are up during the liveness phase. With the budget `scattered`, replicas never move.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What the simulator found, each as a test with a name. How it was found: tests/simulation/README.md.
+"""What the simulator found, each as a test with a name.
 
 Each test builds its situation step by step and asserts that it occurs, because any change of the product changes what a
 seed does.

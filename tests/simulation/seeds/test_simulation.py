@@ -99,7 +99,7 @@ def test_fresh_seeds_draw_targeted_plans_that_can_be_replayed() -> None:
         assert plan == draw_plan(plan.seed, budget=plan.budget or None, **options)
 
 
-# --- Canaries: a checker that cannot fail proves nothing. All bugs, and how soon each is found: tests/simulation/README.md ---------
+# --- Canaries: a checker that cannot fail proves nothing. `make zoo` tries all bugs ---
 
 
 @pytest.mark.slow

@@ -1,4 +1,14 @@
-"""The features of the cache that seeds use beside plain keys. Each seed has some of them."""
+"""The features of the cache that seeds use beside plain keys. Each seed has some of them.
+
+The invariants:
+
+- TTL: no key expires early, reappears, or is read after its deadline.
+- Quotas: the shares of the shards never exceed the quota.
+- Eviction: replicas evict the same keys, a key that is rewritten after its selection survives, a shortage does not
+  empty the cache, and counters match a recount.
+- Watches: a watcher misses no change.
+- Leases and locks: no lease expires early, and fencing tokens identify a single lock holder.
+"""
 
 import random
 from dataclasses import replace

@@ -5,6 +5,9 @@
     in the end                  no job is open, and no single move would spread or balance the replicas better
 
 After that the lost node returns, with its old replicas and its old cluster metadata.
+
+These seeds have small shards and no disk corruption. Shard sizes, load and clusters of up to 200 nodes are tested
+without Raft in `tests/controller/balancer/`.
 """
 
 from __future__ import annotations

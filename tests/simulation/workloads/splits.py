@@ -3,6 +3,40 @@
 split: scan         a shard returned a page that lacks a key which was acknowledged before, or has one of other slots
 split: job failed   a split was given up because its copy differed, although no fault changes a replica's records
 in the end          no split is queued or running
+
+The invariants, with those of `all_shards`:
+
+- A slot has at most one open shard, and the metadata never drops a shard that is still needed.
+- A child opens with exactly the records of its closed parent, and no split is both closed and aborted.
+- A slot's revision and time never decrease, and no key or lock expires early.
+- A write is applied once, and its outcome is known as long as the parent exists.
+- A watcher receives each change once, and a scan of a shard is either complete or rejected.
+- A watcher receives `COMPACTED` only if the shard that made the changes was removed, or one of its replicas has loaded
+  a later state.
+- A paginated count, listing or range delete misses no key, and a range delete spares newer keys.
+- After FLUSHDB returns, no shard or node serves the old contents of the database.
+- A conversion loses no acknowledged key, and no node serves the original namespace afterwards.
+- A backup taken during a conversion contains all keys.
+- A flushed database becomes available even if one link remains broken.
+- A complete backup contains each slot once, and all keys acknowledged before it began.
+- The quota shares of the open shards never exceed the quota, and a dropped namespace never reappears.
+- After the faults end, every split finishes and no replica of a removed shard remains.
+
+Healing gets an additional 60 s in these seeds, because a split waits that long for a lost node. Convergence may take 60
+s if splits are rate-limited or automatic. Automatic splits wait until all nodes are up, so they encounter fewer faults
+than manual ones.
+
+These seeds have the following limitations:
+
+- Backups are read into memory from one node at a time, and are checked without being restored.
+- gRPC calls bypass HTTP/2, and no client sends the Redis commands SCAN or FLUSHALL.
+- `COMPACTED` is accepted as soon as one replica has lost the changes, because a node also returns it when the other
+  replicas do not respond.
+- Shards are never split because of their size or load. Automatic splits occur only for nodes that have no shard.
+
+There is also a model of the split protocol without replicas or disks (`tests/framework/nodes/split_model.py`), in which
+a random run takes about 15 ms. `tests/shard/split/test_model.py` uses it to check the protocol and to detect 25
+deliberate mistakes.
 """
 
 from __future__ import annotations
