@@ -23,6 +23,17 @@ Two decisions differ from the usual ones:
   operator.
 
 The golden scripts among the Raft tests show groups at work, message by message.
+
+Deliberate differences from etcd-io/raft:
+
+- A configuration takes effect when it is appended instead of when it is applied (thesis §4.1). A restarted replica
+  therefore never uses a long-outdated configuration, and does not need to check for unapplied changes before it
+  campaigns.
+- A second concurrent change is rejected instead of being turned into an empty entry, so the caller gets an immediate
+  and definite error.
+- The core never forwards a proposal or silently drops one.
+- A candidate requests votes only after its own vote is durable.
+- There is no `Advance`. The caller reports each write with `persisted`, and applied entries with `applied_to`.
 """
 
 from raftcache.raft.configuration import (

@@ -158,7 +158,10 @@ def test_broken_state_trips_its_invariant(invariant: Callable[[State], None]) ->
 
 @pytest.mark.parametrize("invariant", STEP_INVARIANTS, ids=lambda invariant: invariant.__name__)
 def test_broken_step_trips_its_invariant(invariant: Callable[[Step], None]) -> None:
-    """Each step invariant trips on each of its broken steps, and by name in the whole set."""
+    """Each step invariant trips on each of its broken steps, and by name in the whole set.
+
+    In etcd-io/raft: StateTransition.
+    """
     for step in BROKEN_STEPS[invariant.__name__]:
         with pytest.raises(InvariantViolated) as caught:
             invariant(step)

@@ -30,7 +30,10 @@ def log_of(*terms: int, base: tuple[int, int] = (1, 1), applied: int | None = No
     ("index", "term"), [(0, None), (4, None), (5, 2), (6, 2), (7, 3), (8, 3), (9, None), (99, None)]
 )
 def test_term_of_an_index_is_known_exactly_from_the_base_to_the_end(index: int, term: int | None) -> None:
-    """The last compacted entry's term is still known; below it and beyond the end it is not."""
+    """The last compacted entry's term is still known; below it and beyond the end it is not.
+
+    In etcd-io/raft: log_test.
+    """
     log = log_of(2, 3, base=(5, 2))
     log.append([entry(3, 8)])
     assert log.term(Index(index)) == term
@@ -232,7 +235,10 @@ def progress(match: int, next_: int, state: ProgressState) -> Progress:
     [(2, False, 3, 5), (3, False, 3, 5), (4, True, 4, 5), (5, True, 5, 6), (9, True, 9, 10)],
 )
 def test_acknowledgement_moves_match_and_pulls_next(index: int, news: bool, match: int, next_: int) -> None:
-    """An old acknowledgement changes nothing, and a newer one advances `match` and keeps `next` above it."""
+    """An old acknowledgement changes nothing, and a newer one advances `match` and keeps `next` above it.
+
+    In etcd-io/raft: progress_test.
+    """
     member = progress(3, 5, ProgressState.PROBE)
     assert member.maybe_update(Index(index)) is news
     assert (member.match, member.next) == (match, next_)
@@ -300,7 +306,10 @@ def test_probing_after_a_snapshot_starts_behind_it() -> None:
 )
 @settings(max_examples=scaled(80))
 def test_window_equals_a_plain_list(steps: list[tuple[str, int]]) -> None:
-    """The window's count and bytes agree with a plain list of its messages."""
+    """The window's count and bytes agree with a plain list of its messages.
+
+    In etcd-io/raft: inflights_test.
+    """
     window = Inflights(messages_max=4, bytes_max=100)
     twin: list[tuple[int, int]] = []
     last = 0
@@ -326,7 +335,10 @@ HALVES = st.sets(st.integers(1, 7), max_size=5)
 def test_committed_index_is_the_largest_that_a_quorum_has(
     voters: set[int], outgoing: set[int], acknowledged: dict[int, int]
 ) -> None:
-    """`joint_index` equals the highest index found by trying every index and counting who has it."""
+    """`joint_index` equals the highest index found by trying every index and counting who has it.
+
+    In etcd-io/raft: quorum quick.
+    """
     configuration = Configuration(voters=ids(*voters), voters_outgoing=ids(*outgoing))
     tried = [
         index

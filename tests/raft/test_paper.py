@@ -71,7 +71,10 @@ def append(
     ids=lambda message: type(message).__name__,
 )
 def test_higher_term_makes_any_role_a_follower(role: RaftRole, message: Message) -> None:
-    """§5.1: a replica that sees a newer term adopts it and becomes a follower."""
+    """§5.1: a replica that sees a newer term adopts it and becomes a follower.
+
+    In etcd-io/raft: FollowerUpdateTermFromMessage, CandidateUpdateTermFromMessage, LeaderUpdateTermFromMessage.
+    """
     shell = shell_in(role)
     shell.deliver(message)
     assert (shell.raft.role, shell.raft.term) == (RaftRole.FOLLOWER, 5)
@@ -82,7 +85,10 @@ def test_higher_term_makes_any_role_a_follower(role: RaftRole, message: Message)
     "role", [RaftRole.FOLLOWER, RaftRole.CANDIDATE, RaftRole.LEADER], ids=lambda role: role.name.lower()
 )
 def test_messages_of_an_old_term_change_nothing(role: RaftRole) -> None:
-    """§5.1: requests and replies of an older term are turned away before any role looks at them."""
+    """§5.1: requests and replies of an older term are turned away before any role looks at them.
+
+    In etcd-io/raft: RejectStaleTermMessage.
+    """
     shell = shell_in(role)
     before = shell.observe()
     replies = shell.deliver(
@@ -105,13 +111,19 @@ def test_messages_of_an_old_term_change_nothing(role: RaftRole) -> None:
 
 
 def test_replica_starts_as_follower() -> None:
-    """§5.2: every replica starts as a follower who knows no leader, in the term of its disk."""
+    """§5.2: every replica starts as a follower who knows no leader, in the term of its disk.
+
+    In etcd-io/raft: StartAsFollower.
+    """
     shell = Shell(1, term=7)
     assert (shell.raft.role, shell.raft.leader, shell.raft.term) == (RaftRole.FOLLOWER, NO_REPLICA, 7)
 
 
 def test_leader_sends_empty_heartbeats_to_all_each_interval() -> None:
-    """§5.2: a leader keeps its authority by a heartbeat to every other member, once an interval."""
+    """§5.2: a leader keeps its authority by a heartbeat to every other member, once an interval.
+
+    In etcd-io/raft: LeaderBcastBeat.
+    """
     shell = Shell(1, voters=(1, 2, 3), learners=(4,), heartbeat_ticks=3, check_quorum=False).become_leader()
     for _ in range(2):
         shell.tick(2)
@@ -125,6 +137,8 @@ def test_leader_sends_empty_heartbeats_to_all_each_interval() -> None:
 def test_election_timeout_opens_a_new_term_and_asks_everyone(role: RaftRole) -> None:
     """§5.2: on an election timeout, a follower or candidate raises its term, votes for itself and requests all
     votes.
+
+    In etcd-io/raft: FollowerStartElection, CandidateStartNewElection.
     """
     shell = shell_in(role)
     requests: list[RequestVote] = []
@@ -139,7 +153,10 @@ def test_election_timeout_opens_a_new_term_and_asks_everyone(role: RaftRole) -> 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 4, 5])
 def test_election_outcome_follows_the_votes(size: int) -> None:
-    """§5.2: a candidate wins with a majority, loses when a majority is out of reach, and otherwise waits."""
+    """§5.2: a candidate wins with a majority, loses when a majority is out of reach, and otherwise waits.
+
+    In etcd-io/raft: LeaderElectionInOneRoundRPC.
+    """
     voters = tuple(range(1, size + 1))
     for votes in product((True, False, None), repeat=size - 1):
         shell = Shell(1, voters=voters, pre_vote=False).become_candidate()
@@ -161,7 +178,10 @@ def test_election_outcome_follows_the_votes(size: int) -> None:
     [(0, 2, True), (0, 3, True), (2, 2, True), (3, 3, True), (2, 3, False), (3, 2, False)],
 )
 def test_one_vote_in_a_term_first_come_first_served(vote: int, candidate: int, granted: bool) -> None:
-    """§5.2: a voter gives one vote in a term, and gives the same one again when asked again."""
+    """§5.2: a voter gives one vote in a term, and gives the same one again when asked again.
+
+    In etcd-io/raft: FollowerVote.
+    """
     shell = Shell(1, term=2, vote=vote, log=())
     replies = only(shell.deliver(RequestVote(ONE, ReplicaId(candidate), Term(2), Index(1), Term(1))), VoteReply)
     assert [(r.to, r.term, r.granted) for r in replies] == [(candidate, 2, granted)]
@@ -170,7 +190,10 @@ def test_one_vote_in_a_term_first_come_first_served(vote: int, candidate: int, g
 
 @pytest.mark.parametrize("term", [2, 3], ids=["same term", "higher term"])
 def test_candidate_yields_to_a_leader(term: int) -> None:
-    """§5.2: an append or heartbeat of a leader of at least its own term ends a candidacy."""
+    """§5.2: an append or heartbeat of a leader of at least its own term ends a candidacy.
+
+    In etcd-io/raft: CandidateFallback.
+    """
     for message in (append(1, 3, term, (1, 1)), beat(3, 1, term)):
         shell = shell_in(RaftRole.CANDIDATE)
         shell.deliver(message)
@@ -191,7 +214,10 @@ def ticks_until_campaign(shell: Shell) -> int:
 @pytest.mark.slow
 @pytest.mark.parametrize("role", [RaftRole.FOLLOWER, RaftRole.CANDIDATE], ids=["follower", "candidate"])
 def test_election_timeouts_are_spread_over_the_whole_range(role: RaftRole) -> None:
-    """§5.2: over many draws every timeout from T to 2T-1 ticks occurs, and no other."""
+    """§5.2: over many draws every timeout from T to 2T-1 ticks occurs, and no other.
+
+    In etcd-io/raft: FollowerElectionTimeoutRandomized, CandidateElectionTimeoutRandomized.
+    """
     seen = set()
     for seed in range(200):
         shell = shell_in(role, seed=seed)
@@ -202,7 +228,10 @@ def test_election_timeouts_are_spread_over_the_whole_range(role: RaftRole) -> No
 @pytest.mark.slow
 @pytest.mark.parametrize("role", [RaftRole.FOLLOWER, RaftRole.CANDIDATE], ids=["followers", "candidates"])
 def test_simultaneous_timeouts_are_rare(role: RaftRole) -> None:
-    """§5.2: among five replicas, most often exactly one times out first."""
+    """§5.2: among five replicas, most often exactly one times out first.
+
+    In etcd-io/raft: FollowersElectionTimeoutNonconflict, CandidatesElectionTimeoutNonconflict.
+    """
     conflicts = 0
     for seed in range(100):
         counts = []
@@ -222,7 +251,10 @@ def test_simultaneous_timeouts_are_rare(role: RaftRole) -> None:
 
 
 def test_leader_appends_and_sends_with_the_position_before() -> None:
-    """§5.3: a proposal goes to the own log and to every follower, with index and term of the entry before it."""
+    """§5.3: a proposal goes to the own log and to every follower, with index and term of the entry before it.
+
+    In etcd-io/raft: LeaderStartReplication.
+    """
     shell = Shell(1).become_leader(acknowledged_by=(2, 3))
     shell.run()
     index = shell.propose(b"x")
@@ -235,7 +267,10 @@ def test_leader_appends_and_sends_with_the_position_before() -> None:
 
 
 def test_leader_commits_when_a_majority_has_the_entry_and_tells_the_others() -> None:
-    """§5.3: a majority's acknowledgement commits; the commit index travels in later messages, and the entry is applied."""
+    """§5.3: a majority's acknowledgement commits; the commit index travels in later messages, and the entry is applied.
+
+    In etcd-io/raft: LeaderCommitEntry.
+    """
     shell = Shell(1).become_leader(acknowledged_by=(2, 3))
     index = shell.propose(b"x")
     shell.run()
@@ -263,7 +298,10 @@ def test_leader_commits_when_a_majority_has_the_entry_and_tells_the_others() -> 
     ],
 )
 def test_commit_needs_a_majority_of_any_size(size: int, acknowledging: tuple[int, ...], committed: bool) -> None:
-    """§5.3: the leader's disk and those that acknowledge must be more than half."""
+    """§5.3: the leader's disk and those that acknowledge must be more than half.
+
+    In etcd-io/raft: LeaderAcknowledgeCommit.
+    """
     voters = tuple(range(1, size + 1))
     shell = Shell(1, voters=voters).become_leader(acknowledged_by=voters[1:])
     index = shell.propose(b"x")
@@ -275,7 +313,10 @@ def test_commit_needs_a_majority_of_any_size(size: int, acknowledging: tuple[int
 
 @pytest.mark.parametrize("log", [(), (2,), (1, 2), (1,)], ids=str)
 def test_committing_an_own_entry_commits_all_before_it(log: tuple[int, ...]) -> None:
-    """§5.3, §5.4.2: entries of earlier terms are committed by an entry of the leader's own term above them."""
+    """§5.3, §5.4.2: entries of earlier terms are committed by an entry of the leader's own term above them.
+
+    In etcd-io/raft: LeaderCommitPrecedingEntries.
+    """
     shell = Shell(1, log=log, term=2).become_leader()
     index = shell.propose(b"x")
     shell.run()
@@ -290,7 +331,10 @@ def test_committing_an_own_entry_commits_all_before_it(log: tuple[int, ...]) -> 
     [(1, 2), (2, 3), (2, 2), (3, 3), (2, 9)],
 )
 def test_follower_applies_in_order_what_the_leader_calls_committed(entries: int, commit: int) -> None:
-    """§5.3: a follower applies up to the leader's commit index, as far as this message proves its log to match."""
+    """§5.3: a follower applies up to the leader's commit index, as far as this message proves its log to match.
+
+    In etcd-io/raft: FollowerCommitEntry.
+    """
     shell = Shell(1)
     items = [entry(2, 2 + offset) for offset in range(entries)]
     shell.deliver(append(1, 2, 2, (1, 1), *items, commit=commit))
@@ -315,7 +359,10 @@ def test_follower_applies_in_order_what_the_leader_calls_committed(entries: int,
 def test_follower_checks_the_entry_before_and_hints_where_to_go(
     previous: tuple[int, int], accepted_to: int | None, hint: tuple[int, int] | None
 ) -> None:
-    """§5.3: without the entry before, an append is refused, with the best lower candidate for a match as a hint."""
+    """§5.3: without the entry before, an append is refused, with the best lower candidate for a match as a hint.
+
+    In etcd-io/raft: FollowerCheckMsgApp.
+    """
     shell = Shell(1, log=(1, 2), term=2)
     replies = only(shell.deliver(append(1, 2, 5, previous)), AppendEntriesReply)
     if accepted_to is not None:
@@ -343,7 +390,10 @@ def test_follower_checks_the_entry_before_and_hints_where_to_go(
 def test_follower_removes_only_what_conflicts(
     previous: tuple[int, int], terms: tuple[int, ...], log: tuple[int, ...]
 ) -> None:
-    """§5.3: an entry of another term at the same index removes the tail; entries that are there already stay, and their tail too."""
+    """§5.3: an entry of another term at the same index removes the tail; entries that are there already stay, and their tail too.
+
+    In etcd-io/raft: FollowerAppendEntries.
+    """
     shell = Shell(1, log=(1, 2), term=2)
     items = [entry(term, previous[0] + 1 + offset) for offset, term in enumerate(terms)]
     shell.deliver(append(1, 2, 4, previous, *items))
@@ -367,7 +417,10 @@ FIGURE_7 = {
 @pytest.mark.parametrize("follower_log", FIGURE_7.values(), ids=FIGURE_7.keys())
 @pytest.mark.parametrize("pre_vote", [True, False], ids=["pre-vote", "no pre-vote"])
 def test_every_log_of_figure_7_converges(follower_log: tuple[int, ...], pre_vote: bool) -> None:
-    """§5.3, Figure 7: whatever a follower lacks or has too much, it ends with the leader's log."""
+    """§5.3, Figure 7: whatever a follower lacks or has too much, it ends with the leader's log.
+
+    In etcd-io/raft: LeaderSyncFollowerLog.
+    """
     cluster = Cluster(
         3,
         logs={1: FIGURE_7_LEADER, 2: follower_log, 3: ()},
@@ -408,7 +461,10 @@ def test_only_the_right_logs_of_figure_7_can_win(candidate: str, wins: bool) -> 
 
 @pytest.mark.parametrize("log", [(), (1,), (2, 2), (1, 2, 3)], ids=str)
 def test_vote_request_carries_the_end_of_the_log(log: tuple[int, ...]) -> None:
-    """§5.4.1: a candidate tells index and term of its last entry."""
+    """§5.4.1: a candidate tells index and term of its last entry.
+
+    In etcd-io/raft: VoteRequest.
+    """
     shell = Shell(1, log=log, pre_vote=False)
     shell.call("campaign")
     requests = only(shell.run(), RequestVote)
@@ -433,7 +489,10 @@ def test_vote_request_carries_the_end_of_the_log(log: tuple[int, ...]) -> None:
 def test_voter_refuses_a_log_behind_its_own(
     log: tuple[int, ...], last: tuple[int, int], granted: bool, pre: bool
 ) -> None:
-    """§5.4.1: the later last term is ahead; within one term, the longer log."""
+    """§5.4.1: the later last term is ahead; within one term, the longer log.
+
+    In etcd-io/raft: Voter.
+    """
     shell = Shell(1, log=log, term=3)
     replies = only(shell.deliver(RequestVote(ONE, TWO, Term(4), Index(last[0]), Term(last[1]), pre=pre)), VoteReply)
     assert [r.granted for r in replies] == [granted]
@@ -442,7 +501,10 @@ def test_voter_refuses_a_log_behind_its_own(
 
 @pytest.mark.parametrize(("acknowledged", "commit"), [(2, 1), (3, 1), (4, 4), (5, 5)])
 def test_leader_commits_by_counting_only_in_its_own_term(acknowledged: int, commit: int) -> None:
-    """§5.4.2: entries of earlier terms are never committed by counting copies."""
+    """§5.4.2: entries of earlier terms are never committed by counting copies.
+
+    In etcd-io/raft: LeaderOnlyCommitsLogFromCurrentTerm.
+    """
     shell = Shell(1, log=(1, 2), term=2).become_leader()
     shell.propose(b"x")
     shell.run()

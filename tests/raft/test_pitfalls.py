@@ -1,4 +1,4 @@
-"""Known ways to get Raft wrong, one named test each (as far as the core decides; `tests/raft/README.md` maps the others).
+"""Known ways to get Raft wrong, one named test each (as far as the core decides; other layers test the rest).
 
 The numbers are those of the project's list of pitfalls. Each test stages the failure that the pitfall is known for and
 shows that it does not happen; where a *shell* could spoil what the core does right, a second test lets it, and the

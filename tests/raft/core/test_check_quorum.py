@@ -12,7 +12,10 @@ ONE, TWO, THREE = ids(1, 2, 3)
 
 
 def test_leader_stays_while_a_quorum_responds() -> None:
-    """A leader stays leader while a majority responds within each election timeout, even if a minority is silent."""
+    """A leader stays leader while a majority responds within each election timeout, even if a minority is silent.
+
+    In etcd-io/raft: LeaderStepdownWhenQuorumActive, LeaderStepdownWhenQuorumLost.
+    """
     shell = Shell(1).become_leader()
     for _ in range(5 * ELECTION_TICKS):
         shell.tick()
@@ -76,7 +79,10 @@ def test_transfer_vote_is_granted_despite_the_lease() -> None:
 
 
 def test_new_leader_supersedes_an_old_one_only_after_the_lease() -> None:
-    """While the group hears leader 1 replica 3 gets no vote; once it does not, 3 wins and 1 follows."""
+    """While the group hears leader 1 replica 3 gets no vote; once it does not, 3 wins and 1 follows.
+
+    In etcd-io/raft: LeaderSupersedingWithCheckQuorum, PreVoteWithCheckQuorum.
+    """
     cluster = Cluster(3, pre_vote=False)
     cluster.elect(1)
     cluster.tick()
@@ -91,7 +97,10 @@ def test_new_leader_supersedes_an_old_one_only_after_the_lease() -> None:
 
 
 def test_election_succeeds_with_check_quorum_from_a_cold_start() -> None:
-    """A group that has just started elects a leader at once, because there is no lease to wait for."""
+    """A group that has just started elects a leader at once, because there is no lease to wait for.
+
+    In etcd-io/raft: LeaderElectionWithCheckQuorum.
+    """
     cluster = Cluster(3)
     cluster[2].call("campaign")
     cluster.settle()
@@ -99,7 +108,10 @@ def test_election_succeeds_with_check_quorum_from_a_cold_start() -> None:
 
 
 def test_stuck_candidate_of_a_higher_term_is_freed() -> None:
-    """A candidate that raised its term in isolation and cannot win rejoins once the group reaches its term."""
+    """A candidate that raised its term in isolation and cannot win rejoins once the group reaches its term.
+
+    In etcd-io/raft: FreeStuckCandidateWithCheckQuorum.
+    """
     cluster = Cluster(3, pre_vote=False)
     cluster.elect(1)
     cluster.tick()
@@ -120,7 +132,10 @@ def test_stuck_candidate_of_a_higher_term_is_freed() -> None:
 
 
 def test_replica_that_may_not_campaign_still_takes_part() -> None:
-    """A voter whose own configuration does not list it yet follows and votes, and never campaigns."""
+    """A voter whose own configuration does not list it yet follows and votes, and never campaigns.
+
+    In etcd-io/raft: NonPromotableVoterWithCheckQuorum.
+    """
     cluster = Cluster(2)
     cluster.elect(1)
     newcomer = cluster.add(3)
@@ -134,7 +149,10 @@ def test_replica_that_may_not_campaign_still_takes_part() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("pre_vote", [True, False], ids=["pre-vote", "no pre-vote"])
 def test_follower_that_hears_nothing_disrupts_only_without_pre_vote(pre_vote: bool) -> None:
-    """One follower's inbound link is dead: with pre-votes the term stays; without, its higher term ends the leader's."""
+    """One follower's inbound link is dead: with pre-votes the term stays; without, its higher term ends the leader's.
+
+    In etcd-io/raft: DisruptiveFollower, DisruptiveFollowerPreVote.
+    """
     cluster = Cluster(3, pre_vote=pre_vote)
     cluster.elect(1)
     cluster.tick(2)
@@ -153,7 +171,10 @@ def test_follower_that_hears_nothing_disrupts_only_without_pre_vote(pre_vote: bo
 
 
 def test_replica_with_the_smaller_term_but_longer_log_can_win() -> None:
-    """A replica with the longer log but an older term wins, because rejections tell it the newer term."""
+    """A replica with the longer log but an older term wins, because rejections tell it the newer term.
+
+    In etcd-io/raft: NodeWithSmallerTermCanCompleteElection.
+    """
     cluster = Cluster(3, logs={1: (2, 2), 2: (2, 2), 3: ()}, terms={1: 2, 2: 2, 3: 6})
     cluster.crash(2)
     leader = cluster.wait_for_leader(ticks_max=10 * ELECTION_TICKS)
@@ -163,7 +184,10 @@ def test_replica_with_the_smaller_term_but_longer_log_can_win() -> None:
 
 @pytest.mark.slow
 def test_split_pre_vote_is_resolved() -> None:
-    """When two replicas start a pre-vote at the same time, one of them is soon elected."""
+    """When two replicas start a pre-vote at the same time, one of them is soon elected.
+
+    In etcd-io/raft: PreVoteWithSplitVote.
+    """
     for seed in range(10):
         cluster = Cluster(3, seed=seed)
         cluster.elect(1)
@@ -194,7 +218,10 @@ def test_pre_vote_of_a_lagging_log_is_refused_without_disturbance() -> None:
 
 @pytest.mark.parametrize("order", [(1, 2, 3), (3, 1, 2)], ids=str)
 def test_settings_can_be_rolled_over_one_by_one(order: tuple[int, ...]) -> None:
-    """Pre-vote and check-quorum are switched on replica by replica; after each step the group elects within ten timeouts."""
+    """Pre-vote and check-quorum are switched on replica by replica; after each step the group elects within ten timeouts.
+
+    In etcd-io/raft: PreVoteMigrationCanCompleteElection, PreVoteMigrationWithFreeStuckPreCandidate.
+    """
     cluster = Cluster(3, pre_vote=False, check_quorum=False)
     cluster.wait_for_leader()
     for number in order:

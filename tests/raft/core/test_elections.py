@@ -24,7 +24,10 @@ MODES = pytest.mark.parametrize("pre_vote", [True, False], ids=["pre-vote", "no 
     [(3, (), True), (3, (2,), True), (3, (2, 3), False), (4, (2, 3), False), (5, (2, 3), True), (5, (2, 3, 4), False)],
 )
 def test_majority_of_reachable_voters_decides(pre_vote: bool, size: int, down: tuple[int, ...], wins: bool) -> None:
-    """With a majority up a candidate wins; without, it stays a (pre-)candidate and nobody leads."""
+    """With a majority up a candidate wins; without, it stays a (pre-)candidate and nobody leads.
+
+    In etcd-io/raft: LeaderElection, LeaderElectionPreVote.
+    """
     cluster = Cluster(size, pre_vote=pre_vote)
     cluster.crash(*down)
     cluster[1].call("campaign")
@@ -36,7 +39,10 @@ def test_majority_of_reachable_voters_decides(pre_vote: bool, size: int, down: t
 
 @MODES
 def test_every_voter_can_become_leader(pre_vote: bool) -> None:
-    """Each replica of a healthy group can become leader in turn, each in a term of its own."""
+    """Each replica of a healthy group can become leader in turn, each in a term of its own.
+
+    In etcd-io/raft: LeaderCycle, LeaderCyclePreVote.
+    """
     cluster = Cluster(3, pre_vote=pre_vote)
     for term, number in enumerate([1, 2, 3, 1], start=2):
         cluster.elect(number)
@@ -47,7 +53,10 @@ def test_every_voter_can_become_leader(pre_vote: bool) -> None:
 
 @MODES
 def test_legitimate_leader_overwrites_logs_of_newer_terms(pre_vote: bool) -> None:
-    """Entries of a higher term that never got a majority give way to a leader elected without them."""
+    """Entries of a higher term that never got a majority give way to a leader elected without them.
+
+    In etcd-io/raft: LeaderElectionOverwriteNewerLogs, LeaderElectionOverwriteNewerLogsPreVote.
+    """
     # 1 won term 2 and reached 2; 3 won term 3 by the votes of 4 and 5, wrote, and reached nobody.
     cluster = Cluster(
         5,
@@ -69,7 +78,10 @@ def test_legitimate_leader_overwrites_logs_of_newer_terms(pre_vote: bool) -> Non
 @pytest.mark.parametrize("role", list(RaftRole), ids=lambda role: role.name.lower())
 @pytest.mark.parametrize("pre", [False, True], ids=["vote", "pre-vote"])
 def test_vote_of_a_newer_term_is_answered_in_any_role(role: RaftRole, pre: bool) -> None:
-    """In every role a replica grants a vote or pre-vote of a newer term, and only the real vote changes its state."""
+    """In every role a replica grants a vote or pre-vote of a newer term, and only the real vote changes its state.
+
+    In etcd-io/raft: VoteFromAnyState, PreVoteFromAnyState, RecvMsgVote, RecvMsgPreVote.
+    """
     shell = Shell(1, pre_vote=role is RaftRole.PRE_CANDIDATE, check_quorum=False)
     match role:
         case RaftRole.FOLLOWER:
@@ -93,7 +105,10 @@ def test_vote_of_a_newer_term_is_answered_in_any_role(role: RaftRole, pre: bool)
 
 @MODES
 def test_dueling_candidates_end_with_one_leader(pre_vote: bool) -> None:
-    """Of two candidates that cannot reach each other one wins, and the other cannot win later with its shorter log."""
+    """Of two candidates that cannot reach each other one wins, and the other cannot win later with its shorter log.
+
+    In etcd-io/raft: DuelingCandidates, DuelingPreCandidates.
+    """
     cluster = Cluster(3, pre_vote=pre_vote, check_quorum=False)
     cluster.cut(1, 3)
     cluster[1].call("campaign")
@@ -116,7 +131,10 @@ def test_dueling_candidates_end_with_one_leader(pre_vote: bool) -> None:
 
 
 def test_candidate_concedes_to_the_leader_and_takes_its_log() -> None:
-    """A candidate of an old term that comes back follows, and gives up what it wrote."""
+    """A candidate of an old term that comes back follows, and gives up what it wrote.
+
+    In etcd-io/raft: CandidateConcede.
+    """
     cluster = Cluster(3, pre_vote=False)
     cluster.isolate(1)
     cluster[1].call("campaign")
@@ -131,7 +149,10 @@ def test_candidate_concedes_to_the_leader_and_takes_its_log() -> None:
 
 @MODES
 def test_single_voter_elects_itself(pre_vote: bool) -> None:
-    """A single voter elects itself as soon as its own vote is durable."""
+    """A single voter elects itself as soon as its own vote is durable.
+
+    In etcd-io/raft: SingleNodeCandidate, SingleNodePreCandidate.
+    """
     shell = Shell(1, voters=(1,), pre_vote=pre_vote)
     shell.stalled = True
     shell.call("campaign")
@@ -144,7 +165,10 @@ def test_single_voter_elects_itself(pre_vote: bool) -> None:
 
 
 def test_all_servers_step_down_for_a_newer_term() -> None:
-    """In every role, a vote request or an append of a newer term makes the replica a follower."""
+    """In every role, a vote request or an append of a newer term makes the replica a follower.
+
+    In etcd-io/raft: AllServerStepdown.
+    """
     for prepare in ("follower", "pre-candidate", "candidate", "leader"):
         for message in (
             RequestVote(ONE, TWO, Term(5), Index(9), Term(4)),
@@ -164,7 +188,10 @@ def test_all_servers_step_down_for_a_newer_term() -> None:
 
 @pytest.mark.parametrize("kind", ["heartbeat", "append"])
 def test_lone_candidate_is_reset_by_its_leader(kind: str) -> None:
-    """A replica that campaigned alone in the old term follows on the first heartbeat or append of the newer term."""
+    """A replica that campaigned alone in the old term follows on the first heartbeat or append of the newer term.
+
+    In etcd-io/raft: CandidateResetTermMsgHeartbeat, CandidateResetTermMsgApp.
+    """
     cluster = Cluster(3, pre_vote=False, check_quorum=False)
     cluster.elect(1)
     cluster.isolate(3)
@@ -186,7 +213,10 @@ def test_lone_candidate_is_reset_by_its_leader(kind: str) -> None:
 
 
 def test_replica_waits_for_its_whole_election_timeout() -> None:
-    """With election timeout T, a follower campaigns between T and 2T - 1 ticks after the last heartbeat."""
+    """With election timeout T, a follower campaigns between T and 2T - 1 ticks after the last heartbeat.
+
+    In etcd-io/raft: PastElectionTimeout.
+    """
     for seed in range(20):
         shell = Shell(1, pre_vote=False, seed=seed)
         shell.tick(ELECTION_TICKS - 1)
@@ -200,7 +230,10 @@ def test_replica_waits_for_its_whole_election_timeout() -> None:
 
 @MODES
 def test_leader_does_not_campaign_against_itself(pre_vote: bool) -> None:
-    """Being told to campaign changes nothing for a leader."""
+    """Being told to campaign changes nothing for a leader.
+
+    In etcd-io/raft: CampaignWhileLeader, PreCampaignWhileLeader.
+    """
     shell = Shell(1, pre_vote=pre_vote).become_leader()
     before = shell.observe()
     shell.call("campaign")
@@ -210,7 +243,10 @@ def test_leader_does_not_campaign_against_itself(pre_vote: bool) -> None:
 
 @pytest.mark.parametrize("pre_vote", [False, True], ids=["vote", "pre-vote"])
 def test_own_vote_of_a_lost_election_does_not_count(pre_vote: bool) -> None:
-    """A candidate's own vote that becomes durable after the election was lost is not counted."""
+    """A candidate's own vote that becomes durable after the election was lost is not counted.
+
+    In etcd-io/raft: CandidateSelfVoteAfterLostElection, CandidateSelfVoteAfterLostElectionPreVote.
+    """
     shell = Shell(1, pre_vote=pre_vote)
     shell.stalled = True
     shell.call("campaign")
@@ -228,7 +264,10 @@ def test_own_vote_of_a_lost_election_does_not_count(pre_vote: bool) -> None:
 
 
 def test_own_pre_vote_does_not_become_a_vote() -> None:
-    """A pre-candidate that becomes a candidate while its pre-vote is still being written counts it for the pre-election only."""
+    """A pre-candidate that becomes a candidate while its pre-vote is still being written counts it for the pre-election only.
+
+    In etcd-io/raft: CandidateDeliversPreCandidateSelfVoteAfterBecomingCandidate.
+    """
     shell = Shell(1, voters=(1, 2, 3), pre_vote=True)
     shell.stalled = True
     shell.call("campaign")
@@ -251,7 +290,10 @@ def test_own_pre_vote_does_not_become_a_vote() -> None:
 
 
 def test_own_acknowledgement_of_an_old_term_does_not_count() -> None:
-    """A leader whose entries were still being written when it was deposed does not count them in a later term."""
+    """A leader whose entries were still being written when it was deposed does not count them in a later term.
+
+    In etcd-io/raft: LeaderMsgAppSelfAckAfterTermChange.
+    """
     shell = Shell(1, pre_vote=False, check_quorum=False).become_leader()
     shell.stalled = True
     shell.propose(b"old")

@@ -19,7 +19,10 @@ def leader(**options: object) -> Shell:
 
 
 def test_leader_is_never_paused_by_its_own_disk() -> None:
-    """However long its disk takes, the leader goes on appending and sending."""
+    """However long its disk takes, the leader goes on appending and sending.
+
+    In etcd-io/raft: ProgressLeader.
+    """
     shell = leader()
     shell.stalled = True
     for number in range(5):
@@ -28,7 +31,10 @@ def test_leader_is_never_paused_by_its_own_disk() -> None:
 
 
 def test_probing_sends_one_message_and_waits() -> None:
-    """In the PROBE state, the leader has one append in flight at a time."""
+    """In the PROBE state, the leader has one append in flight at a time.
+
+    In etcd-io/raft: ProgressResumeByHeartbeatResp, ProgressPaused, SendAppendForProgressProbe.
+    """
     shell = Shell(1, voters=(1, 2), check_quorum=False).become_leader()
     assert shell.raft.progress[TWO].state is ProgressState.PROBE
     for _ in range(3):
@@ -67,7 +73,10 @@ def _granted(shell: Shell, *, pre: bool):  # type: ignore[no-untyped-def]
 
 
 def test_replicating_pipelines_without_waiting() -> None:
-    """In the REPLICATE state every proposal is sent at once, and `next` runs ahead of `match`."""
+    """In the REPLICATE state every proposal is sent at once, and `next` runs ahead of `match`.
+
+    In etcd-io/raft: SendAppendForProgressReplicate, LeaderIncreaseNext.
+    """
     shell = leader()
     progress = shell.raft.progress[TWO]
     for number in range(1, 6):
@@ -79,6 +88,8 @@ def test_replicating_pipelines_without_waiting() -> None:
 def test_pipelined_messages_are_bounded_by_count() -> None:
     """At most `inflight_messages_max` appends with entries are unacknowledged, and an acknowledgement lets more be
     sent.
+
+    In etcd-io/raft: ProgressFlowControl, MsgAppFlowControlFull.
     """
     shell = leader(inflight_messages_max=3)
     for _ in range(6):
@@ -106,7 +117,10 @@ def test_pipelined_messages_are_bounded_by_bytes() -> None:
 
 
 def test_window_slides_only_forward() -> None:
-    """Late and repeated acknowledgements free nothing; a newer one frees all below it."""
+    """Late and repeated acknowledgements free nothing; a newer one frees all below it.
+
+    In etcd-io/raft: MsgAppFlowControlMoveForward.
+    """
     shell = leader(inflight_messages_max=4)
     for _ in range(4):
         shell.propose()
@@ -135,7 +149,10 @@ def test_full_window_recovers_by_heartbeats_after_loss() -> None:
 
 
 def test_full_window_allows_an_empty_append_after_a_heartbeat_reply() -> None:
-    """With a full window, a heartbeat response triggers an empty append, whose rejection would reveal lost messages."""
+    """With a full window, a heartbeat response triggers an empty append, whose rejection would reveal lost messages.
+
+    In etcd-io/raft: MsgAppFlowControlRecvHeartbeat.
+    """
     shell = leader(inflight_messages_max=1)
     shell.propose()
     shell.run()
@@ -170,7 +187,10 @@ def test_refusal_in_pipeline_falls_back_to_probing() -> None:
 
 
 def test_unreachable_follower_is_probed() -> None:
-    """When the transport reports a lost connection, the leader stops running ahead."""
+    """When the transport reports a lost connection, the leader stops running ahead.
+
+    In etcd-io/raft: RecvMsgUnreachable.
+    """
     shell = leader()
     for _ in range(3):
         shell.propose()
@@ -207,7 +227,10 @@ def test_unreachable_report_of_a_stranger_or_by_a_follower_is_ignored() -> None:
 
 @pytest.mark.parametrize("sizes", [[1000], [100, 1000]])
 def test_uncommitted_bytes_are_bounded(sizes: list[int]) -> None:
-    """At `uncommitted_bytes_max`, a proposal is refused definitely until commits free space, unless it is empty."""
+    """At `uncommitted_bytes_max`, a proposal is refused definitely until commits free space, unless it is empty.
+
+    In etcd-io/raft: UncommittedEntryLimit.
+    """
     shell = leader(uncommitted_bytes_max=300)
     for size in sizes:
         shell.propose(bytes(size))  # below the limit, one of any size passes

@@ -35,7 +35,10 @@ def transfer_to(cluster: Cluster, to: int) -> None:
 
 
 def test_up_to_date_target_takes_over_at_once() -> None:
-    """An up-to-date target becomes leader without a tick, despite the lease, and the old leader follows it."""
+    """An up-to-date target becomes leader without a tick, despite the lease, and the old leader follows it.
+
+    In etcd-io/raft: LeaderTransferToUpToDateNode, LeaderTransferWithCheckQuorum.
+    """
     cluster = led_by_1()
     transfer_to(cluster, 2)
     assert (cluster[2].raft.role, cluster[2].raft.term) == (RaftRole.LEADER, 3)
@@ -53,7 +56,10 @@ def test_target_skips_the_pre_vote() -> None:
 
 
 def test_only_a_leader_can_transfer() -> None:
-    """A follower refuses a leader transfer with `NotLeader`."""
+    """A follower refuses a leader transfer with `NotLeader`.
+
+    In etcd-io/raft: LeaderTransferToUpToDateNodeFromFollower.
+    """
     cluster = led_by_1()
     with pytest.raises(NotLeader):
         cluster[2].call("transfer_leadership", THREE)
@@ -61,7 +67,10 @@ def test_only_a_leader_can_transfer() -> None:
 
 
 def test_lagging_target_is_brought_up_to_date_first() -> None:
-    """The leader sends `TimeoutNow` only when the target has the whole log."""
+    """The leader sends `TimeoutNow` only when the target has the whole log.
+
+    In etcd-io/raft: LeaderTransferToSlowFollower, LeaderTransferAfterSnapshot.
+    """
     cluster = led_by_1()
     cluster.isolate(3)
     cluster.propose(1, b"y")
@@ -78,7 +87,10 @@ def test_lagging_target_is_brought_up_to_date_first() -> None:
 
 
 def test_transfer_to_oneself_changes_nothing() -> None:
-    """A leader transfer to the leader itself does nothing, and proposals are still accepted."""
+    """A leader transfer to the leader itself does nothing, and proposals are still accepted.
+
+    In etcd-io/raft: LeaderTransferToSelf.
+    """
     cluster = led_by_1()
     transfer_to(cluster, 1)
     assert cluster[1].raft.lead_transferee == NO_REPLICA
@@ -87,7 +99,10 @@ def test_transfer_to_oneself_changes_nothing() -> None:
 
 @pytest.mark.parametrize("target", [4, 9], ids=["learner", "stranger"])
 def test_target_must_be_a_voter(target: int) -> None:
-    """A leader transfer to a learner or a non-member is refused definitely."""
+    """A leader transfer to a learner or a non-member is refused definitely.
+
+    In etcd-io/raft: LeaderTransferToNonExistingNode, TransferNonMember.
+    """
     cluster = Cluster(3, learners=(4,))
     cluster.elect(1)
     with pytest.raises(PreconditionFailed) as caught:
@@ -97,7 +112,10 @@ def test_target_must_be_a_voter(target: int) -> None:
 
 
 def test_transfer_is_given_up_after_an_election_timeout() -> None:
-    """If the target does not take over in that time, the leader takes proposals again."""
+    """If the target does not take over in that time, the leader takes proposals again.
+
+    In etcd-io/raft: LeaderTransferTimeout.
+    """
     cluster = led_by_1()
     cluster.crash(3)
     transfer_to(cluster, 3)
@@ -110,7 +128,10 @@ def test_transfer_is_given_up_after_an_election_timeout() -> None:
 
 
 def test_proposals_are_refused_during_a_leader_transfer() -> None:
-    """During a leader transfer, commands and membership changes are refused definitely."""
+    """During a leader transfer, commands and membership changes are refused definitely.
+
+    In etcd-io/raft: LeaderTransferIgnoreProposal.
+    """
     cluster = led_by_1()
     cluster.isolate(3)
     transfer_to(cluster, 3)
@@ -123,7 +144,10 @@ def test_proposals_are_refused_during_a_leader_transfer() -> None:
 
 
 def test_newer_term_ends_a_transfer() -> None:
-    """A leader that sees a newer term forgets whom it was transferring leadership to."""
+    """A leader that sees a newer term forgets whom it was transferring leadership to.
+
+    In etcd-io/raft: LeaderTransferReceiveHigherTermVote.
+    """
     cluster = led_by_1()
     cluster.isolate(3)
     transfer_to(cluster, 3)
@@ -133,7 +157,10 @@ def test_newer_term_ends_a_transfer() -> None:
 
 @pytest.mark.parametrize("change", ["remove", "demote"])
 def test_target_that_is_no_voter_any_more_ends_the_transfer(change: str) -> None:
-    """A voter that a pending membership change removes or demotes is refused as the target of a leader transfer."""
+    """A voter that a pending membership change removes or demotes is refused as the target of a leader transfer.
+
+    In etcd-io/raft: LeaderTransferRemoveNode, LeaderTransferDemoteNode.
+    """
     # No change can be proposed during a transfer, so one arrives by leaving a joint configuration.
     cluster = led_by_1()
     cluster.add(4)
@@ -151,7 +178,10 @@ def test_target_that_is_no_voter_any_more_ends_the_transfer(change: str) -> None
 
 
 def test_leadership_can_be_transferred_back() -> None:
-    """Leadership moves to another replica and back without a tick in between."""
+    """Leadership moves to another replica and back without a tick in between.
+
+    In etcd-io/raft: LeaderTransferBack.
+    """
     cluster = led_by_1()
     transfer_to(cluster, 2)
     cluster[2].call("transfer_leadership", ONE)
@@ -160,7 +190,10 @@ def test_leadership_can_be_transferred_back() -> None:
 
 
 def test_second_transfer_to_another_supersedes_the_first() -> None:
-    """A second leader transfer to another target replaces the first one."""
+    """A second leader transfer to another target replaces the first one.
+
+    In etcd-io/raft: LeaderTransferSecondTransferToAnotherNode, LeaderTransferSecondTransferToSameNode.
+    """
     cluster = led_by_1()
     cluster.isolate(3)
     transfer_to(cluster, 3)

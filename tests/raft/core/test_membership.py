@@ -55,7 +55,10 @@ def configuration_entry(term: int, index: int, configuration: Configuration) -> 
 
 
 def test_change_is_in_force_when_it_is_appended() -> None:
-    """A configuration takes effect on each replica when its entry is appended, before it is committed."""
+    """A configuration takes effect on each replica when its entry is appended, before it is committed.
+
+    In etcd-io/raft: StepConfig.
+    """
     cluster = Cluster(3)
     cluster.elect(1)
     cluster.isolate(3)
@@ -69,7 +72,10 @@ def test_change_is_in_force_when_it_is_appended() -> None:
 
 
 def test_second_change_is_refused_while_one_is_uncommitted() -> None:
-    """A second membership change is refused definitely, and appends nothing, until the first is committed."""
+    """A second membership change is refused definitely, and appends nothing, until the first is committed.
+
+    In etcd-io/raft: StepIgnoreConfig.
+    """
     shell = Shell(1).become_leader(acknowledged_by=(2,))
     shell.call("propose_configuration", learning(4))
     shell.run()
@@ -84,7 +90,10 @@ def test_second_change_is_refused_while_one_is_uncommitted() -> None:
 
 
 def test_new_leader_refuses_changes_before_its_first_commit() -> None:
-    """A new leader refuses membership changes until it has committed an entry of its own term."""
+    """A new leader refuses membership changes until it has committed an entry of its own term.
+
+    In etcd-io/raft: NewLeaderPendingConfig.
+    """
     change_in_log = configuration_entry(1, 2, Configuration(voters=ids(1, 2, 3), learners=ids(4)))
     for entries in ([], [change_in_log]):
         shell = Shell(1, entries=entries).become_leader()
@@ -117,6 +126,8 @@ def test_followers_cannot_change_the_configuration() -> None:
 def test_invalid_changes_are_refused(change: ConfigurationChange) -> None:
     """A change that does nothing, names a replica twice, names an unknown one or leaves no voter is refused and appends
     nothing.
+
+    In etcd-io/raft: ProposeAndConfChange, ProposeAddDuplicateNode.
     """
     shell = Shell(1).become_leader(acknowledged_by=(2,))
     last = shell.raft.last_index
@@ -126,7 +137,10 @@ def test_invalid_changes_are_refused(change: ConfigurationChange) -> None:
 
 
 def test_added_voter_counts_and_catches_up() -> None:
-    """An added voter catches up, and commits then need its acknowledgement."""
+    """An added voter catches up, and commits then need its acknowledgement.
+
+    In etcd-io/raft: AddNode, AddLearner, LearnerLogReplication.
+    """
     cluster = Cluster(1)
     cluster.elect(1)
     cluster.propose(1, b"x")
@@ -163,7 +177,10 @@ def test_added_learner_counts_for_nothing() -> None:
 
 
 def test_newcomer_counts_as_active_at_first() -> None:
-    """A new voter that has not answered yet does not make the quorum check fail right away."""
+    """A new voter that has not answered yet does not make the quorum check fail right away.
+
+    In etcd-io/raft: AddNodeCheckQuorum.
+    """
     shell = Shell(1, voters=(1,)).become_leader()
     shell.call("propose_configuration", adding(2))
     shell.run()
@@ -175,7 +192,10 @@ def test_newcomer_counts_as_active_at_first() -> None:
 
 
 def test_removed_member_is_forgotten() -> None:
-    """The leader sends nothing to a removed member and ignores its late acknowledgements."""
+    """The leader sends nothing to a removed member and ignores its late acknowledgements.
+
+    In etcd-io/raft: RemoveNode, RemoveLearner.
+    """
     shell = Shell(1).become_leader(acknowledged_by=(2, 3))
     shell.call("propose_configuration", removing(3))
     shell.run()
@@ -212,7 +232,10 @@ def test_last_voter_cannot_be_removed() -> None:
     ids=str,
 )
 def test_only_voters_campaign(voters: tuple[int, ...], learners: tuple[int, ...], promotable: bool) -> None:
-    """Learners, non-members and empty replicas never campaign, neither on a timeout nor on request."""
+    """Learners, non-members and empty replicas never campaign, neither on a timeout nor on request.
+
+    In etcd-io/raft: Promotable, LearnerElectionTimeout, LearnerCampaign.
+    """
     shell = Shell(1, voters=voters, learners=learners, empty=not voters, pre_vote=False)
     assert shell.raft.promotable() is promotable
     shell.tick(3 * ELECTION_TICKS)
@@ -221,7 +244,10 @@ def test_only_voters_campaign(voters: tuple[int, ...], learners: tuple[int, ...]
 
 
 def test_members_are_visited_in_ascending_order() -> None:
-    """Messages to members leave in the order of their ids, so runs can be repeated."""
+    """Messages to members leave in the order of their ids, so runs can be repeated.
+
+    In etcd-io/raft: RaftNodes.
+    """
     shell = Shell(3, voters=(5, 3, 9, 1, 7), check_quorum=False).become_leader()
     shell.tick()
     assert [m.to for m in only(shell.run(), Heartbeat)] == [1, 5, 7, 9]
@@ -255,7 +281,10 @@ def test_restart_acts_under_the_last_configuration_of_the_log() -> None:
 
 
 def test_joint_change_needs_both_majorities_to_commit_and_to_elect() -> None:
-    """Between C_old,new and C_new neither half decides alone."""
+    """Between C_old,new and C_new neither half decides alone.
+
+    In etcd-io/raft: JointAutoLeave.
+    """
     joint = Configuration(voters=ids(1, 4, 5), voters_outgoing=ids(1, 2, 3))
     shell = Shell(1, configuration=joint, pre_vote=False)
     shell.call("campaign")
@@ -342,7 +371,10 @@ def test_leader_crash_between_the_two_configurations(moment: str) -> None:
 
 
 def test_learner_does_not_campaign_until_promoted() -> None:
-    """A learner never campaigns on a timeout, and can win an election once it is promoted."""
+    """A learner never campaigns on a timeout, and can win an election once it is promoted.
+
+    In etcd-io/raft: LearnerPromotion, LearnerCanVote.
+    """
     cluster = Cluster(2, learners=(3,), pre_vote=False)
     cluster.elect(1)
     cluster.tick()
@@ -438,7 +470,10 @@ def test_demoted_leader_steps_down_too() -> None:
 
 
 def test_replica_outside_its_uncommitted_configuration_may_still_campaign() -> None:
-    """A group still elects a leader, and completes the removal, when its leader crashes while removing a replica."""
+    """A group still elects a leader, and completes the removal, when its leader crashes while removing a replica.
+
+    In etcd-io/raft: ConfChangeCheckBeforeCampaign, ConfChangeV2CheckBeforeCampaign.
+    """
     cluster = Cluster(3)
     cluster.elect(1)
     cluster.tick()
@@ -466,6 +501,8 @@ CHANGES = st.lists(
 def test_random_changes_agree_with_a_set_model(sequence: list[tuple[set[int], set[int], set[int]]]) -> None:
     """Random simple and joint changes agree with a model of sets, and every configuration survives encoding and
     decoding.
+
+    In etcd-io/raft: confchange quick, confchange restore.
     """
     configuration = Configuration(voters=ids(1, 2, 3))
     voters, learners = {1, 2, 3}, set[int]()

@@ -28,7 +28,10 @@ def states(shell: Shell) -> list[tuple[int, int]]:
 @pytest.mark.parametrize("size", [1, 2, 3, 5])
 @pytest.mark.parametrize("at", ["leader", "follower"])
 def test_read_index_covers_everything_committed_before(size: int, at: str) -> None:
-    """On the leader and on a follower, the read index is the leader's commit index at the time of the request."""
+    """On the leader and on a follower, the read index is the leader's commit index at the time of the request.
+
+    In etcd-io/raft: ReadOnlyOptionSafe.
+    """
     cluster = Cluster(size)
     cluster.elect(1)
     for number in range(4):
@@ -39,7 +42,10 @@ def test_read_index_covers_everything_committed_before(size: int, at: str) -> No
 
 
 def test_learner_reads_through_the_leader() -> None:
-    """A learner reads through the leader, but its heartbeat responses confirm no read."""
+    """A learner reads through the leader, but its heartbeat responses confirm no read.
+
+    In etcd-io/raft: ReadOnlyWithLearner.
+    """
     cluster = Cluster(3, learners=(4,))
     cluster.elect(1)
     cluster.propose(1, b"x")
@@ -142,7 +148,10 @@ def test_a_response_that_was_not_enough_is_enough_for_fewer_voters() -> None:
 
 
 def test_new_leader_serves_reads_only_after_its_first_commit() -> None:
-    """A new leader queues reads until it has committed an entry of its own term, and then serves all of them."""
+    """A new leader queues reads until it has committed an entry of its own term, and then serves all of them.
+
+    In etcd-io/raft: ReadOnlyForNewLeader.
+    """
     shell = Shell(1, log=(1, 1), term=1).become_leader()
     shell.read(1)
     shell.read(2)
@@ -157,7 +166,10 @@ def test_new_leader_serves_reads_only_after_its_first_commit() -> None:
 
 
 def test_repeated_contexts_are_answered_each() -> None:
-    """Two reads with the same context each get their own read index."""
+    """Two reads with the same context each get their own read index.
+
+    In etcd-io/raft: ReadOnlyDuplicateRequest.
+    """
     cluster = Cluster(3)
     cluster.elect(1)
     cluster.tick()
@@ -195,7 +207,10 @@ def test_many_reads_of_a_follower_share_one_request() -> None:
 
 @pytest.mark.slow
 def test_answered_reads_leave_the_queues() -> None:
-    """Completed reads leave nothing in the queues of the leader or the follower."""
+    """Completed reads leave nothing in the queues of the leader or the follower.
+
+    In etcd-io/raft: RaftFreesReadOnlyMem.
+    """
     cluster = Cluster(3)
     cluster.elect(1)
     for _ in range(200):
@@ -272,7 +287,10 @@ def test_read_without_a_known_leader_is_refused() -> None:
 
 
 def test_read_sent_to_a_deposed_leader_is_not_answered_by_it() -> None:
-    """A follower's read that reaches a deposed leader is dropped or gets a current index, never a stale one."""
+    """A follower's read that reaches a deposed leader is dropped or gets a current index, never a stale one.
+
+    In etcd-io/raft: ReadIndexToOldLeader.
+    """
     cluster = Cluster(3, check_quorum=False)
     cluster.elect(1)
     cluster.tick()

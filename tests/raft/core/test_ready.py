@@ -25,7 +25,10 @@ def append(previous: tuple[int, int], *terms: int, term: int = 2, commit: int = 
 
 
 def test_fresh_replica_has_no_ready() -> None:
-    """A new or restarted replica has no `Ready` until something happens."""
+    """A new or restarted replica has no `Ready` until something happens.
+
+    In etcd-io/raft: Start, Restart.
+    """
     shell = Shell(1, log=(1, 1), term=1)
     assert not shell.raft.has_ready()
     shell.deliver(append((3, 1), 2, commit=2))
@@ -36,7 +39,10 @@ def test_fresh_replica_has_no_ready() -> None:
 
 
 def test_readies_are_numbered_and_taken_once() -> None:
-    """`Ready` numbers are consecutive, and no entry appears in two of them."""
+    """`Ready` numbers are consecutive, and no entry appears in two of them.
+
+    In etcd-io/raft: ConsumeReady.
+    """
     shell = Shell(1, voters=(1,))
     shell.become_leader()
     shell.stalled = True
@@ -69,7 +75,10 @@ def test_hard_state_is_handed_out_when_it_changed_and_only_then() -> None:
 
 
 def test_votes_and_acknowledgements_wait_for_the_disk_and_the_rest_does_not() -> None:
-    """Votes and acknowledgements are in `messages_after_persist`, and a leader's messages may be sent at once."""
+    """Votes and acknowledgements are in `messages_after_persist`, and a leader's messages may be sent at once.
+
+    In etcd-io/raft: NodeAppend, NodeAppendWithAsyncStorageWrites.
+    """
     follower = Shell(1)
     follower.step(RequestVote(ONE, TWO, Term(2), Index(1), Term(1)))
     follower.step(append((1, 1), 2))
@@ -111,7 +120,10 @@ def test_stalled_disk_does_not_hold_back_heartbeat_responses() -> None:
 
 
 def test_several_readies_in_flight_are_persisted_in_order() -> None:
-    """Each write is reported by itself; acknowledgements follow in the same order and never ahead of the disk."""
+    """Each write is reported by itself; acknowledgements follow in the same order and never ahead of the disk.
+
+    In etcd-io/raft: Advance.
+    """
     shell = Shell(1)
     shell.deliver(beat(2, 1, 2))
     shell.stalled = True
@@ -187,7 +199,10 @@ def test_committed_entries_wait_for_the_local_disk() -> None:
 
 @pytest.mark.parametrize("bytes_max", [1, 10, 25, 1000])
 def test_apply_is_paged_without_gaps_or_repeats(bytes_max: int) -> None:
-    """However small the pages, every committed entry is handed out once, in order (the shell checks each hand-out)."""
+    """However small the pages, every committed entry is handed out once, in order (the shell checks each hand-out).
+
+    In etcd-io/raft: CommitPaginationAfterRestart, CommitPagination, CommitPaginationWithAsyncStorageWrites.
+    """
     cluster = Cluster(3, committed_bytes_max_per_ready=bytes_max)
     cluster.elect(1)
     for number in range(30):
@@ -263,7 +278,10 @@ def test_restart_brings_back_what_was_persisted() -> None:
 
 
 def test_restart_from_a_checkpoint_begins_there() -> None:
-    """Applied and commit start at the checkpoint's index; nothing at or below it is applied again."""
+    """Applied and commit start at the checkpoint's index; nothing at or below it is applied again.
+
+    In etcd-io/raft: RestartFromSnapshot.
+    """
     cluster = Cluster(3)
     cluster.elect(1)
     for number in range(5):
@@ -278,7 +296,10 @@ def test_restart_from_a_checkpoint_begins_there() -> None:
 
 
 def test_uncommitted_tail_stays_bounded_without_a_majority() -> None:
-    """A leader alone refuses at its limit; log and memory stay small, and healing commits exactly what was accepted."""
+    """A leader alone refuses at its limit; log and memory stay small, and healing commits exactly what was accepted.
+
+    In etcd-io/raft: BoundedLogGrowthWithPartition.
+    """
     from raftcache.errors import Overloaded
 
     cluster = Cluster(3, uncommitted_bytes_max=1000, check_quorum=False)
@@ -301,7 +322,10 @@ def test_uncommitted_tail_stays_bounded_without_a_majority() -> None:
 
 
 def test_status_agrees_with_the_replica() -> None:
-    """The fields that metrics and operators read show the role, term, log positions and progress."""
+    """The fields that metrics and operators read show the role, term, log positions and progress.
+
+    In etcd-io/raft: Status.
+    """
     shell = Shell(1).become_leader(acknowledged_by=(2,))
     shell.propose(b"abc")
     shell.run()

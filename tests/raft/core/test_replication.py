@@ -25,7 +25,10 @@ def append(previous: tuple[int, int], *terms: int, term: int = 2, commit: int = 
 @pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 2, 3, 5])
 def test_proposals_reach_every_state_machine_in_order(size: int) -> None:
-    """What the leader accepts is applied everywhere, once, in the order of the log."""
+    """What the leader accepts is applied everywhere, once, in the order of the log.
+
+    In etcd-io/raft: LogReplication, Proposal.
+    """
     cluster = Cluster(size)
     cluster.elect(1)
     for number in range(20):
@@ -66,7 +69,10 @@ def test_proposal_commits_only_with_a_majority_up(stop: str) -> None:
 
 
 def test_single_voter_commits_by_its_own_disk_alone() -> None:
-    """A group of one commits when its entry is durable, and not a moment earlier."""
+    """A group of one commits when its entry is durable, and not a moment earlier.
+
+    In etcd-io/raft: SingleNodeCommit.
+    """
     shell = Shell(1, voters=(1,)).become_leader()
     shell.stalled = True
     index = shell.propose(b"x")
@@ -82,7 +88,10 @@ def test_single_voter_commits_by_its_own_disk_alone() -> None:
 
 @pytest.mark.parametrize("with_new_entry", [False, True])
 def test_old_entries_wait_for_an_entry_of_the_new_term(with_new_entry: bool) -> None:
-    """Replicated entries of a deposed leader are committed with the new leader's first entry, and only with it."""
+    """Replicated entries of a deposed leader are committed with the new leader's first entry, and only with it.
+
+    In etcd-io/raft: CannotCommitWithoutNewTermEntry, CommitWithoutNewTermEntry.
+    """
     cluster = Cluster(5)
     cluster.elect(1)
     cluster.isolate(3, 4, 5)
@@ -104,7 +113,10 @@ def test_old_entries_wait_for_an_entry_of_the_new_term(with_new_entry: bool) -> 
 
 
 def test_messages_of_a_deposed_leader_are_harmless() -> None:
-    """An append of an old term is rejected and changes no log."""
+    """An append of an old term is rejected and changes no log.
+
+    In etcd-io/raft: OldMessages, StepIgnoreOldTermMsg.
+    """
     cluster = Cluster(3, pre_vote=False, check_quorum=False)
     cluster.elect(1)
     cluster.elect(2)
@@ -120,7 +132,10 @@ def test_messages_of_a_deposed_leader_are_harmless() -> None:
 
 @pytest.mark.parametrize("prepare", ["follower", "candidate", "pre-candidate", "newcomer", "learner"])
 def test_only_a_leader_accepts_a_proposal(prepare: str) -> None:
-    """Every replica but the leader refuses a proposal definitely and appends nothing."""
+    """Every replica but the leader refuses a proposal definitely and appends nothing.
+
+    In etcd-io/raft: ProposalByProxy, ProposeWaitDropped, DisableProposalForwarding.
+    """
     shell = Shell(
         1,
         voters=(2, 3) if prepare == "learner" else (1, 2, 3),
@@ -157,7 +172,10 @@ def test_only_a_leader_accepts_a_proposal(prepare: str) -> None:
 def test_commit_index_is_what_a_majority_has_of_the_own_term(
     matches: tuple[int, ...], terms: tuple[int, ...], commit: int
 ) -> None:
-    """The commit index is the highest index of the leader's own term that a majority has acknowledged."""
+    """The commit index is the highest index of the leader's own term that a majority has acknowledged.
+
+    In etcd-io/raft: Commit.
+    """
     voters = tuple(range(1, len(matches) + 1))
     shell = Shell(1, voters=voters, log=terms[:-1] if terms[-1] == 2 else terms, term=1).become_leader()
     # The leader's own first entry (term 2) ends the log; members are counted only as far as the table says.
@@ -192,6 +210,8 @@ def test_commit_index_is_what_a_majority_has_of_the_own_term(
 def test_follower_handles_an_append(message: AppendEntries, accepted: bool, last: int, commit: int) -> None:
     """A follower checks the previous entry, truncates conflicts, and commits no further than its log is known to
     match.
+
+    In etcd-io/raft: HandleMsgApp.
     """
     terms = (1, 2) if message.previous_term != 2 or message.term != 3 else (1, 1)
     shell = Shell(1, log=terms, term=2)
@@ -202,7 +222,10 @@ def test_follower_handles_an_append(message: AppendEntries, accepted: bool, last
 
 @pytest.mark.parametrize(("commit", "expected"), [(1, 1), (2, 2), (3, 3), (9, 3)])
 def test_follower_takes_the_commit_index_of_a_heartbeat(commit: int, expected: int) -> None:
-    """A heartbeat moves commit forward, never back, and never beyond the log."""
+    """A heartbeat moves commit forward, never back, and never beyond the log.
+
+    In etcd-io/raft: HandleHeartbeat.
+    """
     shell = Shell(1, log=(2, 2), term=2)
     shell.deliver(append((3, 2), term=2, commit=1))
     replies = only(shell.deliver(beat(2, 1, 2, commit)), HeartbeatReply)
@@ -213,7 +236,10 @@ def test_follower_takes_the_commit_index_of_a_heartbeat(commit: int, expected: i
 
 
 def test_heartbeat_commit_never_exceeds_what_the_follower_has() -> None:
-    """To each follower the leader tells the smaller of its commit index and that follower's match."""
+    """To each follower the leader tells the smaller of its commit index and that follower's match.
+
+    In etcd-io/raft: BcastBeat, RecvMsgBeat.
+    """
     shell = Shell(1).become_leader(acknowledged_by=(2,))
     for _ in range(3):
         shell.propose()
@@ -227,7 +253,10 @@ def test_heartbeat_commit_never_exceeds_what_the_follower_has() -> None:
 
 
 def test_heartbeat_reply_makes_the_leader_resend_what_is_missing() -> None:
-    """A heartbeat response from a follower that is behind makes the leader resend entries."""
+    """A heartbeat response from a follower that is behind makes the leader resend entries.
+
+    In etcd-io/raft: MsgAppRespWaitReset, HandleHeartbeatResp.
+    """
     shell = Shell(1).become_leader(acknowledged_by=(3,))
     shell.propose()
     shell.run()
@@ -242,7 +271,10 @@ def test_heartbeat_reply_makes_the_leader_resend_what_is_missing() -> None:
 
 
 def test_acknowledgements_move_progress_and_commit() -> None:
-    """An acknowledgement advances `match` and the commit index, and a rejection lowers `next` to the hint."""
+    """An acknowledgement advances `match` and the commit index, and a rejection lowers `next` to the hint.
+
+    In etcd-io/raft: LeaderAppResp.
+    """
     shell = Shell(1, log=(1, 1, 1), term=1).become_leader()
     progress = shell.raft.progress[TWO]
     sent = shell.deliver(AppendEntriesReply(ONE, TWO, Term(2), Index(4), True, Index(2), Term(1)))
@@ -267,7 +299,10 @@ def test_stale_rejection_does_not_move_next_below_match() -> None:
 
 
 def test_reordered_acknowledgements_do_not_go_back() -> None:
-    """Acknowledgements that overtake each other leave the largest match, and next above it."""
+    """Acknowledgements that overtake each other leave the largest match, and next above it.
+
+    In etcd-io/raft: LogReplicationWithReorderedMessage.
+    """
     shell = Shell(1).become_leader(acknowledged_by=(2,))
     for _ in range(5):
         shell.propose()
@@ -319,7 +354,10 @@ def test_reordered_and_repeated_appends_end_in_the_same_log() -> None:
 def test_conflicts_are_found_with_one_probe_per_term(
     leader_log: tuple[int, ...], follower_log: tuple[int, ...], probes: int
 ) -> None:
-    """Hints on both sides skip whole terms (end of §5.3)."""
+    """Hints on both sides skip whole terms (end of §5.3).
+
+    In etcd-io/raft: FastLogRejection.
+    """
     cluster = Cluster(3, logs={1: leader_log, 2: follower_log}, terms=dict.fromkeys((1, 2, 3), 7), pre_vote=False)
     refusals: list[AppendEntriesReply] = []
     cluster.watchers.append(lambda m: refusals.append(m) if isinstance(m, AppendEntriesReply) and m.rejected else None)
@@ -340,7 +378,10 @@ def test_commit_index_is_pushed_to_followers_at_once() -> None:
 
 
 def test_commit_can_follow_from_a_removed_voter() -> None:
-    """Removing a voter that is down makes the remaining acknowledgements a majority at once."""
+    """Removing a voter that is down makes the remaining acknowledgements a majority at once.
+
+    In etcd-io/raft: CommitAfterRemoveNode.
+    """
     from raftcache.raft.configuration import ConfigurationChange
 
     cluster = Cluster(2)

@@ -46,7 +46,10 @@ def lagging(**options: object) -> Shell:
 
 @pytest.mark.parametrize("log", [(), (1, 1), (1,) * 20], ids=["empty log", "short log", "long but other log"])
 def test_snapshot_replaces_an_older_log(log: tuple[int, ...]) -> None:
-    """Log, commit, applied state and configuration come from the snapshot; the acknowledgement leaves when installed."""
+    """Log, commit, applied state and configuration come from the snapshot; the acknowledgement leaves when installed.
+
+    In etcd-io/raft: Restore, RestoreFromSnapMsg.
+    """
     shell = Shell(1, log=log)
     message = offer(shell, 11, 3, Configuration(voters=ids(1, 2, 3, 4), learners=ids(5)))
     shell.stalled = True
@@ -73,7 +76,10 @@ def test_snapshot_replaces_an_older_log(log: tuple[int, ...]) -> None:
     ids=["learners", "joint", "staged learners"],
 )
 def test_snapshot_restores_every_kind_of_configuration(configuration: Configuration) -> None:
-    """Learners, the outgoing half and staged learners all come back; a restart from the checkpoint has them, too."""
+    """Learners, the outgoing half and staged learners all come back; a restart from the checkpoint has them, too.
+
+    In etcd-io/raft: RestoreWithLearner, RestoreWithVotersOutgoing.
+    """
     shell = Shell(1, empty=True)
     shell.deliver(offer(shell, 11, 3, configuration))
     assert shell.raft.configuration == configuration
@@ -84,7 +90,10 @@ def test_snapshot_restores_every_kind_of_configuration(configuration: Configurat
 
 
 def test_snapshot_turns_a_voter_into_a_learner() -> None:
-    """A voter that missed its demotion learns of it from a snapshot, and does not campaign."""
+    """A voter that missed its demotion learns of it from a snapshot, and does not campaign.
+
+    In etcd-io/raft: RestoreVoterToLearner, RestoreLearnerPromotion.
+    """
     shell = Shell(1)
     shell.deliver(offer(shell, 11, 3, Configuration(voters=ids(2, 3), learners=ids(1))))
     shell.tick(3 * ELECTION_TICKS)
@@ -102,7 +111,10 @@ def test_snapshot_turns_a_learner_into_a_voter() -> None:
 
 
 def test_learner_receives_a_snapshot() -> None:
-    """A learner that is too far behind gets the state like everyone else."""
+    """A learner that is too far behind gets the state like everyone else.
+
+    In etcd-io/raft: LearnerReceiveSnapshot.
+    """
     cluster = Cluster(3, learners=(4,))
     cluster.elect(1)
     cluster.crash(4)
@@ -115,7 +127,10 @@ def test_learner_receives_a_snapshot() -> None:
 
 
 def test_old_snapshot_is_ignored() -> None:
-    """A snapshot at or below the commit index changes nothing, and is answered with the commit index."""
+    """A snapshot at or below the commit index changes nothing, and is answered with the commit index.
+
+    In etcd-io/raft: RestoreIgnoreSnapshot.
+    """
     shell = Shell(1, log=(1, 1, 1), term=1)
     shell.deliver(AppendEntries(ONE, TWO, Term(1), Index(4), Term(1), Index(4)))
     before = shell.observe()
@@ -144,7 +159,10 @@ def test_snapshot_of_an_old_term_is_refused() -> None:
 
 
 def test_lagging_follower_is_sent_a_snapshot() -> None:
-    """When the entry before `next` is compacted, a snapshot is announced and replication pauses."""
+    """When the entry before `next` is compacted, a snapshot is announced and replication pauses.
+
+    In etcd-io/raft: ProvideSnap, SendingSnapshotSetPendingSnapshot.
+    """
     shell = lagging()
     sent = shell.deliver(AppendEntriesReply(ONE, TWO, Term(2), Index(6), True, Index(1), Term(1)))
     sent += shell.deliver(HeartbeatReply(ONE, TWO, Term(2)))
@@ -155,7 +173,10 @@ def test_lagging_follower_is_sent_a_snapshot() -> None:
 
 
 def test_pending_snapshot_pauses_replication() -> None:
-    """While the snapshot travels, no entries and no second snapshot go to that follower, whatever it responds."""
+    """While the snapshot travels, no entries and no second snapshot go to that follower, whatever it responds.
+
+    In etcd-io/raft: SendAppendForProgressSnapshot, PendingSnapshotPauseReplication.
+    """
     shell = lagging()
     shell.deliver(HeartbeatReply(ONE, TWO, Term(2)))
     assert shell.raft.progress[TWO].state is ProgressState.SNAPSHOT
@@ -167,7 +188,10 @@ def test_pending_snapshot_pauses_replication() -> None:
 
 
 def test_failed_snapshot_starts_probing_again() -> None:
-    """After a failed snapshot the follower is probed again, and its next heartbeat response starts another snapshot."""
+    """After a failed snapshot the follower is probed again, and its next heartbeat response starts another snapshot.
+
+    In etcd-io/raft: SnapshotFailure, SnapshotSucceed, SnapshotAbort.
+    """
     shell = lagging()
     shell.deliver(HeartbeatReply(ONE, TWO, Term(2)))
     shell.call("report_snapshot", TWO, False)
@@ -211,7 +235,10 @@ def test_acknowledgement_below_the_log_does_not_end_the_snapshot() -> None:
 
 
 def test_snapshot_is_not_sent_to_a_silent_follower() -> None:
-    """A follower gets no snapshot until the leader has recently heard from it."""
+    """A follower gets no snapshot until the leader has recently heard from it.
+
+    In etcd-io/raft: IgnoreProvidingSnap.
+    """
     shell = Shell(1, check_quorum=True).become_leader(acknowledged_by=(3,))
     shell.propose()
     shell.run()
@@ -253,7 +280,10 @@ def test_without_a_checkpoint_the_leader_asks_its_shell_for_one() -> None:
 
 @pytest.mark.slow
 def test_slow_follower_is_restored_and_goes_on() -> None:
-    """A follower that was down during compactions catches up by snapshot and log, and counts towards commits again."""
+    """A follower that was down during compactions catches up by snapshot and log, and counts towards commits again.
+
+    In etcd-io/raft: SlowNodeRestore.
+    """
     cluster = Cluster(3)
     cluster.elect(1)
     cluster.crash(3)
