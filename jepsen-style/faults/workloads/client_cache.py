@@ -2,6 +2,9 @@
 
 A written key gets no copies for a second, and for longer with each further write. So each key is written only a few
 times, with pauses, and is then replaced by a new one.
+
+A run is conclusive only if it has at least 100 cache hits and 5 recalls (requests from the leader to drop a cached
+key).
 """
 
 import asyncio
