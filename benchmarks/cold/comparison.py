@@ -1,4 +1,17 @@
-"""Measures raftcache beside Kvrocks, with data of four times the memory and disks that read in 1 ms."""
+"""Measures raftcache beside Kvrocks, with data of four times the memory and disks that read in 1 ms.
+
+- `strings`: GET and SET from 32 clients, and 16 pipelines of 100 SETs, on one node. Another client reads a hot key.
+- `hashes`: HGET and HSET from 32 clients, on an additional 256 MiB of hashes with 100 fields each.
+- `scan`: The time until SCAN returns its first key, and its speed after that.
+- `kvrocks`: The same loads on Kvrocks.
+- `verification`: The number of bytes that a node reads when it starts with an empty page cache.
+- `space`: The extra disk space that an idle node needs to send a backup or a snapshot. The run fails if this exceeds 5%
+  of the database file.
+- `stability`: The loads of `strings` on three nodes, followed by the restart of a follower under a light load.
+
+Reduce `--megabytes` only to check that the benchmark works, because a smaller data set stays in memory and may fail the
+part `space`.
+"""
 
 import argparse
 import contextlib

@@ -1,4 +1,24 @@
-"""Measures restart time, memory and speed with ten million small keys in 512 MiB."""
+"""Measures restart time, memory and speed with ten million small keys in 512 MiB.
+
+- `restart`: The time to the first read and write after three nodes are stopped or killed together and started with an
+  empty page cache, with all keys and with 100,000.
+- `scan`: Evictions and peak memory on three nodes, and whether a full SCAN returns every key without killing a node.
+- `warm`: The CPU time of GET and SET from 50 clients on 100,000 adjacent keys, relative to the old release.
+- `scattered`: The same as `warm`, but on all keys.
+- `cold`: GETs and SETs per second from 32 clients on all keys, with a disk read latency of 1 ms, relative to the old
+  release.
+- `peers`: The restart time, memory and disk space of one node, compared with single Valkey, Kvrocks and etcd servers.
+
+A run fails on a wrong value, an out-of-memory kill or a missed mandatory target. Speed comparisons are only reported.
+Keep the following in mind when you read the results:
+
+- The log replay time is the difference between two restarts after `kill -9`, one with 100 writes since a checkpoint and
+  one with 100,000. Further checkpoints may occur during those writes, so the result states how many were replayed.
+- Release 0.5.0 cannot hold the keys in 512 MiB. It therefore gets ample memory in `warm`, and both releases do in
+  `scattered`. In `cold`, it gets the same memtable and page cache as the new release, plus the memory for its indexes.
+- Valkey and etcd also get ample memory, whereas Kvrocks gets 512 MiB. All three are killed while idle. Valkey restarts
+  from an append-only file, and the keys in etcd have no TTL.
+"""
 
 import argparse
 import contextlib

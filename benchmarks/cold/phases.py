@@ -1,4 +1,10 @@
-"""Records what happens to a cluster and its clients in each phase of a run."""
+"""Records what happens to a cluster and its clients in each phase of a run.
+
+A run fails if a client reads a wrong value or a server is killed for running out of memory. Unless the current phase
+kills a node on purpose, a run also fails on a client error, a failed health probe, or an election other than a leader
+transfer. A probe fails if it exceeds the Helm chart's timeout of 5 s, or if a previously ready node is not ready twice
+in a row.
+"""
 
 import contextlib
 import threading

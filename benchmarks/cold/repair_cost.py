@@ -1,5 +1,18 @@
 """Measures how many bytes three nodes send each other to recover from small faults in a large Redis database: a flipped
 bit, an absent node, an interrupted snapshot, and damaged values on all replicas at once.
+
+- `flip`: A bit of a value is flipped on an idle follower, and a client reads the key there. This is then repeated on
+  the leader. Counted: all traffic between the nodes, including heartbeats, until the cluster is healthy.
+- `absence`: A follower is down for two minutes while clients overwrite scattered keys at 5 MB/s. Counted: all traffic
+  until the follower has caught up, relative to the size of the log that it missed.
+- `snapshot`: A follower's disk is wiped. When 90% of its snapshot has been sent, the connection is closed or, in a
+  second round, the follower is killed. Counted: all traffic on later snapshot connections, including the 10% that had
+  not been sent yet.
+- `damage`: Ten different values are corrupted on each replica. For 20 s, clients read these keys on all nodes and write
+  other keys. Counted: failed requests.
+
+In addition to the failure conditions of `make bench-cold`, a run fails if `flip` or `absence` causes a snapshot, or if
+`damage` leaves a value corrupted or a request fails. Exceeding a traffic target is only reported.
 """
 
 import argparse

@@ -1,4 +1,16 @@
-"""Times each large call on three fresh nodes and on a fresh Valkey, and checks that both give the same results."""
+"""Times each large call on three fresh nodes and on a fresh Valkey, and checks that both give the same results.
+
+The time runs from the first byte to the last reply. The name of a call gives its size:
+
+- `value-`: A value, element or message of 16 MiB.
+- `keys-`: 200,000 keys in MSET, MULTI, DEL or a script.
+- `arguments-`: One million arguments.
+- `bytes-`: 64 MiB of changes.
+- `store-`: A result of 200,000 members or 64 MiB.
+- `unread-`: DEL, EXISTS or EXPIREAT of 256 values of 1 MiB.
+- `evalsha-multi`: 5,000 calls of a 26 kB script in one MULTI.
+- `setbit-`: The median of 100 SETBITs on bitmaps of 1 KiB and 16 MiB.
+"""
 
 import argparse
 import sys

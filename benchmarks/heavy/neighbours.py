@@ -1,4 +1,13 @@
-"""Measures the errors and the latency of a quiet user beside each heavy or hostile client of the same shard."""
+"""Measures the errors and the latency of a quiet user beside each heavy or hostile client of the same shard.
+
+In `make bench-neighbours`, a quiet user cycles through GET, SET, HINCRBY, a short script, PUBLISH and a gRPC put, first
+alone and then while another user loads a different database. `heavy/heavy_clients.py` describes the loads. During the
+load, the quiet user and an administrator must also be able to make a call on a new connection.
+
+The result shows the command whose median latency grew the most, and the target is a factor of at most five. A single
+stall does not affect the median, so also look at the slowest call and the worst ratio of the means. On a machine with
+few cores, part of the slowdown comes from the load generator competing with the nodes.
+"""
 
 import argparse
 import contextlib

@@ -1,4 +1,10 @@
-"""Three metered nodes with one shard, and what a load costs them."""
+"""Three metered nodes with one shard, and what a load costs them.
+
+Each measurement starts three new nodes with one shard and a memory limit of 2 GiB (512 MiB for `concurrent-reads`). The
+clients connect to a follower unless the load targets the leader. The nodes time every iteration of their event loop,
+which slows them down slightly. A run fails if an election occurs, or if a node exceeds its memory limit, exits or logs
+a bug. Figures that depend on the speed of the machine never fail a run.
+"""
 
 import contextlib
 import shutil

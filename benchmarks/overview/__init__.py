@@ -13,4 +13,11 @@
 - `failover`: the time from the death of a leader to the next write.
 - `results`: the result file.
 - `scorecard`: the targets, and whether the results meet them.
+
+Each part starts new clusters, and the order of the systems is reversed from one run to the next.
+
+- In the mixed workloads, separate clients send the SETs, at one ninth of the most recent GET rate.
+- The part `delayed` slows down the network with a relay, and syncs with a seccomp filter (`measure/delay.c`). The CPU
+  time of these helpers is not charged to any system. Valkey's clients send each WAIT together with their next write,
+  because valkey-benchmark would otherwise exclude it from the latency.
 """

@@ -1,4 +1,12 @@
-"""Measures Celery and RQ on raftcache and on replicated Valkey: jobs per second, and jobs lost when the leader dies."""
+"""Measures Celery and RQ on raftcache and on replicated Valkey: jobs per second, and jobs lost when the leader dies.
+
+In `kills`, each job records its execution in a local file, so the count does not depend on the server. The part
+compares three setups:
+
+1. The clients connect to a raftcache node that is never killed.
+2. The clients connect through `deploy/haproxy.cfg`, so each kill disconnects a third of them.
+3. The clients find Valkey's primary through Sentinel, so each kill disconnects all of them.
+"""
 
 import contextlib
 import os

@@ -2,6 +2,17 @@
 
 Only a valid measurement by the published method can meet a target. A ratio of two systems is the median of the ratios
 within each run, because the speed of a machine varies from minute to minute.
+
+A *withdrawn* target is still measured, but nobody works toward it, because most of its cost comes from the replication
+and disk syncs that the guarantees require. No single function accounts for more than a few percent of a profile.
+Targets are missed for these reasons:
+
+- More shards mean smaller batches, so fewer commands share a log entry, and fewer reads share a round of heartbeats.
+- A linearizable read needs a round trip to another node, which a Valkey without replicas does not.
+- Large values cause page faults, because the log and the database allocate new pages, and an overwrite reads the old
+  value to verify it.
+- Reads verify each record against the Merkle tree, and writes have to update that tree.
+- A queue job consists of sequential writes, which can rarely be batched.
 """
 
 import math

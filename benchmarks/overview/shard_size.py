@@ -4,6 +4,10 @@ The shard is filled in key order up to each size, and then its keys are overwrit
 the end of one checkpoint to the end of a later one, so it holds whole checkpoint cycles. CPU time and written bytes
 include the node's child processes. The node has its default settings, except that it logs its checkpoints. The
 shard's file is kept in the page cache while it is overwritten, and `major_faults` says how well that worked.
+
+To measure a restart, the node is killed halfway between two checkpoints. It counts as able to vote and forward requests
+when its ports are open, and as serving when it returns the last write. Locking the file into the page cache requires
+root or a large `ulimit -l`.
 """
 
 import contextlib

@@ -70,7 +70,6 @@ PAGES = (
     TOP / "docs/reference/benchmark-conditions.md",
     TOP / "docs/how-to/operations/capacity.md",
     TOP / "docs/explanation/when-not-to-use.md",
-    TOP / "benchmarks/TARGETS.md",
 )
 CHART = TOP / "docs/images/cost-by-size.svg"
 BLOCK = re.compile(r"(<!-- figures: (\w+) -->\n).*?(<!-- figures: end -->)", re.DOTALL)
@@ -467,8 +466,6 @@ BLOCKS: dict[str, Callable[[Results], str]] = {
     "groups": groups_table,
     "jobs": jobs_table,
     "kills": kills_table,
-    "targets": targets_table,
-    "collection_targets": collection_targets_table,
     "cold": cold_table,
     "headlines": headline_table,
     "origin": origin,
@@ -486,8 +483,9 @@ def objections(found: Results) -> list[str]:
 def report(found: Results) -> str:
     """Returns all tables, the objections and the warnings of a run, for the terminal."""
     only_collections = found and not any(each.name in found for each in OVERVIEW)
-    left_out = ("cold", "headlines", "origin", "recovery", *OTHER_BLOCKS, "targets" if only_collections else "")
+    left_out = ("cold", "headlines", "origin", "recovery", *OTHER_BLOCKS)
     tables = [table(found) for name, table in BLOCKS.items() if name not in left_out]
+    tables += [NOTHING if only_collections else targets_table(found), collection_targets_table(found)]
     shares = {name: median_of(each.others_cpu_share for each in result.measurements) for name, result in found.items()}
     notes = objections(found) + [
         f"{name}: other processes took {share:.0%} of the machine; repeat it with --only {name}"

@@ -8,4 +8,8 @@
 - `footprint`: memory, restart time and idle CPU time.
 - `lag`: event loop lag under load.
 - `soak`: latency and memory over a long time.
+
+Each run starts a new three-node cluster of each system, one at a time, because etcd slows down as it ages. The load
+generator keeps 1, 64 or 256 requests outstanding on one connection, with 100-byte values and linearizable reads. A run
+fails if puts are missing afterwards, but never because it is slow.
 """

@@ -36,6 +36,8 @@ Rejected alternatives
   check its term and role again after each `await`.
 - The sync could always run on the event loop, which saves a hop to a thread. But the first time that the disk hangs, the
   whole node would stop. So `LogWriter` syncs on the loop only while the disk is fast and no other request waits.
+- Writes could wait a moment, to form larger batches. That saves about a tenth of the CPU time, but adds no throughput.
+- Each entry could go to only one follower, which takes the fewest messages. But writes would stall whenever it pauses.
 - A turn could apply all committed entries. But a small entry can cause much work, and a replica that replays its log
   would hold up all others. So the state machine can pause inside an entry, and continues in the next turn.
 

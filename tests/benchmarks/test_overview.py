@@ -200,9 +200,17 @@ def test_every_block_of_the_pages_is_written_from_the_results() -> None:
     cells = [[cell.strip() for cell in line.split("|")[1:-1]] for line in text.splitlines()]
     assert ["Redis SET, 50 clients, sharded", "1,000", "replicated Valkey: 2,000", "0.5"] in cells
     assert ["GET, 1 client", "sharded", "1,000 (1,000 µs)", "2,000 (500 µs)", "", "**0.5** (0.5 to 0.5)", ""] in cells
-    assert ["SET, 50 clients, over replicated Valkey", "0.66", "0.5", "at least 1", "withdrawn"] in cells
     assert "(../images/cost-by-size.svg)" in performance
     assert "`abc1234`" in conditions
+
+
+def test_the_report_of_a_run_judges_every_target() -> None:
+    """The verdicts are shown in the terminal, and on no page."""
+    text = published.report(whole_run())
+    cells = [[cell.strip() for cell in line.split("|")[1:-1]] for line in text.splitlines()]
+    assert ["SET, 50 clients, over replicated Valkey", "0.66", "0.5", "at least 1", "withdrawn"] in cells
+    assert [] == [target.what for target in (*TARGETS, *COLLECTION_TARGETS) if target.what not in text]
+    assert NOT_MEASURED not in text
 
 
 def test_the_published_chart_shows_the_published_run() -> None:

@@ -6,6 +6,9 @@
 An encoded score is the 8 bytes of an IEEE 754 double in big-endian order, with all bits inverted if it is negative and
 only the sign bit otherwise. So the bytes sort as the numbers do. No score is NaN, and -0 is stored as 0. Backups
 contain these bytes, so every release must read them.
+
+Because there are two trees, one ZADD changes about six pages. Pages of half, twice and four times the size are no
+faster.
 """
 
 from collections.abc import Iterator
