@@ -2,6 +2,8 @@
 
 Blocks marked `sh` run in bash, in one directory for each page; `python` or `js` blocks that follow each other are one program. Only the ports
 differ, because 7400 may be taken on a machine that runs tests, and installing is left out.
+
+A guide for real hosts cannot run here. Its *exercise*, a script in `exercises/`, takes the same steps on one machine.
 """
 
 import re
@@ -25,25 +27,15 @@ PAGES = (
     pytest.param("docs/how-to/applications/caching.md", marks=pytest.mark.long),
     pytest.param("docs/how-to/applications/migrate-from-etcd.md", marks=pytest.mark.long),
     pytest.param("docs/how-to/applications/migrate-from-redis.md", marks=pytest.mark.long),
-    pytest.param("docs/how-to/operations/production-checklist.md", marks=pytest.mark.long),
     pytest.param("docs/how-to/applications/recipes.md", marks=pytest.mark.long),
     pytest.param("docs/how-to/applications/namespaces.md", marks=pytest.mark.long),
     pytest.param("docs/how-to/applications/eviction.md", marks=pytest.mark.long),
     pytest.param("docs/how-to/applications/watch.md", marks=pytest.mark.long),
     pytest.param("docs/how-to/operations/access-control.md", marks=pytest.mark.slow),
-    pytest.param("docs/how-to/operations/install.md", marks=pytest.mark.long),
     pytest.param("docs/how-to/applications/locks.md", marks=pytest.mark.long),
-    pytest.param("docs/how-to/troubleshooting/troubleshooting.md", marks=pytest.mark.long),
-    pytest.param("docs/how-to/operations/tls.md", marks=pytest.mark.long),
     pytest.param("docs/how-to/troubleshooting/corruption.md", marks=pytest.mark.long),
-    pytest.param("docs/how-to/operations/membership.md", marks=pytest.mark.long),
     pytest.param("docs/how-to/operations/upgrade.md", marks=pytest.mark.long),
-    pytest.param("docs/how-to/troubleshooting/slow-requests.md", marks=pytest.mark.long),
-    pytest.param("docs/how-to/troubleshooting/quorum-lost.md", marks=pytest.mark.long),
-    pytest.param("docs/how-to/operations/monitoring.md", marks=pytest.mark.long),
     pytest.param("docs/how-to/troubleshooting/disk-full.md", marks=pytest.mark.long),
-    pytest.param("docs/how-to/operations/undo.md", marks=pytest.mark.long),
-    pytest.param("docs/how-to/operations/backup.md", marks=pytest.mark.long),
 )
 PROGRAMS = {
     "docs/tutorials/redis.md": ["redis-cli"],
@@ -75,3 +67,10 @@ def test_a_page_works_as_it_is_written(page: str, reader: Reader) -> None:
         said = reader.type(language, code)
         if language != "sh":
             assert re.findall(r"(?:print|console\.log)\(.*\);? +(?:#|//) (.+)", code) == said.splitlines()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("script", sorted(Path(__file__).parent.glob("exercises/*.sh")), ids=lambda path: path.stem)
+def test_the_steps_of_a_guide_work_on_one_machine(script: Path, reader: Reader) -> None:
+    """Every command of the exercise succeeds."""
+    reader.type("sh", script.read_text())
