@@ -31,6 +31,19 @@ pytestmark = pytest.mark.long
 
 TOP = Path(__file__).parents[2]
 CONSOLE = TOP / "raftcache" / "server" / "http" / "console" / "static"
+PUBLIC_FIELDS = """
+    address advice alive by bytes_max catalog change client_address clients cluster code complete connections count
+    cpu_cores cursor disk_free_bytes disk_room_bytes disk_used_bytes done elements end ended_ms errors errors_per_second
+    event events eviction evictions_per_second expirations_per_second failure_tolerance feature_level fields findings
+    fsync_p50_ms fsync_p99_ms get_p50_ms get_p99_ms healthy history hits_per_second host host_failure_tolerance hot_keys
+    id jobs key keys keys_max kind labels last_backup_ms leader leaders leased length level loop_lag_p50_ms
+    loop_lag_p99_ms maintenance memory_free_bytes memory_used_bytes method misses_per_second name namespace namespaces
+    node node_id nodes note offset omitted operations_per_second percent planned protocol put_p50_ms put_p99_ms reason
+    received_bytes replicas request_p50_ms request_p99_ms requests_per_second restores seconds_left session severity
+    shard shards silent silent_nodes since_ms sliding slow_requests snapshots state submitted_ms text time_ms took_ms
+    total total_bytes ttl_ms type used_bytes user value version what window_seconds
+"""
+"""Every field of the console's documents. The port may be open to all, so none must be added by accident."""
 HOSTILE = '"><img src=x onerror=attack()>'
 FITS = "return document.documentElement.scrollWidth <= innerWidth"
 
@@ -158,10 +171,7 @@ def test_the_console_follows_a_cluster_from_health_to_its_end(browser: Browser, 
         browser.wait_for("#summary.stale", "Quorum lost")
     busy = ClusterInfo(1, 1, snapshots=[SnapshotProgress(1, 1, 0, 1, None)], restores=[RestoreProgress("a", 0, None)])
     documents.append(cluster_document(busy))
-    page = (TOP / "docs/how-to/operations/monitoring.md").read_text()
-    (section,) = [each for each in page.split("\n## ") if each.startswith("The console's JSON API\n")]
-    documented = re.findall(r"\w+", " ".join(re.findall(r"\*\*(.+?)\*\*", section)))
-    assert set(documented) == field_names(documents)
+    assert set(PUBLIC_FIELDS.split()) == field_names(documents)
 
 
 def test_a_rolling_restart_looks_like_maintenance_and_the_charts_keep_their_history(
