@@ -68,8 +68,8 @@ def test_help_for_a_command_is_its_own_help(words: tuple[str, ...], run: Run) ->
 def test_a_page_has_commands_for_links_and_whole_code_blocks(run: Run) -> None:
     """A pipe gets plain text, whose commands can be copied."""
     text = run("help", "troubleshooting").stdout
-    assert "\nraftcache dev --detach --shards 3\nraftcache dev kill n3\n" in text
-    assert "(raftcache help metrics-and-events)" in " ".join(text.split())
+    assert "\nraftcache node join 10.1.0.2:7401 --endpoints 10.1.0.1:7400\nraftcache node join" in text
+    assert "(raftcache help limits)" in " ".join(text.split())
     assert not re.search(r"\.md|\x1b|…", text)
 
 
