@@ -22,8 +22,9 @@ FORMER_TOPICS = {
     "slow-disk": "slow-requests",
     "splitting": "membership",
     "tracing": "monitoring",
+    "undo": "backup",
 }
-"""The topics that the nodes and alerts of release 0.5.0 name, each with the page that covers it now."""
+"""The topics that the nodes and alerts of earlier releases name, each with the page that covers it now."""
 _CODE_BLOCK = re.compile(r"^```\w*\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 _IMAGE_OR_COMMENT = re.compile(r"!\[[^]]*]\([^)]*\)|<!--.*?-->", re.DOTALL)
 _RELATIVE_LINK = re.compile(r"(?<!\w)\[([^]]*)]\((?!https?:)([^)#\s]*)[^)\s]*\)")

@@ -394,7 +394,7 @@ class BackupAdmin:
 
 _NEW_CLUSTER_ADVICE: Final = (
     "A backup is restored into a new cluster: start nodes on empty directories, and run `raftcache init --for-restore`. "
-    "With `--namespace NAME`, namespaces are restored into this cluster; see `raftcache help undo`"
+    "With `--namespace NAME`, namespaces are restored into this cluster; see `raftcache help backup`"
 )
 
 

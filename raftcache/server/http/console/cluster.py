@@ -1,4 +1,4 @@
-"""The console's JSON documents for the cluster, its namespaces, jobs and events. docs/how-to/operations/monitoring.md has the fields.
+"""The console's JSON documents for the cluster, its namespaces, jobs and events.
 
 Fields are listed one by one: the port may be open to all, so nothing must become public just by being added to a
 class. Ids of nodes and clusters are strings, because JavaScript rounds numbers beyond 53 bits. Each `fetch_` function
