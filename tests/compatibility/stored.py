@@ -21,7 +21,7 @@ from raftcache.server.offline.verify import survey_log
 from raftcache.statemachine.codec import PutRun, decode_batch
 from raftcache.statemachine.model.result_codec import encode_cached_result
 from raftcache.statemachine.model.results import Failure
-from raftcache.statemachine.operations import TAG_BY_OPERATION, PutMany
+from raftcache.statemachine.operations import TAG_BY_OPERATION, Evict, PutMany
 from raftcache.statemachine.tables.meta import ShardPhase
 from raftcache.storage.fs.disk import OsDisk
 from raftcache.storage.state.manifest import CheckpointManifest, read_manifest
@@ -39,7 +39,8 @@ _SETTINGS = {"storage.segment_bytes": "1MiB", "limits.step_records": 64}
 """They keep the fixture small: a Redis call of a hundred keys is then committed in parts."""
 _LEFT_OUT = ("lock", "admin.token", "events.log", "audit")
 """The beginnings of the names of files that describe the recording machine, and on which nothing depends."""
-WRITES = {kind for kind in TAG_BY_OPERATION if kind.writes()}
+WRITES = {kind for kind in TAG_BY_OPERATION if kind.writes()} - {Evict}
+"""The writes that a new cluster logs. `Evict` is only in the logs of earlier releases."""
 
 
 @contextmanager
@@ -163,7 +164,7 @@ def _cause_rare_operations(node: Node) -> None:
     with Client(node.address, namespace="cache", timeout=120) as client:
         for number in range(5):
             client.put(str(number), b"v")
-    wait_until(lambda: "Evict" not in missing_operations(node.data), "an eviction", poll_seconds=0.2)
+    wait_until(lambda: "StrictEvict" not in missing_operations(node.data), "an eviction", poll_seconds=0.2)
     run(node, "namespace drop cache --yes")
     with Client(node.address, timeout=120) as client:
         lease = client.grant_lease("revoked", ttl=600)
@@ -183,6 +184,14 @@ def _cause_rare_operations(node: Node) -> None:
         keys = [f"many {number}" for number in range(100)]
         redis.pipeline().mset(dict.fromkeys(keys, "v")).rpush("garbage", *keys * 20).execute()
         redis.pipeline().delete("garbage", *keys).execute()
+        redis.set("exact", "v", pxat=1 << 53)
+    run(node, "namespace create redis-6 --pinned --max-keys 2")
+    with sample_data.redis_at(node, database=6) as redis:
+        redis.sadd("from", "a", "b", "c")
+        redis.set("filler", "v")
+        assert redis.smove("from", "to", "a")
+        assert redis.pipeline().srem("from", "b").expire("filler", LASTING).execute()
+        assert redis.srem("to", "a")
 
 
 def _cause_rare_outcomes(node: Node) -> None:
