@@ -18,6 +18,7 @@ What they are built from:
 - `cluster_status`: combines the nodes' status reports into the status of the cluster.
 - `health`: finds the cluster's problems in the nodes' status reports.
 - `failure_domains`: finds missing labels, and shards that depend on one zone, rack or host.
+- `hosts`: finds the nodes that share a machine, whatever their labels say.
 - `findings`: the code of each problem, and the advice for it.
 - `event_replication`: copies each node's events to a few other nodes.
 
