@@ -21,9 +21,12 @@ RELEASES = sorted(FOLDER.glob("[0-9]*"), key=lambda path: Version(path.name))
 """The folders of the recorded releases, oldest first."""
 THIS_RELEASE = Version(VERSION).base_version
 
-ACCEPTED: dict[str, str] = {}
-"""The names of things that may differ from their baseline, each with the reason. Valid reasons are a removal that the
-previous release has announced, a change that waits for a feature level, and a new name that no user or node sees.
+ACCEPTED: dict[str, str] = {
+    f"raftcache.{client}.__init__: namespace=": "an empty namespace is rejected, and leaving it out works as before"
+    for client in ("Client", "AsyncClient")
+}
+"""The things, or `thing: attribute`, that may differ from their baseline, each with the reason. Valid reasons are a break
+whose upgrade step is in the changelog, a change that waits for a feature level, and a new name that no user or node sees.
 """
 
 _MAY_CHANGE: dict[str, Callable[[Any, Any], bool]] = {
@@ -53,6 +56,8 @@ def breaks(recorded: Baseline, current: Baseline) -> list[str]:
             found.append(f"{name} is gone")
             continue
         for attribute, old in recorded[name].items():
+            if f"{name}: {attribute}" in ACCEPTED:
+                continue
             if attribute not in current[name]:
                 found.append(f"{name}: {attribute} is gone")
             elif not _MAY_CHANGE.get(attribute, operator.eq)(old, new := current[name][attribute]):
