@@ -985,8 +985,10 @@ def fence_not_raised(patch: Patches) -> None:
 
 @_bug("a victim is evicted though it was written after the choice", "a check by the proposer only", "evict")
 def rewritten_victim_evicted(patch: Patches) -> None:
-    def evict(self: KeyTable, keys: list[bytes], namespace: int, chosen_at: int, space: tuple[int, int]) -> None:
-        original(self, keys, namespace, self.revision, space)
+    def evict(
+        self: KeyTable, keys: list[bytes], namespace: int, chosen_at: int, space: tuple[int, int], *, is_strict: bool
+    ) -> None:
+        original(self, keys, namespace, self.revision, space, is_strict=is_strict)
 
     original = patch.set(KeyTable, "evict", evict)
 
@@ -1017,9 +1019,12 @@ def sampled_victim_kept(patch: Patches) -> None:
 
 @_bug("each replica evicts by its own ranking", "Redis with `replica-ignore-maxmemory no`", "evict")
 def victims_chosen_at_apply(patch: Patches) -> None:
-    def evict(self: KeyTable, keys: list[bytes], namespace: int, chosen_at: int, space: tuple[int, int]) -> None:
+    def evict(
+        self: KeyTable, keys: list[bytes], namespace: int, chosen_at: int, space: tuple[int, int], *, is_strict: bool
+    ) -> None:
         ranking = self.indexes.eviction_policies.get(namespace)
-        original(self, keys if ranking is None else ranking.victims(len(keys)), namespace, chosen_at, space)
+        victims = keys if ranking is None else ranking.victims(len(keys))
+        original(self, victims, namespace, chosen_at, space, is_strict=is_strict)
 
     original = patch.set(KeyTable, "evict", evict)
 

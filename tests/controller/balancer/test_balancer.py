@@ -143,7 +143,7 @@ def test_requests_move_the_other_leadership_off_a_hot_node() -> None:
 @pytest.mark.parametrize(
     ("name", "value", "shown", "wrong"),
     [
-        ("heal", "off", "off", "0"),
+        ("heal", "off", "off", "2"),
         ("heal.after", "3600s", "1h", "10ms"),
         ("heal.limit", "50", "50%", "101%"),
         ("balance.pin", "0", "0s", "-1s"),
