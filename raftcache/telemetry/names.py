@@ -622,7 +622,7 @@ NAMESPACE_QUOTA_KEYS = _gauge(
 )
 NAMESPACE_SPACE_LIMITED = _gauge(
     "raftcache_namespace_space_limited",
-    "1 if the namespace is evicting keys because this node is low on disk space or memory, or because a shard is "
+    "1 if the namespace is evicting keys because this node is low on disk space, or because a shard is "
     "approaching storage.shard_bytes_max.",
     "namespace",
 )

@@ -68,8 +68,8 @@ roles: {}
 existingRoles: []
 # The raftcache namespaces to create. Redis database N is the namespace redis-N. `kind` (pinned or sharded) takes effect
 # only when the namespace is created. Removing a namespace or a limit from this list does not change the cluster, so set
-# a limit to `none` to remove it. `evict` also works without a limit, in which case keys are evicted when disk space or
-# memory runs low. Enabling eviction for a namespace that already contains keys requires confirmLoss.
+# a limit to `none` to remove it. `evict` also works without a limit, in which case keys are evicted when disk space
+# runs low. Enabling eviction for a namespace that already contains keys requires confirmLoss.
 #   redis-0: {maxBytes: 4GiB, maxKeys: none, evict: s3fifo, defaultTtl: 1h, kind: pinned}
 namespaces: {}
 # Cluster-wide settings, as accepted by `raftcache cluster set`. If you remove a setting from this list, it keeps its

@@ -991,7 +991,7 @@ class Node(_message.Message):
     rack: _builtins.str
     """The node's `rack` label, or empty if it has none."""
     host: _builtins.str
-    """The node's `host` label. If empty, the node is assumed to be the only node on its host."""
+    """The node's `host` label. If empty, replicas are placed as if the node were the only one on its host."""
     state: _builtins.str
     """The administrative state of the node: `active`, `drained` or `leaving`."""
     alive: _builtins.bool
@@ -2677,7 +2677,9 @@ class Namespace(_message.Message):
 
     @_builtins.property
     def limited_by(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The resource shortages that are causing the namespace to evict keys, such as `disk of n2` or `memory of n1`."""
+        """The resource shortages that are causing the namespace to evict keys, such as `disk of n2`. Memory can be one only
+        during an upgrade from release 0.5.
+        """
 
     @_builtins.property
     def sampled_on(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
