@@ -1,4 +1,4 @@
-"""KEYS, RANDOMKEY and DBSIZE as a part of a script or transaction in a pinned database, and FLUSHDB in a script.
+"""KEYS, RANDOMKEY, DBSIZE and FLUSHDB as a part of a script or transaction in a pinned database.
 They run at the leader, and are atomic with the other commands. On their own, they run in the gateway.
 
 Rules of this file:

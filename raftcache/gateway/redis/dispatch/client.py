@@ -357,11 +357,11 @@ class RedisClient(ClientState):
             self._on_begun(arguments[0], pending, error)
 
     def _must_wait_for_earlier(self, command: RedisCommand) -> bool:
-        """Returns whether `command` could overtake a command in another database, unless both are sharded.
+        """Returns whether `command` must wait, because it could overtake a command in another database and one of the
+        two is pinned, or because it is a script whose messages could be published out of order.
 
-        So must a script whose messages could be published out of order. Before the feature level `MESSAGE_POSITIONS`,
-        all messages of a merged request are published together. So a script must not be merged with an earlier one
-        across a PUBLISH, or across a command in another database.
+        Before the feature level `MESSAGE_POSITIONS`, all messages of a merged request are published together. So a
+        script must not be merged with an earlier one across a PUBLISH, or across a command in another database.
         """
         if command.on_keys and self._running_database != (self._checked_database if self.pinned else ""):
             return True
