@@ -192,7 +192,7 @@ class _BlockedCommand(BlockingCommand):
     def try_again(self) -> None:
         """Sends another attempt, if the client still has the rights for it."""
         self.check_rights()
-        if self.client.blocking is not self:
+        if not self.is_running():
             return
         if self.client.access.usable and not self._owner.env.gateway.authorizer.check_hold():
             self.try_once()
@@ -311,11 +311,14 @@ class _BlockedCommand(BlockingCommand):
 
     def on_timeout(self) -> None:
         """Makes the command's next attempt its last, and has the leader ask for that attempt."""
-        if self.client.blocking is self and not self.has_timed_out:
+        if self.is_running() and not self.has_timed_out:
             self.has_timed_out = True
             self._owner.add_timed_out(self)
             if self.feed is not None:
                 self.feed.request_wake_up(self.id)
+
+    def is_running(self) -> bool:
+        return self.client.blocking is self
 
     def may_be_popping(self) -> bool:
         """Returns whether an attempt that may remove an element is in flight."""
@@ -323,7 +326,7 @@ class _BlockedCommand(BlockingCommand):
 
     def end(self, reply: object) -> None:
         """Nil counts as a timeout if the node is stopping, or no leader has looked at the keys yet."""
-        if self.client.blocking is not self:
+        if not self.is_running():
             return
         if reply is NULL_ARRAY and (self.client.connection.stopping or not self._answered):
             self.on_timeout()
@@ -406,7 +409,7 @@ class BlockedClients:
         client.blocking = blocked
         if client.connection.hung_up or client.connection.stopping:
             client.interrupt_blocking()
-            if client.blocking is not blocked:
+            if not blocked.is_running():
                 return
         if not self._ticking:
             self._schedule_tick()
