@@ -54,6 +54,7 @@ from typing import Final
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import CollectionChanged
+from raftcache.model.ids import base_name
 from raftcache.redis.protocol.keyspace_events import encode_event
 from raftcache.redis.protocol.replies import WRONGTYPE, CommandError
 from raftcache.redis.runtime.batch_view import BatchView
@@ -430,8 +431,8 @@ class SlotView:
         return self.batch.reader.has_space(self.batch.namespace, size)
 
     def namespace_name(self) -> str:
-        """Returns the name of the call's namespace, such as `redis-0`, or "" if it was flushed."""
-        return self.batch.reader.namespace_name(self.batch.namespace)
+        """Returns the name of the call's database, such as `redis-0` also for its refill, or "" if it was flushed."""
+        return base_name(self.batch.reader.namespace_name(self.batch.namespace))
 
     def new_collection(self, value_type: ValueType) -> Collection:
         """Returns an empty collection of `value_type` that belongs to no key until it is passed to `save`."""

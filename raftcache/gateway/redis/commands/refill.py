@@ -33,7 +33,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from secrets import token_hex
 
-from raftcache.catalog.namespaces import NamespaceChange, NamespaceList
+from raftcache.catalog.namespaces import NAMESPACES_MAX, NamespaceChange, NamespaceList
 from raftcache.catalog.settings import event_flags_of
 from raftcache.errors import PreconditionFailed, QuotaExceeded, RaftCacheError, Unavailable
 from raftcache.formats.feature_level import REFILLS
@@ -44,7 +44,7 @@ from raftcache.gateway.redis.dispatch.multi_shard import FanoutRounds, start_fan
 from raftcache.gateway.redis.dispatch.multi_slot import MultiSlotRequest
 from raftcache.gateway.redis.state.access import Origin
 from raftcache.gateway.redis.state.databases import DATABASE_NAMESPACES
-from raftcache.model.ids import REFILL_MARK
+from raftcache.model.ids import REFILL_MARK, is_refill
 from raftcache.redis.execution.running_call import END_OF_TRIAL
 from raftcache.redis.protocol.replies import NULL_ARRAY, OK
 from raftcache.redis.runtime.command_table import CommandCall
@@ -109,6 +109,8 @@ class DatabaseRefill:
         if self._name in listed.by_name:
             return listed
         listed = self._client.services.databases.with_settings(self._database, NamespaceChange(), listed)
+        if len(listed.by_name) >= NAMESPACES_MAX and any(map(is_refill, listed.by_name)):
+            raise Unavailable("other transactions that flush a database have used up the cluster's namespaces")
         old = listed.named(self._database)
         settings = NamespaceChange(*old.limits(), old.eviction, old.default_ttl_ms, pinned=True)
         return listed.with_new(self._name, settings, [shard_slots_of(self._client, old)])

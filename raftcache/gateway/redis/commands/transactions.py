@@ -101,6 +101,8 @@ class _RunningExec:
         self._watches_pinned = transaction.watched_slot == WHOLE_DATABASE
         self._held_bytes = transaction.held_bytes
         self._replies = [b""] * len(self._calls)
+        self._refused: set[int] = set()
+        """The positions of the commands that the user may no longer run."""
         self._local_commands: deque[tuple[int, str]] = deque()
         """The position and database of the current phase's commands that run on this node and have not run yet."""
         self._is_exclusive = not transaction.can_pipeline()
@@ -170,6 +172,7 @@ class _RunningExec:
         except (PermissionDenied, Unavailable) as error:
             text = _RIGHTS_CHANGED + error.message if isinstance(error, PermissionDenied) else error_text(error)
             self._store_reply(position, encode(CommandError(text), 2), wrote=False)
+            self._refused.add(position)
             return True
         return False
 
@@ -312,7 +315,7 @@ class _AtomicExec(_RunningExec):
                 if position < self._early_end:
                     self._local_commands.append((position, database))  # It is checked before a later AUTH.
             elif not (
-                self._replies[position] if position < self._early_end else self._maybe_refuse(position, database)
+                position in self._refused if position < self._early_end else self._maybe_refuse(position, database)
             ):
                 if effect is Effect.FLUSH:
                     self._flushes.append(len(positions))
