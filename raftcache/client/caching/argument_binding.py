@@ -53,6 +53,9 @@ class ArgumentBinder:
         self.signature = _signature_of(function)
         positional = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
         self._names = [name for name, each in self.signature.parameters.items() if each.kind in positional]
+        *_, scope, self._name = f".{getattr(function, '__qualname__', '')}".split(".")
+        self._class_name = scope if self._names[:1] == ["self"] and scope.isidentifier() else ""
+        """The name of the class if the function is a method."""
         wrappers = list(_unknown_wrappers(function))
         self.is_certain = not wrappers
         """Whether every call has only the reading that `bind` returns."""
@@ -70,12 +73,21 @@ class ArgumentBinder:
         kept = [args[:lo] + args[hi:] for hi in range(1, self._named + 1) for lo in range(hi)]
         return self._bind_all([(each, kwargs) for each in (*self._with_supplied(args), *kept)])
 
+    def with_supplied_arguments(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> list[BoundArguments]:
+        """Returns the readings in which a wrapper or a bound method supplies positional arguments."""
+        return self._bind_all([(each, kwargs) for each in self._with_supplied(args)])
+
+    def check_instance(self, bound: BoundArguments) -> None:
+        """Raises `TypeError` if the function is a method, and `self` is not an instance of its class."""
+        if self._class_name and not any(each.__name__ == self._class_name for each in type(bound.args[0]).__mro__):
+            raise TypeError(f"pass the instance too, as in {self._class_name}.{self._name}.invalidate(instance, ...)")
+
     def other_spellings(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> list[BoundArguments]:
         """Returns what `bind` makes of the calls that mean the same as this one if a wrapper supplies arguments. They
         differ in which arguments are passed by position.
         """
         calls = []
-        for reading in self._bind_all([(each, kwargs) for each in self._with_supplied(args)]):
+        for reading in self.with_supplied_arguments(args, kwargs):
             passed = [pair for pair in zip(self._names, reading.args, strict=False) if pair[1] is not _SUPPLIED]
             values = tuple(value for _, value in passed)
             calls += [(values[:count], dict(passed[count:]) | reading.kwargs) for count in range(len(passed) + 1)]

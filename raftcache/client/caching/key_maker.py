@@ -54,9 +54,14 @@ class KeyMaker:
     def names_to_invalidate(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> list[str]:
         """Returns the names of the results of all calls with equal arguments. Raises: as `key_and_tags` does."""
         key_of = partial(self._key_of, cached_properties=False)
-        keys = [key_of(self._binder.bind(args, kwargs))]
+        bound = self._binder.bind(args, kwargs)
+        if isinstance(self._key, CallKey):
+            self._binder.check_instance(bound)
+        # A bound method or a decorator above `@cached` supplies its arguments to a call, but not to `invalidate`.
+        others = self._binder.with_supplied_arguments(args, kwargs)
         if not self._binder.is_certain:
-            keys += [key for key in _where_possible(key_of, self._binder.other_spellings(args, kwargs)) if key.name]
+            others += self._binder.other_spellings(args, kwargs)
+        keys = [key_of(bound), *(key for key in _where_possible(key_of, others) if key.name)]
         return list(dict.fromkeys(key.name for key in keys))
 
     def _key_of(self, bound: BoundArguments, *, cached_properties: bool) -> CallKey:

@@ -168,3 +168,41 @@ def test_captured_settings_separate_the_results_of_processes() -> None:
     for make in (closure, wrapped):
         first, same, other = (identify(make(Settings(tenant)), object()) for tenant in ("a", "a", "b"))
         assert (first, first.name, True) == (same, other.name, first != other)
+
+
+def test_invalidate_allows_for_an_argument_that_is_supplied_from_outside(client: Client) -> None:
+    """Neither a decorator above `@cached` nor a bound method passes its argument to `invalidate`."""
+    runs = count()
+
+    @with_session
+    @cached(client, ttl=HOUR, key="orders:{page}")
+    def orders(session: object, page: int = 1) -> int:
+        return next(runs)
+
+    class Shop:
+        @cached(client, ttl=HOUR, key="products:{page}")
+        def products(self, page: int = 1) -> int:
+            return next(runs)
+
+    functions: list[Any] = [orders, Shop().products]
+    for function in functions:
+        second, third = function(2), function(3)
+        function.invalidate(2)
+        assert (False, True) == (second == function(2), third == function(3))
+
+
+def test_invalidate_needs_the_instance_that_is_part_of_the_key(client: Client) -> None:
+    """Otherwise the page would be taken for the instance, and nothing would be invalidated."""
+
+    @dataclass
+    class Shop:
+        @cached(client, ttl=HOUR)
+        def products(self, page: int = 1) -> int:
+            return page
+
+    class Outlet(Shop):
+        pass
+
+    Shop.products.invalidate(Outlet(), 2)
+    with pytest.raises(TypeError, match=r"Shop\.products\.invalidate\(instance"):
+        Shop().products.invalidate(2)
