@@ -332,9 +332,9 @@ class Election:
         """Yields the current leader as a `Holder`, and then the new leader after each change.
 
         None means that there is no leader. The client polls for changes, so it can miss a leader that is elected and
-        resigns between two polls.
+        resigns between two polls. During an outage, it logs a warning and waits until the cluster is back.
 
-        Raises: `DeadlineExceeded` if the cluster does not respond within the client's timeout.
+        Raises: `DeadlineExceeded` if the first leader cannot be read within the client's timeout.
         """
         driver, leader = self._get_driver(), self.leader()
         while True:
@@ -381,9 +381,9 @@ class AsyncElection:
         """Yields the current leader as a `Holder`, and then the new leader after each change.
 
         None means that there is no leader. The client polls for changes, so it can miss a leader that is elected and
-        resigns between two polls.
+        resigns between two polls. During an outage, it logs a warning and waits until the cluster is back.
 
-        Raises: `DeadlineExceeded` if the cluster does not respond within the client's timeout.
+        Raises: `DeadlineExceeded` if the first leader cannot be read within the client's timeout.
         """
         driver, leader = self._get_driver(), await self.leader()
         while True:

@@ -30,3 +30,22 @@ async def test_iterating_outlives_an_outage(tmp_path: Path, caplog: pytest.LogCa
                 assert [b"v", b"v"] == [event.value for event in await events]
     assert [Unavailable] * 2 == list(map(type, errors))
     assert ["raftcache.watch"] * 2 == [record.name for record in caplog.records]
+
+
+@pytest.mark.slow
+async def test_observing_an_election_outlives_an_outage(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """Both clients warn, and then report the next leader."""
+    with running(tmp_path, nodes=1, shards=1) as cluster, Client(cluster.endpoints, timeout=2) as rc:
+        (node,) = cluster.nodes
+        async with AsyncClient(cluster.endpoints, timeout=2) as arc:
+            of_thread, of_loop = rc.election("e").observe(), arc.election("e").observe()
+            assert [None, None] == [next(of_thread), await anext(of_loop)]
+            node.pause()
+            try:
+                leaders = asyncio.gather(asyncio.to_thread(next, of_thread), anext(of_loop))
+                await asyncio.to_thread(wait_until, lambda: len(caplog.records) == 2 or leaders.done(), "warnings")
+            finally:
+                node.resume()
+            with Client(cluster.endpoints, timeout=TIMEOUT_SECONDS) as other, other.election("e").campaign("a"):
+                assert [b"a", b"a"] == [leader and leader.value for leader in await leaders]
+    assert ["raftcache.election"] * 2 == [record.name for record in caplog.records]

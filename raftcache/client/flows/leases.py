@@ -5,6 +5,7 @@ The one rule is that *the holder gives up first*. The cluster counts a TTL from 
 the renewal. The holder counts from before it sent the renewal, and relies on only `TRUSTED_TTL_FRACTION` of the TTL.
 """
 
+import logging
 import math
 from collections.abc import Callable
 from contextlib import suppress
@@ -36,6 +37,8 @@ WAIT_SECONDS_MAX: Final = 1.0
 PAUSE_SECONDS: Final = 0.05
 """The delay after a failed renewal, and after a poll of a lock that showed no change."""
 
+_LOG: Final = logging.getLogger("raftcache.election")
+
 
 # --- Single requests ------------------------------------------------------------------------------------------------
 
@@ -63,12 +66,25 @@ def parse_holder(response: lease_pb2.LockResponse | lease_pb2.ObserveLockRespons
 
 
 def wait_for_new_holder(core: ClientCore, name: bytes, known: Holder | None) -> Flow[Holder | None]:
-    """Waits until the holder of the lock `name` differs from `known`. Returns the new one, or None for a free lock."""
+    """Waits until the holder of the lock `name` differs from `known`. Returns the new one, or None for a free lock.
+
+    Like a loop over a watch, it logs a warning and keeps trying while the cluster does not respond.
+    """
     token = known.token if known else 0
     request = lease_pb2.ObserveLockRequest(name=name, known_token=token, wait_ms=int(WAIT_SECONDS_MAX * 1000))
-    while (response := (yield from send_lease_request(core, request, slot_of(name), None))).holder.token == token:
+    in_outage = False
+    while True:
+        try:
+            response = yield from send_lease_request(core, request, slot_of(name), None)
+        except DeadlineExceeded as error:
+            if not in_outage:
+                _LOG.warning("the leader of %r is unknown, and the observer keeps trying: %s", name, error.message)
+            in_outage = True
+        else:
+            if response.holder.token != token:
+                return parse_holder(response)
+            in_outage = False
         yield Pause(PAUSE_SECONDS)
-    return parse_holder(response)
 
 
 # --- Leases and locks that a `with` block holds -----------------------------------------------------------------------
