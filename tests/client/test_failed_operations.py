@@ -40,6 +40,7 @@ async def test_a_batch_raises_with_all_results(rc: Any, taken: str) -> None:
     with pytest.raises(BatchPartlyApplied, match=r"1 of 2 operations failed \(1 CONDITION_FAILED\)") as raised:
         await rc.batch(iter([ops.put(taken, b"", if_absent=True), ops.put(taken, b"second")]))
     assert raised.value.__cause__ is raised.value.results[0]
+    assert raised.value.message.endswith("some writes may have been applied")
     error = pickle.loads(pickle.dumps(raised.value))
     assert [ConditionFailed, PutResult] == list(map(type, error.results))
     assert (False, True) == (error.definite, isinstance(error, AmbiguousResult))

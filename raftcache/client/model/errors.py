@@ -91,7 +91,10 @@ def batch_error(
     """
     counts = ", ".join(f"{count} {reason}" for reason, count in reasons.most_common())
     effect = "some writes may have been applied" if applied else "nothing was changed"
-    message = f"{reasons.total()} of {total} operations failed ({counts}), and {effect}: {example.message}"
+    # The effect comes last, because the example may say of its own operation that nothing was changed.
+    message = (
+        f'{reasons.total()} of {total} operations failed ({counts}), one with "{example.message}"; overall, {effect}'
+    )
     error = (BatchPartlyApplied if applied else BatchFailed)(message, results=results)
     error.__cause__ = example
     return error
