@@ -36,7 +36,8 @@ class LocalCluster:
         """The administrator's user name if the `raftcache_auth` pytest setting is true, and None otherwise."""
         self.password = password
         """The administrator's password if the `raftcache_auth` pytest setting is true, and None otherwise."""
-        self.client = raftcache.Client(endpoints, timeout=TIMEOUT_SECONDS, user=self.user, password=password)
+        # The empty token keeps out the credentials in the environment, which are meant for another cluster.
+        self.client = raftcache.Client(endpoints, timeout=TIMEOUT_SECONDS, user=self.user, password=password, token="")
         """A `Client` with full permissions and a timeout of 60 seconds. It is closed when the test ends."""
         self._environment = environment
         self._killed: set[int] = set()

@@ -506,6 +506,16 @@ def test_the_pytest_fixture_can_have_access_control(shell: Shell, tmp_path: Path
 
 
 @pytest.mark.slow
+def test_the_pytest_fixture_ignores_the_credentials_of_another_cluster(shell: Shell, tmp_path: Path) -> None:
+    """Its new cluster does not know the user in a developer's environment, and would reject it."""
+    (tmp_path / "test_open.py").write_text("def test_open(raftcache_cluster): raftcache_cluster.client.get('k')")
+    command = [sys.executable, "-m", "pytest", "-q", "--basetemp", str(tmp_path / "t")]
+    environment = {**shell.environ, "RAFTCACHE_USER": "ada", "RAFTCACHE_PASSWORD": "of another cluster"}
+    done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
+    assert "1 passed" in done.stdout, done.stdout
+
+
+@pytest.mark.slow
 def test_options_select_the_variants_of_the_commands_on_keys(here: Run, tmp_path: Path) -> None:
     """An empty expected value is a condition too, and a range is deleted only with a confirmation."""
     assert ["1\n", "2\n"] == [here("put", "variant:a", "x", "--append", "--ttl", "1h").stdout for _ in range(2)]
