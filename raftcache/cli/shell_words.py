@@ -4,15 +4,17 @@ A POSIX shell, and so `shlex`, turns `C:\temp\new` into `C:tempnew` and `{"a":1}
 - quoted, with the meaning that it has in a POSIX shell: `'a b'`, `"say \"hi\""`, `--value='a b'`, `'it'\''s'`;
 - bare, and taken as it is: JSON, or text in which no backslash or apostrophe could be meant as quoting.
 
-Any other word, such as `user:"42"` or `a\ b`, has two plausible meanings, and is rejected.
+Any other word, such as `user:"42"`, `a\ b` or `"\\host\share"`, has two plausible meanings, and is rejected.
 """
 
 import json
 import re
 import shlex
 
-_SINGLE, _DOUBLE = r"'[^']*'", r'"(?:[^"\\]|\\.)*+"'
-_QUOTED = re.compile(rf"""(?:--[\w-]+=)?(?:{_SINGLE}(?!')|{_DOUBLE}(?!")|\\')++(?![^ \t])""")
+_SINGLE = r"'[^']*'"
+_DOUBLE = r'"(?:[^"\\]|\\["\\])*+"|"(?:[^"\\]|\\[^\\])*+"'
+"""Matches double quotes in which either every backslash is an escape, or none is doubled."""
+_QUOTED = re.compile(rf"""(?:--[\w-]+=)?(?:{_SINGLE}(?!')|(?:{_DOUBLE})(?!")|\\')++(?![^ \t])""")
 """Matches a quoted word. `'it''s'` is none, because SQL and CSV mean a quote by that, and a shell means nothing."""
 _PLAIN = re.compile(r"""(?:[^'"\\]|\\(?=\w)|(?<=\w)'(?=\w))+""")
 _BARE = re.compile(r"[^ \t]+")

@@ -45,6 +45,14 @@ def test_an_ambiguous_word_is_rejected(text: str) -> None:
         split_words(f"put k {text}")
 
 
+@pytest.mark.parametrize("word", [r'"\\host\my share"', r'--value="\\host\share"', r'"\d+\\"'])
+def test_double_quotes_with_both_kinds_of_backslashes_are_rejected(word: str) -> None:
+    """The single backslash shows that the author does not escape them, so the pair may not be meant as one."""
+    with pytest.raises(ValueError, match="single quotes"):
+        split_words(f"put k {word}")
+    assert [r"C:\my files", r"\\host\share"] == split_words(r""" "C:\\my files" '\\host\share' """)
+
+
 def test_a_comment_is_no_argument() -> None:
     """Otherwise `del` would delete a key for each of its words."""
     assert [["del", "a"], []] == [split_words("del a # don't keep"), split_words(" #don't")]
