@@ -37,7 +37,7 @@ def parse_per_port(text: str) -> dict[str, str]:
         if not value.strip():
             raise ValueError(f"has no value for the port {port}; write one, or {port}={OFF}")
         values[port] = value.strip()
-    return {port: "" if value == OFF else value for port, value in values.items()}
+    return {port: "" if value.lower() == OFF else value for port, value in values.items()}
 
 
 @dataclass(frozen=True, slots=True)

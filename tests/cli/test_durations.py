@@ -67,6 +67,7 @@ def test_choices_may_be_upper_case() -> None:
     config = load(flags={"log.level": "DEBUG", "node.processes": "Auto", "tls.client_auth": "OFF"})
     assert ("debug", "auto", "off") == (config.log.level, config.node.processes, config.tls.client_auth)
     assert with_changed_setting(DEFAULTS, name="read-leases", value="ON").read_leases is True
+    assert 0 == ALL["backup", "expect"].params[0].type("NEVER")
 
 
 def test_eviction_policies_have_their_redis_names_too() -> None:

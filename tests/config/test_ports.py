@@ -14,6 +14,7 @@ from raftcache.errors import ConfigError
         ("a", ["a", "a", "a"]),
         ("a, admin=b", ["a", "a", "b"]),
         ("a,admin = off , peer=b", ["a", "b", ""]),
+        ("a, admin=OFF", ["a", "a", ""]),
         ("peer=a", ["", "a", ""]),
         ("/dc=1/a,b, admin=/dc=2/c", ["/dc=1/a,b", "/dc=1/a,b", "/dc=2/c"]),
     ],

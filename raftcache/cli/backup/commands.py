@@ -268,7 +268,7 @@ def schedule(
 
 
 @backup.command()
-@click.argument("interval", type=lambda text: 0 if text == "never" else _interval_ms(text))
+@click.argument("interval", type=lambda text: 0 if text.lower() == "never" else _interval_ms(text))
 @target_options
 @output_option
 def expect(interval: int, target: Target, output: str) -> None:
