@@ -112,10 +112,11 @@ def init(
         try:
             identity, existing = _create_or_find(one, request)
         except Unauthenticated as refusal:
-            # An earlier `init` may have got far enough to switch access control on at this node.
-            if as_admin is one or not _signs_in(as_admin):
+            # An earlier `init` may have got far enough to end the bootstrap token, or to switch access control on.
+            again = as_admin if as_admin is not one and _signs_in(as_admin) else without_unknown_credentials(one)
+            if again is one:
                 raise CliError(refusal.message, code=ExitCode.PERMISSION, hint=SIGN_IN_HINT) from refusal
-            identity, existing = _create_or_find(as_admin, request)
+            identity, existing = _create_or_find(again, request)
     if existing is not None:
         _report_existing(existing, request, output)
         return
