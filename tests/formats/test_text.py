@@ -21,6 +21,7 @@ def test_mark_makes_no_difference(encoding: str) -> None:
     [
         (TEXT.encode("utf-16"), "line 1 has NUL bytes, as UTF-16"),
         ("put a 1".encode("utf-16-le"), "line 1 has NUL bytes, as UTF-16"),
+        ("put a 1".encode("utf-16-be"), "line 1 has NUL bytes, as UTF-16"),
         (TEXT.encode("cp1252"), "line 2 has a character in another encoding"),
         (b"\xef\xbb\xbfa\n\xeb", "line 2 has a character in another encoding"),
     ],

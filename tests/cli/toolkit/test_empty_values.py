@@ -87,6 +87,13 @@ def test_empty_value_that_selects_nothing_is_accepted(line: list[str], variable:
     assert ExitCode.OK == run(*line, env={variable: ""}).exit_code
 
 
+@pytest.mark.usefixtures("inert")
+def test_profile_does_not_excuse_an_empty_namespace(run: Run) -> None:
+    """A profile overrides only the variables that select a cluster and a user."""
+    result = run("del", "--all", "--yes", "--profile", "a", env={"RAFTCACHE_NAMESPACE": ""})
+    assert (ExitCode.USAGE, True) == (result.exit_code, "RAFTCACHE_NAMESPACE is set, but empty" in result.stderr)
+
+
 def test_redis_url_without_its_database_is_rejected() -> None:
     """`redis://host/$DB` would otherwise stand for all databases."""
     with pytest.raises(CliError, match="no database after its /"):

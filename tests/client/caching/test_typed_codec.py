@@ -277,6 +277,13 @@ def test_a_result_of_another_annotation_is_a_miss(codec: codecs.Codec | None) ->
     assert [(each, each) for each in annotations] == hits
 
 
+def test_a_member_of_a_renumbered_enum_is_a_miss() -> None:
+    """Its stored value would now stand for another member."""
+    old, new = Enum("Level", {"LOW": 1, "HIGH": 2}), Enum("Level", {"LOW": 2, "HIGH": 1})
+    assert old.LOW is transfer(old.LOW, writer=process(old), reader=process(old))
+    assert "miss" == transfer(old.LOW, writer=process(old), reader=process(new))
+
+
 def test_a_result_that_cannot_be_stored_is_rejected() -> None:
     """The error names the type but not the value, which may be a secret."""
     cycle: list[Any] = []

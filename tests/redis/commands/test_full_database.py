@@ -1,8 +1,10 @@
 """A full database accepts what a full Redis accepts, and a volatile policy evicts only keys with a TTL."""
 
+from unittest.mock import patch
+
 import pytest
 
-from raftcache.formats.feature_level import NEWEST, OVERDRAFTS
+from raftcache.formats.feature_level import NEWEST, OVERDRAFTS, STRICT_EVICTIONS
 from raftcache.statemachine.indexes.expiry_queues import NEVER, PROTECTED, VOLATILE
 from raftcache.statemachine.model.layout import data_prefix, expiry_of
 from raftcache.statemachine.operations import Evict, StrictEvict
@@ -125,3 +127,15 @@ def test_a_victim_that_has_lost_its_ttl_is_spared(kind: type[Evict], is_kept: bo
     table, namespace = leader_with_a_hash("volatile-lru")
     kind(1, [b"h"], namespace, table.revision, (0, 0)).execute(table)
     assert is_kept == (table.get(b"h", namespace) is not None)
+
+
+@pytest.mark.interpreted
+@pytest.mark.parametrize("level", [STRICT_EVICTIONS - 1, STRICT_EVICTIONS])
+def test_a_leader_evicts_strictly_once_the_feature_level_allows_it(level: int) -> None:
+    """Nodes of release 0.6 could not apply a `StrictEvict`."""
+    servers = RedisServers(1, feature_level=level)
+    wire = servers.connect(servers.nodes[1])
+    wire.call(f"SET k {LONG} EX 500")
+    with patch.object(KeyTable, "evict", autospec=True, side_effect=KeyTable.evict) as evict:
+        limit(servers, wire, "maxmemory 100b maxmemory-policy volatile-lru")
+    assert {level == STRICT_EVICTIONS} == {call.kwargs["is_strict"] for call in evict.call_args_list}

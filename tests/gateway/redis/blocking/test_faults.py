@@ -172,6 +172,24 @@ def test_a_client_that_is_cut_off_does_not_time_out_beside_a_committed_push(is_a
     assert_nothing_waits(servers)
 
 
+def test_a_nil_from_before_the_timeout_does_not_end_the_command() -> None:
+    """The leader's response is slow, and the list is filled in time meanwhile."""
+    servers = RedisServers()
+    nodes, wire, writer, responses = servers.nodes, servers.connect(), servers.connect(), []
+    wire.call("DEL q")
+    nodes.hold_calls = is_pop
+    wire.send("BLPOP q 0.2")
+    servers.until(lambda: bool(nodes.held))
+    (attempt,), nodes.hold_calls = nodes.held, lambda call: False
+    deliver, attempt.on_reply = attempt.on_reply, responses.append
+    nodes.let_go(attempt)
+    servers.until(lambda: bool(responses))
+    writer.call("RPUSH q a")
+    pass_ticks(servers, 4)
+    deliver(*responses)
+    assert [[b"q", b"a"]] == wire.replies(1)
+
+
 @pytest.mark.slow
 def test_the_turn_of_a_dead_node_s_client_passes_on() -> None:
     """The leader has woken it in vain."""

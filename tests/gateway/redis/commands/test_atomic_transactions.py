@@ -1,13 +1,18 @@
 """A transaction that uses a pinned database is atomic, or is rejected before it has any effect."""
 
+from unittest.mock import patch
+
 import pytest
 
 from raftcache.auth.roles import Access, KeyGrant, Privilege, Role
+from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.config.settings import LimitsSection
 from raftcache.formats.feature_level import REFILLS
 from raftcache.gateway.redis.rpcs import LEADER_CALL
+from raftcache.gateway.redis.tracking.feed import DatabaseFeed
 from raftcache.model.ids import ShardId
 from raftcache.node.namespace_sync import REFILL_NS_MAX
+from raftcache.redis.execution.scheduler import BatchScheduler
 from tests.framework.auth import prefix_role
 from tests.framework.gateway.redis_servers import (
     RedisServers,
@@ -17,6 +22,7 @@ from tests.framework.gateway.redis_servers import (
     assert_nothing_is_held,
     script,
 )
+from tests.framework.gateway.tracking import CachingWire
 
 BIG = bytes(550_000)
 SIZES = pytest.mark.parametrize("keys", [3, pytest.param(3000, marks=pytest.mark.slow)])
@@ -125,6 +131,28 @@ def test_flushall_and_a_refill_are_one_step() -> None:
     assert [[b"b"], [b"maxmemory", b"5242880"], b"OK", 0] == replies
 
 
+def test_the_keys_of_a_refill_get_the_default_ttl() -> None:
+    """They are written before the refill replaces the database."""
+    servers, wire = filled()
+    databases, change = wire.connection.client.services.databases, NamespaceChange(default_ttl_ms=500_000)
+    databases.catalog.update(lambda listed: databases.with_settings("redis-0", change, listed), lambda _: None)
+    servers.tick()
+    assert [b"OK", b"OK"] == run(wire, "FLUSHALL", "SET a 1")
+    assert pytest.approx(500, abs=5) == wire.call("TTL a")
+
+
+@pytest.mark.interpreted
+def test_a_flush_empties_the_cache_of_its_client_with_the_reply(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It does not depend on the watch, which may lag."""
+    _, wire = filled()
+    client = CachingWire(wire)
+    client.fetch(b"k0")
+    client.take()
+    monkeypatch.setattr(DatabaseFeed, "changed", lambda *_: None)
+    assert [b"OK", b"OK"] == client.call("MULTI", "FLUSHDB", "SET a 1", "EXEC")
+    assert ([None], {}) == (client.take(0)[:1], client.copies)
+
+
 @pytest.mark.slow
 def test_flushall_takes_effect_in_all_shards_at_once() -> None:
     """Whenever one shard serves the flushed database, the other must no longer serve the old one."""
@@ -197,6 +225,27 @@ def test_a_trial_run_is_repeated_if_its_suspension_has_ended() -> None:
     assert (None, b"other") == (wire.replies(4)[-1], other.call("GET k0"))
 
 
+@pytest.mark.interpreted
+@pytest.mark.parametrize("trial_is_first", [True, False])
+def test_a_write_that_arrives_with_a_trial_run_is_not_lost(trial_is_first: bool) -> None:
+    """If they shared a batch, the write would enter the suspended database, where the transaction has not seen it."""
+    servers, _ = filled(nodes=3)
+    nodes, wire, other = servers.nodes, servers.connect(), servers.connect()
+    other.call("RPUSH l old")
+    nodes.hold_calls = lambda call: call.kind == LEADER_CALL.number and b"RPUSH" in call.payload
+    other.send("RPUSH l late")
+    servers.until(lambda: len(nodes.held) == 1)
+    wire.send("MULTI", "RPUSH l trial", "FLUSHALL", "EXEC")
+    servers.until(lambda: len(nodes.held) == 2)
+    nodes.hold_calls = lambda call: False
+    with patch.object(BatchScheduler, "maybe_start_batch", autospec=True) as start:
+        for call in reversed(nodes.held) if trial_is_first else nodes.held:
+            nodes.let_go(call)
+        servers.until(lambda: start.call_count == 2)
+    BatchScheduler.maybe_start_batch(*start.call_args.args)
+    assert ([2, b"OK"], [1], [b"late"]) == (wire.replies(4)[-1], other.replies(1), other.call("LRANGE l 0 -1"))
+
+
 @pytest.mark.slow
 def test_a_refill_needs_only_the_rights_in_its_database() -> None:
     """Its scripts get them too."""
@@ -266,6 +315,14 @@ def test_what_cannot_be_atomic_is_rejected_without_effect(commands: list[str]) -
     _, wire = filled()
     assert str(run(wire, *commands)).startswith("EXECABORT Transaction discarded because it cannot be atomic: ")
     assert [3, [b"maxmemory", b"0"]] == wire.pipeline("DBSIZE", "CONFIG GET maxmemory")
+
+
+def test_watch_with_a_change_of_the_cluster_is_rejected() -> None:
+    """The watched key could change between its check and the swap."""
+    _, wire = filled()
+    wire.call("WATCH k0")
+    assert "Send SWAPDB outside MULTI" in str(run(wire, "SWAPDB 0 1"))
+    assert 3 == wire.call("DBSIZE")
 
 
 def test_selects_around_the_commands_on_keys_work_with_watch() -> None:

@@ -3,9 +3,11 @@
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from random import Random
+from unittest.mock import Mock
 
 import pytest
 
+from raftcache.errors import Compacted, Overloaded, RaftCacheError, Unavailable
 from raftcache.gateway.fanout import Fanout
 from raftcache.gateway.redis.commands.listing import keys as keys_module
 from raftcache.gateway.redis.commands.listing import pages, snapshot
@@ -72,6 +74,36 @@ def test_a_key_that_is_renamed_between_two_pages_is_listed_once(old: str, new: s
     wire, writer = servers.connect(servers.nodes[1]), filled(servers.connect(servers.nodes[1]))
     writer.call(f"SET {old} v")
     assert [new.encode()] == interleaved(wire, "KEYS *:job", lambda at: at or writer.call(f"RENAME {old} {new}"))
+
+
+@pytest.mark.parametrize("error", [Compacted, Overloaded, Unavailable])
+def test_keys_returns_no_list_that_its_watcher_has_not_corrected(error: type[RaftCacheError]) -> None:
+    """The command starts again after an outage, and fails if the writes have outrun the watcher."""
+    servers = RedisServers(1, kind="pinned")
+    wire, writer = servers.connect(servers.nodes[1]), filled(servers.connect(servers.nodes[1]))
+    hub = servers.nodes[1].engine.watches
+    writer.pipeline("SET z:job v", *[f"SET n:{number} v" for number in range(8)])
+
+    def between(at: int) -> None:
+        if at == 0:
+            writer.call("SET other v")
+        elif at == 2:
+            (watcher,) = hub.watchers
+            hub.end(watcher, error("the watcher has ended"))
+            writer.call("RENAME z:job a:job")
+
+    reply = interleaved(wire, "KEYS *:job", between)
+    assert [b"a:job"] == reply if error is Unavailable else str(reply).startswith("TRYAGAIN this node could not")
+
+
+def test_keys_fails_if_its_node_has_too_many_watchers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It needs a watcher only if a key changes between two pages."""
+    servers = RedisServers(1, kind="pinned")
+    wire, writer = servers.connect(servers.nodes[1]), filled(servers.connect(servers.nodes[1]))
+    writer.call("SET z:job v")
+    monkeypatch.setattr(servers.nodes[1].engine.watches, "open", Mock(side_effect=Overloaded("too many watchers")))
+    assert [b"z:job"] == wire.call("KEYS *:job")
+    assert "TRYAGAIN" in str(interleaved(wire, "KEYS *:job", lambda at: at or writer.call("RENAME z:job a:job")))
 
 
 @pytest.mark.slow

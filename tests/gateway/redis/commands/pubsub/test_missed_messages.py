@@ -3,6 +3,7 @@
 import pytest
 
 from raftcache.config.settings import LimitsSection
+from raftcache.errors import Unavailable
 from raftcache.gateway.redis.rpcs import PUBLISH, REPORT_MISSED
 from raftcache.gateway.redis.state.pubsub.missed_messages import CHANNEL_BYTES, CHANNELS_BYTES_MAX
 from raftcache.gateway.redis.state.pubsub.subscriptions import PubSub
@@ -76,6 +77,22 @@ def test_a_late_report_spares_a_client_that_has_connected_since() -> None:
     servers.nodes.hold_calls = lambda call: False
     settle(servers, here)
     assert (True, False) == (old.closed, new.closed)
+
+
+def test_a_repeated_report_includes_the_channels_missed_in_the_meantime() -> None:
+    """A second message is lost while the first report is in flight, and that report then fails."""
+    servers = RedisServers()
+    nodes, (here, there) = servers.nodes, followers(servers)
+    receivers = [subscriber(servers, there, f"SUBSCRIBE {channel}") for channel in "cd"]
+    nodes.cut(here, there)
+    nodes.hold_calls = lambda call: call.kind == REPORT_MISSED.number
+    servers.connect(here).call("PUBLISH c m")
+    servers.until(lambda: bool(nodes.held))
+    servers.connect(here).call("PUBLISH d m")
+    (report,), nodes.hold_calls = nodes.held, lambda call: False
+    report.answer(Unavailable("the link is broken"))
+    settle(servers, here)
+    assert [True, True] == [each.closed for each in receivers]
 
 
 @pytest.mark.slow
