@@ -1,6 +1,5 @@
 """`raftcache lease`: grants, renews, shows and revokes leases."""
 
-import re
 from contextlib import suppress
 
 import click
@@ -14,6 +13,7 @@ from raftcache.cli.toolkit.options import Target, duration_option, keys_options,
 from raftcache.cli.toolkit.output import bytes_document, output_option, printable, show
 from raftcache.client.flows.leases import RENEWALS_PER_TTL
 from raftcache.client.model.errors import AmbiguousResult, DeadlineExceeded
+from raftcache.config.quantities import parse_seconds
 
 lease_argument = click.argument("number", metavar="LEASE", type=parse_uint64)
 
@@ -45,8 +45,8 @@ def grant(key: str, ttl: float, target: Target, output: str) -> None:
     """
     # In `etcdctl lease grant 60` the number is the TTL. Taken for a key, it would give a lease that ends too early.
     source = click.get_current_context().get_parameter_source("ttl")
-    if source is click.core.ParameterSource.DEFAULT and re.fullmatch(r"\d+(ms|[smhd])?", key):
-        meant = f"{key}s" if key.isdigit() else key
+    if source is click.core.ParameterSource.DEFAULT and _is_duration(key):
+        meant = f"{key}s" if key[-1].isdigit() else key
         raise click.UsageError(
             f"{key} looks like a TTL: write `lease grant KEY --ttl {meant}`. If it is the key, add --ttl"
         )
@@ -115,6 +115,14 @@ def revoke(number: int, target: Target, output: str) -> None:
         if not client.revoke_lease(number):
             raise _lease_not_found(number)
     _print_result("lease-revoke", number, output)
+
+
+def _is_duration(text: str) -> bool:
+    try:
+        parse_seconds(text, needs_unit=False)
+    except ValueError:
+        return False
+    return True
 
 
 def _print_result(name: str, number: int, output: str, text: str = "ok") -> None:

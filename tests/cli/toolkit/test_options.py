@@ -148,6 +148,7 @@ def test_a_value_that_begins_with_a_dash_is_explained(run: Run) -> None:
     ("line", "hint"),
     [
         ("lease grant 60", "KEY --ttl 60s"),
+        ("lease grant 1h30m", "KEY --ttl 1h30m"),
         ("del a --prefix", "requires an argument"),
         ("get a --prefix", "scan PREFIX"),
         ("lock a ls -d", "-- before the program"),
