@@ -81,7 +81,8 @@ function readFile(parameters, name) {
     check(false, `has a ${name} that cannot be read: ${error.code}`);
   }
   check(isUtf8(content) && !content.includes(0), `has a ${name} that is not UTF-8 text`);
-  content = content.toString().replace(/^\ufeff|[\r\n]+$/g, "");
+  // A chain of certificates may have been joined from several files, each with its byte order mark.
+  content = content.toString().replace(/^\ufeff/gm, "").replace(/[\r\n]+$/, "");
   check(name !== "password_file" || !/\s$/.test(content), "has a password_file with a space or tab at its end");
   check(content, `has a ${name} that is empty`);
   return Buffer.from(content).toString("latin1");

@@ -299,6 +299,9 @@ test("a password file is UTF-8, with or without a byte order mark", async (t) =>
   writeFileSync(`${folder}/password`, "\ufeffvoilà\r\n");
   await connect(t, url).get("k");
   assert.deepEqual(sent, [`Basic ${Buffer.from("ada:voilà").toString("base64")}`]);
+  writeFileSync(`${folder}/password`, "\ufeffjoined\n\ufefffiles\n");
+  await connect(t, url).get("k");
+  assert.deepEqual(sent, [`Basic ${Buffer.from("ada:joined\nfiles").toString("base64")}`]);
   for (const [content, message] of [["pw \n", /space/], [Buffer.from("pw", "utf16le"), /not UTF-8/]]) {
     writeFileSync(`${folder}/password`, content);
     assert.throws(() => new Client(url), { reason: "CONFIG", message });
