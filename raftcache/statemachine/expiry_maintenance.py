@@ -63,6 +63,10 @@ class ExpiryMaintenance:
         """`stored` is what the loaded state says about its index. It reads no record."""
         self.is_stored = table.indexes.expiries.is_bounded = stored is not UNSET
         """Whether the index may be written to the store."""
+        self.has_older_readers = True
+        """Whether release 0.6 may load the stored index. It would never remove a hash that is in the queue `PROTECTED`,
+        so a namespace with field TTLs is then stored as needing a rebuild.
+        """
         self.is_paused = False
         """Whether the last step could not add to the index, because the disk had no room."""
         self._table = table
@@ -108,7 +112,11 @@ class ExpiryMaintenance:
         index = self._index
         for each in index.namespaces.values() if index.is_bounded else ():
             index.spill(each)
-        return {namespace: _to_stored(each) for namespace, each in sorted(index.namespaces.items())}
+        usage = self._table.namespaces.usage
+        return {
+            number: _to_stored(each, needs_rebuild=self.has_older_readers and usage(number).expiring_hashes.keys > 0)
+            for number, each in sorted(index.namespaces.items())
+        }
 
     @property
     def percent(self) -> int:
@@ -306,11 +314,11 @@ class ExpiryMaintenance:
                         self._index.add(expiries.queues[kind], time_ms, key)
 
 
-def _to_stored(expiries: NamespaceExpiries) -> StoredExpiries:
+def _to_stored(expiries: NamespaceExpiries, *, needs_rebuild: bool) -> StoredExpiries:
     """Returns what a flush stores about a namespace. If the segments lack entries, it asks for a rebuild."""
     queues, serial = expiries.queues, expiries.next_serial
     first_ms = queues[0].stored_ms, queues[1].stored_ms, queues[2].stored_ms
-    if expiries.damage or any(queue.buffer.count for queue in queues):
+    if needs_rebuild or expiries.damage or any(queue.buffer.count for queue in queues):
         return StoredExpiries(first_ms, (0, 0, 0), serial, serial, False, b"", 0, has_old_segments=True)
     return StoredExpiries(
         first_ms,

@@ -15,7 +15,7 @@ from functools import partial
 from typing import Final
 
 from raftcache.errors import NotCached
-from raftcache.formats.feature_level import STORED_EXPIRY_INDEX, STORED_MERKLE_TREES
+from raftcache.formats.feature_level import STORED_EXPIRY_INDEX, STORED_MERKLE_TREES, STRICT_EVICTIONS
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
@@ -66,11 +66,12 @@ class IndexMaintainer:
 
     def tick(self) -> None:
         """Finds the replicas that have work, and lets them take their next steps."""
-        may_store = self._registry.metadata.feature_level >= STORED_EXPIRY_INDEX
+        level = self._registry.metadata.feature_level
         resting, self._resting = self._resting, []
         for replica in resting + self._registry.to_visit():
             if (machine := replica.machine) is not None:
-                if may_store:
+                machine.expiry_maintenance.has_older_readers = level < STRICT_EVICTIONS
+                if level >= STORED_EXPIRY_INDEX:
                     machine.expiry_maintenance.begin_storing()
                 if self._must_store_tree(machine) or machine.expiry_maintenance.has_work(machine.clock_ms):
                     self._busy[replica] = None
