@@ -48,41 +48,52 @@ def _subscribe(client: RedisClient, names: list[bytes], kind: bytes) -> object:
     any node would include the new one. For keyspace events, it also waits until this node watches the changes of all
     shards.
     """
-    env = client.env
-    env.node.require_engine()
-
-    def disconnect(done: Callable[[object], None], error: RaftCacheError) -> None:
-        # Client libraries subscribe again after a lost connection, but never after an error reply.
-        env.limiter.on_refused(client.connection.address, "", f"a new subscriber was disconnected: {error}")
-        client.connection.abort()
-        done(error)
-
-    def leased(done: Callable[[object], None], error: RaftCacheError | None) -> None:
-        if error is None:
-            env.pacer.run(_add_subscriptions(client, kind, names), done)
-        else:
-            disconnect(done, error)
-
-    def subscribe(done: Callable[[object], None]) -> None:
-        client.services.pubsub.nodes.acquire_lease(partial(leased, done))
-
+    client.env.node.require_engine()
+    subscribe = _NewSubscriptions(client, kind, names)
     is_checked = kind != PATTERN or len(names) <= CHECKED_PATTERNS_MAX
     if is_checked and not any(may_match_events(kind, name) for name in names):
-        return DeferredReply(subscribe)
+        return DeferredReply(subscribe.start)
+    return DeferredReply(subscribe.start_with_events)
 
-    def entered(done: Callable[[object], None], reply: object) -> None:
-        client.services.pubsub.keyspace_subscriptions -= 1
-        done(reply)
 
-    def watching(done: Callable[[object], None], error: RaftCacheError | None) -> None:
+class _NewSubscriptions:
+    """The steps of `_subscribe`."""
+
+    def __init__(self, client: RedisClient, kind: bytes, names: list[bytes]) -> None:
+        self._client = client
+        self._kind = kind
+        self._names = names
+
+    def start(self, done: Callable[[object], None]) -> None:
+        self._client.services.pubsub.nodes.acquire_lease(partial(self._on_leased, done))
+
+    def start_with_events(self, done: Callable[[object], None]) -> None:
+        self._client.services.notifier.watch(partial(self._on_watching, done))
+
+    def _on_watching(self, done: Callable[[object], None], error: RaftCacheError | None) -> None:
         if error is not None:
-            disconnect(done, error)
+            self._disconnect(done, error)
             return
         # Keep the watcher open while the names before the keyspace channel are subscribed.
-        client.services.pubsub.keyspace_subscriptions += 1
-        subscribe(partial(entered, done))
+        self._client.services.pubsub.keyspace_subscriptions += 1
+        self.start(partial(self._on_entered, done))
 
-    return DeferredReply(lambda done: client.services.notifier.watch(partial(watching, done)))
+    def _on_entered(self, done: Callable[[object], None], reply: object) -> None:
+        self._client.services.pubsub.keyspace_subscriptions -= 1
+        done(reply)
+
+    def _on_leased(self, done: Callable[[object], None], error: RaftCacheError | None) -> None:
+        if error is None:
+            self._client.env.pacer.run(_add_subscriptions(self._client, self._kind, self._names), done)
+        else:
+            self._disconnect(done, error)
+
+    def _disconnect(self, done: Callable[[object], None], error: RaftCacheError) -> None:
+        # Client libraries subscribe again after a lost connection, but never after an error reply.
+        connection = self._client.connection
+        self._client.env.limiter.on_refused(connection.address, "", f"a new subscriber was disconnected: {error}")
+        connection.abort()
+        done(error)
 
 
 def _add_subscriptions(client: RedisClient, kind: bytes, names: list[bytes]) -> Steps:
@@ -171,12 +182,7 @@ class PublishCommands:
     def _count_receivers(self, view: SlotView, kind: bytes, channel: bytes) -> Steps:
         """Suspends the script until the nodes with subscribers have responded. Raises: `Unavailable`."""
         outcomes: list[object] = []
-
-        def on_counted(outcome: object) -> None:
-            outcomes.append(outcome)
-            view.is_suspended = False
-            self._services.env.schedule()
-
+        on_counted = partial(self._on_counted, view, outcomes)
         view.meter.count_scan(COUNT_WORK_UNITS * WORK_UNIT_BYTES)
         self._services.pubsub.count_receivers(view.call.user, kind, channel, on_counted)
         while not outcomes:
@@ -189,6 +195,11 @@ class PublishCommands:
         view.batch.receivers[kind, channel] = count
         return count
 
+    def _on_counted(self, view: SlotView, outcomes: list[object], outcome: object) -> None:
+        outcomes.append(outcome)
+        view.is_suspended = False
+        self._services.env.schedule()
+
 
 # --- PUBSUB -----------------------------------------------------------------------------------------------------------
 
@@ -200,27 +211,42 @@ def _query_subscribers(
 
     In cluster mode it asks only this node, because cluster clients add up the nodes' counts themselves.
     """
-    env, permissions = client.env, client.access.permissions
+    permissions = client.access.permissions
     visible = permissions.subscribable.prefixes + permissions.publishable.prefixes
     query = SubscriberQuery(kind, glob, names, visible, permissions.all_keys)
+    return DeferredReply(partial(_ask_for_subscribers, client, query, command_memory(names), reply))
 
-    def add_up(done: Callable[[object], None], outcome: list[SubscriberPages] | RaftCacheError) -> None:
-        if isinstance(outcome, RaftCacheError):
-            done(outcome)
-        else:
-            env.pacer.run(_sum_subscribers(outcome, reply), done)
 
-    def on_counted_here(done: Callable[[object], None], outcome: SubscriberPages | RaftCacheError) -> None:
-        add_up(done, outcome if isinstance(outcome, RaftCacheError) else [outcome])
+def _ask_for_subscribers(
+    client: RedisClient,
+    query: SubscriberQuery,
+    size: int,
+    reply: Callable[[dict[bytes, int]], object],
+    done: Callable[[object], None],
+) -> None:
+    env, add_up = client.env, partial(_add_up_subscribers, client, reply, done)
+    if client.mode == "cluster":
+        env.rpc.call(env.node_id, COUNT_SUBSCRIBERS, query, partial(_add_up_own_subscribers, add_up))
+    else:
+        client.services.pubsub.nodes.query(COUNT_SUBSCRIBERS, query, client.access.permissions.user_id, size, add_up)
 
-    def count(done: Callable[[object], None]) -> None:
-        if client.mode == "cluster":
-            env.rpc.call(env.node_id, COUNT_SUBSCRIBERS, query, partial(on_counted_here, done))
-        else:
-            nodes = client.services.pubsub.nodes
-            nodes.query(COUNT_SUBSCRIBERS, query, permissions.user_id, command_memory(names), partial(add_up, done))
 
-    return DeferredReply(count)
+def _add_up_own_subscribers(
+    add_up: Callable[[list[SubscriberPages] | RaftCacheError], None], outcome: SubscriberPages | RaftCacheError
+) -> None:
+    add_up(outcome if isinstance(outcome, RaftCacheError) else [outcome])
+
+
+def _add_up_subscribers(
+    client: RedisClient,
+    reply: Callable[[dict[bytes, int]], object],
+    done: Callable[[object], None],
+    outcome: list[SubscriberPages] | RaftCacheError,
+) -> None:
+    if isinstance(outcome, RaftCacheError):
+        done(outcome)
+    else:
+        client.env.pacer.run(_sum_subscribers(outcome, reply), done)
 
 
 def _sum_subscribers(responses: list[SubscriberPages], reply: Callable[[dict[bytes, int]], object]) -> Steps:

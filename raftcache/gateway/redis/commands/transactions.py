@@ -453,12 +453,12 @@ def _exec_or_abort(client: RedisClient, transaction: MultiState) -> object:
         _check_sharded(client, transaction)
     else:
         _check_atomic(client, transaction)
+    return DeferredReply(partial(_start_exec, client, transaction, is_sharded))
 
-    def start(done: Callable[[object], None]) -> None:
-        running = _ShardedExec(client, transaction, done) if is_sharded else _AtomicExec(client, transaction, done)
-        running.proceed(at_once=transaction.can_pipeline())
 
-    return DeferredReply(start)
+def _start_exec(client: RedisClient, transaction: MultiState, is_sharded: bool, done: Callable[[object], None]) -> None:
+    running = _ShardedExec(client, transaction, done) if is_sharded else _AtomicExec(client, transaction, done)
+    running.proceed(at_once=transaction.can_pipeline())
 
 
 def _is_sharded(client: RedisClient, transaction: MultiState) -> bool:
@@ -525,17 +525,20 @@ def _watch(client: RedisClient, keys: list[bytes]) -> object:
     except CommandError as error:
         return on_rejected(client, b"WATCH", error)
     transaction.namespace, transaction.watched_slot = client.namespace, slot
-
-    def note(done: Callable[[object], None], multi_slot: MultiSlotRequest) -> None:
-        if multi_slot.failure is None:
-            transaction.held_bytes += 3 * command_memory(keys)  # This includes the version tags and their dictionary.
-            for key, version in zip(keys, multi_slot.replies, strict=True):
-                transaction.watched.setdefault(key, version)
-        else:
-            transaction.watch_failure = multi_slot.failure
-        done(multi_slot.failure or "OK")
-
+    note = partial(_note_versions, transaction, keys)
     return DeferredReply(lambda done: client.env.pacer.start(client.multi_slot(calls, partial(note, done)).start()))
+
+
+def _note_versions(
+    transaction: MultiState, keys: list[bytes], done: Callable[[object], None], multi_slot: MultiSlotRequest
+) -> None:
+    if multi_slot.failure is None:
+        transaction.held_bytes += 3 * command_memory(keys)  # This includes the version tags and their dictionary.
+        for key, version in zip(keys, multi_slot.replies, strict=True):
+            transaction.watched.setdefault(key, version)
+    else:
+        transaction.watch_failure = multi_slot.failure
+    done(multi_slot.failure or "OK")
 
 
 def _end_trial(view: SlotView) -> object:

@@ -159,23 +159,31 @@ class CallTransfer:
             what = f"the leader has got arguments of {size} bytes or more"
             done(BatchTooLarge.beyond("limits.redis_call_bytes_max", what, limit=bytes_max, actual=size))
             return
-
-        def on_piece(outcome: CommandsPiece | RaftCacheError) -> None:
-            if isinstance(outcome, RaftCacheError):
-                done(Unavailable(f"the leader could not fetch the commands: {outcome.message}"))
-                return
-            continues, commands, is_last = outcome
-            piece_bytes = sum([ARGUMENT_OVERHEAD_BYTES * len(each) + sum(map(len, each)) for each in commands])
-            if continues:
-                hide_from_collector(call.commands[-1], len(call.commands[-1])).extend(commands.pop(0))
-            self._restore_sources(call.user, commands, sources)
-            call.commands.extend(commands)
-            if is_last:
-                done(None)
-            else:
-                self._fetch_piece(sender, call, sources, done, (number + 1, size + piece_bytes))
-
+        on_piece = partial(self._on_piece, sender, call, sources, done, fetched)
         self._env.rpc.call(sender, FETCH_COMMANDS, (call.transfer, number), on_piece)
+
+    def _on_piece(
+        self,
+        sender: NodeId,
+        call: LeaderCall,
+        sources: dict[bytes, bytes],
+        done: Callable[[RaftCacheError | None], None],
+        fetched: tuple[int, int],
+        outcome: CommandsPiece | RaftCacheError,
+    ) -> None:
+        if isinstance(outcome, RaftCacheError):
+            done(Unavailable(f"the leader could not fetch the commands: {outcome.message}"))
+            return
+        continues, commands, is_last = outcome
+        piece_bytes = sum([ARGUMENT_OVERHEAD_BYTES * len(each) + sum(map(len, each)) for each in commands])
+        if continues:
+            hide_from_collector(call.commands[-1], len(call.commands[-1])).extend(commands.pop(0))
+        self._restore_sources(call.user, commands, sources)
+        call.commands.extend(commands)
+        if is_last:
+            done(None)
+        else:
+            self._fetch_piece(sender, call, sources, done, (fetched[0] + 1, fetched[1] + piece_bytes))
 
     def _restore_sources(self, user: int, commands: list[list[bytes]], sources: dict[bytes, bytes]) -> bool:
         """Replaces the hashes in `commands`, and returns whether it knew all. `sources` collects those of one call,

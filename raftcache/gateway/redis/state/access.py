@@ -20,6 +20,7 @@ from raftcache.auth.login import Login
 from raftcache.auth.permissions import Permissions
 from raftcache.auth.roles import NAME_LENGTH_MAX, Privilege, Role
 from raftcache.errors import PermissionDenied, RaftCacheError, Unauthenticated, Unavailable
+from raftcache.flow_control.shares import Share
 from raftcache.gateway.redis.state.client_socket import ClientSocket
 from raftcache.gateway.redis.state.databases import DATABASE_NAMESPACES, DATABASE_SETTINGS
 from raftcache.gateway.redis.state.env import RedisEnv
@@ -171,14 +172,9 @@ class ClientAccess:
         nopass = user is not None and name == DEFAULT_USER
         login = Login(self._connection.address, user=name, secret=secret[: SECRET_BYTES_MAX + 1], nopass=nopass)
         calls = self._connection.user.calls
-
-        def finish(error: CommandError | RaftCacheError | None) -> None:
-            calls.add(1)
-            done(error)
-
         # While it waits, the command does not count as in flight. Otherwise guesses could use up that limit.
         calls.add(-1)
-        self._on_signed_in = finish
+        self._on_signed_in = partial(_finish_sign_in, calls, done)
         self._check_credentials(login, self._env.next_deadline_ns())
 
     def _check_credentials(self, login: Login, deadline_ns: int) -> None:
@@ -458,3 +454,8 @@ def _forbidden_databases(permissions: Permissions, numbers: list[bytes]) -> str:
         if allowed.forbidden_flush:
             return allowed.forbidden_flush
     return ""
+
+
+def _finish_sign_in(calls: Share, done: OnSignedIn, error: CommandError | RaftCacheError | None) -> None:
+    calls.add(1)
+    done(error)

@@ -38,17 +38,25 @@ class Broadcast(Generic[RequestT, ResponseT]):
         clock, nodes = self._node.clock, {*self._node.require_engine().metadata.nodes, self._node.node}
         awaited, deadline_ns = nodes - self._silent, clock.monotonic_ns() + self._rpc.timeout_ms * NS_PER_MS
         responses: dict[NodeId, ResponseT] = {}
-
-        def on_response(node: NodeId, outcome: ResponseT | RaftCacheError) -> None:
-            if not isinstance(outcome, RaftCacheError):
-                self._silent.discard(node)
-                responses[node] = outcome
-            elif clock.monotonic_ns() >= deadline_ns:
-                self._silent.add(node)
-            if node in awaited:
-                awaited.remove(node)
-                if not awaited:
-                    done(dict(responses))
-
+        on_response = partial(self._on_response, awaited, responses, deadline_ns, done)
         for target in sorted(nodes):
             self._node.env.rpc.call(target, self._rpc, request, partial(on_response, target), deadline_ns)
+
+    def _on_response(
+        self,
+        awaited: set[NodeId],
+        responses: dict[NodeId, ResponseT],
+        deadline_ns: int,
+        done: Callable[[dict[NodeId, ResponseT]], None],
+        node: NodeId,
+        outcome: ResponseT | RaftCacheError,
+    ) -> None:
+        if not isinstance(outcome, RaftCacheError):
+            self._silent.discard(node)
+            responses[node] = outcome
+        elif self._node.clock.monotonic_ns() >= deadline_ns:
+            self._silent.add(node)
+        if node in awaited:
+            awaited.remove(node)
+            if not awaited:
+                done(dict(responses))

@@ -1,6 +1,7 @@
 """`RedisEnv`, which gives the parts of the Redis server access to the rest of the node."""
 
 from collections.abc import Callable
+from functools import partial
 
 from raftcache.config.settings import RedisSection
 from raftcache.errors import NotLeader, OutcomeUnknown, RaftCacheError, Unavailable
@@ -67,15 +68,16 @@ class RedisEnv(ExecutionEnv):
 
         Raises: `Unavailable` outside a cluster.
         """
-        engine = self.node.require_engine()
-        leader = engine.registry.known_leader(shard)
-
-        def on_response(outcome: ResponseT | RaftCacheError) -> None:
-            if isinstance(outcome, (NotLeader, Unavailable, OutcomeUnknown)):
-                engine.router.invalidate_leader(shard)
-            done(outcome)
-
+        leader = self.node.require_engine().registry.known_leader(shard)
+        on_response = partial(self._on_leader_response, shard, done)
         if leader is None:
             on_response(Unavailable(f"shard {shard} has no reachable leader"))
         else:
             self.rpc.call(leader, rpc, request, on_response, deadline_ns)
+
+    def _on_leader_response(
+        self, shard: ShardId, done: OnResponse[ResponseT], outcome: ResponseT | RaftCacheError
+    ) -> None:
+        if isinstance(outcome, (NotLeader, Unavailable, OutcomeUnknown)) and self.node.engine is not None:
+            self.node.engine.router.invalidate_leader(shard)
+        done(outcome)

@@ -131,22 +131,23 @@ class ScriptCommands:
         user = _user_of(client)
         request = [parse_script(source).code]
         deadline_ns = client.env.next_deadline_ns()
-
-        def compiled(done: Callable[[object], None], outcome: EncodedReply | RaftCacheError) -> None:
-            if not isinstance(outcome, EncodedReply) or is_error(outcome.data):
-                done(outcome)
-                return
-            try:
-                self._loads.send((user, source), lambda _: done(sha1_hex(source)))
-            except RaftCacheError as error:
-                done(error)
-
-        def start(done: Callable[[object], None]) -> None:
-            self._interpreter.run(
-                ScriptRun(request, client.id, deadline_ns, lambda _: [], partial(compiled, done), user)
+        on_compiled = partial(self._on_compiled, user, source)
+        return DeferredReply(
+            lambda done: self._interpreter.run(
+                ScriptRun(request, client.id, deadline_ns, lambda _: [], partial(on_compiled, done), user)
             )
+        )
 
-        return DeferredReply(start)
+    def _on_compiled(
+        self, user: int, source: bytes, done: Callable[[object], None], outcome: EncodedReply | RaftCacheError
+    ) -> None:
+        if not isinstance(outcome, EncodedReply) or is_error(outcome.data):
+            done(outcome)
+            return
+        try:
+            self._loads.send((user, source), lambda _: done(sha1_hex(source)))
+        except RaftCacheError as error:
+            done(error)
 
     def _exists(self, client: RedisClient, names: list[bytes]) -> object:
         """Runs SCRIPT EXISTS. Returns 1 for each SHA-1 that this node has cached for the user, and otherwise 0."""

@@ -160,14 +160,7 @@ class LeaseServers:
     def ask_majority(self, done: Callable[[set[NodeId]], None], *, renews: bool) -> None:
         """Once a majority responds, `done` gets the publishers if this `renews` the lease, and else the holders."""
         servers = self.nodes
-        responses: list[list[NodeId]] = []
-
-        def on_response(outcome: list[NodeId] | RaftCacheError) -> None:
-            if not isinstance(outcome, RaftCacheError):
-                responses.append(outcome)
-                if len(responses) == len(servers) // 2 + 1:
-                    done({each for nodes in responses for each in nodes})
-
+        on_response = partial(_count_response, [], len(servers) // 2 + 1, done)
         for node in servers:
             self._env.rpc.call(node, SUBSCRIBER_LEASE, SubscriberLeaseRequest(servers, renews), on_response)
 
@@ -241,13 +234,13 @@ class SubscriberNodes:
 
     def _announce(self, ends_ns: int, publishers: set[NodeId]) -> None:
         """Extends the lease to `ends_ns` once all `publishers` know of this node, or their lists have expired."""
-
-        def on_responses(outcomes: dict[NodeId, RaftCacheError | None]) -> None:
-            if not any(outcomes.values()):
-                self._extend_lease(ends_ns)
-
+        on_responses = partial(self._on_announced, ends_ns)
         self._announcing.append((self._clock.monotonic_ns() + PUBLISHER_NS, ends_ns))
         self._env.rpc.call_all(publishers, ANNOUNCE_SUBSCRIBERS, self._env.node_id, on_responses)
+
+    def _on_announced(self, ends_ns: int, outcomes: dict[NodeId, RaftCacheError | None]) -> None:
+        if not any(outcomes.values()):
+            self._extend_lease(ends_ns)
 
     def _extend_lease(self, ends_ns: int) -> None:
         """Extends the lease, and confirms the subscriptions that wait for it."""
@@ -452,3 +445,16 @@ class SubscriberNodes:
                 self._fail(request)
         if any(TICK_NS <= now_ns - each.begun_ns < TIMEOUT_NS for each in waiting):
             self._request_list(now_ns)
+
+
+def _count_response(
+    responses: list[list[NodeId]],
+    majority: int,
+    done: Callable[[set[NodeId]], None],
+    outcome: list[NodeId] | RaftCacheError,
+) -> None:
+    """Collects a server's list of nodes, and gives `done` their union once a majority has responded."""
+    if not isinstance(outcome, RaftCacheError):
+        responses.append(outcome)
+        if len(responses) == majority:
+            done({each for nodes in responses for each in nodes})

@@ -252,12 +252,7 @@ class PubSub:
         subscribers instead.
         """
         env, share, size = self._env, self._background_bytes.share_of(user), command_memory(messages) + DELIVERY_BYTES
-
-        def on_published(outcome: object) -> None:
-            count_bytes(env, share, -size)
-            if isinstance(outcome, RaftCacheError):
-                env.limiter.on_refused("", "", f"a script's message may have been dropped: {outcome.message}")
-
+        on_published = partial(self._on_published_in_background, share, size)
         has_room = _has_room(share, size, env.limits.in_flight_bytes_max // 4)
         count_bytes(env, share, size)
         packed: list[PublishedMessage] = list(messages)
@@ -269,6 +264,11 @@ class PubSub:
         except RaftCacheError as error:
             on_missed(self.nodes.possible_holders())
             on_published(error)
+
+    def _on_published_in_background(self, share: Share, size: int, outcome: object) -> None:
+        count_bytes(self._env, share, -size)
+        if isinstance(outcome, RaftCacheError):
+            self._env.limiter.on_refused("", "", f"a script's message may have been dropped: {outcome.message}")
 
     def _on_messages(
         self, from_node: NodeId, request: tuple[int, list[PublishedMessage]], done: OnResponse[int]
