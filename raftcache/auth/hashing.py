@@ -17,6 +17,8 @@ SECRET_BYTES_MAX: Final = 1024
 """The most bytes of a password or token. A longer one is refused without being hashed."""
 TOKEN_PREFIX: Final = b"rct_"
 """The prefix of every API token. It lets nodes tell tokens from passwords, and secret scanners find tokens."""
+LOGIN_DESCRIPTION: Final = "raftcache auth login on "
+"""How the description begins of every token that `raftcache auth login` asks for."""
 NODE_TOKEN_ID: Final = "node"
 """The id of the token in a node's file `admin.token`. No API token has it."""
 

@@ -16,7 +16,7 @@ from typing import Final
 
 from msgspec import UNSET, UnsetType
 
-from raftcache.auth.hashing import password_id
+from raftcache.auth.hashing import LOGIN_DESCRIPTION, password_id
 from raftcache.auth.roles import ADMIN_ROLE, BUILTIN_ROLES, NAME_LENGTH_MAX, Role, check_name
 from raftcache.errors import InvalidRequest, PreconditionFailed
 from raftcache.formats.struct_format import JsonFormat
@@ -32,8 +32,6 @@ ROLES_PER_USER_MAX: Final = 32
 """The most roles that one user may have. It bounds the time to merge a user's rights."""
 TEXT_LENGTH_MAX: Final = 256
 """The most characters in the description of a token, and in the name that a user's certificate carries."""
-LOGIN_DESCRIPTION: Final = "raftcache auth login on "
-"""How the description begins of every token that `raftcache auth login` asks for."""
 _BOUND_DESCRIPTION: Final = "(ends with a password) "
 """Marks any other token that ends with a password, where the feature level does not allow `Token.password_id`."""
 

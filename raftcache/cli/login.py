@@ -16,8 +16,7 @@ from typing import Any
 import click
 
 from raftcache.admin.v1 import auth_pb2
-from raftcache.auth.hashing import new_token
-from raftcache.auth.table import LOGIN_DESCRIPTION
+from raftcache.auth.hashing import LOGIN_DESCRIPTION, new_token
 from raftcache.cli.terminal import table
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.exits import CliError, ExitCode

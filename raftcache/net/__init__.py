@@ -2,6 +2,7 @@
 or Raft.
 
 - `addresses`: parses and formats `host:port`.
+- `kernel`: the id by which processes recognize that they share a machine.
 - `dial`: opens a TCP connection to a name that may have several addresses.
 - `tls`: loads and checks certificate files, and builds the TLS contexts of the client port and the peer port.
 - `certificate_names`: reads from a certificate whether it stands for a node or for a user.

@@ -33,6 +33,7 @@ from raftcache.gateway.grpc.server.health import HealthService
 from raftcache.gateway.grpc.services import SERVICES
 from raftcache.model.ids import NodeId, ReplicaId, ShardId
 from raftcache.net.addresses import format_address
+from raftcache.net.kernel import kernel_boot_id
 from raftcache.node.admin.event_replication import EventReplicator
 from raftcache.node.admin.model import EXAMINE_NODE
 from raftcache.node.admin.peer_client import wait_for_callback
@@ -59,7 +60,6 @@ from raftcache.server.system.bind import bind_listener
 from raftcache.server.system.crash_report import CrashReport
 from raftcache.server.system.garbage_collector import GarbageCollector
 from raftcache.server.system.interpreter import require_assertions
-from raftcache.server.system.kernel import kernel_boot_id
 from raftcache.server.system.memory import MemoryMonitor, map_large_blocks
 from raftcache.server.system.process_count import joined_nodes, usable_cores
 from raftcache.server.system.tls_reload import CertificateReloader

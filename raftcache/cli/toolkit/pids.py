@@ -19,7 +19,7 @@ from functools import partial
 from pathlib import Path
 
 from raftcache.clock import NS_PER_SECOND, SystemClock
-from raftcache.server.system.kernel import kernel_boot_id
+from raftcache.net.kernel import kernel_boot_id
 
 POLL_SECONDS = 0.02
 SIGNAL_SECONDS = 5.0

@@ -3,7 +3,6 @@
 - `memory`: the memory limit and the free memory, with cgroups.
 - `crash_report`: tells a start whether the previous process has crashed in native code.
 - `garbage_collector`: tunes Python's garbage collector, and runs its full collections.
-- `kernel`: the id by which nodes recognize that they share a machine.
 - `open_files`: the file descriptor limit, and the clients' share of it.
 - `process_count`: how many node processes a host runs.
 - `audit_output`: writes the audit log to files or to standard error.
