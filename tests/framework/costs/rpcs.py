@@ -547,9 +547,8 @@ def admin_loads(caller: Caller, path: str) -> Iterator[Load]:
         caller.call("KvService/Put", key=b"browsed", value=bytes(range(256)) * (len(LARGE_VALUE) // 256))
         path += f"?{'id' if path.endswith('key') else 'prefix'}={b'browsed'.hex()}"
     method = "POST" if path.endswith(("/login", "/logout")) else "HEAD"
-    start = (
-        f"{method} {path} HTTP/1.1\r\nHost: localhost\r\nX-Requested-With: test\r\nAuthorization: Bearer x\r\n".encode()
-    )
+    token = (caller.node.data / "admin.token").read_text().strip()
+    start = f"{method} {path} HTTP/1.1\r\nHost: localhost\r\nX-Requested-With: test\r\nAuthorization: Bearer {token}\r\n".encode()
     yield Load(f"{method} {path}: pipelined", partial(send, start + b"\r\n", caller.sizes.calls))
     # aiohttp takes 128 headers. Cookies fill the rest.
     headers = b"a:\r\n" * 120 + b"Cookie: " + b"a=; " * ((HEAD_BYTES_MAX - len(start) - 500) // 4) + b"\r\n"

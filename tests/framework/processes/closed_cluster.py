@@ -73,9 +73,9 @@ class ClosedCluster(Cluster):
         environment = {
             "RAFTCACHE_ENDPOINTS": self.nodes[0].address,
             "RAFTCACHE_TIMEOUT": "60s",
-            "RAFTCACHE_USER": user,
-            "RAFTCACHE_PASSWORD": user and password_of(user),
-            "RAFTCACHE_TOKEN": token,
+            "RAFTCACHE_USER": user or None,
+            "RAFTCACHE_PASSWORD": password_of(user) if user else None,
+            "RAFTCACHE_TOKEN": token or None,
         }
         done = CliRunner().invoke(main, list(map(str, words)), stdin, env=environment)
         assert code == done.exit_code, f"{words}: {done.output}{done.exception!r}"
