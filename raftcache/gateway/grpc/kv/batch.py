@@ -336,8 +336,9 @@ class BatchRunner:
         if batch.idempotent is None or not (error.reason in TRANSIENT_REASONS or is_reused):
             return False
         batch.error = error
+        on_complete = self._on_complete  # `stop` drops it.
         self.stop()
-        self._on_complete([batch])
+        on_complete([batch])
         return True
 
     def _fail(self, batch: Batch, result: kv_pb2.OperationResult, error: RaftCacheError, shard: int = -1) -> None:
