@@ -107,7 +107,7 @@ COMMANDS: dict[str, tuple[str, ExitCode]] = {
     "auth role delete": ("m", ExitCode.OK),
     "auth user delete": ("ada", ExitCode.OK),
     "auth enable": ("", ExitCode.PRECONDITION),
-    "auth login": ("--token-file {directory}/token --profile here", ExitCode.OK),
+    "auth login": ("--token-file {directory}/token --profile here", ExitCode.PERMISSION),
 }
 """The arguments and the exit code of each command, in the order in which they run. Each code other than 0 is the node's refusal."""
 INPUT = {"shell": "get k\n", "txn": '{"then": [{"put": {"key": "k", "value": "t"}}]}'}
@@ -174,7 +174,7 @@ def test_every_command_works_at_the_default_address(
     assert [] == [path for path in ALL if client_only([*path, "--help"], "")[0]]
     assert [] == [line for line in WITHOUT_CLUSTER if client_only(line.split(), "")[0]]
     (tmp_path / "keys.jsonl").write_text('{"key": "imported", "value": "v"}\n')
-    (tmp_path / "token").write_text("not checked while access control is off")
+    (tmp_path / "token").write_text("a token that the cluster does not know")
     values = {"peer": fresh.nodes[0].peer_address, "directory": tmp_path, "long_key": "k" * 70_000}
     wrong = []
     for name, (arguments, code) in COMMANDS.items():

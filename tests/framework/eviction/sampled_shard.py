@@ -56,5 +56,5 @@ class SampledShard:
                 continue
             self.put([key])
             if table.usage[CACHE].keys > self._capacity:
-                table.evict(self.victims(1), CACHE, table.revision, NO_SPACE_LIMIT)
+                table.evict(self.victims(1), CACHE, table.revision, NO_SPACE_LIMIT, is_strict=True)
         return hits

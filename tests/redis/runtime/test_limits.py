@@ -189,7 +189,9 @@ def test_no_command_converts_a_whole_argument_to_upper_case() -> None:
     converted = {found for path in sources for found in re.findall(r"([\w.\[\]:]+)\.upper\(\)", path.read_text())}
     assert {
         "argument[:128]",
+        "call.command.name",
         "command.name",
+        "Eviction[policy",
         "options.name",
         "parent.name",
         "read.name",

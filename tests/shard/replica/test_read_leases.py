@@ -97,7 +97,7 @@ def test_setting_survives_the_metadata_encoding(nodes: InProcessCluster) -> None
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("name", "value"), [("read_leases", "on"), ("read-leases", "yes"), ("", "on")])
+@pytest.mark.parametrize(("name", "value"), [("read_leases", "on"), ("read-leases", "maybe"), ("", "on")])
 def test_unknown_settings_and_values_are_refused(nodes: InProcessCluster, name: str, value: str) -> None:
     """An unknown setting or value is refused with a message that lists the valid ones."""
     with pytest.raises(InvalidRequest, match=r"read-leases|on or off"):
