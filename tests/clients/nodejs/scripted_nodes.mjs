@@ -95,7 +95,9 @@ test("calls that expire while they wait are not sent, and leave the queue in one
   const client = connect(t, await serve(t, { Put: (_, reply) => held.push(reply) === 256 && node.emit("full") }));
   const calls = Array.from({ length: 256 }, () => client.put("k", "v"));
   await once(node, "full");
-  for (let i = 0; i < 2_000; i += 1) calls.push(assert.rejects(client.get("k"), { message: /waiting to be sent/ }));
+  // On a slow machine, the jump in time also ends a health check, and the node then counts as down.
+  const unsent = { definite: true, message: /waiting to be sent|no node is reachable/ };
+  for (let i = 0; i < 2_000; i += 1) calls.push(assert.rejects(client.get("k"), unsent));
   skipTime(t, 30_000);
   // Each new iterator skips all deleted waiters, so one for each waiter would take quadratic time.
   const { values } = Set.prototype;
