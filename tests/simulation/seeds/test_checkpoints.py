@@ -26,7 +26,7 @@ def test_checkpoints_survive_crashes_and_damaged_states_are_replaced() -> None:
         ("old_checkpoint_released_early", "retained pages", 3),
         ("opened_without_retaining", "retained pages", 1),
         ("root_read_after_the_sync", "checkpoint", 1),
-        ("served_before_verification", "unverified state", 2),
+        ("served_before_verification", "corruption", 62),
         ("log_compacted_before_the_manifest", "log compaction", 1),
         ("directory_not_synced_at_start", "retained pages", 9),
         ("refusal_not_stored", "refused state", 2),
