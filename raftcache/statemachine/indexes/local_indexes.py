@@ -69,8 +69,7 @@ class LocalIndexes:
         """
         old_times = None if old is None else field_times_of(old)
         new_times = None if new is None else field_times_of(new)
-        old_kind = queue_of(old) if old is not None and (old_lease or old_times is not None) else VOLATILE
-        new_kind = queue_of(new) if new is not None and (new_lease or new_times is not None) else VOLATILE
+        old_kind, new_kind = _queue_kind(old, old_lease, old_times), _queue_kind(new, new_lease, new_times)
         if (old_ms or old_times is not None) and old is not None and new is not None and is_recreated(old, new):
             # A rebuild of the expiry index skips the keys that were created since it began.
             self._reindex(namespace, key, old_ms, 0, old_kind, old_kind)
@@ -98,3 +97,8 @@ class LocalIndexes:
     def _reindex_fields(self, namespace: int, key: bytes, old: FieldTimes | None, new: FieldTimes | None) -> None:
         self.expiries.update_hash(namespace, key, old=old, new=new)
         self.expiring_hashes += int(old is None) - int(new is None)
+
+
+def _queue_kind(record: bytes | None, lease: int, times: FieldTimes | None) -> int:
+    """Like `queue_of`, but does not decode a record without a lease and field TTLs, which is always `VOLATILE`."""
+    return queue_of(record) if record is not None and (lease or times is not None) else VOLATILE

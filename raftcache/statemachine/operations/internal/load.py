@@ -301,16 +301,7 @@ def _check_record(key: bytes, record: bytes, limits: LimitsSection) -> None:
     value_bytes = len(record) - value_at - HASH_BYTES
     if value_bytes < 0 or record[_VERSION_AT] >> 6 or not _u64_at(record, _VERSION_AT):
         raise _malformed(key)
-    if flags & HAS_LIFETIME:
-        if _u64_at(record, _LEASE_AT) or not 0 < _u64_at(record, _EXPIRY_AT) <= (
-            EXPIRY_MS_MAX if flags & EXACT else TIME_MS_MAX
-        ):
-            raise _malformed(key)
-    if flags & EXACT and not (
-        flags & LIFETIME_FLAGS == HAS_LIFETIME | EXACT and 0 < _u64_at(record, _UNIX_AT) <= EXPIRY_MS_MAX
-    ):
-        raise _malformed(key)
-    if flags & SLIDING and not (flags & HAS_LIFETIME and 0 < _u64_at(record, _SLIDING_AT) <= TTL_MS_MAX):
+    if not _has_valid_lifetime(record):
         raise _malformed(key)
     whole_key = long_key_of(record) if flags & LONG_KEY else key
     check_key(whole_key, limits)
@@ -323,6 +314,19 @@ def _check_record(key: bytes, record: bytes, limits: LimitsSection) -> None:
         check_root_head(record[value_at:-HASH_BYTES])
     else:
         check_value_bytes(value_bytes, limits)
+
+
+def _has_valid_lifetime(record: bytes) -> bool:
+    """Returns whether a record has no lease, and either no TTL or a TTL of one kind whose times are in range."""
+    flags = record[1] & LIFETIME_FLAGS
+    if not flags & HAS_LIFETIME:
+        return not flags
+    expiry_ms_max = EXPIRY_MS_MAX if flags & EXACT else TIME_MS_MAX
+    if _u64_at(record, _LEASE_AT) or not 0 < _u64_at(record, _EXPIRY_AT) <= expiry_ms_max:
+        return False
+    if flags & EXACT:
+        return not flags & SLIDING and 0 < _u64_at(record, _UNIX_AT) <= EXPIRY_MS_MAX
+    return not flags & SLIDING or 0 < _u64_at(record, _SLIDING_AT) <= TTL_MS_MAX
 
 
 def _malformed(key: bytes) -> InvalidRequest:
