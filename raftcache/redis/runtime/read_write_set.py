@@ -55,7 +55,10 @@ def expiry_around(time_ms: int, *, now_ms: int) -> KeyExpiry:
 
 
 def loggable(expiry: KeyExpiry, *, now_ms: int, feature_level: int) -> KeyExpiry:
-    """Returns a future `expiry` in a form that the cluster's log can hold. Raises: `InvalidRequest` if there is none."""
+    """Returns `expiry`, which is in the future, in a form that the log can hold at `feature_level`.
+
+    Raises: `InvalidRequest` if the time is too far away for that level.
+    """
     time_ms = expiry.unix_ms or now_ms + expiry.left_ms
     if time_ms > EXPIRY_MS_MAX:
         raise refusal("ERR invalid expire time")

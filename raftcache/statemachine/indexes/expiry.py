@@ -12,7 +12,7 @@ Changing an entry in a segment would cost a write a disk read, so such an entry 
     it expires later         nothing is written; its entry is moved to the new time when it is due
     it expires earlier       it gets a second entry
 
-Release 0.6 has stored the hashes that have only field TTLs in the queue `VOLATILE`. A search moves them to `PROTECTED`.
+An index that release 0.6 wrote holds hashes with only field TTLs in `VOLATILE`. A search moves them to `PROTECTED`.
 
 `expiry_maintenance` fills the index after a start, and rebuilds it if it is damaged or has too many stale entries.
 

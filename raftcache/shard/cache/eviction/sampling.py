@@ -87,7 +87,9 @@ class VictimSampler:
         self._victim_count = 0
         """How many victims the collected sample should yield."""
         self._windows_failed = False
-        """Whether the last sample of windows had no evictable key. The counters cannot always predict that."""
+        """Whether the last sample of windows contained no evictable key. The namespace's counters cannot predict that,
+        because they count hashes with only field TTLs as evictable.
+        """
 
     def can_add_victims(self) -> bool:
         """Returns False if every evictable key is a victim already. The expiry index begins with the same keys until

@@ -173,7 +173,9 @@ def _random_key(client: RedisClient) -> object:
 
 
 def _confirmed_random_key_rounds(client: RedisClient) -> FanoutRounds:
-    """Returns a random key, or None. The draw may take several reads, which can all miss a key that is being renamed."""
+    """Returns a random key, or None if there is none. A draw can miss a key that is being renamed, so in a pinned
+    database a full listing confirms an empty result.
+    """
     key = yield from (_random_key_rounds if readable_keys(client).everything else _random_readable_key_rounds)(client)
     if key is None and is_pinned(namespace_of(client)):
         return next(iter((yield from _keys_rounds(client, GlobPattern(b"*")))), None)
