@@ -230,6 +230,10 @@ class NamespaceList:
         others = {name: other for name, other in self.by_name.items() if other.number != namespace.number}
         return self if others == self.by_name else replace(self, epoch=self.epoch + 1, by_name=others)
 
+    def without_named(self, name: str) -> "NamespaceList":
+        """Returns the list without whichever namespace has this name, or the list itself if none has."""
+        return self.without(self.by_name[name]) if name in self.by_name else self
+
     def check_not_renamed(self, earlier: Namespace) -> None:
         """Raises `PreconditionFailed` if the namespace `earlier` has been renamed, or another one has been renamed to
         its name. `earlier` comes from an older list. Without this check, a repeated flush or drop would delete the

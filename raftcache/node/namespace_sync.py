@@ -267,8 +267,7 @@ class NamespaceSync:
 
 
 def _without_namespace(name: str, metadata: ClusterMetadata) -> ClusterMetadata:
-    listed = metadata.namespaces
-    return metadata.with_namespaces(listed.without(listed.named(name))) if name in listed.by_name else metadata
+    return metadata.with_namespaces(metadata.namespaces.without_named(name))
 
 
 def _suspended_parts(machine: StateMachine, numbers: list[int]) -> list[SuspendedPart]:

@@ -171,17 +171,15 @@ class DatabaseRefill:
         # The timers of the changes keep this object alive, and must not keep the commands too.
         self._transaction = FlushingTransaction([], [], [], flushes_all=False)
         if outcome != "OK":
+            catalog = self._client.services.databases.catalog
             with suppress(Unavailable):
-                self._client.services.databases.catalog.update(self._without_refill, lambda _: None)
+                catalog.update(lambda listed: listed.without_named(self._name), lambda _: None)
             done(outcome)
             return
         for request in (before, after):
             if request is not None and request.held_messages:
                 self._client.publish_in_order(self._pending, request.held_messages)
         done([*(before.replies[:-1] if before else []), OK, *(after.replies if after else [])])
-
-    def _without_refill(self, listed: NamespaceList) -> NamespaceList:
-        return listed.without(listed.named(self._name)) if self._name in listed.by_name else listed
 
 
 class _Replacement(DatabaseFlush):
@@ -222,6 +220,5 @@ class _Replacement(DatabaseFlush):
             return self._with_resumed(listed, outcome)
         self._refill_number = refill.number
         self._note_flushed([old, *others])
-        listed = self._with_swapped(listed, old, refill)
-        listed = listed.without(listed.named(refill.name))
+        listed = self._with_swapped(listed, old, refill).without_named(refill.name)
         return listed.with_flushed([each.number for each in others], self._catalog.shard_slots())
