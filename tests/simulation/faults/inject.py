@@ -25,6 +25,7 @@ from raftcache.errors import PreconditionFailed, RaftCacheError
 from raftcache.model.ids import NodeId, ShardId
 from raftcache.node.engine import Engine
 from raftcache.shard.replica.replica import Replica
+from raftcache.storage.state.manifest import DATA_FILE
 from raftcache.storage.wal.format import OFFSET_BITS, SEGMENT_HEADER_BYTES
 from raftcache.storage.wal.hard_state import hard_state_paths
 from tests.simulation.faults.damage_budget import state_files
@@ -319,7 +320,7 @@ def _flip(node: SimulatedNode, fault: Fault) -> None:
             return
         node.flipped_copy = paths[0]
     else:
-        paths = state_files(node)
+        paths = [path for path in state_files(node) if fault.how != "database" or path.endswith(DATA_FILE)]
     sizes = [(path, disk.size_of(path)) for path in paths]
     sizes = [(path, size) for path, size in sizes if size]
     if not sizes:

@@ -1,5 +1,6 @@
 """Worlds with many checkpoints, crashes and damaged states; and the broken builds that they must catch."""
 
+import random
 from dataclasses import replace
 from functools import partial
 
@@ -26,7 +27,6 @@ def test_checkpoints_survive_crashes_and_damaged_states_are_replaced() -> None:
         ("old_checkpoint_released_early", "retained pages", 3),
         ("opened_without_retaining", "retained pages", 1),
         ("root_read_after_the_sync", "checkpoint", 1),
-        ("served_before_verification", "corruption", 62),
         ("log_compacted_before_the_manifest", "log compaction", 1),
         ("directory_not_synced_at_start", "retained pages", 9),
         ("refusal_not_stored", "refused state", 2),
@@ -37,6 +37,21 @@ def test_checkpoints_survive_crashes_and_damaged_states_are_replaced() -> None:
 def test_a_broken_checkpoint_is_caught(bug: str, invariant: str, first_seed: int) -> None:
     """Each deliberate bug in checkpoints violates the expected invariant within a few seeds."""
     assert_caught(bug, checkpointing, by=invariant, first_seed=first_seed)
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+def test_a_database_that_was_damaged_all_over_is_not_opened() -> None:
+    """A node comes back to 200 flipped bits. Only a build that skips the verification opens the file."""
+
+    def draw(seed: int) -> Plan:
+        plan, bits = checkpointing(seed), random.Random(seed)
+        crash = Fault(2_000, "crash", plan.flips_node, for_ms=500, how="kill")
+        flips = [Fault(2_100, "flip", plan.flips_node, how="database", number=bits.getrandbits(30)) for _ in range(200)]
+        return replace(plan, faults=(crash, *flips))
+
+    plan = assert_caught("served_before_verification", draw, by="unverified state")
+    assert_passes_with({"snapshot_installed"}, draw, first_seed=plan.seed)
 
 
 @pytest.mark.slow
