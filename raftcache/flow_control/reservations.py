@@ -3,6 +3,9 @@
 A call reserves memory before it takes it, within its user's share. Calls grow, so they could fill the memory and then
 all wait for more. Therefore one reservation at a time may *overcommit*: it may exceed the share, and is not counted in it.
 The sum is at most the limit plus one call, and that call can always end. The users who wait take turns at overcommitting.
+
+A node has one pool of reservations for client connections, and one for the Redis calls that run at its leaders. The two
+cannot deadlock, because a connection may wait for a leader call, but a leader call never waits for a connection.
 """
 
 from collections.abc import Callable

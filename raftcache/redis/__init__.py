@@ -2,8 +2,8 @@
 
 A command on keys is a function that reads and changes a `SlotView`, an overlay on the replica's state machine. The
 executor runs a write at the leader of its slot, and proposes only its effect, so the Raft log never holds a Redis command
-or a script. A read may run at any replica. Nothing in this package imports the gateway. `docs/explanation/redis-protocol.md`
-follows a command, a transaction and a script through both packages.
+or a script. A read may run at any replica. Nothing in this package imports the gateway.
+`docs/explanation/how-it-works.md` gives the overview.
 
 Imports point down this list:
 - `execution`: runs the calls of each slot in batches, and commits their changes.

@@ -2,8 +2,7 @@
 
 The write-ahead log and the checkpoints are the source of truth. A replica's *live state* is the LMDB database that it
 serves from. Its checkpoint is one synced commit of that database, to which it returns after a crash.
-`docs/explanation/storage.md` gives
-the overview.
+`docs/explanation/storage.md` gives the overview.
 
 - `data_directory`: locks the node's data directory, and holds its identity and address book.
 - `boot_ids`: a random id for each start, by which peers detect a stale copy of a data directory.

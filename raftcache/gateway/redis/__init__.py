@@ -5,7 +5,7 @@
     parser        MULTI     each slot      retries                         read, run the commands, commit
 
 This package is the part that runs on the client's node. The executor, Lua and the commands on keys run at a replica, and
-are in `raftcache.redis`. `docs/explanation/redis-protocol.md` follows a command, a transaction and a script through both.
+are in `raftcache.redis`. `docs/explanation/how-it-works.md` gives the overview.
 
 Imports point down this list:
 - `server`: builds the parts below, and drives them from the event loop.

@@ -1,8 +1,7 @@
 """The Redis commands on keys. Each module implements one group, and lists its definitions in `COMMANDS`.
 
 Such a command is a function of a `SlotView` and of its parsed arguments. The commands that need the client's
-connection, or work on whole databases, are in `raftcache.gateway.redis.commands`. To add a command, follow "Adding a
-command" in `docs/explanation/redis-protocol.md`.
+connection, or work on whole databases, are in `raftcache.gateway.redis.commands`.
 
 - `strings`: GET, SET, INCR and the other commands on values.
 - `lcs`: LCS, which compares two values.
@@ -14,4 +13,20 @@ command" in `docs/explanation/redis-protocol.md`.
 - `fast_paths`: translates common commands into one operation of the state machine.
 - `arguments`: parses the arguments that several commands read, or both a command and its fast path.
 - `unsupported`: the Redis commands that raftcache lacks, and why.
+
+To add a command:
+
+1. Write its function, and add a `RedisCommand` with Redis' flags to the module's `COMMANDS`. `runtime.syntax` explains
+   how to declare its arguments. Use `paced` for a loop over many arguments, and pass `waits` if the command blocks.
+   Remove it from `unsupported`, and add any new events to `protocol.keyspace_events`. If it needs the connection,
+   define it with `gateway_command` instead, and list a new module of such commands in `raftcache.gateway.redis.server`.
+2. Declare its rights. `readonly` needs the right to read its keys, and `write` the rights to read and write them. Pass
+   `access="w"` if the reply reveals nothing about a key's content, or `access="r rw"` if the keys need different
+   rights. A command without keys is for administrators only, unless it names a `RequiredRight`.
+3. Add it to `tests/gateway/redis/test_rights.py`, and with the largest arguments that the limits allow to
+   `tests/framework/costs/redis_commands.py`. The tests fail until it is in both. Compare its replies with those of a
+   real Redis in `tests/redis/commands/`, and list it in `docs/reference/redis-commands.md`.
+4. A leader of the previous release would fail on the command in the middle of a transaction. So the client's node must
+   reject it until the feature level is raised: define it with `gateway_command(..., run=..., on_accepted=...)`, as COPY
+   is, and raise a `CommandError` in `on_accepted` while the level is too low.
 """

@@ -11,4 +11,8 @@ avoid a memory bug of Lua, and `registration.lua` finds the functions of a libra
 `resp.lua` converts replies, `errors.lua` words errors as Redis does, and `predict.lua`
 predicts replies for speculative runs. `cjson.lua`, `cmsgpack.lua`, `bit.lua` and `struct.lua` are the libraries that
 Redis offers to scripts, and `binary.lua` converts numbers for two of them.
+
+The interpreter is Lua 5.1.5, as in Redis, but without Redis' patches. LuaJIT would not do, because it rejects string
+escapes that Redis accepts, and lacks the table `arg`. It also orders the keys of a table differently in each process,
+which would change the output of `cjson.encode`.
 """

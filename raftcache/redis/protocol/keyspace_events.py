@@ -2,6 +2,8 @@
 
 A commit's note for a key lists the key's events, each as its position among all events of the commit and its number.
 `new` is not listed, because a write need not know whether its key exists.
+
+Events are recorded even while notifications are off, so that a leader need not know `notify-keyspace-events`.
 """
 
 from collections.abc import Iterator

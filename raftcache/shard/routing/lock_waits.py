@@ -5,6 +5,9 @@ This node's replica only decides *when* a wait ends. The reply then comes from a
 replica that lags, is cut off or is replaced delays the reply by at most `WAIT_MS_MAX`, and never makes it wrong.
 Releasing a lock wakes the next waiter and no other. A split ends the waits of its shard, whose callers then wait at the
 new shards.
+
+Waiting at the leader would be simpler. But forwarded requests are answered in batches, so one that waits would delay
+its whole batch.
 """
 
 from dataclasses import dataclass

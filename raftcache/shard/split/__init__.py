@@ -11,5 +11,15 @@ Modules:
 - `split_copy`: steps 2 to 4, within one term of the parent's leader.
 - `split_point`: finds the slot at which a shard's records, bytes or requests divide most evenly.
 
-`statemachine/operations/internal/split.py` has the commands, and `docs/explanation/cluster-changes.md` explains the design.
+`statemachine/operations/internal/split.py` has the commands.
+
+The children continue from the parent's revision and shard time, and both get all its idempotency keys. Sessions stay
+with the closed parent, which answers a retry with the saved reply, or with `WrongShard` if no attempt took effect. Only
+then may the client repeat the write at a child.
+
+Rejected alternatives:
+- TiKV, CockroachDB and YugabyteDB copy nothing: each replica divides its data locally at the same log entry. That
+  requires two shards to share their files, which LMDB does not allow.
+- Valkey and MemoryDB move slots out of a running shard. Every count, scan, expiry and eviction would then have to tell
+  the shard's own keys from keys in transit, and TTLs would have to be translated between two shard clocks.
 """

@@ -1,8 +1,8 @@
 """Finds the disk space for a snapshot that a leader offers, if need be by discarding the state that it will replace.
 
 A replica is *outdated* if its group has committed an entry without it. A majority then has all that its state holds.
-docs/explanation/storage.md explains why these rules keep every guarantee:
 
+Rules of this file:
 - a state is discarded only if the snapshot fits in its place, and not beside it. The vote and the log's end stay;
 - an outdated replica discards its state, unless a voter that has lost its own could continue it with its log. It then
   accepts no entries until it has a state again, so that it is part of no majority on which another replica relies;
@@ -10,6 +10,13 @@ docs/explanation/storage.md explains why these rules keep every guarantee:
   `OTHER_STATES_MIN` other voters have a state;
 - a replica without a state takes no checkpoints, so its log grows until the snapshot arrives. If that leaves no room for
   the snapshot, it drops the entries that `OTHER_STATES_MIN` other voters have in their checkpoints.
+
+Discarding an outdated state loses no acknowledged write. The snapshot's last entry was committed by a majority without
+this replica, and so are all later entries, even if it restarts. For the same reason, several outdated replicas need not
+coordinate. If the sender dies, another member of that majority is elected, and sends its own snapshot.
+
+Caveat: an outdated replica discards its state even while the third voter is down, because the shard could not serve
+otherwise. If both other disks are then lost, `raftcache debug recover` finds no data instead of old data.
 """
 
 from functools import partial

@@ -2,7 +2,10 @@
 
 Only a shard's leader changes them. It decodes the pages that a command needs, changes them in memory, and proposes the
 changed bytes as a `PutCollection`. Replicas store those bytes without understanding them, so the rules by which trees
-split and merge are no part of the log's format. `docs/explanation/storage.md` explains the design.
+split and merge are no part of the log's format.
+
+One record for each element would be simpler than a tree. But ZRANK and LINDEX would have to count records, a member
+could not be longer than an LMDB key, and reading the head of a queue would have to skip the records of popped elements.
 
 - `validation`: checks the roots and pages of a backup.
 - `elements`: reads the elements of a collection of any type.

@@ -3,6 +3,8 @@
 Each root and page is checked by itself: its fields must have the right types, and its numbers must be small enough that
 no loop over the tree runs for long. Whether the pages of a collection fit together shows only when they are read, and
 a mismatch then fails that one request.
+
+Caveat: nothing proves that a collection states its true size for the quota. So only administrators may restore.
 """
 
 from typing import Annotated, Any, Final

@@ -1,7 +1,8 @@
 """Maps the numbered Redis databases to namespaces.
 
 Database n is the namespace `redis-n`, which is created at its first use. So no Redis client evicts or flushes the keys
-of other clients.
+of other clients. Database 0 could not be the namespace `default`, because FLUSHDB gives a namespace a new number, and
+`default` cannot be flushed in that way.
 
 A database is pinned or sharded. A pinned one is as atomic as a single Redis.
 """
