@@ -6,7 +6,6 @@ settings, sample file     their declarations in `raftcache/config/settings.py` a
 metrics and events        their tables in `raftcache/telemetry/names.py`
 alerts and dashboard      the same tables, by `deploy/monitoring/`
 figures                   one committed benchmark run (`benchmarks/report/published.py`)
-table of faults           the committed campaigns (`jepsen-style/results/`)
 """
 
 import ast
@@ -21,13 +20,12 @@ from types import FunctionType
 
 TOP = Path(__file__).resolve().parents[1]
 # Run as a program this directory is on the path, and not the repository with `benchmarks` and `raftcache`.
-sys.path[:0] = [str(TOP), str(TOP / "jepsen-style")]
+sys.path[:0] = [str(TOP)]
 
 import raftcache  # noqa: E402
 from benchmarks.report import published  # noqa: E402
 from deploy.monitoring.alerts import ALERTS, rules  # noqa: E402
 from deploy.monitoring.dashboard import dashboard  # noqa: E402
-from faults.campaigns import results  # noqa: E402
 from raftcache.catalog.settings import PUBLIC_SETTINGS, defaults_as_text  # noqa: E402
 from raftcache.config.load import public_fields  # noqa: E402
 from raftcache.config.settings import setting_of  # noqa: E402
@@ -67,7 +65,6 @@ def pages() -> dict[Path, str]:
         TOP / "deploy/helm/raftcache/files/alerts.yaml": rules(),
         TOP / "deploy/monitoring/dashboard.json": dashboard(),
         **published.pages(),
-        **results.pages(),
     }
 
 
