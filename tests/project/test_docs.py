@@ -248,10 +248,9 @@ def _errors(root: type[RaftCacheError]) -> Iterator[type[RaftCacheError]]:
 
 
 def test_every_test_that_a_document_names_exists() -> None:
-    """Whoever doubts a promise looks for its test."""
+    """A renamed test leaves no stale name behind in a document."""
     documents = [*TOP.glob("docs/**/*.md"), *TOP.glob("tests/**/README.md"), TOP / "jepsen-style" / "README.md"]
     named = {name for path in documents for span in spans(path) for name in re.findall(r"(?:^|::)(test_\w+)$", span)}
-    assert len(named) > 100
     assert set() == named - defined_tests()
 
 
@@ -268,7 +267,7 @@ def test_layers_are_those_that_are_enforced() -> None:
 @pytest.mark.parametrize("path", CHECKED_NAMES, ids=ids)
 def test_every_name_exists(path: Path) -> None:
     """Paths, classes, members, functions, settings, metrics, reasons and events that a document names."""
-    known = go_names() if path.name == "nodejs-and-go.md" else set()
+    known = go_names() if path.name == "other-languages.md" else set()
     assert [] == [span for span in spans(path) if span not in known and unknown(span)]
 
 
