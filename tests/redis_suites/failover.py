@@ -3,8 +3,8 @@
 It prints each library's longest pause in seconds, and fails if one exceeds ten after a kill or a clean stop. The
 queues on consumer groups must also finish every job that the server has acknowledged.
 
-The libraries of redis-libraries.md other than Redigo are not tested here, because Debian 12 and conda-forge have no
-suitable packages.
+Of the clients for Java, Go and .NET in redis-clients.md, only Redigo is tested here, because Debian 12 and conda-forge
+have no suitable packages of the others.
 """
 
 import argparse

@@ -9,7 +9,7 @@ from pathlib import Path
 from tests.framework.golang import GO, SOURCES
 from tests.redis_suites.packages import TOP
 
-PAGE = TOP / "docs/how-to/applications/redis-libraries.md"
+PAGE = TOP / "docs/how-to/applications/redis-clients.md"
 TEMPLATE = TOP / "tests" / "redis_suites" / "programs" / "redigo" / "failover.go"
 PLACEHOLDER = "// The documented configuration goes here."
 

@@ -1,6 +1,6 @@
 """Uses redis-py, Django's cache or Celery through Sentinel, and prints `ok` after each success (`../failover.py`).
 
-The clients are configured as in docs/how-to/applications/redis-failover.md.
+The clients are configured as in docs/how-to/applications/redis-clients.md.
 """
 
 import os

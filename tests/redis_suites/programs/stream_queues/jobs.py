@@ -1,7 +1,7 @@
 """What the programs in this folder share. Each runs a job queue on consumer groups through Sentinel (`../../failover.py`).
 
 A program prints `enqueued N` when the server has acknowledged job N, and `finished N` and `ok` when the job has run. The
-libraries are configured as in docs/how-to/applications/redis-failover.md.
+libraries are configured as in docs/how-to/applications/redis-clients.md.
 """
 
 import asyncio
