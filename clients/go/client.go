@@ -1,5 +1,5 @@
 // Package raftcache is the Go client for raftcache. When a node fails, the client retries its calls on another node, and
-// a retried write is applied at most once. For an introduction, see docs/how-to/applications/nodejs-and-go.md.
+// a retried write is applied at most once. For an introduction, see docs/how-to/applications/other-languages.md.
 package raftcache
 
 import (
@@ -21,7 +21,12 @@ import (
 // Client is a connection to a cluster. It is safe for concurrent use, so create one and share it in your application.
 //
 // After a temporary failure, a call is retried until its context is done. The retries stop after two minutes at the
-// latest, or after 30 seconds if the context has no deadline.
+// latest, or after 30 seconds if the context has no deadline. At most 256 requests are in flight, and the time that
+// others wait for their turn counts toward their deadline.
+//
+// The client opens one connection to each address for reads and writes, one for health checks and renewals, and one for
+// every 900 watchers and pending locks. It leaves a node that hangs within 2 seconds. If only the connection for reads
+// and writes fails silently, as can happen behind a load balancer, the client notices after 20 seconds.
 type Client struct {
 	config        *config
 	headers       []string // They are sent with each call, as pairs of name and value.
@@ -39,6 +44,8 @@ type Client struct {
 // Connect connects and authenticates to a cluster. The URL has the form
 //
 //	raftcache://[USER:PASSWORD@]HOST[:PORT],...[/NAMESPACE][?PARAMETER=VALUE&...]
+//
+// List several nodes, so that the client can fail over. Environment variables are not read.
 //
 // Connect returns ErrConfig if the URL is invalid, and ErrUnavailable as soon as it has failed to reach every node.
 // The context applies only to this call, and does not limit the lifetime of the client.

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.framework.documents import BLOCK, Reader
+from tests.framework.documents import Reader
 from tests.framework.grpc_java import build_java_program
 from tests.framework.processes.cluster import Cluster
 from tests.framework.processes.programs import ruby_grpc_plugin
@@ -32,10 +32,10 @@ def test_the_ruby_program_works_as_it_is_printed(reader: Reader, tmp_path: Path)
     """It prints what its comments say, and counts once more when its first node is dead."""
     ruby_grpc_plugin()
     page = PAGE.read_text()
-    [(language, commands)] = BLOCK.findall(page)
+    commands = "".join(re.findall(r"```(?:sh|bash)\n(.*?)```", page, re.DOTALL))
     [(file, run, program)] = re.findall(r"as `(\S+)`, and run `(.+?)`:\s+```ruby\n(.*?)```", page, re.DOTALL)
     shutil.copytree(TOP / "proto", tmp_path / "proto")
-    reader.type(language, f"{commands}cat >{file} <<'END'\n{program}END")
+    reader.type("sh", f"{commands}cat >{file} <<'END'\n{program}END")
     assert re.findall(r"puts .* # (.+)", program) == reader.type("sh", run).split()
     reader.type("sh", "raftcache dev kill 1")
     assert ["2", "2"] == reader.type("sh", run).split()

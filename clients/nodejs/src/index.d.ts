@@ -4,11 +4,19 @@
 /**
  * A client for a raftcache cluster. Create one and share it in your application. When a node fails, the client retries
  * its calls on another node, and a retried write is applied at most once. A failed call rejects with a `RaftCacheError`.
+ *
+ * At most 256 requests are in flight, and the time that others wait for their turn counts toward their timeout. The
+ * client opens one connection to each address for reads and writes, one for health checks and renewals, and one for every
+ * 900 watches and pending locks. It leaves a node that hangs within 3 seconds. That takes up to 25 seconds if several
+ * nodes share a host name, or if only the connection for reads and writes fails silently, so list each node separately.
  */
 export class Client implements AsyncDisposable {
   /**
    * Creates a client from a URL such as `raftcache://ada:secret@n1,n2,n3/namespace?ca=ca.pem`. It does not connect until
    * the first call. If the URL or an option is invalid, it throws an error with the reason `CONFIG`.
+   *
+   * Environment variables are not read. Certificate files are read once, but a password or token file is read again
+   * whenever a node rejects the credentials, so you can rotate the secret without a restart.
    */
   constructor(url: string, options?: ClientOptions);
   /**
@@ -56,7 +64,11 @@ export class Client implements AsyncDisposable {
    * of the request and the response are in camel case.
    */
   call<Response = Record<string, any>>(method: string, request?: KeyOptions & Record<string, unknown>): Promise<Response>;
-  /** Stops all watches, revokes all leases and locks, and aborts the calls in progress. Closing takes at most 3 seconds. */
+  /**
+   * Stops all watches, revokes all leases and locks, and aborts the calls in progress. Until then, open watches, leases
+   * and locks keep the process alive. Closing takes at most 3 seconds. However, if a node's host is dropping packets, the
+   * process may take two minutes to exit, because grpc-js cannot cancel a connection attempt.
+   */
   close(): Promise<void>;
   [Symbol.asyncDispose](): Promise<void>;
 }
@@ -77,6 +89,8 @@ export class RaftCacheError extends Error {
 /**
  * A stream of changes to keys. Read it with `for await`, which yields each change exactly once. Leaving the loop closes
  * the watch. If a node fails, the watch resumes on another node, and the loop throws if none serves it within `timeoutMs`.
+ * To continue after that, open a new watch from `position`. The loop throws `COMPACTED` if the watch has fallen so far
+ * behind that the cluster no longer has the changes.
  */
 export interface Watch extends AsyncIterable<WatchEvent>, Disposable {
   /**
@@ -88,7 +102,10 @@ export interface Watch extends AsyncIterable<WatchEvent>, Disposable {
   close(): void;
 }
 
-/** A lease that the client renews in the background. The keys that are attached to it are deleted when it ends. */
+/**
+ * A lease that the client renews in the background, so do not block the event loop. The keys that are attached to it are
+ * deleted when it ends.
+ */
 export interface Lease extends AsyncDisposable {
   readonly id: bigint;
   /** Aborted when the lease is revoked or lost. If renewals fail, the signal is aborted before the lease can expire. */
@@ -101,7 +118,10 @@ export interface Lease extends AsyncDisposable {
 export interface Lock extends Omit<Lease, "revoke"> {
   /** The fencing token, a number that is higher than the token of every previous holder. */
   readonly token: bigint;
-  /** Pass this as a write's `guard`. The write fails with `FENCED` if a later holder has used its guard in the same hash slot. */
+  /**
+   * Pass this as a write's `guard`. The write fails with `FENCED` if a later holder has used its guard in the same hash
+   * slot. To guard an increment, put it in a transaction.
+   */
   readonly guard: Guard;
   /** Releases the lock, so that the next waiting client can acquire it. */
   release(options?: { timeoutMs?: number }): Promise<void>;
