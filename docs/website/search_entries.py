@@ -20,12 +20,10 @@ def setup(app: Sphinx) -> None:
 
 
 def _add_entries(app: Sphinx, page: nodes.document) -> None:
-    """Indexes the questions that `docs/README.md` lists for a page, and the rows of a reference, which get anchors."""
+    """Indexes the topics that `docs/README.md` lists for a page, and the rows of a reference, which get anchors."""
     name = app.env.docname
     rows = re.findall(r"(?m)^\| \[.+?\]\((.+?)\.md\) \| (.+) \|$", Path(app.srcdir, INDEX).read_text())
-    entries = [
-        (re.sub(r"\]\(.*?\)", "", questions), "") for link, questions in rows if normpath(INDEX.parent / link) == name
-    ]
+    entries = [(topics, "") for link, topics in rows if normpath(INDEX.parent / link) == name]
     for row in page.findall(nodes.row) if name in REFERENCES else ():
         if isinstance(row.parent, nodes.tbody):
             defined = row[0].astext()

@@ -1,4 +1,4 @@
-// Ranks search results: names from the references first, then headings, then the questions of docs/README.md, then any text.
+// Ranks search results: names from the references first, then headings, then the topics in docs/README.md, then any text.
 //
 // Sphinx alone finds a heading only by its exact words, and splits the name of a setting into common words.
 
@@ -21,9 +21,9 @@ const SYNONYMS = [
   [/\bpubsub\b/, "pub/sub keyspace events"],
   [/\bretention\b/, "backups kept"],
 ];
-// `both` is for a heading on a page whose questions match too. `wholeQuery` is for a heading that matches without its page's title.
+// `both` is for a heading on a page whose topics match too. `wholeQuery` is for a heading that matches without its page's title.
 const SCORES = {
-  name: 1000, partOfName: 500, heading: 100, question: 122, wholeHeading: 30, title: 16, both: 5, wholeQuery: 1, operating: 35, using: 20,
+  name: 1000, partOfName: 500, heading: 100, topics: 122, wholeHeading: 30, title: 16, both: 5, wholeQuery: 1, operating: 35, using: 20,
 };
 
 const stemmer = new Stemmer();
@@ -37,7 +37,7 @@ function result(page, label, anchor, score) {
   return [docnames[page], title, anchor ? `#${anchor}` : "", null, score, filenames[page], "title"];
 }
 
-// The index entries that `search_entries` has made: names have an anchor, and questions have none.
+// The index entries that `search_entries` has made: names have an anchor, and topics have none.
 const entries = () =>
   Object.entries(Search._index.indexentries).flatMap(([text, places]) => places.map(([page, anchor]) => ({ text, page, anchor })));
 
@@ -55,7 +55,7 @@ function* byWords(query) {
   const { alltitles, titles } = Search._index;
   const hasAll = (text, page) => words.length && words.every((word) => stems(`${text} ${titles[page]}`).includes(word));
   const answering = new Set(entries().filter(({ text, page, anchor }) => !anchor && hasAll(text, page)).map((each) => each.page));
-  for (const page of answering) yield result(page, titles[page], "", SCORES.question);
+  for (const page of answering) yield result(page, titles[page], "", SCORES.topics);
   for (const [heading, places] of Object.entries(alltitles)) {
     const own = stems(heading);
     const share = own.filter((word) => words.includes(word)).length / own.length;

@@ -129,7 +129,8 @@ def _add_navigation(pages: dict[Path, str]) -> None:
             top |= entries
         else:
             group = INDEX.with_name("-".join(["section", *re.findall(r"\w+", heading.lower())]) + ".md")
-            table = pages[INDEX].partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+            rows = pages[INDEX].partition(f"| **{heading}** | |\n")[2].partition("| **")[0]
+            table = f"\n| Page | Topics |\n|---|---|\n{rows}"
             pages[group], top[group] = f"{NOT_SEARCHED}# {heading}\n{table}{_toctree(entries)}", heading
         for readme in (page for page in entries if page.name == "README.md"):
             children = {
@@ -143,15 +144,19 @@ def _add_navigation(pages: dict[Path, str]) -> None:
 
 
 def _sections(index: Path, pages: dict[Path, str]) -> dict[str, dict[Path, str]]:
-    """Returns, by heading, the pages that the first column of an index's tables links to, each with its link text."""
+    """Returns, by section, the pages that the first column of an index's tables links to, each with its link text.
+
+    A row whose first cell is only bold text begins a section of that name.
+    """
     sections: dict[str, dict[Path, str]] = {}
     heading = ""
     tokens = _PARSER.parse(pages[index])
     for position, token in enumerate(tokens):
-        if token.type == "heading_open":
-            heading = tokens[position + 1].content
-        elif token.type == "tr_open":
-            for title, page in _links(index, tokens[position + 2]):
+        if token.type == "tr_open":
+            cell = tokens[position + 2]
+            if bold := re.fullmatch(r"\*\*([^*[]+)\*\*", cell.content):
+                heading = bold[1]
+            for title, page in _links(index, cell):
                 if page in pages:
                     sections.setdefault(heading, {})[page] = title
     return sections

@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 
 from docs.website.links import link_problems
-from docs.website.sources import HOME, collect_sources
+from docs.website.sources import HOME, INDEX, collect_sources
 
 TOP = Path(__file__).parents[3]
 FILES = {
     "README.md": '# Home\n\n[Deploy](deploy/) <img src="logo.svg"> `[no link](unlinked.md)`\n',
-    "docs/README.md": "# Documents\n\n## Using\n\n| page |\n|---|\n| [Guide](../guide.md) |\n",
+    "docs/README.md": "# Documents\n\n| page |\n|---|\n| **Using** |\n| [Guide](../guide.md) |\n",
     "guide.md": "# Guide\n\n## It's 100 % `safe`\n\n[Here](#its-100--safe), [a file](deploy/run.sh).\n",
     "deploy/run.sh": "cat <<'END'\n```\n[no link](../unlinked.md)\nEND\n",
     "deploy/secret.key": "",
@@ -40,6 +40,18 @@ def test_the_site_holds_what_is_linked_and_nothing_that_git_ignores(repository: 
     assert pages == set(map(str, sources.pages))
     assert {"deploy/run.sh", "logo.svg"} == set(map(str, sources.assets))
     assert "\nGuide </guide.md>\n" in sources.pages[HOME]
+
+
+def test_a_bold_row_of_the_index_begins_a_section(repository: Path) -> None:
+    """Each section but the first gets a page, which has only its own rows."""
+    names = ("First", "Second", "Third")
+    for name in names:
+        (repository / "docs" / f"{name}.md").write_text(f"# {name}\n")
+    rows = "".join(f"| **{name}** | |\n| [{name}]({name}.md) | A topic |\n" for name in names)
+    (repository / INDEX).write_text(f"# Documents\n\n| Page | Topics |\n|---|---|\n{rows}")
+    pages = collect_sources(repository).pages
+    assert ["First", "section-second", "section-third", "README"] == re.findall(r"</docs/(.+)\.md>", pages[HOME])
+    assert ["Second"] == re.findall(r"\| \[(\w+)", pages[INDEX.with_name("section-second.md")])
 
 
 @pytest.mark.parametrize(
