@@ -1,7 +1,7 @@
 """A leader's disk loses a write, so that some records are old but intact. Clients then increment the numbers in them.
 
-A replica that has only just loaded its state may serve old values (docs/reference/guarantees.md). So only this nemesis' own records
-are put back, and it judges what the nodes hold after the repair.
+The Merkle tree must reject these records, even right after a start ("Damaged data" in docs/reference/guarantees.md). Only
+this nemesis' own records are put back, and it judges what the nodes hold after the repair.
 """
 
 import asyncio
