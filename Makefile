@@ -279,7 +279,7 @@ languages: native-tree ## Run the Python, Node.js and Go clients and a Ruby stub
 	$(FAULT_SUITE) languages $(RUNS) $(if $(CLIENTS),--clients $(CLIENTS)) $(if $(SEED),--seed $(SEED)) $(if $(GRPC_SERVER),--grpc-server $(GRPC_SERVER))
 
 # make flips N=100                           flips 100 bits, and does a fifth as much other damage; also SEED=, BUG= and KEYS=
-# make flips N=1000 PUBLISH=1                keeps the results, from which `make docs` writes the table of faults
+# make flips N=1000 PUBLISH=1                keeps the results in jepsen-style/results/
 CAMPAIGN = $(BIN)/python -m compileall -q raftcache jepsen-style/faults && $(FAULT_SUITE) $@ $(RUNS) $(if $(N),--count $(N)) \
 	$(if $(SEED),--seed $(SEED)) $(if $(BUG),--bug $(BUG)) $(if $(KEYS),--keys $(KEYS)) $(if $(PUBLISH),--publish $(CURDIR)/jepsen-style/results)
 

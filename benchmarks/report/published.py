@@ -69,7 +69,6 @@ PAGES = (
     TOP / "docs/reference/performance.md",
     TOP / "docs/reference/benchmark-conditions.md",
     TOP / "docs/how-to/operations/capacity.md",
-    TOP / "docs/explanation/when-not-to-use.md",
 )
 CHART = TOP / "docs/images/cost-by-size.svg"
 BLOCK = re.compile(r"(<!-- figures: (\w+) -->\n).*?(<!-- figures: end -->)", re.DOTALL)

@@ -4,7 +4,7 @@ power-cuts`.
 - `runner`: starts the cluster and its load, and runs one round after another.
 - `rounds`: the kinds of round, and how many of each a campaign has.
 - `ledger`: the writers, which check every response against what they wrote.
-- `results`: the results file, and the tables in `docs/explanation/fault-tolerance.md`.
+- `results`: the results file, and the tables that summarize it.
 
 Four writers use the Python client throughout the campaign, and check every response against the values that they
 expect. Each round of `make flips` has three steps:

@@ -1,4 +1,9 @@
-"""The results of a campaign: a file with one JSON line for each round, and the Markdown tables made from it."""
+"""The results of a campaign: a file with one JSON line for each round, and the Markdown tables made from it.
+
+In the tables, Injected = Repaired + Harmless + Remaining. A *harmless* fault disappeared without being reported,
+because it was overwritten or discarded with a torn tail. A *remaining* one is still on disk, in bytes that no read
+uses. Recovery is the median and the maximum time from the fault until the whole round was repaired, including restarts.
+"""
 
 import json
 import statistics
@@ -6,11 +11,6 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-
-TOP = Path(__file__).resolve().parents[3]
-PUBLISHED = TOP / "jepsen-style/results"
-PAGE = TOP / "docs/explanation/fault-tolerance.md"
-BEGIN, END = "<!-- figures: begin -->\n", "<!-- figures: end -->"
 
 READS, WRITES, FAILED = "reads", "writes", "failed requests"
 EVENTS = {
@@ -144,14 +144,3 @@ def _cells(trials: list[Trial], rounds: list[Round]) -> list[str]:
     )
     seconds = [float("inf") if each.seconds is None else each.seconds for each in rounds]
     return [*(f"{each:,}" for each in numbers), f"{statistics.median(seconds):.1f} / {max(seconds):.1f}"]
-
-
-def pages() -> dict[Path, str]:
-    """Returns the path and text of `docs/explanation/fault-tolerance.md`, with its figures regenerated from the published
-    results.
-    """
-    before, _, rest = PAGE.read_text().partition(BEGIN)
-    paths = sorted(PUBLISHED.glob("*.jsonl"), key=lambda path: path.stem)
-    tables = "\n".join(Results.load(path).table() for path in paths)
-    tables = tables or "No campaign has been published for this release yet.\n"
-    return {PAGE: f"{before}{BEGIN}{tables}{END}{rest.partition(END)[2]}"}
