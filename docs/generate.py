@@ -83,7 +83,7 @@ def python_reference() -> str:
     classes = [each for each in exported if isinstance(each, type)]
     records = [each for each in classes if dataclasses.is_dataclass(each) and each is not raftcache.Condition]
     errors = [each for each in classes if issubclass(each, RaftCacheError)]
-    alike = (raftcache.AsyncClient, raftcache.Pipeline, raftcache.AsyncPipeline, raftcache.AsyncWatch)
+    alike = (raftcache.AsyncClient, raftcache.Pipeline, raftcache.AsyncPipeline, raftcache.Watch, raftcache.AsyncWatch)
     modules = {"ops": raftcache.ops, "when": raftcache.when}
     parts = [
         "# Python reference\n\nThis page describes the classes, functions and errors of the `raftcache` package. For an "

@@ -7,6 +7,10 @@ the middle of each trace the leader crashes. It exits with 1 if a policy is more
 With files it plays recorded traces on the exact orders alone, and on one state machine that evicts by sampling, beside
 W-TinyLFU. A file has one key on each line, or with `--key-bytes` binary keys of that length. It may be compressed with
 gzip or xz. `--sampled` makes the same comparison on generated traces, and with smaller sketches.
+
+Public traces come with the simulators Caffeine (https://github.com/ben-manes/caffeine: orm-busy, orm-night, web07 and
+web12 with `--key-bytes 4`, scarab-recs with `--key-bytes 8`) and libCacheSim (https://github.com/1a1a11a/libCacheSim:
+cloudPhysicsIO.txt).
 """
 
 import argparse

@@ -53,7 +53,8 @@ lower a share, one to raise the other.
 """
 HOLDINGS_PER_TICK: Final = 64
 """A holding is a pair of a shard and a namespace. The pause between two rounds of quota allocation grows by one tick
-for this many holdings, which keeps the allocator's share of CPU time constant.
+for this many holdings, which keeps the allocator's share of CPU time constant. With the default tick, moving quota
+therefore takes about `0.6 s + 0.2 s * shards * namespaces / 64`.
 """
 HOLDINGS_PER_STEP: Final = 1024
 """The allocator lets the event loop run after it has computed about this many quota shares, one for each shard and

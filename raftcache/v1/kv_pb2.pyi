@@ -873,6 +873,9 @@ class ScanRequest(_message.Message):
     A scan does not read from a single snapshot, because each page is a separate read. Unless you set `shard`, a page
     combines results from all shards. Within a page, the results from one shard are consistent with each other, but the
     page may include a concurrent write to one shard and miss a concurrent write to another.
+
+    A page token works on every node and does not expire. If the namespace is flushed or converted, a count, a range
+    delete or a scan with `shard` fails with `NAMESPACE_NOT_FOUND`, and you must start it again.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -1066,6 +1069,8 @@ Global___DeleteRangeResponse: _TypeAlias = DeleteRangeResponse  # noqa: Y015
 class RandomKeyRequest(_message.Message):
     """A request for a random key. All keys in the namespace are about equally likely to be chosen. If the user may read
     only certain key prefixes, the server first chooses one of those prefixes and then a key with that prefix.
+
+    A key that sorts directly after expired keys is chosen more often until those have been removed from storage.
     """
 
     DESCRIPTOR: _descriptor.Descriptor

@@ -1802,6 +1802,9 @@ func (x *TimeToLiveResponse) GetEntry() *KeyEntry {
 // A scan does not read from a single snapshot, because each page is a separate read. Unless you set `shard`, a page
 // combines results from all shards. Within a page, the results from one shard are consistent with each other, but the
 // page may include a concurrent write to one shard and miss a concurrent write to another.
+//
+// A page token works on every node and does not expire. If the namespace is flushed or converted, a count, a range
+// delete or a scan with `shard` fails with `NAMESPACE_NOT_FOUND`, and you must start it again.
 type ScanRequest struct {
 	state         protoimpl.MessageState
 	sizeCache     protoimpl.SizeCache
@@ -2176,6 +2179,8 @@ func (x *DeleteRangeResponse) GetShardsLeft() uint32 {
 
 // A request for a random key. All keys in the namespace are about equally likely to be chosen. If the user may read
 // only certain key prefixes, the server first chooses one of those prefixes and then a key with that prefix.
+//
+// A key that sorts directly after expired keys is chosen more often until those have been removed from storage.
 type RandomKeyRequest struct {
 	state         protoimpl.MessageState
 	sizeCache     protoimpl.SizeCache

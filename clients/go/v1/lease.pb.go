@@ -9,6 +9,11 @@
 // If access control is enabled, a lease belongs to the user who created it and is invisible to all other users except
 // administrators. To use a lock, a user needs the same permissions as for a key with the lock's name.
 //
+// A lease that was granted without valid credentials, while access control was disabled, has no owner. Once access
+// control is enabled, the first user who renews it becomes its owner, provided that the user has the permissions for
+// its key or lock and for all attached keys. Until then, users who are restricted to a key prefix cannot attach keys to
+// it. The leases of a user who is deleted or loses the permission to renew them expire at the end of their TTL.
+//
 // To acquire and hold a lock:
 //
 // 1. Call `Lock`. The response contains a `lease`, which represents your place in the lock's queue.
@@ -182,6 +187,9 @@ func (x *GrantLeaseResponse) GetLease() uint64 {
 
 // A request to renew a lease by restarting its TTL. It fails with `LEASE_EXPIRED` if the lease has already expired or
 // been revoked.
+//
+// Send it without a stamp or an idempotency key, because otherwise it waits while the shard applies a large Redis
+// write.
 type KeepAliveRequest struct {
 	state         protoimpl.MessageState
 	sizeCache     protoimpl.SizeCache

@@ -67,6 +67,9 @@ def lock(
     RAFTCACHE_GUARD. It does not inherit RAFTCACHE_PASSWORD or RAFTCACHE_TOKEN unless you use --pass-credentials. If the
     lock is lost or this command is killed, the program and its children are sent SIGTERM and then SIGKILL.
 
+    After a lost lock, they have 5% of the TTL to exit. If a signal ends the program, its children have 10 s. With
+    --namespace, the program receives RAFTCACHE_NAMESPACE.
+
     The command exits with the program's exit code, with 6 if another client holds the lock, or with 7 if the lock was
     lost.
 

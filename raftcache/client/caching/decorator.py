@@ -143,6 +143,21 @@ def cached(
       function (if True) or raise `DeadlineExceeded` (if False). Every few seconds, one call checks whether the cluster
       has recovered.
 
+    Arguments that are equal but distinguishable, such as `1` and `1.0`, are cached separately and invalidated together.
+    All instances of a dataclass or model with its own `__eq__` are invalidated together and computed one at a time, so
+    prefer a `key` for them. Subclasses of the supported argument types are rejected, except for named tuples.
+
+    A field of a `key` template is percent-encoded. It must have a supported argument type, and cannot be a whole model
+    or dataclass or have a format specification. The fields of `tags` are formatted as in an f-string. If a decorator
+    below `cached` supplies an argument, let it set `__signature__`. Otherwise, each way of writing a call is cached
+    separately, and `invalidate` needs the same values even for arguments that are not in the key.
+
+    A client keeps up to 1,024 background refreshes pending, and drops the rest. Closing the client waits up to 5
+    seconds for them. A refresh fails if the caller has modified the arguments that make up its key or tags.
+
+    The decorator's keys begin with "{cached:" or "cached-tag:", after the client's `cache_prefix`. Evicting or deleting
+    them only causes a miss. The default codec may restore a time zone from another library as a fixed offset.
+
     Raises: `TypeError` if the decorator cannot build a unique cache key, for example because the function is a lambda
     or an argument has an unsupported type. To fix this, pass `key`.
 

@@ -1,6 +1,10 @@
 """The metadata `idempotency-key`: checks it, and turns it into the tokens by which shards recognize a repeated write.
 
 A read may have a key, which then has no effect. A write that cannot be deduplicated is refused if it has one.
+
+The spelling `idempotency_key` is accepted too. A retry is authorized again, so a user who has lost a permission gets
+`PERMISSION_DENIED` and not the stored result. Only the shard that stores a key can notice that it is reused for another
+request. A full disk refuses new writes, including deletes that may return a value, but still answers a retry.
 """
 
 import re

@@ -10,6 +10,9 @@ Rules of this file:
 - a key must not reach the end of the leader's order while its hit waits here. So in a small cache a follower sends its
   reads as soon as they are a hundredth of the keys that fit;
 - nothing is retried, and a slow peer is skipped. A lost read makes the choice of victims worse, never wrong.
+
+Caching clients report their hits to the leader too, at about 1,000 keys a second at most. The namespace's hit counters
+omit them.
 """
 
 from functools import partial

@@ -30,7 +30,9 @@ RECALLS_PER_TICK: Final = 8192
 FREED_COPY_WORK_BYTES: Final = 256
 """The bytes charged to a turn's `WorkBudget` for forgetting one cached copy."""
 COOLDOWN_NS_MIN: Final[int] = 1_000 * NS_PER_MS
+"""How long no client may cache a key after a write has recalled it."""
 COOLDOWN_NS_MAX: Final[int] = 60_000 * NS_PER_MS
+"""The longest cooldown that doubling can reach."""
 COOLDOWN_DOUBLES_WITHIN_NS: Final[int] = 2_000 * NS_PER_MS
 """A key's cooldown doubles if the key is recalled again within this time after its last cooldown ended."""
 COOLDOWNS_MAX: Final = 65_536
