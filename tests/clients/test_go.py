@@ -106,7 +106,7 @@ def test_client_survives_the_failure_of_each_node(go_tests: Path, tmp_path: Path
 def test_examples_print_what_the_page_says(cluster: Cluster, tmp_path: Path) -> None:
     """In a fresh module, the page's program with its later examples prints what their comments show."""
     first, *later = re.findall(
-        r"(?ms)^```go\n(.*?)^```$", (ROOT / "docs/how-to/applications/nodejs-and-go.md").read_text()
+        r"(?ms)^```go\n(.*?)^```$", (ROOT / "docs/how-to/applications/other-languages.md").read_text()
     )
     code = first.replace("\n}\n", f"\n{''.join(later)}}}\n", 1).replace('"fmt"', '"errors"; "fmt"')
     source = tmp_path / "example.go"

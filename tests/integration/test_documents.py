@@ -22,13 +22,12 @@ PAGES = (
     pytest.param("docs/tutorials/quick-start.md", marks=pytest.mark.slow),
     pytest.param("docs/tutorials/python.md", marks=pytest.mark.slow),
     pytest.param("docs/tutorials/redis.md", marks=pytest.mark.long),
-    pytest.param("docs/how-to/applications/nodejs-and-go.md", marks=pytest.mark.slow),
+    pytest.param("docs/how-to/applications/other-languages.md", marks=pytest.mark.slow),
     pytest.param("docs/how-to/applications/client-cache.md", marks=pytest.mark.long),
     pytest.param("docs/how-to/applications/caching.md", marks=pytest.mark.long),
     pytest.param("docs/how-to/applications/migrate-from-etcd.md", marks=pytest.mark.long),
     pytest.param("docs/how-to/applications/migrate-from-redis.md", marks=pytest.mark.long),
     pytest.param("docs/how-to/applications/recipes.md", marks=pytest.mark.long),
-    pytest.param("docs/how-to/applications/namespaces.md", marks=pytest.mark.long),
     pytest.param("docs/how-to/applications/eviction.md", marks=pytest.mark.long),
     pytest.param("docs/how-to/applications/watch.md", marks=pytest.mark.long),
     pytest.param("docs/how-to/operations/access-control.md", marks=pytest.mark.slow),
@@ -43,6 +42,19 @@ PROGRAMS = {
     "docs/how-to/applications/migrate-from-redis.md": ["redis-server", "redis-cli"],
 }
 """The other programs that a page needs. Its test is skipped without them."""
+NEED_A_CLUSTER = {
+    "docs/how-to/applications/caching.md",
+    "docs/how-to/applications/client-cache.md",
+    "docs/how-to/applications/eviction.md",
+    "docs/how-to/applications/locks.md",
+    "docs/how-to/applications/migrate-from-etcd.md",
+    "docs/how-to/applications/recipes.md",
+    "docs/how-to/applications/watch.md",
+    "docs/how-to/operations/access-control.md",
+}
+"""The guides that assume a running cluster."""
+ETCD_EXPORT = '{"kvs": [{"key": "L2FwcC9jb2xvcg==", "value": "Ymx1ZQ=="}, {"key": "L2VtcHR5"}]}'
+"""What `etcdctl get --write-out json` prints for `/app/color`, which is `blue`, and for a key with an empty value."""
 
 
 @pytest.fixture
@@ -62,11 +74,17 @@ def test_a_page_works_as_it_is_written(page: str, reader: Reader) -> None:
         text = re.sub(r"(?<!`)`(raftcache [^`\n]+)`", r"\n```sh\n\1\n```\n", text)
     for name in PROGRAMS.get(page, ()):
         program(name)
+    if page in NEED_A_CLUSTER:
+        reader.type("sh", "raftcache dev --detach --nodes 1 --shards 2")
+    if page.endswith("migrate-from-etcd.md"):
+        reader.type("sh", f"echo '{ETCD_EXPORT}' > etcd.json")
     for language, blocks in groupby(BLOCK.findall(text), key=lambda block: block[0]):
         code = "\n".join(block for _, block in blocks)
         said = reader.type(language, code)
         if language != "sh":
             assert re.findall(r"(?:print|console\.log)\(.*\);? +(?:#|//) (.+)", code) == said.splitlines()
+    if page.endswith("migrate-from-etcd.md"):
+        assert "blue" in reader.type("sh", "raftcache get /app/color --namespace config")
 
 
 @pytest.mark.long
