@@ -23,7 +23,10 @@ def limited(servers: RedisServers, **limits: int) -> ClientLimiter:
 @pytest.mark.interpreted
 @pytest.mark.parametrize("last", ["STRLEN a", "INCR n"], ids=["reads", "writes"])
 def test_calls_that_grow_wait_for_memory_and_take_effect_once(last: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each transaction is small when it begins. Together they would hold several times the limit."""
+    """Each transaction is small when it begins. Together they would hold several times the limit.
+
+    This checks the guarantee that requests cannot make a node run out of memory.
+    """
     limits = LimitsSection(in_flight_bytes_max=LIMIT_BYTES)
     servers = RedisServers(1, kind="sharded", limits=limits, settings=replace(LONG_DEADLINE, turn_us=0))
     wires = [servers.connect(servers.nodes[1]) for _ in range(10)]

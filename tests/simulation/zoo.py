@@ -2010,7 +2010,7 @@ def range_delete_skips_a_child(patch: Patches) -> None:
     patch.set(ranges, "shards_in", lambda gateway, slots: fanout.shards_in(gateway, slots)[:1])
 
 
-# --- The client cache: docs/explanation/cache-internals.md ---------------------------------------------------------------
+# --- The client cache: raftcache/shard/client_cache/ ---------------------------------------------------------------------
 
 
 def _count_grants_from(patch: Patches, start: Callable[[CopyStore, HeldDelegation], float]) -> None:

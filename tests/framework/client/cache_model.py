@@ -1,4 +1,4 @@
-"""A model of the client cache's protocol (docs/explanation/cache-internals.md), and a search through all its schedules.
+"""A model of the client cache's protocol (raftcache/shard/client_cache/), and a search through all its schedules.
 
 It has one key, one client, and the leaders of successive terms, which may all be alive. Other clients and other keys
 appear only by their effects: at any time the leader may record the key's slot, or recall another key.

@@ -1,4 +1,4 @@
-"""A model of the protocol that splits a shard (docs/explanation/cluster-changes.md), run with random schedules.
+"""A model of the protocol that splits a shard (raftcache/shard/split/), run with random schedules.
 
 It has four slots with one key each, shards that split again and again, clients with sessions, a watcher, scans, flushes
 and backups. It uses none of the product's code, and one run takes milliseconds. So a change of the protocol is best tried

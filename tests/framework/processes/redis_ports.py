@@ -1,7 +1,7 @@
 """Three real nodes with their Redis ports open, and the killing of their leaders.
 
 Clients connect to the first node, which is never killed. A client whose own node dies decides by itself whether to send a write
-again (docs/how-to/applications/redis-failover.md).
+again (docs/how-to/applications/redis-clients.md).
 """
 
 import contextlib

@@ -364,7 +364,10 @@ def test_import_names_the_line_that_is_wrong(old: Cluster, line: str) -> None:
 
 @pytest.mark.long
 def test_a_save_under_load_outlives_the_node_that_it_reads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Transactions on the first and the last key of a shard stay whole; the backup goes into another number of nodes."""
+    """Transactions on the first and the last key of a shard stay whole; the backup goes into another number of nodes.
+
+    This checks the guarantee that a backup never contains a part of a transaction.
+    """
     with filled(tmp_path / "old", 3) as old, client(old) as rc, ThreadPoolExecutor(1) as pool:
         stop, pair = threading.Event(), [ops.incr("a{b}"), ops.incr("z{b}")]
 

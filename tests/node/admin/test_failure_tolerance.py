@@ -63,7 +63,10 @@ def is_ready(node: InProcessNode) -> bool:
 @pytest.mark.slow
 @pytest.mark.parametrize(("full", "cause"), [(1, "node n1 cannot make"), (3, "node n3 cannot receive")])
 def test_follower_whose_snapshots_fail_does_not_count(full: int, cause: str) -> None:
-    """Also between two attempts, the status names the follower and the cause, until a snapshot has arrived."""
+    """Also between two attempts, the status names the follower and the cause, until a snapshot has arrived.
+
+    This checks the guarantee that the failure tolerance counts only replicas that are up to date.
+    """
     nodes = led_by_first()
     leave_behind(nodes, full=full)
     for _ in range(5):

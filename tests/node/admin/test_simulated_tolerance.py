@@ -11,7 +11,10 @@ from tests.simulation.zoo import BUGS
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", LASTING_FAULTS)
 def test_status_claims_a_tolerance_only_without_a_fault(fault: str) -> None:
-    """Each lasting fault costs three nodes their tolerance, and without one they survive the kill."""
+    """Each lasting fault costs three nodes their tolerance, and without one they survive the kill.
+
+    This checks the guarantee that the cluster survives the failures that its status says it tolerates.
+    """
     verdict = run(1, impaired(1, fault))
     assert [] == verdict.problems
     assert f"{'tolerance tested' if fault == 'none' else 'no tolerance claimed'}: {fault}" in verdict.tally

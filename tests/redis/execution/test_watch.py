@@ -34,7 +34,10 @@ def drop_history(servers: RedisServers) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(("is_busy", "reads_at_leader"), [(False, False), (True, False), (True, True)])
 def test_a_change_that_was_undone_aborts(is_busy: bool, reads_at_leader: bool) -> None:
-    """The outcome does not depend on how much is written meanwhile."""
+    """The outcome does not depend on how much is written meanwhile.
+
+    This checks the guarantee that a transaction with WATCH is linearizable.
+    """
     servers = RedisServers()
     if reads_at_leader:
         servers.forward_all_reads()

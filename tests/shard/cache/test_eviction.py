@@ -212,7 +212,10 @@ def test_a_large_value_evicts_as_many_small_ones_as_it_needs() -> None:
 @pytest.mark.slow
 @pytest.mark.interpreted
 def test_writers_cannot_outrun_eviction(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Writes that arrive faster than eviction frees space are delayed, and none is refused."""
+    """Writes that arrive faster than eviction frees space are delayed, and none is refused.
+
+    This checks the guarantee that a namespace stays within its quota.
+    """
     monkeypatch.setattr(evictor, "SLACK_KEYS", 40)
     monkeypatch.setattr(evictor, "VICTIMS_MAX", 10)
     cache = Cache(InProcessCluster(3, entry_commands_max=1), "lru", keys_max=100)

@@ -251,7 +251,10 @@ def test_group_of_one_loses_nothing_to_a_power_cut(inline: bool) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 3])
 def test_power_cut_of_all_nodes_with_torn_sectors_needs_no_operator(count: int) -> None:
-    """Every node keeps a random half of the sectors of its last write. No node takes that for damage, and all go on serving."""
+    """Every node keeps a random half of the sectors of its last write. No node takes that for damage, and all go on serving.
+
+    This checks the guarantee of durability across a power failure of all nodes.
+    """
     nodes = slow(count)
     for round_ in range(5):
         leader, key = nodes.lead(), b"k%d" % round_

@@ -91,7 +91,10 @@ def test_verifying_replica_votes_and_never_campaigns(monkeypatch: pytest.MonkeyP
 
 
 def test_damaged_checkpoint_is_replaced_after_its_verification(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A checkpoint that fails is never opened, and its file stays until a snapshot has taken its place."""
+    """A checkpoint that fails is never opened, and its file stays until a snapshot has taken its place.
+
+    This checks the guarantee that corrupted data is never returned.
+    """
     nodes, _, follower, held = restarted_follower(monkeypatch, damaged=True)
     path = follower.replica().state.data_path
     nodes.hold_snapshots = True

@@ -40,7 +40,10 @@ QUICK_SEED = 1002
 )
 def test_no_schedule_of_faults_breaks_a_promise(seed: int) -> None:
     """Crashes, failing disks, cuts, loss, pauses, jumping clocks, replicas and leaders moved about: no invariant is ever
-    violated, a healed majority commits within its bound, and all converge."""
+    violated, a healed majority commits within its bound, and all converge.
+
+    This checks the guarantees of linearizable reads and of availability.
+    """
     verdict = run(seed)
     assert [] == [str(problem) for problem in verdict.problems], f"replay with: make sim SEED={seed}"
     assert verdict.commands > 0, verdict

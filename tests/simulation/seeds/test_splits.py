@@ -53,7 +53,10 @@ CAUGHT_IN_CI = ("lost_change_not_compared", "open_before_close", "session_write_
     ],
 )
 def test_splits_keep_the_invariants_of_each_feature(seed: int, features: tuple[str, ...]) -> None:
-    """Shards are split under faults that are aimed at the steps of a split, and no invariant is violated."""
+    """Shards are split under faults that are aimed at the steps of a split, and no invariant is violated.
+
+    This checks the guarantee that changes of the cluster lose no writes.
+    """
     assert_passes_with({"split step: closed"}, lambda each: splitting_with(each, *features), first_seed=seed)
 
 

@@ -119,7 +119,10 @@ def test_a_full_table_refuses_new_keys_and_leaves_room_for_other_users() -> None
 
 @pytest.mark.slow
 def test_keys_last_for_their_ttl_whenever_a_replica_restarts() -> None:
-    """Two replicas get random keys with different TTLs. One restarts often, and both store the same records."""
+    """Two replicas get random keys with different TTLs. One restarts often, and both store the same records.
+
+    The guarantee that a retry is applied once depends on these idempotency keys.
+    """
     random, shard, restarting, now_ms = Random(1), Shard(), Shard(), 1000
     applied: dict[int, tuple[int, int, int]] = {}
     for step in range(1200):

@@ -337,7 +337,10 @@ def test_follower_drops_the_entries_of_removed_keys_when_they_are_due() -> None:
 
 @pytest.mark.parametrize(("harm", "needs_scrub"), [("flipped", False), ("lost", False), ("outdated", True)])
 def test_damaged_segment_only_delays_removal(harm: str, needs_scrub: bool) -> None:
-    """The state still loads and verifies, no live key is removed, and every expired one is."""
+    """The state still loads and verifies, no live key is removed, and every expired one is.
+
+    This checks the guarantee that no key expires early.
+    """
     shard = storing()
     shard.run(Put(b"ke?", b"", ttl_ms=DAY_MS))
     shard.machine.flush()

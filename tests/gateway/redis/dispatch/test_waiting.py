@@ -52,7 +52,10 @@ def test_commands_outlive_a_minute_without_a_majority() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("command", ["INCR n", "HSET h f 1", "GET n", "DBSIZE"])
 def test_at_the_deadline_the_connection_is_closed_without_a_reply(command: str) -> None:
-    """The commands behind the overdue one never run."""
+    """The commands behind the overdue one never run.
+
+    This checks the guarantee that an unknown outcome is never reported as a failure.
+    """
     servers = RedisServers(settings=SHORT)
     wire = servers.connect(servers.nodes.lead())
     wire.pipeline("SET n 1", "HSET h f 0")

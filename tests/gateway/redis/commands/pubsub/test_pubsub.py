@@ -54,7 +54,10 @@ def test_a_count_without_a_node_that_keeps_its_subscribers_is_an_error() -> None
 @pytest.mark.slow
 @pytest.mark.parametrize("lease_servers_restart", [False, True])
 def test_a_node_is_left_out_only_after_it_has_disconnected_its_subscribers(lease_servers_restart: bool) -> None:
-    """No command fails at the other nodes, and later ones do not wait."""
+    """No command fails at the other nodes, and later ones do not wait.
+
+    This checks the guarantee that a subscriber that misses a message is disconnected.
+    """
     servers = RedisServers()
     away, *others = servers.nodes
     holder = servers.connect(away)
