@@ -6,7 +6,6 @@ settings, sample file     their declarations in `raftcache/config/settings.py` a
 metrics and events        their tables in `raftcache/telemetry/names.py`
 alerts and dashboard      the same tables, by `deploy/monitoring/`
 figures                   one committed benchmark run (`benchmarks/report/published.py`)
-table of faults           the committed campaigns (`jepsen-style/results/`)
 """
 
 import ast
@@ -21,13 +20,12 @@ from types import FunctionType
 
 TOP = Path(__file__).resolve().parents[1]
 # Run as a program this directory is on the path, and not the repository with `benchmarks` and `raftcache`.
-sys.path[:0] = [str(TOP), str(TOP / "jepsen-style")]
+sys.path[:0] = [str(TOP)]
 
 import raftcache  # noqa: E402
 from benchmarks.report import published  # noqa: E402
 from deploy.monitoring.alerts import ALERTS, rules  # noqa: E402
 from deploy.monitoring.dashboard import dashboard  # noqa: E402
-from faults.campaigns import results  # noqa: E402
 from raftcache.catalog.settings import PUBLIC_SETTINGS, defaults_as_text  # noqa: E402
 from raftcache.config.load import public_fields  # noqa: E402
 from raftcache.config.settings import setting_of  # noqa: E402
@@ -67,7 +65,6 @@ def pages() -> dict[Path, str]:
         TOP / "deploy/helm/raftcache/files/alerts.yaml": rules(),
         TOP / "deploy/monitoring/dashboard.json": dashboard(),
         **published.pages(),
-        **results.pages(),
     }
 
 
@@ -86,7 +83,7 @@ def python_reference() -> str:
     classes = [each for each in exported if isinstance(each, type)]
     records = [each for each in classes if dataclasses.is_dataclass(each) and each is not raftcache.Condition]
     errors = [each for each in classes if issubclass(each, RaftCacheError)]
-    alike = (raftcache.AsyncClient, raftcache.Pipeline, raftcache.AsyncPipeline, raftcache.AsyncWatch)
+    alike = (raftcache.AsyncClient, raftcache.Pipeline, raftcache.AsyncPipeline, raftcache.Watch, raftcache.AsyncWatch)
     modules = {"ops": raftcache.ops, "when": raftcache.when}
     parts = [
         "# Python reference\n\nThis page describes the classes, functions and errors of the `raftcache` package. For an "
