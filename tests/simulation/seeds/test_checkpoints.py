@@ -31,7 +31,7 @@ def test_checkpoints_survive_crashes_and_damaged_states_are_replaced() -> None:
         ("directory_not_synced_at_start", "retained pages", 9),
         ("refusal_not_stored", "refused state", 2),
         ("snapshot_never_releases", "retained bytes", 2),
-        ("log_not_offered", "liveness", 27),
+        ("log_not_offered", "liveness", 33),
     ],
 )
 def test_a_broken_checkpoint_is_caught(bug: str, invariant: str, first_seed: int) -> None:

@@ -101,7 +101,7 @@ def test_records_that_are_damaged_on_all_replicas_are_repaired() -> None:
 def test_a_repair_that_takes_another_version_of_its_record_is_caught() -> None:
     """The first world whose replicas diverge with such a repair passes with the real one."""
     plan = assert_caught(
-        "any_version_repairs", lambda seed: targeted(seed, "flipped records"), by="state hashes", first_seed=7
+        "any_version_repairs", lambda seed: targeted(seed, "flipped records"), by="state hashes", first_seed=11
     )
     assert [] == [str(each) for each in run(plan.seed, plan).problems]
 

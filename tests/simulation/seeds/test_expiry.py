@@ -44,21 +44,23 @@ def test_every_key_is_removed_although_the_expiry_index_is_damaged() -> None:
 @pytest.mark.slow
 @pytest.mark.interpreted
 @pytest.mark.parametrize(
-    "bug",
+    ("bug", "first_seed"),
     [
-        "renewed_entry_dropped",
-        "expiry_segment_not_verified",
-        "expiry_segments_not_counted",
-        "scrub_ignores_expiry_index",
+        ("renewed_entry_dropped", 1),
+        ("expiry_segment_not_verified", 2),
+        ("expiry_segments_not_counted", 3),
+        ("scrub_ignores_expiry_index", 9),
     ],
 )
-def test_broken_expiry_index_is_caught(bug: str) -> None:
+def test_broken_expiry_index_is_caught(bug: str, first_seed: int) -> None:
     """Each of these builds leaves expired keys behind."""
-    assert_caught(bug, lambda seed: targeted(seed, "expiry index"), by="convergence")
+    assert_caught(bug, lambda seed: targeted(seed, "expiry index"), by="convergence", first_seed=first_seed)
 
 
 @pytest.mark.slow
 @pytest.mark.interpreted
 def test_a_loaded_state_without_an_expiry_index_is_caught() -> None:
     """Even a follower must know its keys with a TTL, because it may become the leader."""
-    assert_caught("expiry_index_not_rebuilt", lambda seed: targeted(seed, "expiry index"), by="expiry index")
+    assert_caught(
+        "expiry_index_not_rebuilt", lambda seed: targeted(seed, "expiry index"), by="expiry index", first_seed=14
+    )

@@ -17,13 +17,13 @@ def test_no_lease_ends_early_and_a_lock_has_one_holder() -> None:
 @pytest.mark.slow
 @pytest.mark.interpreted
 @pytest.mark.parametrize(
-    ("bug", "feature", "invariant"),
+    ("bug", "feature", "invariant", "first_seed"),
     [
-        ("keep_alive_not_stored", "lease", "lease ended early"),
-        ("newest_claim_holds", "lock", "two holders"),
-        ("fence_not_raised", "lock", "fence passed"),
+        ("keep_alive_not_stored", "lease", "lease ended early", 1),
+        ("newest_claim_holds", "lock", "two holders", 1),
+        ("fence_not_raised", "lock", "fence passed", 9),
     ],
 )
-def test_broken_leases_are_caught(bug: str, feature: str, invariant: str) -> None:
+def test_broken_leases_are_caught(bug: str, feature: str, invariant: str, first_seed: int) -> None:
     """Each deliberate bug in leases or locks violates the expected invariant."""
-    assert_caught(bug, lambda seed: plan_with(seed, feature), by=invariant)
+    assert_caught(bug, lambda seed: plan_with(seed, feature), by=invariant, first_seed=first_seed)

@@ -42,14 +42,14 @@ def test_a_database_keeps_its_keys_when_its_name_moves(plan: str, events: list[s
 @pytest.mark.slow
 @pytest.mark.interpreted
 @pytest.mark.parametrize(
-    ("bug", "plan", "invariant"),
+    ("bug", "plan", "invariant", "first_seed"),
     [
-        ("renamed_namespace_served", "conversions", "namespace: lost"),
-        ("converted_despite_writes", "conversions", "namespace: lost"),
-        ("backup_spans_conversion", "conversions and backups", "namespace: lost"),
-        ("namespaces_need_one_link", "broken link", "namespace: outage"),
+        ("renamed_namespace_served", "conversions", "namespace: lost", 1),
+        ("converted_despite_writes", "conversions", "namespace: lost", 1),
+        ("backup_spans_conversion", "conversions and backups", "namespace: lost", 25),
+        ("namespaces_need_one_link", "broken link", "namespace: outage", 6),
     ],
 )
-def test_an_outdated_mapping_is_caught(bug: str, plan: str, invariant: str) -> None:
-    """Each of these builds behaves as release 0.4.0 did."""
-    assert_caught(bug, lambda seed: targeted(seed, plan), by=invariant)
+def test_an_outdated_mapping_is_caught(bug: str, plan: str, invariant: str, first_seed: int) -> None:
+    """Each of these builds misses a change of a namespace, or a write during its conversion."""
+    assert_caught(bug, lambda seed: targeted(seed, plan), by=invariant, first_seed=first_seed)
