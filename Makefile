@@ -54,13 +54,12 @@ demo: native-tree ## Start three nodes, kill them under load, and check every ac
 test: setup $(NODE_MODULES)/.installed ## Run the quick tests, which cover every feature (under five minutes).
 	HYPOTHESIS_PROFILE=$${HYPOTHESIS_PROFILE:-quick} $(BIN)/python $(PYTEST) -rfE -m "not slow and not long" $(WITHOUT_CONVENTIONS) $(PYTEST_ARGS)
 
-# The compiler uses only one core for its first minutes, so the static checks run beside it. The tests that start processes
-# leave a core idle too, so the slow tests of the interpreted build run beside them.
-check: setup redis ## Run everything that CI runs (half an hour).
-	@$(MAKE) --jobs=2 --output-sync=target native lint types contracts conventions proto-drift proto-breaking site
+# The compiler uses only one core for its first minutes, so the second Python and the static checks run beside it. The tests
+# that start processes leave a core idle too, so the slow tests of the interpreted build run beside them.
+check: setup redis ## Run everything that CI runs (40 minutes on two cores).
+	@$(MAKE) --jobs=2 --output-sync=target native other-python lint types contracts conventions proto-drift proto-breaking site
 	@$(MAKE) test
 	@$(MAKE) --jobs=2 --output-sync=target test-native test-interpreted
-	@$(MAKE) other-python
 
 setup: $(STAMP) ## Create .venv and install the project. The other targets do this first.
 	@:
@@ -378,7 +377,7 @@ soak: native-tree ## Check that memory and latency stay flat under a long load (
 ##@ Build and maintain
 
 # MYPYC_OPT_LEVEL=1 make native       builds a quarter faster, and the result runs a little slower
-native: $(NATIVE_TREE)/.built ## Compile the data path into a wheel in dist/ (five minutes).
+native: $(NATIVE_TREE)/.built ## Compile the data path into a wheel in dist/ (ten minutes on two cores).
 	@:
 
 $(NATIVE_TREE)/.built: $(STAMP) $(wildcard deploy/*.py) $(shell find raftcache -name '*.py')

@@ -12,7 +12,7 @@ if ! echo '#include <Python.h>' | ${CC:-gcc} -E "-I$headers" - >/dev/null; then
     exit 1
 fi
 
-echo "native: compiling takes about five minutes of CPU time, on all cores"
+echo "native: compiling takes 7 to 20 minutes of CPU time, on all cores"
 rm -rf "$tree"
 mkdir -p "$tree" dist
 scripts/copy_tree.sh "$tree"

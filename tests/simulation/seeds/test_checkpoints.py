@@ -18,7 +18,7 @@ def test_checkpoints_survive_crashes_and_damaged_states_are_replaced() -> None:
     assert_passes_with({*steps, "state_compacted"}, checkpointing, first_seed=8, seeds_min=2)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.interpreted
 @pytest.mark.parametrize(
     ("bug", "invariant", "first_seed"),

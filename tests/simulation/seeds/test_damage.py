@@ -55,7 +55,7 @@ def test_damage_without_a_witness_is_not_survived() -> None:
     assert violates("forgotten", "unwitnessed", 29)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.interpreted
 @pytest.mark.parametrize(
     ("bug", "budget", "invariant", "first_seed"),
@@ -97,7 +97,7 @@ def test_records_that_are_damaged_on_all_replicas_are_repaired() -> None:
 
 
 @pytest.mark.interpreted
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_repair_that_takes_another_version_of_its_record_is_caught() -> None:
     """The first world whose replicas diverge with such a repair passes with the real one."""
     plan = assert_caught(

@@ -36,7 +36,7 @@ def test_runaway_eviction_is_caught() -> None:
     )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.interpreted
 @pytest.mark.parametrize(
     ("bug", "invariant"),

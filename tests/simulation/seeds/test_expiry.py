@@ -13,7 +13,7 @@ def test_nothing_expires_early_and_nothing_comes_back() -> None:
     assert_passes_with({"expired keys missed": 21}, lambda seed: plan_with(seed, "ttl"), seeds_min=4)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.interpreted
 @pytest.mark.parametrize(
     ("bug", "invariant"),
@@ -41,7 +41,7 @@ def test_every_key_is_removed_although_the_expiry_index_is_damaged() -> None:
     assert_passes_with(events, lambda seed: targeted(seed, "expiry index"))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.interpreted
 @pytest.mark.parametrize(
     ("bug", "first_seed"),
@@ -57,7 +57,7 @@ def test_broken_expiry_index_is_caught(bug: str, first_seed: int) -> None:
     assert_caught(bug, lambda seed: targeted(seed, "expiry index"), by="convergence", first_seed=first_seed)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.interpreted
 def test_a_loaded_state_without_an_expiry_index_is_caught() -> None:
     """Even a follower must know its keys with a TTL, because it may become the leader."""

@@ -42,7 +42,7 @@ def test_waiting_for_pages_keeps_order_and_linearizability() -> None:
     )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.interpreted
 @pytest.mark.parametrize(
     ("bug", "invariant"),

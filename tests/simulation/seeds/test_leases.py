@@ -14,7 +14,7 @@ def test_no_lease_ends_early_and_a_lock_has_one_holder() -> None:
     )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.interpreted
 @pytest.mark.parametrize(
     ("bug", "feature", "invariant", "first_seed"),

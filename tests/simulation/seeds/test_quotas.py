@@ -39,7 +39,7 @@ def test_a_database_keeps_its_keys_when_its_name_moves(plan: str, events: list[s
     assert_passes_with(events, lambda seed: targeted(seed, plan))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.interpreted
 @pytest.mark.parametrize(
     ("bug", "plan", "invariant", "first_seed"),

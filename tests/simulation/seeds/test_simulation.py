@@ -133,7 +133,7 @@ def test_a_broken_build_is_caught(name: str) -> None:
     pytest.fail(f"{name} survived")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.interpreted
 @pytest.mark.parametrize("name", ["lease_by_an_old_clock", "promise_ignored", "direct_read_by_expired_lease"])
 def test_a_broken_read_lease_is_caught(name: str) -> None:
@@ -142,7 +142,7 @@ def test_a_broken_read_lease_is_caught(name: str) -> None:
     assert [] == run(plan.seed, plan).problems
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.interpreted
 def test_a_copy_that_is_taken_for_the_node_is_caught() -> None:
     """Seeds that copy data directories catch a build that admits a process on such a copy."""
@@ -182,7 +182,7 @@ def test_a_write_with_a_key_is_applied_once(plan: str, event: str) -> None:
     assert_passes_with({f"idempotency: {event}": 5, "idempotency: repeats": 5}, SPECIAL_PLANS[plan])
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.interpreted
 @pytest.mark.parametrize(
     "bug", ["idempotency_key_not_looked_up", "full_table_forgets_keys", "idempotency_keys_not_copied"]

@@ -12,7 +12,7 @@ def test_a_watcher_misses_nothing() -> None:
     assert_passes_with({"watch responses": 101}, lambda seed: plan_with(seed, "watch"), seeds_min=3)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.interpreted
 @pytest.mark.parametrize(
     ("bug", "invariant"),
