@@ -200,7 +200,7 @@ OTHER_PYTHON_TESTS := tests/statemachine tests/transport tests/gateway/grpc test
 	tests/simulation/seeds/test_simulation.py tests/client/caching/test_cache_keys.py tests/cli/dev/test_dev.py
 
 other-python: setup ## Run a part of the quick tests on a second supported Python.
-	@scripts/on_other_python.sh $(BIN)/python test PYTEST_ARGS='$(OTHER_PYTHON_TESTS)'
+	+@scripts/on_other_python.sh $(BIN)/python test PYTEST_ARGS='$(OTHER_PYTHON_TESTS)'
 
 conformance: setup $(NODE_MODULES)/.installed ## Test both gRPC servers with several client libraries.
 	$(BIN)/python -m pytest -q $(PYTEST_ARGS) \
