@@ -185,7 +185,9 @@ def test_nodes_of_an_earlier_commit_are_upgraded_and_go_back(cluster: Cluster, o
 def test_a_scan_alternates_between_the_releases_and_outlasts_the_upgrade(
     cluster: Cluster, older_tree: Path, kind: str
 ) -> None:
-    """Each call goes to another node. The last calls come after the feature level is raised."""
+    """Each call goes to another node, and the last ones come after the feature level is raised. No key is missed, but the
+    scan starts over if the node that issued its cursor restarts.
+    """
     for node in cluster.nodes:
         node.release, node.settings["redis.database_kind"] = older_tree, kind
     cluster.start()
@@ -209,8 +211,10 @@ def test_a_scan_alternates_between_the_releases_and_outlasts_the_upgrade(
         _lead_all_shards(cluster, node)
         scan_until(1000 * number)
     cluster.admin(cluster.nodes[0]).RaiseFeatureLevel(admin_pb2.RaiseFeatureLevelRequest(), timeout=60)
+    since_restarts = len(found)
     scan_until(2 * len(keys))
-    assert (0, keys) == (cursor, sorted(found))
+    assert (0, keys) == (cursor, sorted(set(found)))
+    assert len(found[since_restarts:]) == len(set(found[since_restarts:]))
 
 
 def test_this_release_can_be_the_older_side_of_an_upgrade(cluster: Cluster) -> None:
