@@ -251,6 +251,7 @@ def test_every_test_that_a_document_names_exists() -> None:
     """A renamed test leaves no stale name behind in a document."""
     documents = [*TOP.glob("docs/**/*.md"), *TOP.glob("tests/**/README.md"), TOP / "jepsen-style" / "README.md"]
     named = {name for path in documents for span in spans(path) for name in re.findall(r"(?:^|::)(test_\w+)$", span)}
+    assert named, "the pattern no longer finds the names"
     assert set() == named - defined_tests()
 
 
