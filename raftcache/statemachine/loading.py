@@ -128,7 +128,9 @@ class LoadPlanner:
         return page_record_key(page_prefix(slot_in(self.namespace, owner), new_id), number)
 
     def _new_id(self, saved_id: bytes, key: bytes) -> bytes:
-        """The id depends on the target namespace, so that a restore cannot touch the pages of another namespace."""
+        """Returns the id under which a restored collection stores its pages. The id depends on the target namespace, so
+        a restore cannot overwrite the pages of another namespace.
+        """
         return blake2b(b"%d %d " % (self.cluster, self.namespace) + saved_id + key, digest_size=ID_BYTES).digest()
 
 
