@@ -22,6 +22,7 @@ from hypothesis.internal.conjecture import providers
 
 from raftcache.client.model.credentials import SECRET_VARIABLES
 from raftcache.version import BUILD
+from tests.framework.documents import reader  # noqa: F401 - fixture
 from tests.framework.processes.real_redis import redis, redis_cli, valkey  # noqa: F401 - fixtures
 from tests.framework.processes.releases import NEXT_LEVEL
 from tests.framework.skips import summarize_skips

@@ -4,7 +4,6 @@ import json
 import re
 import shutil
 import subprocess
-from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
@@ -17,14 +16,6 @@ from tests.framework.processes.programs import ruby_grpc_plugin
 from tests.framework.sources import TOP
 
 PAGE = TOP / "docs/how-to/applications/other-languages.md"
-
-
-@pytest.fixture
-def reader(tmp_path: Path) -> Iterator[Reader]:
-    """In an empty directory."""
-    reader = Reader(tmp_path)
-    yield reader
-    reader.leave()
 
 
 @pytest.mark.slow

@@ -5,6 +5,7 @@ import re
 import signal
 import subprocess
 import sys
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -78,3 +79,11 @@ class Reader:
         for session in self._sessions:
             with suppress(ProcessLookupError):
                 os.killpg(session, signal.SIGKILL)
+
+
+@pytest.fixture
+def reader(tmp_path: Path) -> Iterator[Reader]:
+    """A reader who starts in an empty directory."""
+    reader = Reader(tmp_path)
+    yield reader
+    reader.leave()

@@ -7,7 +7,6 @@ A guide for real hosts cannot run here. Its *exercise*, a script in `exercises/`
 """
 
 import re
-from collections.abc import Iterator
 from itertools import groupby
 from pathlib import Path
 
@@ -55,14 +54,6 @@ NEED_A_CLUSTER = {
 """The guides that assume a running cluster."""
 ETCD_EXPORT = '{"kvs": [{"key": "L2FwcC9jb2xvcg==", "value": "Ymx1ZQ=="}, {"key": "L2VtcHR5"}]}'
 """What `etcdctl get --write-out json` prints for `/app/color`, which is `blue`, and for a key with an empty value."""
-
-
-@pytest.fixture
-def reader(tmp_path: Path) -> Iterator[Reader]:
-    """In an empty directory."""
-    reader = Reader(tmp_path)
-    yield reader
-    reader.leave()
 
 
 @pytest.mark.parametrize("page", PAGES)
