@@ -18,10 +18,7 @@
 - `doctor`: health checks and support bundles.
 - `server`: commands that run or inspect one node, such as `serve` and `debug verify`.
 - `dev`: a development cluster on this machine.
-- `losses`: says how much data or failure tolerance a change would cost.
 - `terminal`: tables, colour, line width and redrawing.
-- `signals`: lets Ctrl-C and SIGTERM end a command cleanly.
-- `toolkit`: what all commands share: options, connections, output and exit codes.
 
 Rules of this package:
 - Results go to standard output; progress, notes and errors go to standard error. The exit code tells a script what it

@@ -18,15 +18,15 @@ import click
 from raftcache.admin.v1 import auth_pb2
 from raftcache.auth.hashing import LOGIN_DESCRIPTION, new_token
 from raftcache.cli.terminal import table
-from raftcache.cli.toolkit.admin_client import AdminClient
-from raftcache.cli.toolkit.exits import CliError, ExitCode
-from raftcache.cli.toolkit.options import TIMEOUT, connection_options, duration, parse_seconds
-from raftcache.cli.toolkit.output import Document, format_timestamp, note, output_option, show
-from raftcache.cli.toolkit.profiles import Profile, Profiles, load_profiles, profiles_path, save_profiles
-from raftcache.cli.toolkit.target import Target, find_target, has_terminal, saved_credentials, with_typed_password
 from raftcache.client.model.credentials import Secret
 from raftcache.client.model.options import Tls
 from raftcache.errors import RaftCacheError, Unauthenticated
+from raftcache.toolkit.admin_client import AdminClient
+from raftcache.toolkit.exits import CliError, ExitCode
+from raftcache.toolkit.options import TIMEOUT, connection_options, duration, parse_seconds
+from raftcache.toolkit.output import Document, format_timestamp, note, output_option, show
+from raftcache.toolkit.profiles import Profile, Profiles, load_profiles, profiles_path, save_profiles
+from raftcache.toolkit.target import Target, find_target, has_terminal, saved_credentials, with_typed_password
 
 DEFAULT_PROFILE = "default"
 """The name of the first profile, unless the user chooses one."""

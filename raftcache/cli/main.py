@@ -20,12 +20,12 @@ import click
 
 from raftcache.cli.suggestions import find_command, suggestion, with_option_synonym
 from raftcache.cli.terminal import colour_choice
-from raftcache.cli.toolkit.empty_values import reject_empty_values
-from raftcache.cli.toolkit.exits import CliError, ExitCode
-from raftcache.cli.toolkit.failures import to_cli_error
-from raftcache.cli.toolkit.options import SHARED_FLAGS, SHARED_OPTIONS
-from raftcache.cli.toolkit.output import output_is_unicode
 from raftcache.errors import RaftCacheError
+from raftcache.toolkit.empty_values import reject_empty_values
+from raftcache.toolkit.exits import CliError, ExitCode
+from raftcache.toolkit.failures import to_cli_error
+from raftcache.toolkit.options import SHARED_FLAGS, SHARED_OPTIONS
+from raftcache.toolkit.output import output_is_unicode
 from raftcache.version import BUILD, VERSION
 
 if TYPE_CHECKING:
@@ -48,8 +48,8 @@ COMMANDS: dict[str, dict[str, tuple[str, str]]] = {
         "txn": ("data.transaction:txn", "Run a transaction: compare, then write, atomically."),
         "lease": ("data.lease:lease", "Grant, renew and revoke leases."),
         "lock": ("data.lock:lock", "Run a program under a lock, or show who holds the lock."),
-        "export": ("transfer.export_import:export", "Write keys as JSON lines or to Redis."),
-        "import": ("transfer.export_import:import_keys", "Read keys from JSON lines, an RDB file or Redis."),
+        "export": ("transfer:export", "Write keys as JSON lines or to Redis."),
+        "import": ("transfer:import_keys", "Read keys from JSON lines, an RDB file or Redis."),
     },
     "Cluster": {
         "init": ("cluster.init:init", "Create a cluster from new nodes."),
@@ -222,7 +222,7 @@ def _applicable_options(shared: list[list[str]], path: list[str], command: click
 
 
 def _is_in_shell() -> bool:
-    from raftcache.cli.toolkit import connect
+    from raftcache.toolkit import connect
 
     return connect.shell_clients is not None
 

@@ -22,13 +22,13 @@ from typing import BinaryIO
 import click
 
 from raftcache.cli.shell_words import split_words
-from raftcache.cli.toolkit import connect
-from raftcache.cli.toolkit import target as targets
-from raftcache.cli.toolkit.dev_state import state_directory
-from raftcache.cli.toolkit.exits import ExitCode
-from raftcache.cli.toolkit.options import Target, keys_options
-from raftcache.cli.toolkit.output import note, output_option
 from raftcache.formats.text import decode_lines
+from raftcache.toolkit import connect
+from raftcache.toolkit import target as targets
+from raftcache.toolkit.dev_state import state_directory
+from raftcache.toolkit.exits import ExitCode
+from raftcache.toolkit.options import Target, keys_options
+from raftcache.toolkit.output import note, output_option
 
 PROMPT = "raftcache> "
 HISTORY_LINES_MAX = 1_000

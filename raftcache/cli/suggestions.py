@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 import click
 
-from raftcache.cli.toolkit.options import SHARED_OPTIONS
+from raftcache.toolkit.options import SHARED_OPTIONS
 
 SYNONYMS: dict[str, tuple[str, ...]] = {
     "get": ("read", "mget", "getset", "getdel", "getex", "fetch", "show", "exists"),

@@ -6,13 +6,13 @@ import click
 import pytest
 
 from raftcache.catalog.settings import DEFAULTS, SETTINGS, with_changed_setting
-from raftcache.cli.toolkit.exits import ExitCode
-from raftcache.cli.toolkit.options import duration
-from raftcache.cli.toolkit.ttl_options import parse_ttl
 from raftcache.client.model.options import from_environment
 from raftcache.config.load import load
 from raftcache.errors import InvalidRequest
 from raftcache.gateway.redis.state.databases import EVICTIONS
+from raftcache.toolkit.exits import ExitCode
+from raftcache.toolkit.options import duration
+from raftcache.toolkit.ttl_options import parse_ttl
 from tests.framework.cli.command_tree import ALL
 from tests.framework.cli.fake_admin import FakeAdmin
 from tests.framework.cli.shell import Run

@@ -9,11 +9,11 @@ import pytest
 
 from raftcache import AsyncClient, Client, PermissionDenied, Unauthenticated, cached, ops
 from raftcache.admin.v1 import admin_pb2, auth_pb2
-from raftcache.cli.toolkit.admin_client import AdminClient
-from raftcache.cli.toolkit.exits import ExitCode
-from raftcache.cli.toolkit.profiles import load_profiles, profiles_path
-from raftcache.cli.toolkit.target import Target
 from raftcache.client.model.credentials import Credentials
+from raftcache.toolkit.admin_client import AdminClient
+from raftcache.toolkit.exits import ExitCode
+from raftcache.toolkit.profiles import load_profiles, profiles_path
+from raftcache.toolkit.target import Target
 from tests.framework.cli.shell import Run
 from tests.framework.client.shared_cluster import TIMEOUT_SECONDS
 from tests.framework.processes.cluster import Node, running

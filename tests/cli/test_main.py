@@ -12,9 +12,9 @@ import pytest
 
 from raftcache.cli import main
 from raftcache.cli.main import COMMANDS
-from raftcache.cli.toolkit.exits import ExitCode
-from raftcache.cli.toolkit.options import SHARED_OPTIONS, target_options
 from raftcache.errors import error_classes
+from raftcache.toolkit.exits import ExitCode
+from raftcache.toolkit.options import SHARED_OPTIONS, target_options
 from raftcache.version import BUILD, VERSION
 from tests.framework.cli.command_tree import ALL
 from tests.framework.cli.fake_admin import FakeAdmin
@@ -157,7 +157,7 @@ def test_a_closed_pipe_ends_the_command_silently() -> None:
 @pytest.mark.parametrize("command", ["status", "get k", "put k v"])
 def test_no_cluster_anywhere_says_how_to_get_one(command: str, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     """If no cluster was named and none runs, the command exits with code 4 at once and suggests two remedies."""
-    monkeypatch.setattr("raftcache.cli.toolkit.endpoints.DEFAULT_ENDPOINT", "127.0.0.1:9")
+    monkeypatch.setattr("raftcache.toolkit.endpoints.DEFAULT_ENDPOINT", "127.0.0.1:9")
     monkeypatch.setattr("raftcache.client.sync_driver.SyncDriver.run", None)
     result = run(*command.split())
     assert ExitCode.UNAVAILABLE == result.exit_code
@@ -211,7 +211,7 @@ def test_every_command_is_documented() -> None:
 
 def test_every_error_has_an_exit_code_and_an_unknown_outcome_its_own() -> None:
     """A write whose error is not definite must never look like one that certainly failed."""
-    from raftcache.cli.toolkit.failures import exit_code_of
+    from raftcache.toolkit.failures import exit_code_of
 
     for cls in error_classes().values():
         error = cls.__new__(cls)

@@ -8,9 +8,9 @@ import pytest
 from raftcache.admin.v1 import admin_pb2, auth_pb2
 from raftcache.auth.table import AuthTable
 from raftcache.cli.backup import loader
-from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.errors import NotInCluster, Unauthenticated
 from raftcache.storage.backup.archive import BackupArchive
+from raftcache.toolkit.admin_client import AdminClient
 from tests.framework.cli.fake_admin import FakeAdmin
 from tests.framework.cli.in_process_admin import serve_admin_calls
 from tests.framework.cli.shell import Run

@@ -9,9 +9,9 @@ import click
 import pytest
 
 from raftcache.cli import shell
-from raftcache.cli.toolkit import connect, target
-from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.client.model.results import Entry
+from raftcache.toolkit import connect, target
+from raftcache.toolkit.exits import ExitCode
 from tests.framework.cli.fake_admin import CLUSTER, FakeAdmin
 from tests.framework.cli.shell import Run
 
@@ -111,7 +111,7 @@ def test_commands_options_and_keys_are_completed(run: Run, monkeypatch: pytest.M
 def test_without_a_cluster_keys_are_not_completed(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     """Without a cluster, key completion offers nothing and prints no error."""
     del run
-    monkeypatch.setattr("raftcache.cli.toolkit.endpoints.DEFAULT_ENDPOINT", "127.0.0.1:9")
+    monkeypatch.setattr("raftcache.toolkit.endpoints.DEFAULT_ENDPOINT", "127.0.0.1:9")
     assert [] == shell.completions("get ", "a", [])
     assert sys.stdin is not None
 

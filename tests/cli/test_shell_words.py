@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from raftcache.cli import shell
 from raftcache.cli.shell_words import split_words
-from raftcache.cli.toolkit.exits import ExitCode
+from raftcache.toolkit.exits import ExitCode
 from tests.framework.cli.fake_admin import FakeAdmin
 from tests.framework.cli.shell import Run
 

@@ -3,7 +3,7 @@
 import pytest
 
 from raftcache.cli.suggestions import SYNONYMS
-from raftcache.cli.toolkit.exits import ExitCode
+from raftcache.toolkit.exits import ExitCode
 from tests.framework.cli.shell import Run
 
 

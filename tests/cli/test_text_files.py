@@ -7,19 +7,19 @@ from pathlib import Path
 
 import pytest
 
-from raftcache.cli.toolkit.exits import CliError
-from raftcache.cli.toolkit.new_password import read_secret
-from raftcache.cli.toolkit.profiles import load_profiles, profiles_path
-from raftcache.cli.transfer.export_import import _parse_lines
 from raftcache.client.model.credentials import credentials_from_environment
 from raftcache.client.model.options import Tls
 from raftcache.client.transport.http2.tls import client_context
 from raftcache.config.load import load
 from raftcache.errors import ConfigError
+from raftcache.migration.file_import import _parse_lines
 from raftcache.net.tls import TlsFiles, load_client_port_tls, load_peer_tls
 from raftcache.server.system.dev_ca import create_authority, issue_node
 from raftcache.server.system.node_secrets import read_bootstrap_token
 from raftcache.storage.backup.keys import BackupKeyFile, generate_key, new_key
+from raftcache.toolkit.exits import CliError
+from raftcache.toolkit.new_password import read_secret
+from raftcache.toolkit.profiles import load_profiles, profiles_path
 from tests.framework.cli.shell import Run
 
 

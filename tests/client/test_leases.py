@@ -16,7 +16,7 @@ from click.testing import CliRunner, Result
 
 from raftcache import AsyncClient, Client, CrossSlot, Fenced, InvalidRequest, LeaseExpired, LockHeld, LockLost, ops
 from raftcache.cli.main import main
-from raftcache.cli.toolkit.exits import ExitCode
+from raftcache.toolkit.exits import ExitCode
 from tests.framework.client.shared_cluster import TIMEOUT_SECONDS
 from tests.framework.processes.cluster import Cluster
 

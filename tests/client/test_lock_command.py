@@ -11,8 +11,8 @@ from contextlib import ExitStack
 import pytest
 
 from raftcache import Client
-from raftcache.cli.toolkit.exits import ExitCode
-from raftcache.cli.toolkit.pids import identity_of
+from raftcache.toolkit.exits import ExitCode
+from raftcache.toolkit.pids import identity_of
 from tests.framework.processes.cluster import Cluster, wait_until
 
 pytestmark = pytest.mark.slow

@@ -8,8 +8,8 @@ from click.testing import CliRunner, Result
 
 from raftcache import AmbiguousResult, AsyncClient, Client, CrossSlot, cached, ops
 from raftcache.cli import main
-from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.client.flows import calls
+from raftcache.toolkit.exits import ExitCode
 from tests.framework.client.shared_cluster import TIMEOUT_SECONDS
 from tests.framework.processes.cluster import Cluster
 

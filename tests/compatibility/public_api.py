@@ -11,11 +11,11 @@ import click
 
 import raftcache
 from raftcache.catalog.settings import DEFAULTS, SETTINGS
-from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.client.caching.decorator import CachedFunction, CacheInfo
 from raftcache.config.load import public_fields
 from raftcache.config.settings import setting_of
 from raftcache.node.admin.findings import NOTICES, PROBLEMS
+from raftcache.toolkit.exits import ExitCode
 from tests.compatibility.baselines import Baseline
 from tests.framework.cli.command_tree import ALL
 

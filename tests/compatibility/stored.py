@@ -14,8 +14,6 @@ import pytest
 
 from raftcache import Cache, Client, Fenced, Guard, LeaseExpired, QuotaExceeded, ops, when
 from raftcache.admin.v1 import admin_pb2
-from raftcache.cli.toolkit.admin_client import AdminClient
-from raftcache.cli.toolkit.target import Target
 from raftcache.raft.messages import EntryKind, LogEntry
 from raftcache.server.offline.verify import survey_log
 from raftcache.statemachine.codec import PutRun, decode_batch
@@ -25,6 +23,8 @@ from raftcache.statemachine.operations import TAG_BY_OPERATION, Evict, PutMany
 from raftcache.statemachine.tables.meta import ShardPhase
 from raftcache.storage.fs.disk import OsDisk
 from raftcache.storage.state.manifest import CheckpointManifest, read_manifest
+from raftcache.toolkit.admin_client import AdminClient
+from raftcache.toolkit.target import Target
 from tests.compatibility import baselines, sample_data
 from tests.compatibility.baselines import Baseline
 from tests.compatibility.sample_data import LASTING, run

@@ -22,9 +22,9 @@ import pytest
 import raftcache
 from faults.system.disks import DiskFailed, Loop
 from raftcache import ops
-from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.client.model.options import DEFAULT_TIMEOUT_SECONDS
 from raftcache.formats import feature_level
+from raftcache.toolkit.exits import ExitCode
 from tests.compatibility import sample_data
 from tests.compatibility.older_release import HARMFUL_EVENTS
 from tests.framework.cli.shell import Shell

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from raftcache.cli.toolkit.exits import ExitCode
+from raftcache.toolkit.exits import ExitCode
 from tests.framework.processes.nodejs import NODE, NPM, nodejs_project
 from tests.framework.processes.ports import free_ports
 

@@ -20,8 +20,8 @@ from click.testing import CliRunner
 import raftcache
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli import main
-from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.storage.data_directory import NO_CLUSTER
+from raftcache.toolkit.exits import ExitCode
 from raftcache.v1 import kv_pb2, kv_pb2_grpc
 from tests.framework.network.grpc_errors import refused
 from tests.framework.processes.cluster import Cluster, Node, running, wait_until

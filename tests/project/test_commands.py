@@ -17,8 +17,8 @@ from raftcache.catalog.settings import SETTINGS
 from raftcache.cli import main
 from raftcache.cli.help.topics import find_topics
 from raftcache.cli.suggestions import SYNONYMS
-from raftcache.cli.toolkit.options import SHARED_FLAGS, SHARED_OPTIONS
 from raftcache.config.load import section_fields, section_names
+from raftcache.toolkit.options import SHARED_FLAGS, SHARED_OPTIONS
 from tests.framework.cli.command_tree import ALL
 
 TOP = Path(__file__).parents[2]

@@ -17,9 +17,9 @@ SEARCHES = frozenset({"startswith", "endswith", "find", "index", "match", "fullm
 
 ALLOWED: Mapping[str, str] = {
     "raftcache/auth/hashing.py: str(error).lower()": "Argon2 has one class for all its errors",
-    "raftcache/cli/transfer/collection_reader.py: str(reply)": "a Redis server's reply is only text",
-    "raftcache/cli/transfer/collection_reader.py: str(reply).removeprefix('ERR ')": "the same",
-    "raftcache/cli/transfer/collection_writer.py: str(rename_reply)": "the same",
+    "raftcache/migration/keys/collection_reader.py: str(reply)": "a Redis server's reply is only text",
+    "raftcache/migration/keys/collection_reader.py: str(reply).removeprefix('ERR ')": "the same",
+    "raftcache/migration/keys/collection_writer.py: str(rename_reply)": "the same",
     "raftcache/client/flows/retry.py: error.message": "it only avoids naming an endpoint twice",
     "raftcache/gateway/grpc/server/sign_in.py: error.message": "the key of a cache of encoded statuses",
     "raftcache/transport/local_node.py: why": "it only avoids logging the same line twice",

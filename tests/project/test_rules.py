@@ -190,7 +190,7 @@ def _imported(node: ast.AST) -> list[ast.alias]:
 def _program_may(module: Module, call: str) -> bool:
     """The command line and the client are guests in others' programs."""
     measures = call.startswith("time.") and call != "time.time"
-    if module.path.is_relative_to(PACKAGE / "cli"):
+    if any(module.path.is_relative_to(PACKAGE / name) for name in ("cli", "migration", "toolkit")):
         return call == "print" or measures
     return module.path.is_relative_to(PACKAGE / "client") and measures
 

@@ -17,10 +17,10 @@ from click.testing import CliRunner, Result
 
 from raftcache.admin.v1 import admin_pb2, admin_pb2_grpc
 from raftcache.cli import main
-from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.model.ids import NodeId
 from raftcache.net.addresses import parse_address
 from raftcache.server.system.dev_ca import create_authority, issue_client, issue_node
+from raftcache.toolkit.exits import ExitCode
 from raftcache.transport.frames import FrameType
 from raftcache.transport.handshake import ConnectionPurpose, Hello, encode_hello
 from raftcache.transport.local_node import identity_of

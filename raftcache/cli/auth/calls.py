@@ -6,13 +6,13 @@ from typing import Any
 import click
 
 from raftcache.admin.v1 import auth_pb2
-from raftcache.cli.toolkit.admin_client import AdminClient, AdminRequest, Response
-from raftcache.cli.toolkit.exits import CliError
-from raftcache.cli.toolkit.failures import translate_errors
-from raftcache.cli.toolkit.options import Target
-from raftcache.cli.toolkit.output import JSON, Document, as_document, note, write_json
 from raftcache.client.model.credentials import Credentials
 from raftcache.errors import RaftCacheError, Unauthenticated
+from raftcache.toolkit.admin_client import AdminClient, AdminRequest, Response
+from raftcache.toolkit.exits import CliError
+from raftcache.toolkit.failures import translate_errors
+from raftcache.toolkit.options import Target
+from raftcache.toolkit.output import JSON, Document, as_document, note, write_json
 
 
 def fetch(target: Target, request: AdminRequest[Response]) -> Response:

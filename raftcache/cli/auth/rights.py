@@ -8,8 +8,8 @@ import click
 
 from raftcache.admin.v1 import auth_pb2
 from raftcache.cli.terminal import table
-from raftcache.cli.toolkit.options import base64_bytes
-from raftcache.cli.toolkit.output import Document, as_document, bytes_document, printable
+from raftcache.toolkit.options import base64_bytes
+from raftcache.toolkit.output import Document, as_document, bytes_document, printable
 
 
 def _key_prefix(text: str) -> bytes:

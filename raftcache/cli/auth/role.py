@@ -9,11 +9,11 @@ from raftcache.admin.v1.auth_pb2 import Rights, Role
 from raftcache.cli.auth.calls import fetch_all, print_change, send_change
 from raftcache.cli.auth.rights import rights_document, rights_options, rights_rows, rights_text
 from raftcache.cli.terminal import table
-from raftcache.cli.toolkit.admin_client import AdminClient
-from raftcache.cli.toolkit.exits import CliError
-from raftcache.cli.toolkit.options import Target, target_options
-from raftcache.cli.toolkit.output import Document, as_document, output_option, show
 from raftcache.errors import RaftCacheError
+from raftcache.toolkit.admin_client import AdminClient
+from raftcache.toolkit.exits import CliError
+from raftcache.toolkit.options import Target, target_options
+from raftcache.toolkit.output import Document, as_document, output_option, show
 
 
 @click.group()

@@ -8,9 +8,9 @@ from raftcache.cli.auth.calls import fetch, print_change, send_change
 from raftcache.cli.auth.rights import rights_document, rights_text
 from raftcache.cli.auth.token import token_document
 from raftcache.cli.terminal import table
-from raftcache.cli.toolkit.exits import CliError, ExitCode
-from raftcache.cli.toolkit.options import Target, target_options
-from raftcache.cli.toolkit.output import (
+from raftcache.toolkit.exits import CliError, ExitCode
+from raftcache.toolkit.options import Target, target_options
+from raftcache.toolkit.output import (
     Document,
     as_document,
     format_timestamp,

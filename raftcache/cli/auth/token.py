@@ -7,9 +7,9 @@ from raftcache.admin.v1.auth_pb2 import Token
 from raftcache.auth.hashing import new_token, token_id_of
 from raftcache.cli.auth.calls import fetch_all, print_change, send_change
 from raftcache.cli.terminal import table
-from raftcache.cli.toolkit.new_password import require_private_connection
-from raftcache.cli.toolkit.options import Target, parse_seconds, target_options
-from raftcache.cli.toolkit.output import Document, as_document, format_timestamp, output_option, show
+from raftcache.toolkit.new_password import require_private_connection
+from raftcache.toolkit.options import Target, parse_seconds, target_options
+from raftcache.toolkit.output import Document, as_document, format_timestamp, output_option, show
 
 
 @click.group()

@@ -11,15 +11,15 @@ from raftcache.cli.auth.calls import fetch, fetch_all, print_change, send_change
 from raftcache.cli.auth.rights import rights_document, rights_text
 from raftcache.cli.auth.token import token_document, tokens_text
 from raftcache.cli.terminal import table
-from raftcache.cli.toolkit import target as targets
-from raftcache.cli.toolkit.new_password import (
+from raftcache.toolkit import target as targets
+from raftcache.toolkit.new_password import (
     PasswordSource,
     new_password_options,
     read_secret,
     require_private_connection,
 )
-from raftcache.cli.toolkit.options import Target, target_options
-from raftcache.cli.toolkit.output import Document, as_document, output_option, show
+from raftcache.toolkit.options import Target, target_options
+from raftcache.toolkit.output import Document, as_document, output_option, show
 
 
 @click.group()

@@ -13,6 +13,5 @@
 - `live_copy`: reads the records of one namespace from a running cluster.
 - `loader`: copies saved records into a cluster, for both kinds of restore and for a conversion.
 - `restore_space`: estimates whether those records fit on the disks.
-- `temporary_namespace`: creates and drops the namespace that a conversion or a restore fills.
 - `recover`: `raftcache debug recover`, which builds a backup from the data directories of stopped nodes.
 """

@@ -15,16 +15,16 @@ from raftcache.catalog.backup_status import INTERVAL_MS_MIN
 from raftcache.catalog.settings import MINUTE_MS, YEAR_MS
 from raftcache.cli.backup.interval import report_interval
 from raftcache.cli.backup.keys import PLAIN_BACKUP_HINT, WRONG_KEY_HINT, key_file_options, keygen
-from raftcache.cli.signals import interrupt_on_termination
 from raftcache.cli.terminal import table
-from raftcache.cli.toolkit.admin_client import AdminClient
-from raftcache.cli.toolkit.exits import CliError, ExitCode
-from raftcache.cli.toolkit.options import Decorated, Target, confirm, parse_seconds, size, target_options, yes_option
-from raftcache.cli.toolkit.output import JSON, Document, format_timestamp, note, output_option, plural, show, write_json
 from raftcache.clock import SystemClock
 from raftcache.config.quantities import format_duration
 from raftcache.errors import Corruption, PermissionDenied, RaftCacheError
 from raftcache.net.addresses import hide_passwords
+from raftcache.toolkit.admin_client import AdminClient
+from raftcache.toolkit.exits import CliError, ExitCode
+from raftcache.toolkit.options import Decorated, Target, confirm, parse_seconds, size, target_options, yes_option
+from raftcache.toolkit.output import JSON, Document, format_timestamp, note, output_option, plural, show, write_json
+from raftcache.toolkit.signals import interrupt_on_termination
 
 if TYPE_CHECKING:
     from raftcache.cli.backup.namespace_restore import RestoredNamespace

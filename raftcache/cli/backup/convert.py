@@ -20,19 +20,19 @@ from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.backup.live_copy import LiveCopy
 from raftcache.cli.backup.loader import RecordLoader, check_may_load
 from raftcache.cli.backup.restore_space import RestoreDestination, require_room
-from raftcache.cli.backup.temporary_namespace import (
+from raftcache.clock import NS_PER_MS, SystemClock
+from raftcache.errors import RaftCacheError, RetriesPending
+from raftcache.model.ids import CONVERTING_MARK, OLD_SUFFIX
+from raftcache.toolkit.admin_client import AdminClient
+from raftcache.toolkit.exits import CliError, ExitCode
+from raftcache.toolkit.options import Target
+from raftcache.toolkit.output import note, plural
+from raftcache.toolkit.temporary_namespace import (
     create_temporary_namespace,
     describe_filled,
     drop_temporary_namespace,
     report_leftovers,
 )
-from raftcache.cli.toolkit.admin_client import AdminClient
-from raftcache.cli.toolkit.exits import CliError, ExitCode
-from raftcache.cli.toolkit.options import Target
-from raftcache.cli.toolkit.output import note, plural
-from raftcache.clock import NS_PER_MS, SystemClock
-from raftcache.errors import RaftCacheError, RetriesPending
-from raftcache.model.ids import CONVERTING_MARK, OLD_SUFFIX
 
 CHECK_SPACE_EVERY_NS = 100 * NS_PER_MS
 WAIT_SLACK_NS = 20_000 * NS_PER_MS

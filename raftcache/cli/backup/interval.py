@@ -1,8 +1,8 @@
 """Sets the interval after which a backup is overdue. Unlike saving, this needs none of the server's packages."""
 
 from raftcache.admin.v1 import admin_pb2
-from raftcache.cli.toolkit.admin_client import AdminClient
-from raftcache.cli.toolkit.options import Target
+from raftcache.toolkit.admin_client import AdminClient
+from raftcache.toolkit.options import Target
 
 
 def report_interval(target: Target, interval_ms: int) -> None:

@@ -8,9 +8,9 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from raftcache.cli.toolkit.exits import CliError, ExitCode
-from raftcache.cli.toolkit.output import JSON, format_timestamp, note, output_option, show
 from raftcache.clock import SystemClock
+from raftcache.toolkit.exits import CliError, ExitCode
+from raftcache.toolkit.output import JSON, format_timestamp, note, output_option, show
 
 KEY_FILE_VARIABLE = "RAFTCACHE_BACKUP_KEY_FILE"
 WRONG_KEY_HINT = (

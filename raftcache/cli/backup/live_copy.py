@@ -14,16 +14,16 @@ from tempfile import TemporaryFile
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.backup.loader import THREADS, ShardRecords
 from raftcache.cli.backup.save import cluster_after_splits, read_backup_copy
-from raftcache.cli.toolkit.admin_client import AdminClient
-from raftcache.cli.toolkit.exits import CliError, ExitCode
-from raftcache.cli.toolkit.options import Target
-from raftcache.cli.toolkit.output import note
-from raftcache.cli.toolkit.progress import TransferProgress
 from raftcache.errors import RaftCacheError, ShardWasSplit
 from raftcache.statemachine.model.collection_records import PAGE_NAMESPACES
 from raftcache.statemachine.model.layout import data_prefix, lease_of, namespace_of
 from raftcache.statemachine.model.slots import SLOT_COUNT
 from raftcache.storage.backup.stream import BackupBlock, Columns, verify_records
+from raftcache.toolkit.admin_client import AdminClient
+from raftcache.toolkit.exits import CliError, ExitCode
+from raftcache.toolkit.options import Target
+from raftcache.toolkit.output import note
+from raftcache.toolkit.progress import TransferProgress
 
 
 class LiveCopy:

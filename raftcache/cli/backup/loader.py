@@ -19,11 +19,6 @@ from operator import add, itemgetter
 from typing import NamedTuple
 
 from raftcache.admin.v1 import admin_pb2
-from raftcache.cli.toolkit.admin_client import AdminClient
-from raftcache.cli.toolkit.exits import CliError, ExitCode
-from raftcache.cli.toolkit.failures import TOO_LARGE, TOO_LARGE_HINT
-from raftcache.cli.toolkit.options import Target
-from raftcache.cli.toolkit.progress import TransferProgress
 from raftcache.errors import PermissionDenied, RaftCacheError
 from raftcache.formats.feature_level import FIRST_RELEASES, RECORD_LOADS
 from raftcache.statemachine.loading import BATCH_RECORDS_MAX, count_lasting, loadable, paged_collections
@@ -37,6 +32,11 @@ from raftcache.statemachine.model.layout import (
 )
 from raftcache.statemachine.model.slots import SLOT_COUNT
 from raftcache.storage.backup.stream import BackupShardHeader, Columns
+from raftcache.toolkit.admin_client import AdminClient
+from raftcache.toolkit.exits import CliError, ExitCode
+from raftcache.toolkit.failures import TOO_LARGE, TOO_LARGE_HINT
+from raftcache.toolkit.options import Target
+from raftcache.toolkit.progress import TransferProgress
 
 THREADS = 4
 """The number of shards that are processed at once, so that decoding overlaps with waiting for the store and the

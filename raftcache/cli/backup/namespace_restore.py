@@ -23,27 +23,27 @@ import click
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.catalog.namespaces import check_name
-from raftcache.cli import losses
 from raftcache.cli.backup import restore_space
 from raftcache.cli.backup.loader import LoadedKeys, RecordLoader, check_may_load
 from raftcache.cli.backup.restore import change_namespace, complete_manifest, records_of, saved_settings
 from raftcache.cli.backup.restore_space import RestoreDestination, require_room, saved_bytes
-from raftcache.cli.backup.temporary_namespace import (
-    create_temporary_namespace,
-    describe_filled,
-    drop_temporary_namespace,
-    report_leftovers,
-)
-from raftcache.cli.toolkit.admin_client import AdminClient
-from raftcache.cli.toolkit.connect import open_client
-from raftcache.cli.toolkit.exits import CliError, EndpointsFailed, ExitCode
-from raftcache.cli.toolkit.options import Target, confirm
-from raftcache.cli.toolkit.output import as_document, note, plural
 from raftcache.errors import NamespaceNotFound, OutcomeUnknown, RaftCacheError, StorageFull, Unavailable
 from raftcache.model.ids import REPLACED_MARK, RESTORING_MARK, base_name, is_temporary
 from raftcache.statemachine.model.slots import is_pinned, pinned_slot
 from raftcache.statemachine.tables.namespaces import Namespace
 from raftcache.storage.backup.archive import BackupArchive
+from raftcache.toolkit import losses
+from raftcache.toolkit.admin_client import AdminClient
+from raftcache.toolkit.connect import open_client
+from raftcache.toolkit.exits import CliError, EndpointsFailed, ExitCode
+from raftcache.toolkit.options import Target, confirm
+from raftcache.toolkit.output import as_document, note, plural
+from raftcache.toolkit.temporary_namespace import (
+    create_temporary_namespace,
+    describe_filled,
+    drop_temporary_namespace,
+    report_leftovers,
+)
 
 COUNT_POLLS_MAX = 10
 """How often the loaded keys are counted before a wrong count is believed. The statistics lag after a failover."""

@@ -10,9 +10,11 @@ import click
 from raftcache.catalog.settings import settings_as_text
 from raftcache.cli.backup.keys import key_file_options
 from raftcache.cli.terminal import table
-from raftcache.cli.toolkit.exits import CliError, ExitCode
-from raftcache.cli.toolkit.options import confirm, yes_option
-from raftcache.cli.toolkit.output import (
+from raftcache.clock import SystemClock
+from raftcache.net.addresses import hide_passwords
+from raftcache.toolkit.exits import CliError, ExitCode
+from raftcache.toolkit.options import confirm, yes_option
+from raftcache.toolkit.output import (
     JSON,
     Document,
     bytes_document,
@@ -22,8 +24,6 @@ from raftcache.cli.toolkit.output import (
     printable,
     write_json,
 )
-from raftcache.clock import SystemClock
-from raftcache.net.addresses import hide_passwords
 
 if TYPE_CHECKING:
     from raftcache.auth.table import AuthTable

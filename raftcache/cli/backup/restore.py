@@ -20,11 +20,6 @@ from raftcache.catalog.settings import DEFAULTS
 from raftcache.cli.auth.calls import without_unknown_credentials
 from raftcache.cli.backup.loader import THREADS, RecordLoader, ShardRecords, require_feature_level
 from raftcache.cli.backup.restore_space import RestoreDestination, require_room
-from raftcache.cli.toolkit.admin_client import AdminClient
-from raftcache.cli.toolkit.exits import CliError, ExitCode
-from raftcache.cli.toolkit.options import Target
-from raftcache.cli.toolkit.output import note
-from raftcache.cli.toolkit.progress import TransferProgress
 from raftcache.config.quantities import parse_size
 from raftcache.errors import PermissionDenied, RaftCacheError, Unauthenticated
 from raftcache.formats.feature_level import EXACT_EXPIRIES
@@ -33,6 +28,11 @@ from raftcache.statemachine.model.slots import SLOT_COUNT, is_pinned, pinned_slo
 from raftcache.statemachine.tables.namespaces import UNLIMITED, Eviction, Namespace
 from raftcache.storage.backup.archive import BackupArchive
 from raftcache.storage.backup.manifest import BackupManifest, SavedShard
+from raftcache.toolkit.admin_client import AdminClient
+from raftcache.toolkit.exits import CliError, ExitCode
+from raftcache.toolkit.options import Target
+from raftcache.toolkit.output import note
+from raftcache.toolkit.progress import TransferProgress
 
 RENAMED_SETTINGS = {"ops.moves-max": "jobs.moves-max", "ops.bytes-per-second": "jobs.bytes-per-second"}
 """Maps the old names of cluster settings, as backups of release 0.3.0 hold them, to their current names."""

@@ -10,12 +10,12 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from raftcache.admin.v1 import admin_pb2
-from raftcache.cli.toolkit.admin_client import AdminClient
-from raftcache.cli.toolkit.exits import CliError, ExitCode
-from raftcache.cli.toolkit.output import format_bytes, note
 from raftcache.statemachine.model.slots import SLOT_COUNT
 from raftcache.statemachine.tables.namespaces import Namespace
 from raftcache.storage.backup.manifest import BackupManifest
+from raftcache.toolkit.admin_client import AdminClient
+from raftcache.toolkit.exits import CliError, ExitCode
+from raftcache.toolkit.output import format_bytes, note
 
 POLL_SECONDS = 1.0
 OUTDATED_POLLS = 3

@@ -13,11 +13,11 @@ from datetime import UTC, datetime
 from itertools import pairwise
 from typing import NamedTuple
 
-from raftcache.cli.toolkit.output import note, plural
 from raftcache.model.ids import base_name
 from raftcache.storage.backup.archive import ArchiveError, Backup, BackupArchive, read_manifests
 from raftcache.storage.backup.keys import BackupKeyFile
 from raftcache.storage.backup.manifest import BackupManifest
+from raftcache.toolkit.output import note, plural
 
 _HOUR_MS = 3_600_000
 _FIRST_MONDAY_MS = 4 * 24 * _HOUR_MS

@@ -24,16 +24,16 @@ from raftcache.admin.v1 import admin_pb2
 from raftcache.auth.restore import decode_saved_table
 from raftcache.auth.table import AuthTable
 from raftcache.cli.backup.restore import verify_files
-from raftcache.cli.toolkit.admin_client import AdminClient
-from raftcache.cli.toolkit.exits import CliError, ExitCode
-from raftcache.cli.toolkit.options import Target
-from raftcache.cli.toolkit.output import note
-from raftcache.cli.toolkit.progress import TransferProgress
 from raftcache.clock import NS_PER_SECOND, SystemClock
 from raftcache.errors import Corruption, RaftCacheError, ShardWasSplit
 from raftcache.storage.backup.archive import BackupArchive
 from raftcache.storage.backup.manifest import BackupManifest, BackupSource
 from raftcache.storage.backup.stream import BackupBlock, blocks_of
+from raftcache.toolkit.admin_client import AdminClient
+from raftcache.toolkit.exits import CliError, ExitCode
+from raftcache.toolkit.options import Target
+from raftcache.toolkit.output import note
+from raftcache.toolkit.progress import TransferProgress
 
 NODE_BYTES_PER_SECOND = 6 << 20
 """The default rate limit of a backup is this rate times the number of nodes. On a host without a spare core, it almost

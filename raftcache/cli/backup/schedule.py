@@ -15,16 +15,16 @@ from dataclasses import dataclass
 from raftcache.cli.backup.interval import report_interval
 from raftcache.cli.backup.retention import BackupSeries, RetentionPolicy, delete_old, try_delete
 from raftcache.cli.backup.save import report_success, report_undeleted, save_backup
-from raftcache.cli.signals import sleep
-from raftcache.cli.toolkit.admin_client import AdminClient
-from raftcache.cli.toolkit.exits import CliError
-from raftcache.cli.toolkit.options import Target
-from raftcache.cli.toolkit.output import note
 from raftcache.clock import SystemClock
 from raftcache.config.quantities import format_duration
 from raftcache.errors import RaftCacheError
 from raftcache.storage.backup.archive import ArchiveError, Backup, BackupArchive
 from raftcache.storage.backup.keys import BackupKeyFile
+from raftcache.toolkit.admin_client import AdminClient
+from raftcache.toolkit.exits import CliError
+from raftcache.toolkit.options import Target
+from raftcache.toolkit.output import note
+from raftcache.toolkit.signals import sleep
 
 NAME_PREFIX = "scheduled-"
 RETRY_SECONDS_MIN = 2.0

@@ -6,12 +6,12 @@ from dataclasses import dataclass
 from datetime import datetime
 from itertools import pairwise
 
-from raftcache.cli.toolkit.exits import CliError, ExitCode
-from raftcache.cli.toolkit.output import format_timestamp, note, plural
 from raftcache.clock import SystemClock
 from raftcache.net.addresses import hide_passwords
 from raftcache.storage.backup.archive import Backup, BackupArchive, BackupKeyMismatch, read_manifests
 from raftcache.storage.backup.keys import BackupKeyFile
+from raftcache.toolkit.exits import CliError, ExitCode
+from raftcache.toolkit.output import format_timestamp, note, plural
 
 CLOCK_SKEW_MS_MAX = 300_000
 """How far a backup's start time may be ahead of the local clock. Beyond that, it is not trusted to be the newest."""

@@ -9,11 +9,14 @@ import click
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.terminal import output_width, red, terminal_size, visible_length, wrap, yellow
-from raftcache.cli.toolkit.admin_client import AdminClient
-from raftcache.cli.toolkit.exits import CliError
-from raftcache.cli.toolkit.failures import translate_errors
-from raftcache.cli.toolkit.options import Target, parse_seconds, target_options
-from raftcache.cli.toolkit.output import (
+from raftcache.clock import SystemClock
+from raftcache.telemetry.events import LIMIT_DEFAULT, LIMIT_MAX, REPEATS_DEFAULT
+from raftcache.telemetry.journal import JOURNALED_EVENTS
+from raftcache.toolkit.admin_client import AdminClient
+from raftcache.toolkit.exits import CliError
+from raftcache.toolkit.failures import translate_errors
+from raftcache.toolkit.options import Target, parse_seconds, target_options
+from raftcache.toolkit.output import (
     JSON,
     Document,
     as_document,
@@ -23,9 +26,6 @@ from raftcache.cli.toolkit.output import (
     printable,
     write_json,
 )
-from raftcache.clock import SystemClock
-from raftcache.telemetry.events import LIMIT_DEFAULT, LIMIT_MAX, REPEATS_DEFAULT
-from raftcache.telemetry.journal import JOURNALED_EVENTS
 
 FOLLOW_SECONDS = 1.0
 LATE_MS = 60_000

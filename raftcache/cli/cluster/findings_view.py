@@ -6,8 +6,8 @@ from collections.abc import Iterable, Iterator
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.terminal import blue, red, wrap, yellow
-from raftcache.cli.toolkit.output import Document, as_document, format_age, format_timestamp, join_names, plural
 from raftcache.clock import SystemClock
+from raftcache.toolkit.output import Document, as_document, format_age, format_timestamp, join_names, plural
 
 ENTRIES_PER_CODE_MAX = 5
 

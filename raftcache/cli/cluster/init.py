@@ -11,13 +11,6 @@ from raftcache.auth.roles import check_name
 from raftcache.catalog.settings import parse_replica_count
 from raftcache.cli.auth.calls import without_unknown_credentials
 from raftcache.cli.cluster.status_view import serving_shards
-from raftcache.cli.toolkit.admin_client import AdminClient
-from raftcache.cli.toolkit.endpoints import check_address
-from raftcache.cli.toolkit.exits import CliError, EndpointsFailed, ExitCode
-from raftcache.cli.toolkit.failures import translate_errors
-from raftcache.cli.toolkit.new_password import PasswordSource, new_password_options, require_private_connection
-from raftcache.cli.toolkit.options import Target, target_options, with_default_timeout
-from raftcache.cli.toolkit.output import note, output_option, plural, show
 from raftcache.client.model.credentials import Credentials
 from raftcache.errors import (
     NotInCluster,
@@ -28,6 +21,13 @@ from raftcache.errors import (
     Unavailable,
 )
 from raftcache.model.ids import SHARDS_MAX
+from raftcache.toolkit.admin_client import AdminClient
+from raftcache.toolkit.endpoints import check_address
+from raftcache.toolkit.exits import CliError, EndpointsFailed, ExitCode
+from raftcache.toolkit.failures import translate_errors
+from raftcache.toolkit.new_password import PasswordSource, new_password_options, require_private_connection
+from raftcache.toolkit.options import Target, target_options, with_default_timeout
+from raftcache.toolkit.output import note, output_option, plural, show
 
 INIT_SECONDS = 60.0
 """The default timeout of `init`, before the extra time per shard."""

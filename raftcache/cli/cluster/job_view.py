@@ -8,11 +8,11 @@ import click
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.terminal import table, terminal_size
-from raftcache.cli.toolkit.admin_client import AdminClient
-from raftcache.cli.toolkit.exits import CliError, ExitCode
-from raftcache.cli.toolkit.options import Target
-from raftcache.cli.toolkit.output import Document, as_document, format_age, format_timestamp, note, printable
 from raftcache.clock import NS_PER_SECOND, SystemClock
+from raftcache.toolkit.admin_client import AdminClient
+from raftcache.toolkit.exits import CliError, ExitCode
+from raftcache.toolkit.options import Target
+from raftcache.toolkit.output import Document, as_document, format_age, format_timestamp, note, printable
 
 OPEN_STATES = ("queued", "running", "cancelling")
 POLL_SECONDS = 0.25

@@ -8,10 +8,10 @@ import click
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.cluster.job_view import find_job, job_document, job_text, jobs_text, wait_for_job
-from raftcache.cli.toolkit.admin_client import AdminClient
-from raftcache.cli.toolkit.failures import translate_errors
-from raftcache.cli.toolkit.options import Target, target_options, with_default_timeout
-from raftcache.cli.toolkit.output import JSON, Document, output_option, show
+from raftcache.toolkit.admin_client import AdminClient
+from raftcache.toolkit.failures import translate_errors
+from raftcache.toolkit.options import Target, target_options, with_default_timeout
+from raftcache.toolkit.output import JSON, Document, output_option, show
 
 WAIT_SECONDS = 3600.0
 """The default timeout with `--wait`, which is enough to copy a few hundred gigabytes."""

@@ -4,10 +4,10 @@ import click
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.cluster.status_view import find_node, find_shard
-from raftcache.cli.toolkit.admin_client import AdminClient
-from raftcache.cli.toolkit.failures import translate_errors
-from raftcache.cli.toolkit.options import Target, target_options
-from raftcache.cli.toolkit.output import output_option, show
+from raftcache.toolkit.admin_client import AdminClient
+from raftcache.toolkit.failures import translate_errors
+from raftcache.toolkit.options import Target, target_options
+from raftcache.toolkit.output import output_option, show
 
 
 @click.command("transfer-leader")

@@ -8,18 +8,18 @@ from typing import Any
 import click
 
 from raftcache.admin.v1 import admin_pb2
-from raftcache.cli import losses
 from raftcache.cli.terminal import table
-from raftcache.cli.toolkit.admin_client import AdminClient, AdminRequest, Response
-from raftcache.cli.toolkit.failures import translate_errors
-from raftcache.cli.toolkit.integers import parse_uint64
-from raftcache.cli.toolkit.options import Target, confirm, parse_seconds, size, target_options, yes_option
-from raftcache.cli.toolkit.output import as_document, format_bytes, note, output_option, show
 from raftcache.client.model.arguments import INT64_MAX
 from raftcache.config.quantities import format_duration
 from raftcache.errors import NamespaceNotFound
 from raftcache.model.eviction_names import REDIS_POLICIES
 from raftcache.model.ids import base_name
+from raftcache.toolkit import losses
+from raftcache.toolkit.admin_client import AdminClient, AdminRequest, Response
+from raftcache.toolkit.failures import translate_errors
+from raftcache.toolkit.integers import parse_uint64
+from raftcache.toolkit.options import Target, confirm, parse_seconds, size, target_options, yes_option
+from raftcache.toolkit.output import as_document, format_bytes, note, output_option, show
 
 NONE = "none"
 HIDDEN = "hidden"

@@ -5,15 +5,15 @@ from functools import partial
 import click
 
 from raftcache.admin.v1 import admin_pb2
-from raftcache.cli import losses
 from raftcache.cli.cluster.jobs import JobOptions, job_options
 from raftcache.cli.cluster.status_view import find_nodes, node_document, nodes_text
-from raftcache.cli.toolkit.admin_client import AdminClient
-from raftcache.cli.toolkit.endpoints import check_address
-from raftcache.cli.toolkit.exits import CliError, ExitCode
-from raftcache.cli.toolkit.failures import translate_errors
-from raftcache.cli.toolkit.options import Target, confirm, target_options, with_default_timeout, yes_option
-from raftcache.cli.toolkit.output import as_document, output_option, show
+from raftcache.toolkit import losses
+from raftcache.toolkit.admin_client import AdminClient
+from raftcache.toolkit.endpoints import check_address
+from raftcache.toolkit.exits import CliError, ExitCode
+from raftcache.toolkit.failures import translate_errors
+from raftcache.toolkit.options import Target, confirm, target_options, with_default_timeout, yes_option
+from raftcache.toolkit.output import as_document, output_option, show
 
 JOIN_SECONDS = 60.0
 """The default timeout of `join` and `replace`. It covers two RPCs, a change of the cluster metadata, and the 20 s that

@@ -9,12 +9,12 @@ from dataclasses import replace
 import click
 
 from raftcache.admin.v1 import admin_pb2
-from raftcache.cli import losses
 from raftcache.cli.cluster.jobs import JobOptions, job_options
 from raftcache.cli.cluster.status_view import find_node, find_shard
-from raftcache.cli.toolkit.admin_client import AdminClient
-from raftcache.cli.toolkit.failures import translate_errors
-from raftcache.cli.toolkit.options import confirm, yes_option
+from raftcache.toolkit import losses
+from raftcache.toolkit.admin_client import AdminClient
+from raftcache.toolkit.failures import translate_errors
+from raftcache.toolkit.options import confirm, yes_option
 
 CALL_SECONDS = 10.0
 """Timeout for submitting the job. Waiting for it to end may take much longer."""

@@ -5,16 +5,16 @@ import shlex
 import click
 
 from raftcache.admin.v1 import admin_pb2
-from raftcache.cli import losses
 from raftcache.cli.cluster.job_view import wait_for_job
 from raftcache.cli.cluster.jobs import with_wait_timeout
 from raftcache.cli.terminal import table
-from raftcache.cli.toolkit.admin_client import AdminClient
-from raftcache.cli.toolkit.exits import CliError, ExitCode
-from raftcache.cli.toolkit.failures import translate_errors
-from raftcache.cli.toolkit.options import Target, confirm, target_options, yes_option
-from raftcache.cli.toolkit.output import JSON, output_option, show
 from raftcache.config.load import section_fields, section_names
+from raftcache.toolkit import losses
+from raftcache.toolkit.admin_client import AdminClient
+from raftcache.toolkit.exits import CliError, ExitCode
+from raftcache.toolkit.failures import translate_errors
+from raftcache.toolkit.options import Target, confirm, target_options, yes_option
+from raftcache.toolkit.output import JSON, output_option, show
 
 
 @click.group()

@@ -8,9 +8,9 @@ from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.cluster.jobs import JobOptions, job_options
 from raftcache.cli.cluster.replicas import CALL_SECONDS
 from raftcache.cli.cluster.status_view import find_shard, node_name, serving_shards, shard_document, shards_text
-from raftcache.cli.toolkit.admin_client import AdminClient
-from raftcache.cli.toolkit.failures import translate_errors
-from raftcache.cli.toolkit.options import (
+from raftcache.toolkit.admin_client import AdminClient
+from raftcache.toolkit.failures import translate_errors
+from raftcache.toolkit.options import (
     Target,
     key_option,
     keys_options,
@@ -18,7 +18,7 @@ from raftcache.cli.toolkit.options import (
     take_key,
     target_options,
 )
-from raftcache.cli.toolkit.output import as_document, bytes_document, output_option, show
+from raftcache.toolkit.output import as_document, bytes_document, output_option, show
 
 
 @click.group()

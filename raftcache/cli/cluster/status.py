@@ -7,13 +7,13 @@ import click
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.cluster.status_view import status_document, status_text
-from raftcache.cli.signals import sleep
 from raftcache.cli.terminal import redraw
-from raftcache.cli.toolkit.admin_client import AdminClient
-from raftcache.cli.toolkit.exits import CliError, ExitCode
-from raftcache.cli.toolkit.failures import translate_errors
-from raftcache.cli.toolkit.options import Target, duration, target_options
-from raftcache.cli.toolkit.output import JSON, note, output_option, write_json
+from raftcache.toolkit.admin_client import AdminClient
+from raftcache.toolkit.exits import CliError, ExitCode
+from raftcache.toolkit.failures import translate_errors
+from raftcache.toolkit.options import Target, duration, target_options
+from raftcache.toolkit.output import JSON, note, output_option, write_json
+from raftcache.toolkit.signals import sleep
 
 
 @click.command()

@@ -9,10 +9,10 @@ from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.cluster.findings_view import finding_document, findings_text
 from raftcache.cli.cluster.job_view import job_document, jobs_summary, time_left_cell
 from raftcache.cli.terminal import NO_BREAK_SPACE, blue, green, red, table, wrap, yellow
-from raftcache.cli.toolkit.exits import CliError, ExitCode
-from raftcache.cli.toolkit.output import Document, as_document, format_bytes, format_timestamp, plural
 from raftcache.model.ids import CATALOG_SHARD
 from raftcache.model.labels import LABELS
+from raftcache.toolkit.exits import CliError, ExitCode
+from raftcache.toolkit.output import Document, as_document, format_bytes, format_timestamp, plural
 
 SHARDS_SHOWN_MAX = 16
 """With more shards than this, `status` lists only those that need attention, and at most this many."""

@@ -20,20 +20,20 @@ from typing import Any
 
 import click
 
-from raftcache.cli import losses
 from raftcache.cli.cluster.namespace import fetch_namespace
 from raftcache.cli.data.latencies import LatencyHistogram
 from raftcache.cli.terminal import table
-from raftcache.cli.toolkit.connect import require_cluster
-from raftcache.cli.toolkit.exits import ExitCode
-from raftcache.cli.toolkit.failures import translate_errors
-from raftcache.cli.toolkit.options import Target, confirm, duration_option, keys_options, size, yes_option
-from raftcache.cli.toolkit.output import Document, note, output_option, plural, show
 from raftcache.client import AsyncClient
 from raftcache.client.model import ops
 from raftcache.client.model.options import Routing
 from raftcache.clock import NS_PER_SECOND, SystemClock
 from raftcache.errors import RaftCacheError
+from raftcache.toolkit import losses
+from raftcache.toolkit.connect import require_cluster
+from raftcache.toolkit.exits import ExitCode
+from raftcache.toolkit.failures import translate_errors
+from raftcache.toolkit.options import Target, confirm, duration_option, keys_options, size, yes_option
+from raftcache.toolkit.output import Document, note, output_option, plural, show
 
 CLIENTS_MAX = 4_096
 KEYS_MAX = 1_000_000

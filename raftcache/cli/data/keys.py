@@ -18,11 +18,16 @@ from typing import Any
 import click
 
 from raftcache.cli.data.ranges import delete_range
-from raftcache.cli.toolkit.connect import complete_key, open_client, redis_hint
-from raftcache.cli.toolkit.exits import CliError, ExitCode
-from raftcache.cli.toolkit.failures import translate_errors
-from raftcache.cli.toolkit.integers import parse_int64, parse_uint64
-from raftcache.cli.toolkit.options import (
+from raftcache.client import Client, Entry, PutResult
+from raftcache.client.model.errors import ConditionFailed
+from raftcache.client.model.expiry import Ttl
+from raftcache.client.model.options import Consistency
+from raftcache.client.model.results import CasResult, Guard
+from raftcache.toolkit.connect import complete_key, open_client, redis_hint
+from raftcache.toolkit.exits import CliError, ExitCode
+from raftcache.toolkit.failures import translate_errors
+from raftcache.toolkit.integers import parse_int64, parse_uint64
+from raftcache.toolkit.options import (
     Decorated,
     Target,
     TextCommand,
@@ -36,7 +41,7 @@ from raftcache.cli.toolkit.options import (
     text_bytes,
     yes_option,
 )
-from raftcache.cli.toolkit.output import (
+from raftcache.toolkit.output import (
     JSON,
     Document,
     bytes_document,
@@ -47,12 +52,7 @@ from raftcache.cli.toolkit.output import (
     write_json,
     write_value,
 )
-from raftcache.cli.toolkit.ttl_options import parse_ttl, ttl_options
-from raftcache.client import Client, Entry, PutResult
-from raftcache.client.model.errors import ConditionFailed
-from raftcache.client.model.expiry import Ttl
-from raftcache.client.model.options import Consistency
-from raftcache.client.model.results import CasResult, Guard
+from raftcache.toolkit.ttl_options import parse_ttl, ttl_options
 
 SHOWN_BYTES_MAX = 200
 """The most bytes of a value that an error message shows."""

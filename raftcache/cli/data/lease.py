@@ -4,16 +4,16 @@ from contextlib import suppress
 
 import click
 
-from raftcache.cli.signals import sleep
-from raftcache.cli.toolkit.connect import open_client
-from raftcache.cli.toolkit.exits import CliError, ExitCode
-from raftcache.cli.toolkit.failures import translate_errors
-from raftcache.cli.toolkit.integers import parse_uint64
-from raftcache.cli.toolkit.options import Target, duration_option, keys_options, target_options
-from raftcache.cli.toolkit.output import bytes_document, output_option, printable, show
 from raftcache.client.flows.leases import RENEWALS_PER_TTL
 from raftcache.client.model.errors import AmbiguousResult, DeadlineExceeded
 from raftcache.config.quantities import parse_seconds
+from raftcache.toolkit.connect import open_client
+from raftcache.toolkit.exits import CliError, ExitCode
+from raftcache.toolkit.failures import translate_errors
+from raftcache.toolkit.integers import parse_uint64
+from raftcache.toolkit.options import Target, duration_option, keys_options, target_options
+from raftcache.toolkit.output import bytes_document, output_option, printable, show
+from raftcache.toolkit.signals import sleep
 
 lease_argument = click.argument("number", metavar="LEASE", type=parse_uint64)
 

@@ -23,17 +23,17 @@ from raftcache.cli.data.lock_supervisor import (
     TERMINAL_SIGNALS,
     supervised,
 )
-from raftcache.cli.signals import signal_handlers
-from raftcache.cli.toolkit.connect import require_cluster
-from raftcache.cli.toolkit.exits import CliError, ExitCode
-from raftcache.cli.toolkit.failures import translate_errors
-from raftcache.cli.toolkit.options import Target, TextCommand, duration_option, keys_options
-from raftcache.cli.toolkit.output import bytes_document, output_option, printable, show
 from raftcache.client.flows.leases import Lock
 from raftcache.client.model.credentials import SECRET_VARIABLES
 from raftcache.client.model.errors import LockHeld, LockLost
 from raftcache.client.model.results import Holder
 from raftcache.client.sync_client import Client
+from raftcache.toolkit.connect import require_cluster
+from raftcache.toolkit.exits import CliError, ExitCode
+from raftcache.toolkit.failures import translate_errors
+from raftcache.toolkit.options import Target, TextCommand, duration_option, keys_options
+from raftcache.toolkit.output import bytes_document, output_option, printable, show
+from raftcache.toolkit.signals import signal_handlers
 
 KILL_GRACE_RATIO = 0.05
 """The time between SIGTERM and SIGKILL after the lock is lost, as a fraction of its TTL. It is half of what remains of

@@ -4,11 +4,11 @@ import sys
 
 import click
 
-from raftcache.cli.toolkit.connect import open_client
-from raftcache.cli.toolkit.failures import translate_errors
-from raftcache.cli.toolkit.options import Target, confirm
-from raftcache.cli.toolkit.output import plural, show
 from raftcache.errors import PermissionDenied
+from raftcache.toolkit.connect import open_client
+from raftcache.toolkit.failures import translate_errors
+from raftcache.toolkit.options import Target, confirm
+from raftcache.toolkit.output import plural, show
 
 
 def delete_range(

@@ -6,11 +6,13 @@ from collections.abc import Iterable
 import click
 
 from raftcache.cli.data.keys import consistency_option, entry_document, printable_value
-from raftcache.cli.toolkit.connect import complete_key, open_client, redis_hint
-from raftcache.cli.toolkit.exits import CliError, ExitCode
-from raftcache.cli.toolkit.failures import translate_errors
-from raftcache.cli.toolkit.options import Target, keys_options, text_bytes
-from raftcache.cli.toolkit.output import (
+from raftcache.client import Entry
+from raftcache.client.model.options import Consistency
+from raftcache.toolkit.connect import complete_key, open_client, redis_hint
+from raftcache.toolkit.exits import CliError, ExitCode
+from raftcache.toolkit.failures import translate_errors
+from raftcache.toolkit.options import Target, keys_options, text_bytes
+from raftcache.toolkit.output import (
     JSON,
     bytes_document,
     note,
@@ -19,8 +21,6 @@ from raftcache.cli.toolkit.output import (
     printable,
     show,
 )
-from raftcache.client import Entry
-from raftcache.client.model.options import Consistency
 
 LIMIT = 1_000
 """The default of `--limit`, which keeps a plain scan from printing a million keys. It is the client's page size."""

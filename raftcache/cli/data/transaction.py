@@ -23,18 +23,18 @@ from typing import Any, NamedTuple, NoReturn
 import click
 
 from raftcache.cli.data.keys import entry_document
-from raftcache.cli.toolkit.connect import open_client
-from raftcache.cli.toolkit.exits import CliError, ExitCode
-from raftcache.cli.toolkit.failures import translate_errors
-from raftcache.cli.toolkit.options import Target, keys_options, read_file, source_name
-from raftcache.cli.toolkit.output import JSON, Document, note, output_option, plural, printable, write_json
-from raftcache.cli.toolkit.ttl_options import parse_ttl
 from raftcache.client import TxnResult
 from raftcache.client.model import ops
 from raftcache.client.model.arguments import INT64_MAX, INT64_MIN, UINT64_MAX
 from raftcache.client.model.ops import Operation
 from raftcache.client.model.when import Condition
 from raftcache.formats.text import decode_text
+from raftcache.toolkit.connect import open_client
+from raftcache.toolkit.exits import CliError, ExitCode
+from raftcache.toolkit.failures import translate_errors
+from raftcache.toolkit.options import Target, keys_options, read_file, source_name
+from raftcache.toolkit.output import JSON, Document, note, output_option, plural, printable, write_json
+from raftcache.toolkit.ttl_options import parse_ttl
 
 INT_DIGITS_MAX = 20
 """The length of the longest 64-bit numbers: 18446744073709551615 and -9223372036854775808."""

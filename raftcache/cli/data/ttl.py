@@ -6,17 +6,17 @@ from datetime import datetime
 import click
 
 from raftcache.cli.data.keys import keys_not_found
-from raftcache.cli.toolkit.connect import complete_key, open_client, redis_hint
-from raftcache.cli.toolkit.failures import translate_errors
-from raftcache.cli.toolkit.options import (
+from raftcache.toolkit.connect import complete_key, open_client, redis_hint
+from raftcache.toolkit.failures import translate_errors
+from raftcache.toolkit.options import (
     Target,
     TextCommand,
     key_option,
     keys_options,
     take_key,
 )
-from raftcache.cli.toolkit.output import JSON, bytes_document, output_option, show, write_json
-from raftcache.cli.toolkit.ttl_options import parse_ttl, sliding_option
+from raftcache.toolkit.output import JSON, bytes_document, output_option, show, write_json
+from raftcache.toolkit.ttl_options import parse_ttl, sliding_option
 
 
 @click.command(cls=TextCommand)

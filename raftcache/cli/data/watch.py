@@ -5,14 +5,14 @@ from itertools import islice
 import click
 
 from raftcache.cli.data.keys import entry_document, printable_value
-from raftcache.cli.toolkit.connect import complete_key, require_cluster
-from raftcache.cli.toolkit.failures import translate_errors
-from raftcache.cli.toolkit.options import Target, keys_options, text_bytes
-from raftcache.cli.toolkit.output import JSON, bytes_document, note, output_option, printable, show, write_json
 from raftcache.client.model.results import EventKind
 from raftcache.client.sync_client import Client
 from raftcache.client.watch import Event
 from raftcache.errors import Compacted
+from raftcache.toolkit.connect import complete_key, require_cluster
+from raftcache.toolkit.failures import translate_errors
+from raftcache.toolkit.options import Target, keys_options, text_bytes
+from raftcache.toolkit.output import JSON, bytes_document, note, output_option, printable, show, write_json
 
 
 @click.command()

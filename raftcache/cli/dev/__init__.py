@@ -5,6 +5,6 @@
 - `lock`: the file lock that lets only one command at a time change a development cluster.
 - `logs`: prints the logs of the nodes, merged by time.
 
-The state files of development clusters are in `raftcache.cli.toolkit.dev_state`, because every command reads them to
+The state files of development clusters are in `raftcache.toolkit.dev_state`, because every command reads them to
 find its default endpoints.
 """

@@ -22,18 +22,18 @@ from pathlib import Path
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.cluster.status_view import serving_shards
-from raftcache.cli.toolkit import dev_state
-from raftcache.cli.toolkit.admin_client import AdminClient
-from raftcache.cli.toolkit.dev_state import ADMIN_USER, DevCluster, DevNode
-from raftcache.cli.toolkit.exits import CliError, ExitCode
-from raftcache.cli.toolkit.options import Target
-from raftcache.cli.toolkit.output import note, plural
-from raftcache.cli.toolkit.pids import ProcessIdentity, identity_of, send_signal, wait_gone, wait_until
 from raftcache.client.model.credentials import Credentials
 from raftcache.config.load import ENVIRONMENT_PREFIX
 from raftcache.config.settings import REDIS_PORTS
 from raftcache.errors import Unavailable
 from raftcache.storage.data_directory import ADMIN_TOKEN
+from raftcache.toolkit import dev_state
+from raftcache.toolkit.admin_client import AdminClient
+from raftcache.toolkit.dev_state import ADMIN_USER, DevCluster, DevNode
+from raftcache.toolkit.exits import CliError, ExitCode
+from raftcache.toolkit.options import Target
+from raftcache.toolkit.output import note, plural
+from raftcache.toolkit.pids import ProcessIdentity, identity_of, send_signal, wait_gone, wait_until
 
 HOST = "127.0.0.1"
 PORTS_PER_NODE = 10

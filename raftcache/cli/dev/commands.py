@@ -27,13 +27,13 @@ from raftcache.catalog.settings import parse_replica_count
 from raftcache.cli.dev import logs as dev_logs
 from raftcache.cli.dev.lock import locked
 from raftcache.cli.terminal import table
-from raftcache.cli.toolkit import dev_state
-from raftcache.cli.toolkit.dev_state import ADMIN_USER, DEFAULT_TAG, DevCluster, DevNode
-from raftcache.cli.toolkit.exits import CliError, ExitCode
-from raftcache.cli.toolkit.output import JSON, note, output_option, plural, show, write_json
-from raftcache.cli.toolkit.pids import identity_of, is_alive, set_paused
 from raftcache.config.load import load, parse_assignment
 from raftcache.errors import InvalidRequest
+from raftcache.toolkit import dev_state
+from raftcache.toolkit.dev_state import ADMIN_USER, DEFAULT_TAG, DevCluster, DevNode
+from raftcache.toolkit.exits import CliError, ExitCode
+from raftcache.toolkit.output import JSON, note, output_option, plural, show, write_json
+from raftcache.toolkit.pids import identity_of, is_alive, set_paused
 
 POLL_SECONDS = 0.5
 """How often the foreground command checks whether its nodes are alive."""

@@ -8,10 +8,10 @@ import fcntl
 import time
 from collections.abc import Iterator
 
-from raftcache.cli.toolkit.dev_state import state_directory
-from raftcache.cli.toolkit.exits import CliError, ExitCode
-from raftcache.cli.toolkit.output import note
 from raftcache.clock import NS_PER_SECOND, SystemClock
+from raftcache.toolkit.dev_state import state_directory
+from raftcache.toolkit.exits import CliError, ExitCode
+from raftcache.toolkit.output import note
 
 LOCK_SECONDS = 90.0
 """The timeout for getting the lock. A cluster starts sooner, so a command that holds it longer is probably stuck."""

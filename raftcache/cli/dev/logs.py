@@ -9,8 +9,8 @@ from typing import BinaryIO
 
 import click
 
-from raftcache.cli.toolkit.dev_state import DevCluster, DevNode
-from raftcache.cli.toolkit.output import printable
+from raftcache.toolkit.dev_state import DevCluster, DevNode
+from raftcache.toolkit.output import printable
 
 FOLLOW_SECONDS = 0.2
 TAIL_BYTES_PER_LINE = 2_000

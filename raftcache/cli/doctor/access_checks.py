@@ -7,10 +7,10 @@ from collections.abc import Iterator
 
 from raftcache.admin.v1 import auth_pb2
 from raftcache.cli.doctor.checks import OK, WARNING, CheckResult
-from raftcache.cli.toolkit.admin_client import AdminClient
-from raftcache.cli.toolkit.exits import CliError
-from raftcache.cli.toolkit.output import format_timestamp, plural
 from raftcache.errors import RaftCacheError
+from raftcache.toolkit.admin_client import AdminClient
+from raftcache.toolkit.exits import CliError
+from raftcache.toolkit.output import format_timestamp, plural
 
 EXPIRES_SOON_MS = 14 * 86_400_000
 """A token gets a warning once its remaining time is below both this limit and a tenth of its lifetime."""

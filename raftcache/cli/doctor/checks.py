@@ -8,9 +8,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from raftcache.cli.terminal import blue, green, red, table, yellow
-from raftcache.cli.toolkit.output import format_timestamp, join_names
 from raftcache.config.quantities import MIB
 from raftcache.telemetry.facts import NodeFacts
+from raftcache.toolkit.output import format_timestamp, join_names
 
 OK, WARNING, FAILURE = "ok", "warning", "failure"
 

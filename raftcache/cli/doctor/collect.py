@@ -21,9 +21,6 @@ from raftcache.cli.doctor.checks import (
     run_checks,
 )
 from raftcache.cli.doctor.refusal_checks import check_refusals
-from raftcache.cli.toolkit.admin_client import AdminClient
-from raftcache.cli.toolkit.exits import CliError
-from raftcache.cli.toolkit.output import plural
 from raftcache.clock import SystemClock
 from raftcache.config.load import load, parse_assignment
 from raftcache.config.processes import hosted_nodes
@@ -31,6 +28,9 @@ from raftcache.config.settings import PORTS, ListenSection
 from raftcache.errors import ConfigError, RaftCacheError
 from raftcache.net.addresses import parse_address
 from raftcache.telemetry.facts import NodeFacts
+from raftcache.toolkit.admin_client import AdminClient
+from raftcache.toolkit.exits import CliError
+from raftcache.toolkit.output import plural
 
 SETTLE_SECONDS = 2.0
 """How long to wait before a missing connection is checked again. A node that has just started connects to all others

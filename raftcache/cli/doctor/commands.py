@@ -8,11 +8,11 @@ import click
 
 from raftcache.cli.doctor.checks import OK, WARNING, report_text
 from raftcache.cli.doctor.collect import check_cluster, check_machine
-from raftcache.cli.toolkit.admin_client import AdminClient
-from raftcache.cli.toolkit.exits import ExitCode
-from raftcache.cli.toolkit.failures import translate_errors
-from raftcache.cli.toolkit.options import Target, target_options
-from raftcache.cli.toolkit.output import output_option, show
+from raftcache.toolkit.admin_client import AdminClient
+from raftcache.toolkit.exits import ExitCode
+from raftcache.toolkit.failures import translate_errors
+from raftcache.toolkit.options import Target, target_options
+from raftcache.toolkit.output import output_option, show
 
 
 @click.command()

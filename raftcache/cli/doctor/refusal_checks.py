@@ -2,11 +2,11 @@
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.doctor.checks import OK, WARNING, CheckResult
-from raftcache.cli.toolkit.admin_client import AdminClient
-from raftcache.cli.toolkit.exits import CliError
-from raftcache.cli.toolkit.output import format_timestamp, plural
 from raftcache.errors import RaftCacheError
 from raftcache.telemetry.events import LIMIT_MAX
+from raftcache.toolkit.admin_client import AdminClient
+from raftcache.toolkit.exits import CliError
+from raftcache.toolkit.output import format_timestamp, plural
 
 DAY_MS = 86_400_000
 CALLERS_SHOWN_MAX = 3

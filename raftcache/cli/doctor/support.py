@@ -5,11 +5,11 @@ from pathlib import Path
 import click
 
 from raftcache.cli.doctor.support_bundle import default_path, write_bundle
-from raftcache.cli.toolkit.admin_client import AdminClient
-from raftcache.cli.toolkit.exits import CliError, ExitCode
-from raftcache.cli.toolkit.failures import translate_errors
-from raftcache.cli.toolkit.options import Target, target_options
-from raftcache.cli.toolkit.output import JSON, note, output_option, write_json
+from raftcache.toolkit.admin_client import AdminClient
+from raftcache.toolkit.exits import CliError, ExitCode
+from raftcache.toolkit.failures import translate_errors
+from raftcache.toolkit.options import Target, target_options
+from raftcache.toolkit.output import JSON, note, output_option, write_json
 
 
 @click.command()

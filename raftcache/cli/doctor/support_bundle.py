@@ -20,12 +20,12 @@ from raftcache.cli.cluster.job_view import job_document
 from raftcache.cli.cluster.status_view import Cluster, shard_document, status_document, status_text
 from raftcache.cli.doctor.checks import report_text
 from raftcache.cli.doctor.collect import check_cluster, examine_node
-from raftcache.cli.toolkit.admin_client import AdminClient
-from raftcache.cli.toolkit.exits import CliError
-from raftcache.cli.toolkit.output import format_timestamp
 from raftcache.clock import SystemClock
 from raftcache.errors import RaftCacheError
 from raftcache.telemetry.events import LIMIT_MAX
+from raftcache.toolkit.admin_client import AdminClient
+from raftcache.toolkit.exits import CliError
+from raftcache.toolkit.output import format_timestamp
 from raftcache.version import VERSION
 
 BundleFiles = Iterator[tuple[str, str]]

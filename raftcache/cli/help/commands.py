@@ -7,7 +7,7 @@ import click
 
 from raftcache.cli.suggestions import find_command, subcommand_names, suggestion
 from raftcache.cli.terminal import WIDTH, output_width, table
-from raftcache.cli.toolkit.output import output_option, show
+from raftcache.toolkit.output import output_option, show
 from raftcache.version import BUILD, VERSION
 
 

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from raftcache.cli.toolkit.output import output_option, show
+from raftcache.toolkit.output import output_option, show
 
 if TYPE_CHECKING:
     from raftcache.server.system.dev_ca import IssuedCertificate

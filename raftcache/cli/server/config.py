@@ -6,13 +6,13 @@ from pathlib import Path
 
 import click
 
-from raftcache.cli.toolkit.exits import CliError, ExitCode
-from raftcache.cli.toolkit.output import JSON, note, output_option, write_json
 from raftcache.config.load import load, parse_assignment
 from raftcache.config.settings import Config
 from raftcache.config.show import default, diff, effective
 from raftcache.config.show import sample as sample_text
 from raftcache.errors import ConfigError
+from raftcache.toolkit.exits import CliError, ExitCode
+from raftcache.toolkit.output import JSON, note, output_option, write_json
 
 
 @click.group()

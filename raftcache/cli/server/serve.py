@@ -22,8 +22,8 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from raftcache.cli.server.config import check_auth, check_certificates
-from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.net.addresses import format_address
+from raftcache.toolkit.exits import CliError, ExitCode
 
 if TYPE_CHECKING:
     from raftcache.config.settings import Config

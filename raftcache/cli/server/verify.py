@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING
 import click
 
 from raftcache.cli.terminal import table
-from raftcache.cli.toolkit.exits import ExitCode
-from raftcache.cli.toolkit.output import Document, output_option, show
+from raftcache.toolkit.exits import ExitCode
+from raftcache.toolkit.output import Document, output_option, show
 
 if TYPE_CHECKING:
     from raftcache.server.offline.verify import DataDirectoryCheck

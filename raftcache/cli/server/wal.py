@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from raftcache.cli.toolkit.exits import CliError, ExitCode
-from raftcache.cli.toolkit.output import JSON, Document, bytes_document, note, output_option, write_json
 from raftcache.errors import RaftCacheError
 from raftcache.model.ids import CATALOG_SHARD, Index
+from raftcache.toolkit.exits import CliError, ExitCode
+from raftcache.toolkit.output import JSON, Document, bytes_document, note, output_option, write_json
 
 if TYPE_CHECKING:
     from raftcache.raft.messages import LogEntry

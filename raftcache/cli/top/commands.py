@@ -7,14 +7,14 @@ import click
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.terminal import red, redraw, terminal_size, wrap
-from raftcache.cli.toolkit.admin_client import AdminClient
-from raftcache.cli.toolkit.exits import CliError, ExitCode
-from raftcache.cli.toolkit.failures import translate_errors
-from raftcache.cli.toolkit.options import Target, duration_option, target_options
-from raftcache.cli.toolkit.output import JSON, note, output_option, write_json
 from raftcache.cli.top.keyboard import wait_for_quit
 from raftcache.cli.top.view import top_document, top_text
 from raftcache.clock import SystemClock
+from raftcache.toolkit.admin_client import AdminClient
+from raftcache.toolkit.exits import CliError, ExitCode
+from raftcache.toolkit.failures import translate_errors
+from raftcache.toolkit.options import Target, duration_option, target_options
+from raftcache.toolkit.output import JSON, note, output_option, write_json
 
 
 @click.command()

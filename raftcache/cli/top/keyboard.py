@@ -4,8 +4,8 @@ import os
 import select
 import sys
 
-from raftcache.cli.signals import interrupt_on_termination, short_timeouts, sleep
 from raftcache.cli.terminal import terminal_size
+from raftcache.toolkit.signals import interrupt_on_termination, short_timeouts, sleep
 
 
 def wait_for_quit(seconds: float) -> bool:

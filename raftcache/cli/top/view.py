@@ -3,7 +3,7 @@
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.cluster.status_view import Cluster, node_name, serving_shards, short_names, verdict_text
 from raftcache.cli.terminal import blue, red, table, wrap, yellow
-from raftcache.cli.toolkit.output import Document, as_document, format_bytes, format_timestamp
+from raftcache.toolkit.output import Document, as_document, format_bytes, format_timestamp
 
 ROWS_MAX = 10
 """The most namespaces, and the most shards, that the tables list. JSON has all of them."""

@@ -2,11 +2,11 @@
 
 import click
 
-from raftcache.cli.signals import interrupt_on_termination
-from raftcache.cli.toolkit.options import Target, target_options, with_default_timeout
-from raftcache.cli.toolkit.output import Decorated, output_option, show
 from raftcache.cli.upgrade.plan import RollingPlan
 from raftcache.cli.upgrade.runner import RollingRunner, check_no_rollback, choose_release, fetch_cluster, is_older
+from raftcache.toolkit.options import Target, target_options, with_default_timeout
+from raftcache.toolkit.output import Decorated, output_option, show
+from raftcache.toolkit.signals import interrupt_on_termination
 
 HOST_SECONDS = 3600.0
 """The default timeout for one host to restart and catch up. It is long because a person may be doing it by hand."""

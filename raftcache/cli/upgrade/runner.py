@@ -18,14 +18,14 @@ from dataclasses import replace
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.cluster.status_view import Cluster
-from raftcache.cli.toolkit.admin_client import AdminClient
-from raftcache.cli.toolkit.exits import CliError, ExitCode
-from raftcache.cli.toolkit.options import Target
-from raftcache.cli.toolkit.output import note
 from raftcache.cli.upgrade.plan import FinishRestart, RestartHost, RollingPlan, WaitForCluster
 from raftcache.clock import NS_PER_SECOND, SystemClock
 from raftcache.errors import PreconditionFailed, RaftCacheError
 from raftcache.formats.feature_level import BASE, FIRST_RELEASES
+from raftcache.toolkit.admin_client import AdminClient
+from raftcache.toolkit.exits import CliError, ExitCode
+from raftcache.toolkit.options import Target
+from raftcache.toolkit.output import note
 from raftcache.version import VERSION
 
 POLL_SECONDS = 0.5

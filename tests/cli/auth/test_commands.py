@@ -12,9 +12,9 @@ import pytest
 from raftcache.auth.hashing import new_token
 from raftcache.auth.roles import Access, ChannelGrant, KeyGrant, Privilege, Role
 from raftcache.catalog.libraries import SHARED, Library
-from raftcache.cli.toolkit import target
-from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.gateway.grpc.admin import auth
+from raftcache.toolkit import target
+from raftcache.toolkit.exits import ExitCode
 from tests.framework.auth import password_of
 from tests.framework.cli.shell import Run
 from tests.framework.nodes.auth_cluster import AuthCluster

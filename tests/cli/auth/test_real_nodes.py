@@ -8,8 +8,8 @@ import grpc
 import pytest
 
 from raftcache.admin.v1 import admin_pb2, auth_pb2, auth_pb2_grpc
-from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.shard.reconcile.document_store import PATCHES_KEPT
+from raftcache.toolkit.exits import ExitCode
 from tests.framework.cli.shell import Run
 from tests.framework.processes.cluster import Cluster, wait_until
 

@@ -10,7 +10,6 @@ from raftcache.auth.hashing import new_token
 from raftcache.auth.table import AuthTable
 from raftcache.cli.backup.loader import load_requests
 from raftcache.cli.backup.restore import records_of
-from raftcache.cli.toolkit.target import Target
 from raftcache.client.model.credentials import Credentials
 from raftcache.client.model.options import Tls
 from raftcache.statemachine.loading import BATCH_RECORDS_MAX
@@ -18,6 +17,7 @@ from raftcache.statemachine.model.slots import SLOT_COUNT
 from raftcache.statemachine.operations import Put, SetNamespaces
 from raftcache.statemachine.tables.namespaces import FIRST_NAMED_NAMESPACE, Namespace, QuotaAllocation, QuotaShare
 from raftcache.storage.backup.archive import BackupArchive
+from raftcache.toolkit.target import Target
 from tests.framework.cli.shell import Run
 from tests.framework.statemachine.shard import Shard
 

@@ -16,12 +16,12 @@ import pytest
 from raftcache.auth.table import AuthTable
 from raftcache.cli.backup.keys import KEY_FILE_VARIABLE
 from raftcache.cli.backup.retention import BackupSeries, RetentionPolicy, delete_old
-from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.statemachine.operations import Put
 from raftcache.storage.backup.archive import BackupArchive
 from raftcache.storage.backup.keys import BackupKey, BackupKeyFile, generate_key
 from raftcache.storage.backup.manifest import BackupManifest, decode_fields, encode_fields
 from raftcache.storage.backup.stream import blocks_of
+from raftcache.toolkit.exits import ExitCode
 from tests.framework.cli.shell import Run
 from tests.framework.statemachine.shard import Shard
 

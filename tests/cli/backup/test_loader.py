@@ -15,9 +15,6 @@ from raftcache.auth.table import AuthTable
 from raftcache.cli.backup import loader, namespace_restore, restore_space
 from raftcache.cli.backup.namespace_restore import COUNT_POLLS_MAX
 from raftcache.cli.backup.restore import records_of
-from raftcache.cli.toolkit.admin_client import AdminClient
-from raftcache.cli.toolkit.exits import ExitCode
-from raftcache.cli.toolkit.target import Target
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import PreconditionFailed, Unavailable, UnsupportedVersion
 from raftcache.formats.feature_level import BASE
@@ -28,6 +25,9 @@ from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.collection_records import GARBAGE, PAGES
 from raftcache.statemachine.model.layout import data_prefix
 from raftcache.storage.backup.archive import BackupArchive
+from raftcache.toolkit.admin_client import AdminClient
+from raftcache.toolkit.exits import ExitCode
+from raftcache.toolkit.target import Target
 from tests.framework.cli.in_process_admin import serve_admin_calls
 from tests.framework.cli.shell import Run
 from tests.framework.gateway.redis_servers import RedisServers

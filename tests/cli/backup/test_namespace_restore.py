@@ -19,12 +19,12 @@ from raftcache import Client, ops
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli import main
 from raftcache.cli.backup import loader, namespace_restore
-from raftcache.cli.toolkit.admin_client import AdminClient
-from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.client.flows.failure import CallFailure, response_lost
 from raftcache.errors import Corruption, InvalidRequest, StorageFull
 from raftcache.storage.backup.archive import BackupArchive
 from raftcache.storage.backup.manifest import BackupManifest
+from raftcache.toolkit.admin_client import AdminClient
+from raftcache.toolkit.exits import CliError, ExitCode
 from tests.framework.processes.cluster import Cluster, running, wait_until
 
 MANY = [f"member {number:04}" for number in range(700)]

@@ -7,8 +7,8 @@ import pytest
 
 from raftcache.catalog.settings import ClusterSettings, with_changed_setting
 from raftcache.cli.backup.restore import _restore_settings, _warn_of_few_shards
-from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.storage.backup.manifest import BackupManifest
+from raftcache.toolkit.admin_client import AdminClient
 
 
 def test_every_setting_of_release_0_3_0_is_restored() -> None:

@@ -7,7 +7,7 @@ import pytest
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.backup import restore_space
 from raftcache.cli.backup.restore_space import RestoreDestination, check_room
-from raftcache.cli.toolkit.exits import CliError
+from raftcache.toolkit.exits import CliError
 
 
 @pytest.mark.parametrize(

@@ -20,14 +20,14 @@ from raftcache.cli.backup import schedule
 from raftcache.cli.backup.retention import DEFAULT_RETENTION, BackupSeries, RetentionPolicy, delete_old
 from raftcache.cli.backup.save import finish_verified
 from raftcache.cli.backup.schedule import BackupSchedule, BackupScheduler
-from raftcache.cli.toolkit.exits import CliError, ExitCode
-from raftcache.cli.toolkit.target import Target
 from raftcache.errors import Corruption, Unavailable
 from raftcache.statemachine.operations import Put
 from raftcache.storage.backup import archive as archive_module
 from raftcache.storage.backup.archive import ArchiveError, Backup, BackupArchive
 from raftcache.storage.backup.manifest import BackupManifest, BackupSource
 from raftcache.storage.backup.stream import blocks_of, pack
+from raftcache.toolkit.exits import CliError, ExitCode
+from raftcache.toolkit.target import Target
 from tests.framework.cli.shell import Run
 from tests.framework.statemachine.shard import Shard
 

@@ -11,11 +11,11 @@ from raftcache.auth.table import AuthTable
 from raftcache.cli.backup import commands, namespace_restore
 from raftcache.cli.backup.namespace_restore import matches
 from raftcache.cli.backup.selection import BackupSelector
-from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.errors import Corruption
 from raftcache.statemachine.operations import GrantLease, Put
 from raftcache.storage.backup import archive
 from raftcache.storage.backup.archive import BackupArchive
+from raftcache.toolkit.exits import CliError, ExitCode
 from tests.framework.cli.shell import Run
 from tests.framework.statemachine.shard import Shard
 

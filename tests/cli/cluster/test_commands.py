@@ -7,7 +7,6 @@ import pytest
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.catalog.metadata import NodeMetadata, initial_metadata
-from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.errors import (
     Corruption,
     InvalidRequest,
@@ -21,6 +20,7 @@ from raftcache.errors import (
     Unavailable,
 )
 from raftcache.model.ids import SHARDS_MAX, ClusterId, NodeId
+from raftcache.toolkit.exits import ExitCode
 from tests.framework.cli.fake_admin import CLUSTER, A, B, C, FakeAdmin, small_cluster
 from tests.framework.cli.shell import Run
 

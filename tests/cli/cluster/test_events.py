@@ -6,10 +6,10 @@ from collections import Counter
 
 import pytest
 
-from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.node.admin.event_replication import EventReplicator
 from raftcache.server.http.console.cluster import fetch_events
 from raftcache.telemetry.journal import EventJournal
+from raftcache.toolkit.exits import ExitCode
 from tests.framework.cli.in_process_admin import serve_admin_calls
 from tests.framework.cli.shell import Run
 from tests.framework.gateway.redis_servers import RedisServers

@@ -13,14 +13,14 @@ from raftcache.auth.table import AuthTable
 from raftcache.catalog.restore import RestoreSpec, RestoreStage
 from raftcache.cli.backup.loader import RecordLoader
 from raftcache.cli.cluster import job_view
-from raftcache.cli.toolkit.admin_client import AdminClient
-from raftcache.cli.toolkit.exits import ExitCode
-from raftcache.cli.toolkit.options import Target
-from raftcache.cli.toolkit.progress import TransferProgress
 from raftcache.client.flows.failure import CallFailure
 from raftcache.errors import DeadlineExpired
 from raftcache.gateway.grpc.admin.service import SERVICE, admin_methods
 from raftcache.node.admin.auth.caller import AdminCaller
+from raftcache.toolkit.admin_client import AdminClient
+from raftcache.toolkit.exits import ExitCode
+from raftcache.toolkit.options import Target
+from raftcache.toolkit.progress import TransferProgress
 from tests.framework.cli.shell import Run
 from tests.framework.gateway.memory_node import MemoryNode
 from tests.framework.nodes.cluster import InProcessCluster, administer

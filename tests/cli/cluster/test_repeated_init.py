@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from raftcache.cli.toolkit.exits import ExitCode
+from raftcache.toolkit.exits import ExitCode
 from tests.framework.cli.shell import Run
 from tests.framework.processes.cluster import running
 

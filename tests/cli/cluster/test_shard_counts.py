@@ -7,10 +7,10 @@ from unittest.mock import Mock
 import pytest
 from prometheus_client import CollectorRegistry
 
-from raftcache.cli.toolkit.output import format_bytes
 from raftcache.server.http.console.cluster import fetch_cluster
 from raftcache.server.metric_samples import sample_node
 from raftcache.telemetry.metrics import NodeCollector
+from raftcache.toolkit.output import format_bytes
 from tests.framework.cli.in_process_admin import serve_admin_calls
 from tests.framework.cli.shell import Run
 from tests.framework.gateway.redis_servers import RedisServers

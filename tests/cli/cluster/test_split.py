@@ -6,9 +6,9 @@ import pytest
 
 from raftcache.catalog.jobs import DrainSpec
 from raftcache.catalog.settings import PUBLIC_SETTINGS
-from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.model.ids import NodeId
 from raftcache.statemachine.model.slots import slot_of
+from raftcache.toolkit.exits import ExitCode
 from tests.framework.cli.in_process_admin import serve_admin_calls
 from tests.framework.cli.shell import Run
 from tests.framework.gateway.redis_servers import RedisServers

@@ -7,8 +7,8 @@ import click
 import pytest
 
 from raftcache.cli.data.transaction import parse
-from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.client.model import ops, when
+from raftcache.toolkit.exits import ExitCode
 from tests.framework.cli.shell import Run
 
 WHOLE = {

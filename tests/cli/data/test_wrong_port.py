@@ -5,8 +5,8 @@ from socketserver import BaseRequestHandler, TCPServer
 
 import pytest
 
-from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.redis.protocol.parser import WRONG_PORT
+from raftcache.toolkit.exits import ExitCode
 from tests.framework.cli.shell import Run
 
 

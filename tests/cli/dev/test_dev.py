@@ -15,10 +15,10 @@ from unittest.mock import Mock
 import pytest
 
 from raftcache.cli.dev import commands as dev
-from raftcache.cli.toolkit import dev_state
-from raftcache.cli.toolkit.dev_state import DevCluster, DevNode
-from raftcache.cli.toolkit.exits import ExitCode
-from raftcache.cli.toolkit.output import note
+from raftcache.toolkit import dev_state
+from raftcache.toolkit.dev_state import DevCluster, DevNode
+from raftcache.toolkit.exits import ExitCode
+from raftcache.toolkit.output import note
 from tests.framework.cli.shell import SECONDS, Run, Shell, alive
 from tests.framework.processes.cluster import wait_until
 from tests.framework.processes.ports import free_port

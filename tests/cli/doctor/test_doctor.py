@@ -18,10 +18,10 @@ from raftcache.cli.doctor.access_checks import access_results
 from raftcache.cli.doctor.checks import FAILURE, OK, WARNING, ExaminedNode, report_text, run_checks
 from raftcache.cli.doctor.collect import CHECK_OF_NOTICE, _check_status, _examine_all
 from raftcache.cli.doctor.refusal_checks import check_refusals
-from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.config.settings import Config, TelemetrySection, TlsSection
 from raftcache.server.system_facts import file_system_of, reported_settings
 from raftcache.telemetry.facts import NodeFacts
+from raftcache.toolkit.exits import CliError, ExitCode
 from tests.framework.cli.fake_admin import FakeAdmin, small_cluster
 from tests.framework.cli.shell import Run
 from tests.framework.processes.cluster import running, wait_until

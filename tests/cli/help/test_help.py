@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from raftcache.cli.help.topics import FORMER_TOPICS, find_topics, page_title
-from raftcache.cli.toolkit.exits import ExitCode
+from raftcache.toolkit.exits import ExitCode
 from tests.framework.cli.command_tree import ALL
 from tests.framework.cli.shell import Run
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from raftcache.cli.toolkit.exits import ExitCode
+from raftcache.toolkit.exits import ExitCode
 from tests.framework.cli.shell import Run, Shell
 
 

@@ -13,10 +13,10 @@ import pytest
 
 from raftcache import Client
 from raftcache.admin.v1 import admin_pb2
-from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.storage.fs.disk import OsDisk
 from raftcache.storage.lmdb.pages import MetaPage
 from raftcache.storage.state.manifest import read_manifest
+from raftcache.toolkit.exits import ExitCode
 from tests.framework.cli.shell import Run
 from tests.framework.processes.cluster import running
 

@@ -13,9 +13,9 @@ import pytest
 
 from raftcache import Client
 from raftcache.admin.v1 import admin_pb2
-from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.cli.top.view import FRAME_LINES, top_document, top_text
 from raftcache.errors import PermissionDenied, Unavailable
+from raftcache.toolkit.exits import ExitCode
 from tests.framework.cli.fake_admin import A, FakeAdmin, troubled_cluster
 from tests.framework.cli.shell import Run
 from tests.framework.cli.terminal import on_terminal, read_screen

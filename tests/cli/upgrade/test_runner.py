@@ -8,10 +8,10 @@ import pytest
 from raftcache.admin.v1 import admin_pb2
 from raftcache.catalog.jobs import RollingRestartSpec
 from raftcache.cli.cluster.status_view import Cluster
-from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.cli.upgrade import runner
 from raftcache.cli.upgrade.plan import FinishRestart, RestartHost, RollingPlan, WaitForCluster
 from raftcache.errors import PreconditionFailed
+from raftcache.toolkit.exits import ExitCode
 from raftcache.version import VERSION
 from tests.framework.cli.fake_admin import FakeAdmin, small_cluster
 from tests.framework.cli.shell import Run

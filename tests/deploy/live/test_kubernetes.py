@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 import yaml
 
-from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.formats import feature_level
+from raftcache.toolkit.exits import ExitCode
 from raftcache.version import VERSION
 from tests.compatibility import older_release
 from tests.framework.deploy_tools import TOP

@@ -31,7 +31,7 @@ def hide_other_packages() -> None:
 if __name__ == "__main__":
     hide_other_packages()
     from raftcache.cli import main
-    from raftcache.cli.toolkit import endpoints
+    from raftcache.toolkit import endpoints
 
     endpoints.DEFAULT_ENDPOINT = sys.argv[1]
     for line in sys.stdin:

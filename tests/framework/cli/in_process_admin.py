@@ -6,9 +6,9 @@ from typing import Any
 import pytest
 
 from raftcache.auth.login import Login
-from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.gateway.grpc.admin.service import SERVICE, admin_methods
 from raftcache.node.admin.auth.caller import AdminCaller
+from raftcache.toolkit.admin_client import AdminClient
 from tests.framework.gateway.redis_servers import RedisServers
 from tests.framework.nodes.cluster import administer
 

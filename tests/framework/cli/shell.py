@@ -12,7 +12,7 @@ from typing import Any
 from click.testing import CliRunner, Result
 
 from raftcache.cli import main
-from raftcache.cli.toolkit.pids import identity_of
+from raftcache.toolkit.pids import identity_of
 
 Run = Callable[..., Result]
 

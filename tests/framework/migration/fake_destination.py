@@ -3,9 +3,9 @@
 from types import SimpleNamespace
 from typing import Any
 
-from raftcache.cli.transfer.databases import DatabaseMapping
-from raftcache.cli.transfer.migration.follow.deadlines import DeadlineIndex
-from raftcache.cli.transfer.migration.markers import HELD_DEADLINE_MS
+from raftcache.migration.databases import DatabaseMapping
+from raftcache.migration.follow.inbound.deadlines import DeadlineIndex
+from raftcache.migration.markers import HELD_DEADLINE_MS
 
 HELD = b"%d" % HELD_DEADLINE_MS
 

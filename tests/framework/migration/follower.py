@@ -69,7 +69,8 @@ def following(
     """
     program = [
         "import signal; signal.signal(signal.SIGINT, signal.default_int_handler)",  # A background job ignores it.
-        "from raftcache.cli.transfer.migration.follow import batches, deadlines, follower, progress, replication",
+        "from raftcache.migration.follow import progress",
+        "from raftcache.migration.follow.inbound import batches, deadlines, follower, replication",
         *patches,
         "from raftcache.cli import main; main()",
     ]

@@ -8,7 +8,7 @@ from pathlib import Path
 from click.testing import CliRunner
 
 from raftcache.cli import main
-from raftcache.cli.toolkit.exits import ExitCode
+from raftcache.toolkit.exits import ExitCode
 from tests.framework.gateway.redis_data import connect
 from tests.framework.processes.cluster import Cluster
 from tests.framework.processes.ports import free_port

@@ -15,7 +15,6 @@ from raftcache.auth.hashing import new_token, token_digest
 from raftcache.auth.login import Login, login_from_header
 from raftcache.auth.password_verifier import PasswordVerifier
 from raftcache.auth.table import AuthTable
-from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.client.flows.failure import CallFailure
 from raftcache.errors import RaftCacheError, Unavailable, error_from_reason
 from raftcache.gateway.caller import NO_DEADLINE
@@ -25,6 +24,7 @@ from raftcache.node.admin.auth import password_hasher
 from raftcache.node.admin.peer_client import PeerClient
 from raftcache.node.auth_sync import AuthSync
 from raftcache.node.status import ProcessFindings
+from raftcache.toolkit.admin_client import AdminClient
 from tests.framework.auth import ADDRESS, cheap_hash, password_of
 from tests.framework.gateway.memory_node import MemoryNode, SignedInPeer
 from tests.framework.network.grpc_errors import details_of

@@ -9,7 +9,7 @@ from click.testing import CliRunner
 
 from raftcache.admin.v1 import admin_pb2, auth_pb2, auth_pb2_grpc
 from raftcache.cli import main
-from raftcache.cli.toolkit.exits import ExitCode
+from raftcache.toolkit.exits import ExitCode
 from tests.framework.processes.cluster import Cluster, Node
 
 

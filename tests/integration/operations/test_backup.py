@@ -21,14 +21,14 @@ from click.testing import CliRunner
 from raftcache import Client, ops
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli import main
-from raftcache.cli.toolkit.admin_client import AdminClient
-from raftcache.cli.toolkit.exits import ExitCode
-from raftcache.cli.toolkit.progress import TransferProgress
 from raftcache.clock import SystemClock
 from raftcache.errors import Fenced, InvalidRequest, LeaseExpired
 from raftcache.statemachine.model.layout import decode_record
 from raftcache.storage.backup import archive as backup_archive
 from raftcache.storage.backup.archive import ArchiveError, BackupArchive
+from raftcache.toolkit.admin_client import AdminClient
+from raftcache.toolkit.exits import ExitCode
+from raftcache.toolkit.progress import TransferProgress
 from tests.framework.processes.cluster import Cluster, running
 
 KEYS = {b"key:%d" % number: random.Random(number).randbytes(20_000) for number in range(120)}

@@ -15,7 +15,7 @@ from redis.retry import Retry
 
 from raftcache import Client
 from raftcache.admin.v1 import auth_pb2, auth_pb2_grpc
-from raftcache.cli.toolkit.exits import ExitCode
+from raftcache.toolkit.exits import ExitCode
 from raftcache.v1 import kv_pb2, kv_pb2_grpc, types_pb2
 from tests.framework.processes.closed_cluster import ClosedCluster, password_of
 from tests.framework.processes.cluster import Node, wait_until

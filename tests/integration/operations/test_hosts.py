@@ -16,8 +16,8 @@ import pytest
 import redis
 
 from raftcache import Client
-from raftcache.cli.toolkit.pids import identity_of
 from raftcache.server.system import dev_ca
+from raftcache.toolkit.pids import identity_of
 from tests.framework.processes.cluster import Node, wait_until
 from tests.framework.processes.hosts import PORT_STEP, Hosts, pids_of
 

@@ -16,7 +16,6 @@ from raftcache.auth.table import AuthTable
 from raftcache.cli.backup.recover import _loss_text
 from raftcache.cli.backup.restore import verify_backup
 from raftcache.cli.main import main
-from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.server.node_files import METADATA_FILE
 from raftcache.server.offline.salvage import KeyLoss
 from raftcache.server.offline.verify import DataDirectoryCheck
@@ -27,6 +26,7 @@ from raftcache.storage.boot_ids import BootHistory
 from raftcache.storage.fs.disk import OsDisk
 from raftcache.storage.quarantine import quarantine
 from raftcache.storage.state.manifest import read_manifest, write_manifest
+from raftcache.toolkit.exits import ExitCode
 from tests.framework.cli.saved_keys import restored_keys
 from tests.framework.processes.cluster import running, wait_until
 

@@ -17,8 +17,8 @@ from raftcache import Client, ops
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli import main
 from raftcache.cli.backup import loader
-from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.statemachine.model.slots import slot_of
+from raftcache.toolkit.admin_client import AdminClient
 from tests.framework.processes.cluster import Cluster, running, wait_until
 from tests.framework.processes.ports import free_port
 

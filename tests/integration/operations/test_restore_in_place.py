@@ -16,9 +16,9 @@ from redis.retry import Retry
 
 from raftcache import Cache, Client, Fenced, ops
 from raftcache.cli import main
-from raftcache.cli.toolkit.exits import ExitCode
-from raftcache.cli.toolkit.output import format_timestamp
 from raftcache.clock import SystemClock
+from raftcache.toolkit.exits import ExitCode
+from raftcache.toolkit.output import format_timestamp
 from tests.framework.processes.cluster import Cluster, running, wait_until
 from tests.framework.processes.redis_ports import port_of, serving_redis
 

@@ -11,7 +11,7 @@ from zipfile import ZipFile
 import pytest
 
 from raftcache.admin.v1 import auth_pb2
-from raftcache.cli.toolkit.exits import ExitCode
+from raftcache.toolkit.exits import ExitCode
 from tests.framework.processes.closed_cluster import ClosedCluster, password_of
 
 pytestmark = pytest.mark.slow

@@ -8,11 +8,11 @@ import itertools
 
 from fsspec.implementations.memory import MemoryFileSystem
 
-from raftcache.cli.toolkit.exits import CliError
 from raftcache.errors import Corruption, RaftCacheError
 from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, slot_of_record
 from raftcache.statemachine.model.slots import SLOT_COUNT
 from raftcache.storage.backup.archive import BackupArchive
+from raftcache.toolkit.exits import CliError
 from tests.simulation.workloads.all_shards.save_command import SimulatedSave
 from tests.simulation.workloads.all_shards.sequential import SequentialWorkload, Steps, WrittenKeys
 

@@ -20,14 +20,14 @@ from google.protobuf.message import Message
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.backup import save
-from raftcache.cli.toolkit.exits import CliError, ExitCode
-from raftcache.cli.toolkit.options import Target
 from raftcache.errors import DeadlineExpired
 from raftcache.gateway.grpc.admin.backup import BackupService
 from raftcache.gateway.grpc.admin.cluster import cluster_message
 from raftcache.node.admin.cluster import ClusterAdmin
 from raftcache.node.node import Node
 from raftcache.storage.backup.archive import BackupArchive
+from raftcache.toolkit.exits import CliError, ExitCode
+from raftcache.toolkit.options import Target
 from tests.framework.nodes.metadata import cluster_info
 from tests.simulation.workloads.all_shards.sequential import SequentialWorkload, Step, Steps
 from tests.simulation.world.nodes import SimulatedClock

@@ -1,0 +1,28 @@
+"""Copies keys between a cluster and Redis, or files: the work of `raftcache import` and `raftcache export`.
+
+A migration takes all databases and the function libraries, or only the one database that the user names. Exit code 0
+means that all of that has arrived. A key that is left out, evicted or copied in part fails the command, after all
+others are copied.
+
+- `follow`: copies a running server in either direction, and then applies its writes.
+- `verify`: compares a running Redis with the cluster.
+- `markers`: what a running follower keeps in the cluster.
+- `redis_import`: scans a running Redis.
+- `preflight`: lists what will not come along from a Redis, before an import.
+- `redis_export`: writes into a running Redis.
+- `file_import`: recognizes the kind of a file, and imports JSON lines.
+- `line_export`: prints JSON lines.
+- `rdb_import`: reads an RDB file.
+- `rdb_export`: writes one.
+- `loader`: writes the keys of a Redis or of an RDB file into the namespaces of their databases.
+- `importer`: writes JSON lines into a namespace.
+- `exporter`: reads the keys of a namespace as such lines.
+- `lines`: the format of the lines.
+- `libraries`: copies the function libraries.
+- `databases`: finds and creates the namespaces of Redis databases.
+- `remote`: the connection to a Redis.
+- `report`: shows the progress, and names what is left out.
+- `keys`: reads and writes keys of any size, on either side.
+
+Imports point down this list.
+"""

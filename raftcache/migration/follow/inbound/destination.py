@@ -1,0 +1,241 @@
+"""The cluster as a follower sees it: Redis' databases by their numbers, and the function libraries.
+
+The admin service has neither FLUSHDB nor SWAPDB. Both are built from the call that gives one namespace the name of
+another, so their time does not depend on the number of keys.
+"""
+
+import secrets
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from typing import Any, TypeVar
+
+from raftcache.admin.v1 import admin_pb2
+from raftcache.clock import SystemClock
+from raftcache.errors import InvalidRequest, NamespaceNotFound, PermissionDenied, RaftCacheError
+from raftcache.formats.feature_level import LARGE_BITMAPS
+from raftcache.migration.databases import DatabaseMapping
+from raftcache.migration.follow.inbound.batches import BatchWriter, rejection_error
+from raftcache.migration.follow.inbound.replication import OUTAGE_NS_MAX, POLL_SECONDS
+from raftcache.migration.follow.server_time import ServerTime
+from raftcache.migration.keys.background import BackgroundCall
+from raftcache.migration.keys.namespace_commands import Command, NamespaceCommands, RunCommands
+from raftcache.migration.libraries import LIST_LIBRARIES
+from raftcache.model.ids import REPLACED_MARK
+from raftcache.toolkit import losses, signals
+from raftcache.toolkit.admin_client import AdminClient
+from raftcache.toolkit.connect import open_client
+from raftcache.toolkit.exits import CliError, EndpointsFailed, ExitCode
+from raftcache.toolkit.options import Target, confirm
+from raftcache.toolkit.output import note_if_possible, plural
+from raftcache.toolkit.temporary_namespace import create_temporary_namespace
+
+Value = TypeVar("Value")
+
+
+class Destination:
+    """The namespaces into which a follower writes. Its methods raise `CliError` and `RaftCacheError`.
+
+    `on_commit` is called after each batch.
+    """
+
+    def __init__(
+        self, admin: AdminClient, target: Target, mapping: DatabaseMapping, on_commit: Callable[[], None]
+    ) -> None:
+        self.mapping = mapping
+        self.writers: dict[int, BatchWriter] = {}
+        """The writer of each database that has been written so far."""
+        self.clock = ServerTime(0, 0, 0)
+        """The cluster's time, as its commits have told it. It is known after `prepare`."""
+        self._admin = admin
+        self._target = target
+        self._on_commit = on_commit
+        self._background = BackgroundCall()
+        """Sends the batches of all databases, because `admin` makes one call at a time."""
+
+    # --- Before and after the copy ------------------------------------------------------------------------------------
+
+    def confirm_emptying(self, *, yes: bool) -> list[int]:
+        """Checks that the existing namespaces can hold an exact copy, and asks before anything in them is deleted.
+        Returns the databases that must be replaced by new ones, which also resets their counts of evictions.
+        """
+        with suppress(PermissionDenied):  # The first batch would fail too, with a similar message.
+            if self._admin.cluster().feature_level < LARGE_BITMAPS:
+                hint = "finish it with `raftcache cluster upgrade`"
+                raise CliError(
+                    "cannot follow: the upgrade from 0.5 is not finished", code=ExitCode.PRECONDITION, hint=hint
+                )
+        existing = self.mapping.existing(self._admin)
+        for namespace in existing.values():
+            _check_settings(namespace)
+        filled = [number for number, each in existing.items() if losses.may_hold_keys(each)]
+        warnings = [losses.of_emptying(existing[number]) for number in filled]
+        if self.mapping.only is None and (libraries := self._count_libraries()):
+            warnings.append(f"this deletes the function libraries of the cluster ({libraries:,})")
+        confirm("\n".join(warnings), yes=yes)
+        return [number for number, each in existing.items() if number in filled or each.evictions]
+
+    def prepare(self, to_replace: list[int]) -> None:
+        """Deletes what `confirm_emptying` has asked about, and commits an empty batch, which tells the cluster's time."""
+        for database in to_replace:
+            self.empty_database(database)
+        if self.mapping.only is None and self._count_libraries():
+            self.change_libraries([b"FUNCTION", b"FLUSH"])
+        self.writer(self.mapping.only or 0)
+
+    def count_keys(self) -> dict[int, int]:
+        """Returns the number of keys in each database that exists. Raises: `CliError` if one may have lost keys."""
+
+        def statistics() -> dict[int, admin_pb2.Namespace]:
+            found = self.mapping.existing(self._admin)
+            if any(each.silent_shards for each in found.values()):
+                raise EndpointsFailed("a shard does not report its number of keys", [])
+            return found
+
+        existing = self._retry(statistics)
+        for namespace in existing.values():
+            _check_settings(namespace)
+            if namespace.evictions and namespace.name in map(self.mapping.namespace, self.writers):
+                raise CliError(f"{namespace.name} has evicted {plural(namespace.evictions, 'key')}", hint="start again")
+        return {number: each.keys for number, each in existing.items()}
+
+    def delete_markers(self) -> None:
+        for writer in self.writers.values():
+            writer.delete_marker()
+
+    # --- Commands -----------------------------------------------------------------------------------------------------
+
+    def writer(self, database: int) -> BatchWriter:
+        """Returns the writer of `database`, and creates its namespace if that is missing."""
+        if (writer := self.writers.get(database)) is None:
+            name = self.mapping.namespace(database)
+            _check_settings(self._find(name) or self._create(name))
+            writer = self.writers[database] = BatchWriter(self._runner(name), self._background, self._note_commit)
+            with open_client(replace(self._target, namespace=name)) as client:
+                writer.create_marker(client)
+            writer.flush(even_if_empty=True)
+        return writer
+
+    def end_transaction(self) -> None:
+        for writer in self.writers.values():
+            writer.end_transaction()
+
+    def flush(self, *, even_if_empty: bool = False) -> None:
+        """Applies the queued commands of all databases."""
+        for writer in self.writers.values():
+            writer.flush(even_if_empty=even_if_empty)
+
+    def read(self, database: int, *commands: Command) -> list[Any]:
+        """Applies the queued commands of `database`, and then returns the replies to `commands`, which only read."""
+        writer = self.writer(database)
+        writer.flush()
+        try:
+            replies = writer.run(list(commands))
+        except InvalidRequest as error:
+            raise rejection_error(commands[0], error.message) from error
+        for command, reply in zip(commands, replies, strict=True):
+            if isinstance(reply, Exception):
+                raise rejection_error(command, reply)
+        return replies
+
+    def change_libraries(self, command: Command) -> None:
+        """Runs a FUNCTION command that is safe to repeat. Only DELETE may fail, because its retry finds nothing."""
+        (reply,) = self._runner("")([command])
+        if isinstance(reply, Exception) and command[1].upper() != b"DELETE":
+            raise rejection_error(command, reply)
+
+    def empty_database(self, database: int) -> None:
+        """Does what FLUSHDB does. The queued commands of `database` are dropped."""
+        self.writers.pop(database, None)
+        if old := self._find(self.mapping.namespace(database)):
+            self._drop(self._replace(old.name, self._create(_temporary_name(old.name), old.pinned_slot)))
+
+    def swap_databases(self, first: int, second: int) -> None:
+        """Does what SWAPDB does. Each marker moves with its keys."""
+        writers = {second: self.writer(first), first: self.writer(second)}
+        self.flush()
+        first_name, second_name = self.mapping.namespace(first), self.mapping.namespace(second)
+        # Both names exist throughout, so that each keeps its limits.
+        displaced = self._create(_temporary_name(first_name))
+        for name in (first_name, second_name, first_name):
+            displaced = self._replace(name, displaced)
+        self._drop(displaced)
+        for database, writer in writers.items():
+            writer.run = self._runner(self.mapping.namespace(database))
+        self.writers |= writers
+
+    # --- Calls --------------------------------------------------------------------------------------------------------
+
+    def _note_commit(self, clock: ServerTime) -> None:
+        self.clock = self.clock.updated(clock)
+        self._on_commit()
+
+    def _count_libraries(self) -> int:
+        (listed,) = NamespaceCommands(self._admin, "").read([LIST_LIBRARIES])
+        return len(listed) if isinstance(listed, list) else 0
+
+    def _runner(self, name: str) -> RunCommands:
+        run = NamespaceCommands(self._admin, name).run_with_retries
+        return lambda commands: self._retry(partial(run, commands))
+
+    def _find(self, name: str) -> admin_pb2.Namespace | None:
+        try:
+            return self._retry(lambda: self._admin.query(admin_pb2.ListNamespacesRequest(name=name))).namespaces[0]
+        except NamespaceNotFound:
+            return None
+
+    def _create(self, name: str, slot: int | None = None) -> admin_pb2.Namespace:
+        return self._retry(partial(create_temporary_namespace, self._admin, name, pinned=True, slot=slot))
+
+    def _replace(self, name: str, replacement: admin_pb2.Namespace) -> admin_pb2.Namespace:
+        """Gives `replacement` the name `name`. Returns the namespace that had this name, under a temporary one."""
+        request = admin_pb2.ReplaceNamespaceRequest(
+            name=name,
+            replacement=replacement.name,
+            replacement_number=replacement.number,
+            old_name=_temporary_name(name),
+            ignore_retries=True,
+        )
+        self._retry(partial(self._admin.call_with_retries, request))
+        if (replaced := self._find(request.old_name)) is None:
+            raise CliError(f"the namespace {request.old_name} was dropped", hint="start again")
+        return replaced
+
+    def _drop(self, namespace: admin_pb2.Namespace) -> None:
+        self._retry(partial(self._admin.call_with_retries, admin_pb2.DropNamespaceRequest(name=namespace.name)))
+
+    def _retry(self, call: Callable[[], Value]) -> Value:
+        """Returns the result of `call`, which must be safe to repeat. It waits for a cluster that is unavailable."""
+        self._background.wait()
+        now_ns = SystemClock().monotonic_ns
+        give_up_ns = now_ns() + OUTAGE_NS_MAX
+        while True:
+            try:
+                return call()
+            except (EndpointsFailed, RaftCacheError) as error:
+                if (isinstance(error, RaftCacheError) and error.definite) or now_ns() > give_up_ns:
+                    raise
+                note_if_possible(f"waiting for the cluster: {error.message}")
+            signals.sleep(POLL_SECONDS)
+
+
+def _temporary_name(name: str) -> str:
+    return name + REPLACED_MARK + secrets.token_hex(4)
+
+
+def _check_settings(namespace: admin_pb2.Namespace) -> None:
+    """Raises `CliError` unless `namespace` runs every command as Redis has, and keeps what it is given."""
+    name, settings = namespace.name, namespace.settings
+    if not namespace.HasField("pinned_slot"):
+        problem = "is sharded, so it rejects commands whose keys are in different slots"
+        hint = f"run `raftcache namespace convert {name} --pinned`; you can convert it back after the switch"
+    elif settings.eviction not in (admin_pb2.EVICTION_NONE, admin_pb2.EVICTION_UNSPECIFIED):
+        problem = "has an eviction policy, so it may lose keys that Redis has"
+        hint = f"run `raftcache namespace set {name} --evict none`, and set the policy after the switch"
+    elif settings.default_ttl_ms:
+        problem = "has a default TTL, so it expires keys that Redis keeps"
+        hint = f"run `raftcache namespace set {name} --default-ttl none`, and set the TTL after the switch"
+    else:
+        return
+    raise CliError(f"cannot follow: the namespace {name} {problem}", code=ExitCode.PRECONDITION, hint=hint)

@@ -1,0 +1,188 @@
+"""Queues the keys of Redis' snapshot and the commands of its stream for the cluster, and keeps the `DeadlineIndex` in step."""
+
+from collections.abc import Callable, Iterable
+from functools import partial
+
+from raftcache.migration.follow.inbound.batches import BATCH_WEIGHT_MAX, rejection_error
+from raftcache.migration.follow.inbound.deadlines import DeadlineIndex
+from raftcache.migration.follow.inbound.destination import Destination
+from raftcache.migration.follow.inbound.normalization import key_commands, normalize
+from raftcache.migration.keys.namespace_commands import Command
+from raftcache.rdb.files import FileKey
+from raftcache.toolkit.exits import CliError
+from raftcache.toolkit.output import printable
+
+_SKIPPED = frozenset({b"PING", b"REPLCONF", b"PUBLISH", b"SPUBLISH", b"PFCOUNT"})
+"""Commands that change no data. PFCOUNT only caches its result."""
+_DELETIONS = frozenset({b"DEL", b"UNLINK", b"HDEL"})
+"""Redis also sends these by itself, for keys and fields that have expired."""
+
+
+class Replayer:
+    """Writes what Redis sends to `destination`. Its methods raise `CliError` and `RaftCacheError`.
+
+    It calls `between_transactions` after each key, command or MULTI, and now and then within one that exceeds a batch. The
+    index then describes exactly the commands that have been queued.
+    """
+
+    def __init__(
+        self, destination: Destination, deadlines: DeadlineIndex, between_transactions: Callable[[], None]
+    ) -> None:
+        self.client_write: Command | None = None
+        """The first words of the latest command that shows a running writer, unlike the deletion of an expired key. The
+        caller resets it. It is complete after a flush of `destination`.
+        """
+        self._destination = destination
+        self._includes = destination.mapping.includes
+        self._deadlines = deadlines
+        self._between_transactions = between_transactions
+        self._database = 0
+        """The database of the current key or command."""
+        self._is_in_multi = False
+        self._transaction_length = 0
+        self._across_databases: dict[bytes, Callable[[Command], bool]] = {
+            b"FLUSHDB": lambda _: self._flush([self._database]),
+            b"FLUSHALL": lambda _: self._flush(list(destination.writers)),
+            b"SWAPDB": self._swap,
+            b"FUNCTION": self._change_libraries,
+            b"MOVE": self._copy,
+            b"COPY": self._copy,
+        }
+        """The handlers of the commands that are more than a write to the current database. Each returns what `replay` does."""
+
+    def load(self, saved: FileKey) -> bool:
+        """Queues a key of the snapshot. Returns whether its database is followed."""
+        if is_followed := self._includes(saved.database):
+            if isinstance(saved.content, str):
+                raise CliError(
+                    f"the key {printable(saved.key[:80])} belongs to a module: its type is {saved.content}",
+                    hint="raftcache has no modules, so delete such keys or leave out their database, and start again",
+                )
+            self._database = saved.database
+            self._write(key_commands(saved.key, saved.content, saved.expire_at_ms))
+        self._end_transaction()
+        return is_followed
+
+    def replay(self, command: Command) -> bool:
+        """Queues a command of the stream, whose name is in upper case. Returns whether it may change followed data."""
+        name, is_write = command[0], False
+        if name == b"SELECT":
+            self._database = int(command[1])
+        elif name in (b"MULTI", b"EXEC"):
+            self._is_in_multi = name == b"MULTI"
+        elif name in self._across_databases:
+            is_write = self._across_databases[name](command)
+        elif is_write := name not in _SKIPPED and self._includes(self._database):
+            self._write(normalize(command))
+        if is_write and name not in _DELETIONS:
+            self.client_write = command[:3]
+        if not self._is_in_multi:
+            self._end_transaction()
+        return is_write
+
+    def _end_transaction(self) -> None:
+        self._transaction_length = 0
+        self._between_transactions()
+
+    def _write(self, commands: Iterable[Command]) -> None:
+        """Queues normalized commands in the current database."""
+        writer = self._destination.writer(self._database)
+        for command in commands:
+            on_reply = None
+            if command[0] in _DELETIONS and not self._deadlines.has_expired(self._database, *command[1:3]):
+                on_reply = partial(self._on_deletion, command[:2])
+            if tracked := self._track_deadlines(command):
+                writer.write(tracked, on_reply)
+            self._transaction_length += 1
+            if self._transaction_length == BATCH_WEIGHT_MAX:
+                self._end_transaction()
+
+    def _on_deletion(self, command: Command, reply: object) -> None:
+        if isinstance(reply, Exception):
+            raise rejection_error(command, reply)
+        if reply:  # Otherwise the key has expired long ago, and its deadline was released.
+            self.client_write = command
+
+    def _track_deadlines(self, command: Command) -> Command | None:
+        """Tells the index what `command` does to deadlines. Returns the command that the cluster is to get, in which a near
+        deadline is held, or None if it has no effect.
+        """
+        deadlines, database, name, key = self._deadlines, self._database, command[0], command[1]
+        if name == b"PEXPIREAT" or (name == b"SET" and len(command) == 5):
+            return [*command[:-1], deadlines.record(database, key, int(command[-1]))]
+        if name == b"HSETEX" and command[2] == b"PXAT":
+            return [*command[:3], deadlines.record(database, key, int(command[3]), command[6::2]), *command[4:]]
+        if name == b"HPEXPIREAT":
+            at_ms = int(command[2])
+            fields = (
+                command[5:] if command[3] == b"FIELDS" else self._fields_meeting(command[3], key, command[6:], at_ms)
+            )
+            deadline = deadlines.record(database, key, at_ms, fields)
+            return [name, key, deadline, b"FIELDS", b"%d" % len(fields), *fields] if fields else None
+        if name == b"DEL":
+            deadlines.forget(database, key)
+        elif name == b"HDEL":
+            deadlines.forget(database, key, command[2:])
+        elif name == b"RENAME" and key != command[2]:
+            deadlines.copy((database, key), (database, command[2]))
+            deadlines.forget(database, key)
+        return command
+
+    def _fields_meeting(self, condition: bytes, key: bytes, fields: list[bytes], at_ms: int) -> list[bytes]:
+        """Returns the `fields` that meet the `condition` of an HPEXPIREAT. The cluster cannot decide that, because it does
+        not know the real deadline of a field that is held.
+        """
+        (ttls,) = self._destination.read(self._database, [b"HPTTL", key, b"FIELDS", b"%d" % len(fields), *fields])
+
+        def meets(field: bytes, ttl_ms: int) -> bool:
+            if ttl_ms < 0:
+                return condition.upper() in (b"NX", b"LT")
+            old_ms = self._deadlines.find(self._database, key, field)
+            return {b"NX": False, b"XX": True, b"GT": at_ms > old_ms, b"LT": at_ms < old_ms}[condition.upper()]
+
+        return [field for field, ttl_ms in zip(fields, ttls, strict=True) if meets(field, ttl_ms)]
+
+    def _copy(self, command: Command) -> bool:
+        """Handles COPY and MOVE. No commit spans two databases, so the key is read from one and written to the other."""
+        is_move, key = command[0] == b"MOVE", command[1]
+        new_key, numbers = (key, command[2:3]) if is_move else (command[2], list(filter(bytes.isdigit, command[3:])))
+        database = int(numbers[-1]) if numbers else self._database
+        if self._includes(database):
+            if not self._includes(self._database):
+                raise rejection_error(command, f"the key comes from database {self._database}, which is not followed")
+            copy = [b"COPY", key, new_key, b"REPLACE"]
+            if database != self._database:
+                payload, at_ms = self._destination.read(self._database, [b"DUMP", key], [b"PEXPIRETIME", key])
+                copy = [b"RESTORE", new_key, b"%d" % max(0, at_ms), payload or b"", b"REPLACE", b"ABSTTL"]
+            self._deadlines.copy((self._database, key), (database, new_key))
+            self._destination.writer(database).write(copy)
+        if deletes := is_move and self._includes(self._database):
+            self._write([[b"DEL", key]])
+        return deletes or self._includes(database)
+
+    def _flush(self, databases: list[int]) -> bool:
+        written = [database for database in databases if database in self._destination.writers]
+        for database in written:
+            self._deadlines.forget_database(database)
+            self._destination.empty_database(database)
+        return bool(written)
+
+    def _swap(self, command: Command) -> bool:
+        first, second = map(int, command[1:])
+        if self._includes(first) != self._includes(second):
+            raise rejection_error(command, f"only one of the databases {first} and {second} is followed")
+        if self._includes(first) and first != second:
+            self._destination.swap_databases(first, second)
+            self._deadlines.swap_databases(first, second)
+        return self._includes(first)
+
+    def _change_libraries(self, command: Command) -> bool:
+        """Makes LOAD and RESTORE safe to repeat. They have succeeded in Redis, so REPLACE changes nothing else."""
+        action = command[1].upper()
+        if action == b"LOAD":
+            command = [b"FUNCTION", b"LOAD", b"REPLACE", command[-1]]
+        elif action == b"RESTORE" and command[-1].upper() != b"FLUSH":
+            command = [*command[:3], b"REPLACE"]
+        if is_followed := self._destination.mapping.only is None:
+            self._destination.change_libraries(command)
+        return is_followed

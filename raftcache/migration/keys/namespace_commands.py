@@ -1,0 +1,72 @@
+"""Runs Redis commands in a namespace through the admin service, so that no Redis port and no Redis library
+is needed.
+"""
+
+from collections.abc import Callable
+from io import BytesIO
+from typing import Any
+
+from raftcache.admin.v1 import admin_pb2
+from raftcache.toolkit.admin_client import AdminClient
+
+Command = list[bytes]
+"""The name and the arguments of a Redis command."""
+RunCommands = Callable[[list[Command]], list[Any]]
+"""Runs commands atomically in each slot, and returns their replies, with an exception for each error."""
+
+
+class ErrorReply(Exception):
+    """The error reply of one Redis command. Its text begins with the error code, such as `WRONGTYPE`."""
+
+
+class NamespaceCommands:
+    """Runs Redis commands on the keys of one namespace. Within one call, the commands for the same slot run atomically.
+
+    A reply is bytes, an integer, None, a list of replies, or an `ErrorReply`. The methods raise `CliError` if no node
+    responds, and `RaftCacheError` if the call is refused, or if its commands are in one slot and fail together.
+    """
+
+    def __init__(self, admin: AdminClient, namespace: str) -> None:
+        self._admin = admin
+        self._namespace = namespace
+
+    def read(self, commands: list[Command]) -> list[Any]:
+        """Runs commands that change nothing, and returns their replies."""
+        return self.run_with_retries(commands)
+
+    def run_with_retries(self, commands: list[Command]) -> list[Any]:
+        """Runs commands that are safe to repeat, and returns their replies. It retries while no node responds."""
+        response = self._admin.call_with_retries(self._request(commands))
+        return [_decode(BytesIO(reply)) for reply in response.replies]
+
+    def write(self, commands: list[Command]) -> list[Any]:
+        """Runs commands at most once, and returns their replies."""
+        self._admin.restart_deadline()
+        response = self._admin.send(self._request(commands))
+        return [_decode(BytesIO(reply)) for reply in response.replies]
+
+    def default_ttl_ms(self) -> int:
+        """Returns the TTL that the namespace gives to keys that are written without one, or 0 if it gives none."""
+        request = admin_pb2.ListNamespacesRequest(name=self._namespace or "default")
+        listed = self._admin.call_with_retries(request)
+        return listed.namespaces[0].settings.default_ttl_ms
+
+    def _request(self, commands: list[Command]) -> admin_pb2.RunRedisCommandsRequest:
+        messages = [admin_pb2.RedisCommand(arguments=command) for command in commands]
+        return admin_pb2.RunRedisCommandsRequest(namespace=self._namespace, commands=messages)
+
+
+def _decode(data: BytesIO) -> Any:
+    """Reads one reply in RESP2 from `data`, and returns it."""
+    line = data.readline()
+    kind, rest = line[:1], line[1:-2]
+    if kind == b"+":
+        return rest
+    if kind == b"-":
+        return ErrorReply(rest.decode(errors="replace"))
+    number = int(rest)
+    if kind == b":":
+        return number
+    if number < 0:
+        return None
+    return data.read(number + 2)[:-2] if kind == b"$" else [_decode(data) for _ in range(number)]

@@ -1,0 +1,32 @@
+"""Copies function libraries, in either direction."""
+
+from typing import Any
+
+from raftcache.errors import InvalidRequest, PermissionDenied
+from raftcache.migration.keys.collection_reader import by_name, is_unknown_command
+from raftcache.migration.keys.namespace_commands import RunCommands
+from raftcache.migration.report import MigrationReport
+from raftcache.toolkit.output import printable
+
+LIST_LIBRARIES = [b"FUNCTION", b"LIST", b"WITHCODE"]
+
+
+def copy_library(code: bytes, run: RunCommands, report: MigrationReport) -> None:
+    """Loads a function library through `run`, and counts it as copied or lost."""
+    try:
+        (reply,) = run([[b"FUNCTION", b"LOAD", b"REPLACE", code]])
+    except (InvalidRequest, PermissionDenied) as error:
+        reply = error
+    if isinstance(reply, Exception):
+        first_line = code[:80].partition(b"\n")[0]
+        report.lose("library", f"rejected the function library {printable(first_line)}: {reply}")
+    else:
+        report.libraries += 1
+
+
+def copy_libraries(listed: Any, run: RunCommands, report: MigrationReport) -> None:
+    """Copies the function libraries in `listed`, the reply to `LIST_LIBRARIES`."""
+    if isinstance(listed, Exception) and not is_unknown_command(listed):
+        report.lose("library", f"left out the function libraries, which cannot be listed: {listed}")
+    for library in listed if isinstance(listed, list) else ():
+        copy_library(by_name(library)[b"library_code"], run, report)

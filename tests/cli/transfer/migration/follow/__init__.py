@@ -1,1 +1,0 @@
-"""Tests of `raftcache.cli.transfer.migration.follow`."""

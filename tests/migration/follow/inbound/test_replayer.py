@@ -1,0 +1,61 @@
+"""What the commands of a replication stream do to the destination and to the index of deadlines."""
+
+from contextlib import closing
+
+import pytest
+
+from raftcache.migration.follow.inbound.batches import BATCH_WEIGHT_MAX
+from raftcache.migration.follow.inbound.replayer import Replayer
+from raftcache.toolkit.exits import CliError
+from tests.framework.migration.fake_destination import FakeDestination
+
+
+def replayed(stream: str, *, only: int | None = None, ttls: tuple[int, ...] = ()) -> list[str]:
+    """Returns what the destination gets for `stream` and for the release at the end. `ttls` is its reply to HPTTL."""
+    destination = FakeDestination(only)
+    destination.replies = [ttls]
+    with closing(destination.index) as index:
+        replayer = Replayer(destination, index, destination.end_transaction)
+        for command in stream.split("; "):
+            replayer.replay(command.encode().split())
+        index.release_all()
+    return destination.take()
+
+
+def test_a_batch_may_end_only_between_transactions() -> None:
+    """The pieces of one command belong together too, unless they exceed a batch."""
+    expected = ["0 INCR a", "1 INCR b", "end", "1 DEL a", "1 DEL b", "end"]
+    assert expected == replayed("MULTI; INCR a; SELECT 1; INCR b; EXEC; DEL a b")
+    assert BATCH_WEIGHT_MAX == replayed("DEL" + " a" * (BATCH_WEIGHT_MAX + 1)).index("end")
+
+
+@pytest.mark.parametrize(
+    ("stream", "expected"),
+    [
+        ("HSETEX h PXAT 5 FIELDS 1 f v", "HSETEX h PXAT held FIELDS 1 f v; HPEXPIREAT h 5 XX FIELDS 1 f"),
+        ("SET a v PXAT 5; RENAME a a", "SET a v PXAT held; RENAME a a; PEXPIREAT a 5 XX"),
+        ("PEXPIREAT a 5; RENAME a b", "PEXPIREAT a held; RENAME a b; PEXPIREAT b 5 XX"),
+        ("PEXPIREAT a 5; DEL a", "PEXPIREAT a held; DEL a"),
+        ("PEXPIREAT a 5; FLUSHDB", "PEXPIREAT a held; emptied"),
+    ],
+)
+def test_a_near_deadline_is_held_and_released_where_it_ends_up(stream: str, expected: str) -> None:
+    """A release that is missing would leave a key for decades."""
+    assert expected == "; ".join(each.removeprefix("0 ") for each in replayed(stream) if each != "end")
+
+
+@pytest.mark.parametrize(
+    ("condition", "fields"), [("NX", "1 none"), ("XX", "2 early late"), ("GT", "1 early"), ("lt", "2 late none")]
+)
+def test_a_condition_on_several_fields_is_decided_by_their_real_deadlines(condition: str, fields: str) -> None:
+    """Valkey also sends the fields for which the condition has failed. In the cluster both deadlines are held."""
+    stream = "HPEXPIREAT h 4 FIELDS 1 early; HPEXPIREAT h 6 FIELDS 1 late; "
+    stream += f"HPEXPIREAT h 5 {condition} FIELDS 3 early late none"
+    assert f"0 HPEXPIREAT h held FIELDS {fields}" == replayed(stream, ttls=(10**12, 10**12, -1))[4]
+
+
+def test_one_followed_database_ignores_the_others_and_the_libraries() -> None:
+    """A swap with another database would bring keys that the follower has never seen."""
+    assert {"end"} == set(replayed("SET a 1; FUNCTION FLUSH; SWAPDB 0 1; FLUSHDB", only=3))
+    with pytest.raises(CliError, match="only one of the databases 0 and 3"):
+        replayed("SWAPDB 0 3", only=3)

@@ -1,0 +1,31 @@
+"""The servers that cannot be followed because of their version."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from raftcache.migration.follow.inbound.replication import check_source
+from raftcache.toolkit.exits import CliError
+
+
+def check(version: str, **more: str) -> None:
+    info = {"role": "master", "master_repl_offset": "0", "server_time_usec": "0", "redis_version": version, **more}
+    check_source(SimpleNamespace(info=lambda *_: info, is_cluster_node=lambda _: False))
+
+
+def test_redis_6_is_rejected() -> None:
+    """Its TTLs would start when the follower applies them."""
+    check("7.0.0")
+    with pytest.raises(CliError, match="replicates TTLs as durations"):
+        check("6.2.14")
+
+
+@pytest.mark.parametrize(("faulty", "fixed"), [("7.4.0", "7.4.7"), ("8.0.2", "8.2.0")])
+def test_a_redis_that_replicates_without_the_ttls_of_fields_is_rejected(faulty: str, fixed: str) -> None:
+    """That matters only if it has such TTLs, and has run the command."""
+    fields, command = {"db0": "keys=1,expires=0,subexpiry=1"}, {"cmdstat_hincrbyfloat": "calls=1"}
+    check(fixed, **fields, **command)
+    check(faulty, **fields)
+    check(faulty, **command, db0="keys=1,expires=1,subexpiry=0")
+    with pytest.raises(CliError, match="HINCRBYFLOAT"):
+        check(faulty, **fields, **command)

@@ -1,0 +1,53 @@
+"""The lines that a follower prints, with a clock that the test sets."""
+
+from collections.abc import Callable
+from types import SimpleNamespace
+
+import pytest
+
+from raftcache.clock import NS_PER_SECOND
+from raftcache.migration.follow import progress
+from raftcache.migration.follow.inbound.replication import SourcePosition
+from raftcache.migration.follow.server_time import ServerTime
+
+Lines = Callable[..., list[str]]
+
+
+@pytest.fixture
+def lines(monkeypatch: pytest.MonkeyPatch) -> Lines:
+    """Returns a function that plays 90 s in which Redis writes 1 KiB a second. Its argument maps each second to the second
+    up to which the stream is applied then.
+    """
+
+    def play(applied_second: Callable[[int], float], *, is_connected: bool = True) -> list[str]:
+        printed, now = list[str](), [0]
+        monkeypatch.setattr(progress, "note_if_possible", printed.append)
+        monkeypatch.setattr(progress, "_now_ns", lambda: now[0] * NS_PER_SECOND)
+        link = SimpleNamespace(source_offset=0, is_connected=is_connected)
+        shown = progress.FollowProgress(link)
+        for now[0] in range(90):
+            applied = applied_second(now[0])
+            link.source_offset, shown.writes = 1024 * now[0], round(10 * applied)
+            shown.applied = SourcePosition(round(1024 * applied), ServerTime(0, round(applied * NS_PER_SECOND), 0), {})
+            shown.maybe_show()
+        return printed
+
+    return play
+
+
+def test_a_line_has_the_lag_and_both_rates(lines: Lines) -> None:
+    """One is printed every two seconds."""
+    printed = lines(lambda second: second - 0.5)
+    assert 45 == len(printed)
+    assert "in sync: 0.5 s and 512B behind; Redis writes 1KiB/s, raftcache applies 1KiB/s (10 writes/s)" == printed[-1]
+
+
+def test_a_lag_that_grows_for_a_minute_is_called_too_slow(lines: Lines) -> None:
+    """A large lag that shrinks is not."""
+    assert 1 == sum("too slow" in line for line in lines(lambda second: second / 2))
+    assert {"catching up"} == {line.partition(":")[0] for line in lines(lambda second: 2 * second - 100)}
+
+
+def test_a_lost_connection_is_never_in_sync(lines: Lines) -> None:
+    """Nor is it the cluster's fault that the lag grows meanwhile."""
+    assert {"waiting for Redis"} == {line.partition(":")[0] for line in lines(lambda _: 0, is_connected=False)}
