@@ -48,11 +48,20 @@ def export(url: str | None, prefix: bytes | None, target: Target) -> None:
 @click.option("--resume", default="", metavar="TOKEN", help="Continue an import from Redis that printed TOKEN.")
 @click.option("--follow", is_flag=True, help="Copy a Redis server, and then apply its writes until Ctrl-C.")
 @click.option("--verify", is_flag=True, help="Compare a Redis server with the cluster, without importing.")
+@click.option("--dry-run", is_flag=True, help="Only list what will not come along from a Redis server.")
 @yes_option
 @keys_options
 @output_option
 def import_keys(
-    source: str, database: int | None, resume: str, follow: bool, verify: bool, yes: bool, target: Target, output: str
+    source: str,
+    database: int | None,
+    resume: str,
+    follow: bool,
+    verify: bool,
+    dry_run: bool,
+    yes: bool,
+    target: Target,
+    output: str,
 ) -> None:
     """Read keys from JSON lines, an RDB file or Redis.
 
@@ -68,6 +77,9 @@ def import_keys(
     the URL or use --database. With --namespace, only database 0 is copied by default. The command prompts for the
     password of USER unless REDISCLI_AUTH is set. Importing from a URL requires the Python extra `redis`.
 
+    Before it copies from a URL, the command lists the users, settings, modules and commands that will not come along or
+    will behave differently, with the commands that set them up. --dry-run stops there, and changes nothing.
+
     If a key cannot be copied, for example because it is malformed or belongs to a module, the import reports it and
     continues. The exit code is 0 only if nothing was left out or evicted.
 
@@ -79,6 +91,7 @@ def import_keys(
     \b
     raftcache import keys.jsonl --namespace redis-0
     raftcache import dump.rdb
+    raftcache import redis://localhost:6379 --dry-run
     raftcache import redis://localhost:6379
     raftcache import redis://localhost:6379 --follow
     raftcache import redis://localhost:6379 --verify
@@ -89,23 +102,46 @@ def import_keys(
     modes = [name for name, given in (("--follow", follow), ("--verify", verify), ("--resume", resume)) if given]
     if len(modes) > 1:
         raise click.UsageError(f"{modes[0]} and {modes[1]} cannot be combined; run one after the other")
+    if dry_run and (verify or resume):
+        raise click.UsageError(f"{modes[0]} and --dry-run cannot be combined; run one after the other")
     if source.startswith(_SCHEMES):
         if database is not None:
             raise click.UsageError("specify the database at the end of the URL, as in redis://localhost/2")
-        from raftcache.migration.follow.inbound.follower import follow_redis
-        from raftcache.migration.redis_import import import_redis
-        from raftcache.migration.verify import verify_redis
+        if verify:
+            from raftcache.migration.verify import verify_redis
 
-        if follow:
-            follow_redis(source, target, output, yes=yes)
-        elif verify:
             verify_redis(source, target, output)
         else:
-            import_redis(source, resume, target, output, yes=yes)
+            _import_from_url(source, resume, target, output, follow=follow, dry_run=dry_run, yes=yes)
         return
     if "://" in source:
         # The error for a missing file would quote the URL, with its password.
         raise click.UsageError("the URL must begin with redis:// or rediss://")
-    if modes:
-        raise click.UsageError(f"{modes[0]} is for an import from a URL, such as redis://localhost:6379")
+    if modes or dry_run:
+        option = modes[0] if modes else "--dry-run"
+        raise click.UsageError(f"{option} is for an import from a URL, such as redis://localhost:6379")
     import_file(click.File("rb")(source, ctx=click.get_current_context()), database, target, output, yes=yes)
+
+
+def _import_from_url(
+    url: str, resume: str, target: Target, output: str, *, follow: bool, dry_run: bool, yes: bool
+) -> None:
+    """Checks and copies a running Redis through one login, so that its password is prompted for only once."""
+    from raftcache.migration.follow.inbound.follower import follow_redis
+    from raftcache.migration.follow.inbound.replication import check_source
+    from raftcache.migration.preflight.check import note_check, show_check
+    from raftcache.migration.redis_import import import_redis
+    from raftcache.migration.remote import open_remote
+
+    with open_remote(url, target.timeout) as source:
+        if dry_run:
+            if follow:
+                check_source(source)
+            show_check(source, target, output, follow=follow)
+            return
+        if not resume:
+            note_check(source, target, follow=follow)
+        if follow:
+            follow_redis(source, target, output, yes=yes)
+        else:
+            import_redis(source, resume, target, output, yes=yes)

@@ -17,7 +17,7 @@ from raftcache.migration.keys.collection_reader import UnreadableKey, read_parts
 from raftcache.migration.keys.collection_writer import KeyTtl
 from raftcache.migration.libraries import LIST_LIBRARIES, copy_libraries
 from raftcache.migration.loader import DatabaseImport, NamespaceLoader
-from raftcache.migration.remote import NO_TTL, RemoteRedis, open_remote
+from raftcache.migration.remote import NO_TTL, RemoteRedis
 from raftcache.migration.report import MigrationReport
 from raftcache.rdb.parts import COLLECTION_TYPES
 from raftcache.toolkit.admin_client import AdminClient
@@ -32,13 +32,13 @@ GROUP_KEYS = 16
 """How many collections are read together. Their first elements are in memory at once."""
 
 
-def import_redis(url: str, resume: str, target: Target, output: str, *, yes: bool) -> None:
-    """Copies the keys of the Redis at `url` into the cluster `target`, and prints a summary. `resume` is the token of an
+def import_redis(source: RemoteRedis, resume: str, target: Target, output: str, *, yes: bool) -> None:
+    """Copies the keys of `source` into the cluster `target`, and prints a summary. `resume` is the token of an
     interrupted run, or empty.
 
     Raises: `CliError`, also if some keys were left out, evicted or copied in part.
     """
-    with translate_errors(writes=True), open_remote(url, target.timeout) as source, AdminClient(target) as admin:
+    with translate_errors(writes=True), AdminClient(target) as admin:
         run, info = DatabaseImport(admin, target, source.database, yes=yes or bool(resume)), source.info()
         prefix = format(zlib.crc32(f"{info.get('run_id')} {run.only} {target.namespace}".encode()), "08x")
         position = re.fullmatch(rf"{prefix}-([0-9]+)-([0-9]+)-([0-9]+)", resume or f"{prefix}-0-0-0")

@@ -32,7 +32,7 @@ from raftcache.migration.follow.inbound.spool import SPACE_HINT, DiskFull
 from raftcache.migration.follow.progress import FollowProgress
 from raftcache.migration.follow.server_time import ServerTime
 from raftcache.migration.keys.namespace_commands import Command
-from raftcache.migration.remote import KeyspaceCounts, RemoteRedis, open_remote
+from raftcache.migration.remote import KeyspaceCounts, RemoteRedis
 from raftcache.migration.verify import Verification
 from raftcache.rdb.encoding import RdbError
 from raftcache.rdb.files import read_file
@@ -57,14 +57,13 @@ CLOCK_DIFFERENCE_MS_MAX = 1000
 _now_ns = SystemClock().monotonic_ns
 
 
-def follow_redis(url: str, target: Target, output: str, *, yes: bool) -> None:
-    """Makes the cluster `target` a copy of the Redis at `url`, and keeps it up to date until SIGINT, SIGTERM or SIGHUP.
+def follow_redis(source: RemoteRedis, target: Target, output: str, *, yes: bool) -> None:
+    """Makes the cluster `target` a copy of `source`, and keeps it up to date until SIGINT, SIGTERM or SIGHUP.
 
     Raises: `CliError` unless the copy is equal to Redis at the end.
     """
     with ExitStack() as stack:
         stack.enter_context(translate_errors(writes=False))
-        source = stack.enter_context(open_remote(url, target.timeout))
         admin = stack.enter_context(AdminClient(target))
         source_clock = check_source(source)
         mapping = DatabaseMapping.of(target, source.database)
