@@ -483,6 +483,12 @@ class RetriesPending(PreconditionFailed):
     case = "RETRIES_PENDING"
 
 
+class ReadOnly(PreconditionFailed):
+    """The namespace is the destination of `raftcache import --follow` or `export --follow`, and takes no other writes."""
+
+    case = "READ_ONLY"
+
+
 class RedisRefusal(InvalidRequest):
     """A single Redis server would accept the request. The message is the whole reply, including its error code."""
 

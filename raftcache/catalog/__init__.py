@@ -8,6 +8,7 @@ state machine decides which slots the shard owns, and a Raft group's log decides
 - `settings`: the cluster-wide settings that `raftcache cluster set` changes.
 - `namespaces`: the list of namespaces, with their limits.
 - `libraries`: the Lua functions that Redis clients have loaded, and who may see them.
+- `seals`: the namespaces that only a running migration may change.
 - `jobs`: the record of one change of the cluster, such as a replica move or a decommission.
 - `backup_status`: when the last good backup was made, and when the next one is overdue.
 - `restore`: the job that restores a backup, and its stages.

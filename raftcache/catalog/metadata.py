@@ -31,6 +31,7 @@ from raftcache.catalog.libraries import Library
 from raftcache.catalog.namespaces import NamespaceList, StoredNamespaces, initial_namespaces
 from raftcache.catalog.placement import Locality, place_initial_shards, shards_to_cover, voters_possible
 from raftcache.catalog.restore import RESTORE_AWAITED, RestoreSpec
+from raftcache.catalog.seals import LIBRARIES, Seal, check_list_change, check_writer
 from raftcache.catalog.settings import DEFAULTS, SETTINGS, ClusterSettings, non_default_values, with_changed_setting
 from raftcache.catalog.shard_change import ReplicaChange, ReplicaCountChange, ShardChange, Split
 from raftcache.errors import InvalidRequest, PreconditionFailed, Unavailable, UnsupportedVersion
@@ -168,6 +169,8 @@ class ClusterMetadata:
     backup_status: BackupStatus = field(default_factory=BackupStatus)
     libraries: dict[str, Library] = field(default_factory=dict)
     """The libraries of Lua functions, by `Library.key`."""
+    seals: dict[str, Seal] = field(default_factory=dict)
+    """The seals of running migrations, by id."""
 
     @property
     def restore_job(self) -> Job | None:
@@ -274,17 +277,33 @@ class ClusterMetadata:
                 slots.append(shard.ranges)
         return slots
 
-    def with_namespaces(self, listed: NamespaceList) -> "ClusterMetadata":
-        """Returns the metadata with this list of namespaces, or `self` if it has that list."""
+    def with_namespaces(self, listed: NamespaceList, writer: str = "") -> "ClusterMetadata":
+        """Returns the metadata with this list of namespaces, or `self` if it has that list.
+
+        Raises: `ReadOnly` if that changes a sealed namespace, and `writer` is not its `Seal.writer`.
+        """
+        check_list_change(self.seals, self.namespaces, listed, writer)
         return self if listed is self.namespaces else replace(self, namespaces=listed)
 
-    def with_libraries(self, libraries: dict[str, Library]) -> "ClusterMetadata":
+    def with_libraries(self, libraries: dict[str, Library], writer: str = "") -> "ClusterMetadata":
         """Returns the metadata with these libraries, or `self` if it has them. A change gives the list of namespaces a
-        new epoch, which tells a shard that a node with an older list must run no function.
+        new epoch, which tells a shard that a node with an older list must run no function. Raises: `ReadOnly`.
         """
         if libraries == self.libraries:
             return self
+        check_writer(self.seals, LIBRARIES, writer)
         return replace(self, libraries=libraries, namespaces=replace(self.namespaces, epoch=self.namespaces.epoch + 1))
+
+    def with_seal(self, seal_id: str, seal: Seal | None) -> "ClusterMetadata":
+        """Returns the metadata with `seal` in place of the seal with this id. None removes that."""
+        old = self.seals.get(seal_id)
+        if seal == old:
+            return self
+        seals = {each.id: each for each in [*self.seals.values(), seal] if each is not None and each is not old}
+        if old is not None and seal is not None and old.writer == seal.writer:
+            return replace(self, seals=seals)
+        names = {name for each in (old, seal) if each is not None for name in each.names}
+        return replace(self, seals=seals, namespaces=self.namespaces.with_fenced(names))
 
     def owners(self) -> dict[ShardId, SlotRanges]:
         """Returns the slot ranges of each shard that owns slots, by its id."""
@@ -315,6 +334,7 @@ class ClusterMetadata:
             auth=self.auth,
             backup_status=self.backup_status,
             libraries=tuple([self.libraries[key] for key in sorted(self.libraries)]),
+            seals=tuple([self.seals[key] for key in sorted(self.seals)]),
         )
         return _DOCUMENT.encode(document)
 
@@ -346,6 +366,7 @@ class ClusterMetadata:
             auth=document.auth,
             backup_status=document.backup_status,
             libraries={library.key: library for library in document.libraries},
+            seals={seal.id: seal for seal in document.seals},
         )
 
 
@@ -373,6 +394,7 @@ class _Document(_Header):
     auth: AuthTable
     backup_status: BackupStatus = BackupStatus()
     libraries: tuple[Library, ...] = ()
+    seals: tuple[Seal, ...] = ()
 
 
 # --- Changes of the document ---------------------------------------------------------------------------------------

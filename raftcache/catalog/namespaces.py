@@ -199,6 +199,11 @@ class NamespaceList:
         by_name = self.by_name | {each.name: replace(each, token_floor=floor) for each in renamed}
         return replace(self, by_name=by_name, token_floor=floor)
 
+    def with_fenced(self, names: set[str]) -> "NamespaceList":
+        """Returns the list in which these namespaces refuse the requests that were made with an earlier list."""
+        fenced = [replace(each, renamed_epoch=self.epoch + 1) for each in self.by_name.values() if each.name in names]
+        return self._with(fenced)
+
     def with_suspended(self, namespaces: list[Namespace]) -> "NamespaceList":
         """Returns the list with `namespaces` suspended. Those that are suspended already stay unchanged."""
         return self._with(

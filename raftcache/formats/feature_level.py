@@ -80,6 +80,9 @@ STRICT_EVICTIONS: Final = 3
 SHORT_CURSORS: Final = 3
 """The cursors of HSCAN, SSCAN and ZSCAN have at most nine digits (`FieldMap.scan`)."""
 
+MIGRATIONS: Final = 3
+"""The Redis command MIGRATION, and the seals that it stores in the cluster metadata (`catalog/seals.py`)."""
+
 REFILLS: Final = 3
 """A Redis transaction may fill a new namespace that then replaces its database (`gateway/redis/commands/refill.py`)."""
 

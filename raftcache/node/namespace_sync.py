@@ -6,7 +6,7 @@ Rules of this file:
 - a leader proposes the list that its own node knows, from whichever node that came. So no single link is needed;
 - what one replica has applied is committed. So its word is enough, and no change waits for a silent node;
 - the catalog's leader ends a suspension that has lasted too long, because the node that began it may have died. It
-  drops an abandoned refill of a Redis database for the same reason.
+  drops an abandoned refill of a Redis database, and a seal that is no longer renewed, for the same reason.
 """
 
 from collections import Counter
@@ -17,7 +17,8 @@ from typing import Final
 
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.catalog.namespaces import NamespaceList
-from raftcache.clock import NS_PER_MS
+from raftcache.catalog.seals import SEAL_SECONDS, Seal
+from raftcache.clock import NS_PER_MS, NS_PER_SECOND
 from raftcache.controller.quota_shares import scaled_share
 from raftcache.errors import RaftCacheError, Unavailable
 from raftcache.model.ids import CATALOG_SHARD, NodeId, ShardId, is_refill
@@ -42,6 +43,7 @@ delegation of the client cache.
 SUSPENSION_NS_MAX: Final = ADOPTION_TIMEOUT_NS + 1_000 * NS_PER_MS
 REFILL_NS_MAX: Final = 600_000 * NS_PER_MS
 """How long a refill may exist. The scripts of the transaction that fills it may take three minutes."""
+SEAL_NS_MAX: Final = SEAL_SECONDS * NS_PER_SECOND
 ALLOCATOR_TIMEOUT_NS: Final = 2_000 * NS_PER_MS
 """How long a shard's leader waits for its share of a namespace's changed limit from the `QuotaAllocator`, before it
 computes the share itself. Waiting causes fewer evictions, because the allocator divides the limit by usage.
@@ -96,6 +98,7 @@ class NamespaceSync:
         self._waits: list[_AdoptionWait] = []
         self._suspended_since_ns: dict[tuple[int, int], int] = {}
         self._refills_since_ns: dict[str, int] = {}
+        self._seals_since_ns: dict[Seal, int] = {}
 
     def tick(self) -> None:
         """Proposes the list to the shards that still lack it. It also answers and resends `ADOPT_NAMESPACES` requests,
@@ -105,6 +108,8 @@ class NamespaceSync:
             self._update_leaders(self._registry.to_visit())
             self._end_overdue_suspensions()
             self._drop_overdue_refills()
+        if self._registry.metadata.seals:
+            self._end_lapsed_seals()
         self._respond()
         asked = Counter[tuple[frozenset[ShardId], bool]]()
         for wait in list(self._waits):
@@ -203,6 +208,21 @@ class NamespaceSync:
                 self._refills_since_ns[name] = now_ns
                 self._metadata.update(partial(_without_namespace, name), ignore_response)
 
+    def _end_lapsed_seals(self) -> None:
+        """Removes the seals that were not renewed while this node has led the catalog for `SEAL_NS_MAX`. So an outage of
+        the cluster, in which nobody can renew a seal, ends none.
+        """
+        now_ns, is_leader = (
+            self._env.clock.monotonic_ns(),
+            self._registry.known_leader(CATALOG_SHARD) == self._registry.node,
+        )
+        seals = self._registry.metadata.seals.values() if is_leader else ()
+        self._seals_since_ns = {seal: self._seals_since_ns.get(seal, now_ns) for seal in seals}
+        for seal, since_ns in self._seals_since_ns.items():
+            if now_ns - since_ns >= SEAL_NS_MAX:
+                self._seals_since_ns[seal] = now_ns
+                self._metadata.update(partial(_without_seal, seal), ignore_response)
+
     # --- At the node that has changed the list ------------------------------------------------------------------------
 
     def shards_of(self, number: int) -> set[ShardId]:
@@ -268,6 +288,10 @@ class NamespaceSync:
 
 def _without_namespace(name: str, metadata: ClusterMetadata) -> ClusterMetadata:
     return metadata.with_namespaces(metadata.namespaces.without_named(name))
+
+
+def _without_seal(seal: Seal, metadata: ClusterMetadata) -> ClusterMetadata:
+    return metadata.with_seal(seal.id, None) if metadata.seals.get(seal.id) == seal else metadata
 
 
 def _suspended_parts(machine: StateMachine, numbers: list[int]) -> list[SuspendedPart]:

@@ -90,11 +90,11 @@ class NamespaceUpdater:
         )
 
     def await_adoption(
-        self, epoch: int, numbers: list[int], deadline_ns: int, done: OnAdopted, *, by_leaders: bool
+        self, epoch: int, numbers: list[int], deadline_ns: int, done: OnAdopted, *, by_nodes: bool, by_leaders: bool
     ) -> None:
         """Calls `done` once the shards of the namespaces `numbers` have the namespace list of `epoch` or later; see
         `NamespaceSync.await_adoption`.
         """
         self._node.require_engine().namespace_sync.await_adoption(
-            epoch, numbers, deadline_ns, done, by_leaders=by_leaders
+            epoch, numbers, deadline_ns, done, by_nodes=by_nodes, by_leaders=by_leaders
         )

@@ -2635,6 +2635,7 @@ class Namespace(_message.Message):
     LIMITED_BY_FIELD_NUMBER: _builtins.int
     NUMBER_FIELD_NUMBER: _builtins.int
     SAMPLED_ON_FIELD_NUMBER: _builtins.int
+    SEALED_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The name of the namespace."""
     used_bytes: _builtins.int
@@ -2661,6 +2662,10 @@ class Namespace(_message.Message):
     """
     number: _builtins.int
     """The internal id of the namespace, which is never reused. It changes when the namespace is flushed or replaced."""
+    sealed: _builtins.bool
+    """True while the namespace is the destination of `raftcache import --follow` or `export --follow`, and rejects all
+    other writes.
+    """
     @_builtins.property
     def settings(self) -> Global___NamespaceSettings:
         """The current settings of the namespace."""
@@ -2706,10 +2711,11 @@ class Namespace(_message.Message):
         limited_by: _abc.Iterable[_builtins.str] | None = ...,
         number: _builtins.int = ...,
         sampled_on: _abc.Iterable[_builtins.str] | None = ...,
+        sealed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_pinned_slot", b"_pinned_slot", "pinned_slot", b"pinned_slot", "settings", b"settings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_pinned_slot", b"_pinned_slot", "evictions", b"evictions", "expirations", b"expirations", "hits", b"hits", "keys", b"keys", "limited_by", b"limited_by", "misses", b"misses", "name", b"name", "number", b"number", "pinned_slot", b"pinned_slot", "sampled_on", b"sampled_on", "settings", b"settings", "shares", b"shares", "silent_shards", b"silent_shards", "statistics_hidden", b"statistics_hidden", "used_bytes", b"used_bytes", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_pinned_slot", b"_pinned_slot", "evictions", b"evictions", "expirations", b"expirations", "hits", b"hits", "keys", b"keys", "limited_by", b"limited_by", "misses", b"misses", "name", b"name", "number", b"number", "pinned_slot", b"pinned_slot", "sampled_on", b"sampled_on", "sealed", b"sealed", "settings", b"settings", "shares", b"shares", "silent_shards", b"silent_shards", "statistics_hidden", b"statistics_hidden", "used_bytes", b"used_bytes", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__pinned_slot: _TypeAlias = _typing.Literal["pinned_slot"]  # noqa: Y015
     _WhichOneofArgType__pinned_slot: _TypeAlias = _typing.Literal["_pinned_slot", b"_pinned_slot"]  # noqa: Y015
@@ -3479,6 +3485,7 @@ class ReplaceNamespaceRequest(_message.Message):
     IF_VERSION_FIELD_NUMBER: _builtins.int
     IGNORE_RETRIES_FIELD_NUMBER: _builtins.int
     REPLACEMENT_NUMBER_FIELD_NUMBER: _builtins.int
+    WRITER_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The name of the namespace to replace. The `replacement` namespace takes over this name."""
     replacement: _builtins.str
@@ -3499,6 +3506,8 @@ class ReplaceNamespaceRequest(_message.Message):
     """The expected internal id (`Namespace.number`) of the replacement. Setting it makes the call safe to retry, because
     the server can then recognize that the replacement has already happened.
     """
+    writer: _builtins.str
+    """Lets the holder of a seal replace the sealed namespace. See `RunRedisCommandsRequest.writer`."""
     def __init__(
         self,
         *,
@@ -3508,10 +3517,11 @@ class ReplaceNamespaceRequest(_message.Message):
         if_version: _builtins.str = ...,
         ignore_retries: _builtins.bool = ...,
         replacement_number: _builtins.int | None = ...,
+        writer: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_replacement_number", b"_replacement_number", "replacement_number", b"replacement_number"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_replacement_number", b"_replacement_number", "if_version", b"if_version", "ignore_retries", b"ignore_retries", "name", b"name", "old_name", b"old_name", "replacement", b"replacement", "replacement_number", b"replacement_number"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_replacement_number", b"_replacement_number", "if_version", b"if_version", "ignore_retries", b"ignore_retries", "name", b"name", "old_name", b"old_name", "replacement", b"replacement", "replacement_number", b"replacement_number", "writer", b"writer"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__replacement_number: _TypeAlias = _typing.Literal["replacement_number"]  # noqa: Y015
     _WhichOneofArgType__replacement_number: _TypeAlias = _typing.Literal["_replacement_number", b"_replacement_number"]  # noqa: Y015
@@ -3560,13 +3570,18 @@ class RunRedisCommandsRequest(_message.Message):
 
     NAMESPACE_FIELD_NUMBER: _builtins.int
     COMMANDS_FIELD_NUMBER: _builtins.int
+    WRITER_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     """The name of the namespace, which does not have to be a Redis database. If empty, the `default` namespace is used."""
+    writer: _builtins.str
+    """Lets the commands write to a namespace that you have sealed with MIGRATION SEAL. It consists of the seal's id, a
+    colon and the seal's generation.
+    """
     @_builtins.property
     def commands(self) -> _containers.RepeatedCompositeFieldContainer[Global___RedisCommand]:
-        """Between 1 and 512 commands that operate on keys, with up to 50,000 arguments in total. Scripts are not allowed, and
-        blocking commands return immediately. Alternatively, you can send a single FUNCTION command, which does not depend
-        on the namespace.
+        """Between 1 and 512 commands that operate on keys, with up to 250,000 arguments in total. Scripts are not allowed,
+        and blocking commands return immediately. Alternatively, you can send a single FUNCTION, MIGRATION, COMMAND, INFO
+        or CONFIG GET command. To make the commands conditional on the value of a key, begin with MIGRATION EXPECT.
         """
 
     def __init__(
@@ -3574,10 +3589,11 @@ class RunRedisCommandsRequest(_message.Message):
         *,
         namespace: _builtins.str = ...,
         commands: _abc.Iterable[Global___RedisCommand] | None = ...,
+        writer: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["commands", b"commands", "namespace", b"namespace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commands", b"commands", "namespace", b"namespace", "writer", b"writer"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3590,6 +3606,11 @@ class RedisCommand(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     ARGUMENTS_FIELD_NUMBER: _builtins.int
+    PACKED_FIELD_NUMBER: _builtins.int
+    packed: _builtins.bytes
+    """An alternative to `arguments` for a long command, because a request may have only 16,384 fields. It contains the
+    number of words, the length of each word, and then the words themselves. The numbers are 32-bit little-endian.
+    """
     @_builtins.property
     def arguments(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """The name of the command, followed by its arguments."""
@@ -3598,10 +3619,11 @@ class RedisCommand(_message.Message):
         self,
         *,
         arguments: _abc.Iterable[_builtins.bytes] | None = ...,
+        packed: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "packed", b"packed"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3630,3 +3652,118 @@ class RunRedisCommandsResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RunRedisCommandsResponse: _TypeAlias = RunRedisCommandsResponse  # noqa: Y015
+
+@_typing.final
+class ListChangedKeysRequest(_message.Message):
+    """A request for the names of changed keys. Unlike a watch, it also reports a key of which only the TTL was changed. The
+    caller needs read permission on all keys of the namespaces. Repeat the call at least every few seconds.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+    _response_type: ListChangedKeysResponse
+
+    NAMESPACES_FIELD_NUMBER: _builtins.int
+    POSITION_FIELD_NUMBER: _builtins.int
+    position: _builtins.str
+    """The `position` of the previous response, from any node. If empty, the call only returns the current position."""
+    @_builtins.property
+    def namespaces(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The names of 1 to 64 namespaces, which do not have to exist yet."""
+
+    def __init__(
+        self,
+        *,
+        namespaces: _abc.Iterable[_builtins.str] | None = ...,
+        position: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["namespaces", b"namespaces", "position", b"position"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListChangedKeysRequest: _TypeAlias = ListChangedKeysRequest  # noqa: Y015
+
+@_typing.final
+class ListChangedKeysResponse(_message.Message):
+    """The response to `ListChangedKeys`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    POSITION_FIELD_NUMBER: _builtins.int
+    NAMESPACES_FIELD_NUMBER: _builtins.int
+    CURRENT_FIELD_NUMBER: _builtins.int
+    GAP_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    position: _builtins.str
+    """The position after the reported changes."""
+    current: _builtins.bool
+    """True if every change that was committed before the call has now been reported."""
+    gap: _builtins.bool
+    """True if some changes are no longer known, so that any key may have changed."""
+    epoch: _builtins.int
+    """A number that grows whenever the list of namespaces or the function libraries change."""
+    @_builtins.property
+    def namespaces(self) -> _containers.RepeatedCompositeFieldContainer[Global___NamespaceChanges]:
+        """The requested namespaces that exist, with their changes."""
+
+    def __init__(
+        self,
+        *,
+        position: _builtins.str = ...,
+        namespaces: _abc.Iterable[Global___NamespaceChanges] | None = ...,
+        current: _builtins.bool = ...,
+        gap: _builtins.bool = ...,
+        epoch: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["current", b"current", "epoch", b"epoch", "gap", b"gap", "namespaces", b"namespaces", "position", b"position"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListChangedKeysResponse: _TypeAlias = ListChangedKeysResponse  # noqa: Y015
+
+@_typing.final
+class NamespaceChanges(_message.Message):
+    """The changed keys of one namespace. If `number` or `renamed_epoch` differs from the previous response, the namespace
+    was flushed or replaced, and any key may have changed.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
+    RENAMED_EPOCH_FIELD_NUMBER: _builtins.int
+    KEYS_FIELD_NUMBER: _builtins.int
+    REVISIONS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """The name of the namespace."""
+    number: _builtins.int
+    """The internal id of the namespace."""
+    renamed_epoch: _builtins.int
+    """The `epoch` at which the namespace was last renamed, or 0."""
+    @_builtins.property
+    def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """The key of each change."""
+
+    @_builtins.property
+    def revisions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The shard revision of each change."""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        number: _builtins.int = ...,
+        renamed_epoch: _builtins.int = ...,
+        keys: _abc.Iterable[_builtins.bytes] | None = ...,
+        revisions: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["keys", b"keys", "name", b"name", "number", b"number", "renamed_epoch", b"renamed_epoch", "revisions", b"revisions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___NamespaceChanges: _TypeAlias = NamespaceChanges  # noqa: Y015

@@ -155,6 +155,11 @@ class AdminServiceStub(object):
                 request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.RunRedisCommandsRequest.SerializeToString,
                 response_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.RunRedisCommandsResponse.FromString,
                 _registered_method=True)
+        self.ListChangedKeys = channel.unary_unary(
+                '/raftcache.admin.v1.AdminService/ListChangedKeys',
+                request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ListChangedKeysRequest.SerializeToString,
+                response_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ListChangedKeysResponse.FromString,
+                _registered_method=True)
         self.ListNamespaces = channel.unary_unary(
                 '/raftcache.admin.v1.AdminService/ListNamespaces',
                 request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ListNamespacesRequest.SerializeToString,
@@ -392,6 +397,13 @@ class AdminServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ListChangedKeys(self, request, context):
+        """Returns the names of the keys that have changed since an earlier call. `raftcache export --follow` uses it.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ListNamespaces(self, request, context):
         """Returns the namespaces with their settings and statistics. Any user can make this call, but a user without the
         `monitor` privilege sees only namespaces in which they have a permission.
@@ -600,6 +612,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.RunRedisCommands,
                     request_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.RunRedisCommandsRequest.FromString,
                     response_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.RunRedisCommandsResponse.SerializeToString,
+            ),
+            'ListChangedKeys': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListChangedKeys,
+                    request_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ListChangedKeysRequest.FromString,
+                    response_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ListChangedKeysResponse.SerializeToString,
             ),
             'ListNamespaces': grpc.unary_unary_rpc_method_handler(
                     servicer.ListNamespaces,
@@ -1306,6 +1323,33 @@ class AdminService(object):
             '/raftcache.admin.v1.AdminService/RunRedisCommands',
             raftcache_dot_admin_dot_v1_dot_admin__pb2.RunRedisCommandsRequest.SerializeToString,
             raftcache_dot_admin_dot_v1_dot_admin__pb2.RunRedisCommandsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListChangedKeys(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftcache.admin.v1.AdminService/ListChangedKeys',
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.ListChangedKeysRequest.SerializeToString,
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.ListChangedKeysResponse.FromString,
             options,
             channel_credentials,
             insecure,

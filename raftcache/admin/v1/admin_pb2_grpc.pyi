@@ -116,6 +116,8 @@ class AdminServiceStub:
     """Runs Redis commands on the keys of a namespace. Export and import tools use this call to read and write Redis
     collections.
     """
+    ListChangedKeys: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListChangedKeysRequest, _admin_pb2.ListChangedKeysResponse]
+    """Returns the names of the keys that have changed since an earlier call. `raftcache export --follow` uses it."""
     ListNamespaces: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListNamespacesRequest, _admin_pb2.ListNamespacesResponse]
     """Returns the namespaces with their settings and statistics. Any user can make this call, but a user without the
     `monitor` privilege sees only namespaces in which they have a permission.
@@ -226,6 +228,8 @@ class AdminServiceAsyncStub(AdminServiceStub):
     """Runs Redis commands on the keys of a namespace. Export and import tools use this call to read and write Redis
     collections.
     """
+    ListChangedKeys: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListChangedKeysRequest, _admin_pb2.ListChangedKeysResponse]  # type: ignore[assignment]
+    """Returns the names of the keys that have changed since an earlier call. `raftcache export --follow` uses it."""
     ListNamespaces: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListNamespacesRequest, _admin_pb2.ListNamespacesResponse]  # type: ignore[assignment]
     """Returns the namespaces with their settings and statistics. Any user can make this call, but a user without the
     `monitor` privilege sees only namespaces in which they have a permission.
@@ -477,6 +481,14 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         """Runs Redis commands on the keys of a namespace. Export and import tools use this call to read and write Redis
         collections.
         """
+
+    @_abc_1.abstractmethod
+    def ListChangedKeys(
+        self,
+        request: _admin_pb2.ListChangedKeysRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.ListChangedKeysResponse, _abc.Awaitable[_admin_pb2.ListChangedKeysResponse]]:
+        """Returns the names of the keys that have changed since an earlier call. `raftcache export --follow` uses it."""
 
     @_abc_1.abstractmethod
     def ListNamespaces(

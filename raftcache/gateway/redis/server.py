@@ -12,7 +12,7 @@ from raftcache.config.settings import RedisSection
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.listener import ClientLimiter, ClientListener
 from raftcache.gateway.redis.blocking.blocked_clients import BlockedClients
-from raftcache.gateway.redis.commands import cluster, databases, pubsub, transactions
+from raftcache.gateway.redis.commands import cluster, databases, migration, pubsub, transactions
 from raftcache.gateway.redis.commands.listing import keys as listing_keys
 from raftcache.gateway.redis.commands.listing.scan import scan_command
 from raftcache.gateway.redis.commands.scripting.functions import FunctionCommands
@@ -128,6 +128,7 @@ class RedisServer:
             scan_command(self.services.scan_cursors),
             *listing_keys.COMMANDS,
             *transactions.COMMANDS,
+            *migration.COMMANDS,
             *self._scripting_commands(),
             *auth.COMMANDS,
             *clients.COMMANDS,
@@ -169,15 +170,17 @@ class RedisServer:
         connection.client.mode, connection.client.table = "sentinel", self.sentinel.table
         return connection
 
-    async def run_commands(self, login: Login, namespace: str, commands: list[list[bytes]]) -> list[bytes]:
+    async def run_commands(
+        self, login: Login, namespace: str, commands: list[list[bytes] | bytes], writer: str = ""
+    ) -> list[bytes]:
         """Runs Redis commands on the keys of any namespace with the rights of `login`, atomically within each slot.
-        Returns their replies in RESP2.
+        Returns their replies in RESP2. `writer` is as in `ClientState`.
 
         Raises: `Overloaded` if the node would refuse these commands at a Redis port; the errors of `run_detached`.
         """
         client = self._detached_client(login)
         client.check_load()
-        client.namespace = namespace
+        client.namespace, client.writer = namespace, writer
         return await run_detached(client, commands)
 
     def _detached_client(self, login: Login) -> RedisClient:

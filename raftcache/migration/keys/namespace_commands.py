@@ -7,7 +7,11 @@ from io import BytesIO
 from typing import Any
 
 from raftcache.admin.v1 import admin_pb2
+from raftcache.redis.protocol.packing import pack
 from raftcache.toolkit.admin_client import AdminClient
+
+LISTED_WORDS_MAX = 30
+"""A longer command is packed. The 512 commands of a call then stay within the 16,384 fields that a node accepts."""
 
 Command = list[bytes]
 """The name and the arguments of a Redis command."""
@@ -26,7 +30,9 @@ class NamespaceCommands:
     responds, and `RaftCacheError` if the call is refused, or if its commands are in one slot and fail together.
     """
 
-    def __init__(self, admin: AdminClient, namespace: str) -> None:
+    def __init__(self, admin: AdminClient, namespace: str, writer: str = "") -> None:
+        """`writer` is the token with which writes pass a seal."""
+        self._writer = writer
         self._admin = admin
         self._namespace = namespace
 
@@ -52,8 +58,11 @@ class NamespaceCommands:
         return listed.namespaces[0].settings.default_ttl_ms
 
     def _request(self, commands: list[Command]) -> admin_pb2.RunRedisCommandsRequest:
-        messages = [admin_pb2.RedisCommand(arguments=command) for command in commands]
-        return admin_pb2.RunRedisCommandsRequest(namespace=self._namespace, commands=messages)
+        message = admin_pb2.RedisCommand
+        messages = [
+            message(packed=pack(each)) if len(each) > LISTED_WORDS_MAX else message(arguments=each) for each in commands
+        ]
+        return admin_pb2.RunRedisCommandsRequest(namespace=self._namespace, commands=messages, writer=self._writer)
 
 
 def _decode(data: BytesIO) -> Any:

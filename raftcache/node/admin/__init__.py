@@ -7,6 +7,7 @@ The calls:
 - `join`: what `raftcache node join` changes in the cluster metadata, and what it reports.
 - `jobs`: submits, lists and cancels jobs, and chooses where a shard is split.
 - `namespaces`: creates, changes, drops and lists namespaces.
+- `changed_keys`: lists the keys that have changed, for a live export.
 - `backup`: copies shards for a backup, and restores one.
 - `auth`: manages access control: the switch, users, roles and tokens.
 - `diagnostics`: lists the cluster's events, and fetches one node's facts for `raftcache doctor`.

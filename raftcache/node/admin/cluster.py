@@ -45,6 +45,7 @@ from raftcache.node.admin.auth.tokens import TokenAdmin
 from raftcache.node.admin.auth.users import UserAdmin
 from raftcache.node.admin.backup import BackupAdmin
 from raftcache.node.admin.bootstrap import ClusterBootstrap
+from raftcache.node.admin.changed_keys import ChangedKeysAdmin
 from raftcache.node.admin.cluster_status import feature_level_blockers, fill_in_steps
 from raftcache.node.admin.diagnostics import DiagnosticsAdmin
 from raftcache.node.admin.failure_domains import domain_shortage
@@ -77,6 +78,7 @@ class ClusterAdmin:
         self._peers = PeerClient(node)
         self.init = ClusterBootstrap(node, self._peers).init
         self.diagnostics = DiagnosticsAdmin(node)
+        self.changed_keys = ChangedKeysAdmin(node)
         self.namespaces = NamespaceAdmin(node)
         self.jobs = JobAdmin(node, self.cluster)
         self.backups = BackupAdmin(node)

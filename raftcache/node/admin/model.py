@@ -175,6 +175,7 @@ class NamespaceInfo:
     """The resources for lack of which the namespace evicts; see `SpaceLimiter.causes`."""
     sampled_on: list[str]
     """The names of the nodes that evict its keys by sampling."""
+    sealed: bool = False
     hits: int = 0
     misses: int = 0
     evictions: int = 0

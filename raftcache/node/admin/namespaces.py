@@ -41,19 +41,24 @@ class NamespaceAdmin:
     """Serves the admin calls for namespaces. Each change returns a message for the operator."""
 
     def __init__(
-        self, node: Node, author: ChangeAuthor = ADMINISTRATORS, authorize: Callable[[], None] = lambda: None
+        self,
+        node: Node,
+        author: ChangeAuthor = ADMINISTRATORS,
+        authorize: Callable[[], None] = lambda: None,
+        writer: str = "",
     ) -> None:
         self._node = node
         self._peers = PeerClient(node)
         self._updater = NamespaceUpdater(node)
         self._author = author
         self._authorize = authorize
+        self._writer = writer
 
-    def on_behalf_of(self, author: ChangeAuthor, authorize: Callable[[], None]) -> "NamespaceAdmin":
+    def on_behalf_of(self, author: ChangeAuthor, authorize: Callable[[], None], writer: str) -> "NamespaceAdmin":
         """Returns an instance for one client's call. It calls `authorize` before each write, because the client may have
-        lost its rights while the change was queued.
+        lost its rights while the change was queued. `writer` is the call's `Seal.writer`, or "".
         """
-        return NamespaceAdmin(self._node, author, authorize)
+        return NamespaceAdmin(self._node, author, authorize, writer)
 
     async def create(
         self, name: str, settings: NamespaceChange, slot: int | None = None, *, pinned_by_default: bool = False
@@ -235,7 +240,7 @@ class NamespaceAdmin:
         """Applies `change` to the list of namespaces in the replicated cluster metadata, and returns the new list."""
 
         def transform(metadata: ClusterMetadata) -> ClusterMetadata:
-            changed = metadata.with_namespaces(change(metadata.namespaces))
+            changed = metadata.with_namespaces(change(metadata.namespaces), self._writer)
             if changed is not metadata:
                 self._authorize()
             return changed
@@ -296,6 +301,7 @@ class NamespaceAdmin:
         limiter = self._node.require_engine().space_limiter
         limited_by, sampled_on = limiter.causes(namespace.number), limiter.sampling_nodes(namespace.number)
         info = NamespaceInfo(namespace, [], sorted(shards - set(newest)), limited_by, sampled_on)
+        info.sealed = any(namespace.name in seal.names for seal in self._node.require_engine().metadata.seals.values())
         for shard in sorted(newest):
             held = newest[shard].namespaces[namespace.number]
             info.evictions += held.totals.stats.evictions

@@ -10,6 +10,7 @@ connection, or work on whole databases, are in `raftcache.gateway.redis.commands
 - `keys`: DEL, EXISTS, EXPIRE, RENAME and the other commands on keys of any type.
 - `collections`: the commands on hashes, sets, lists, sorted sets and streams.
 - `listing`: KEYS, RANDOMKEY, DBSIZE and FLUSHDB as a part of a script or transaction.
+- `migration`: the commands on keys that live imports and exports need.
 - `fast_paths`: translates common commands into one operation of the state machine.
 - `arguments`: parses the arguments that several commands read, or both a command and its fast path.
 - `unsupported`: the Redis commands that raftcache lacks, and why.

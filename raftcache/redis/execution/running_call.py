@@ -6,6 +6,7 @@ from typing import Final
 
 from raftcache.errors import Contended, OutcomeUnknown, RaftCacheError
 from raftcache.redis.execution.read_ahead import ReadAhead
+from raftcache.redis.protocol.replies import CommandError, refusal
 from raftcache.redis.runtime.batch_view import BatchView
 from raftcache.redis.runtime.env import ExecutionEnv
 from raftcache.redis.runtime.leader_call import SEVERAL_SENDERS, AbsenceTag, LeaderCall
@@ -138,7 +139,9 @@ class RunningCall:
         return not self._aborted and len(self.replies) < len(self.call.commands)
 
     def add_reply(self, reply: object) -> None:
-        """Encodes the next command's reply, and appends it to `replies`. Raises: `BatchTooLarge`, `Overloaded`."""
+        """Encodes the next command's reply, and appends it to `replies`. Raises: `InvalidRequest`, `Overloaded`."""
+        if isinstance(reply, CommandError) and self.view is not None and self.view.rejects_errors:
+            raise refusal(str(reply))
         data = self.meter.encode(reply, self.call.protocol, kept=True)
         position, expected = len(self.replies), self.call.watch_versions
         if position < len(expected):

@@ -27,3 +27,8 @@ def unpack(data: bytes) -> list[bytes]:
     if at != len(data):
         raise ValueError(f"a packed list announces {at} bytes, but has {len(data)}")
     return parts
+
+
+def packed_count(data: bytes) -> int:
+    """Returns the number of parts that the packed list `data` announces."""
+    return int.from_bytes(data[:4], "little")

@@ -16,6 +16,7 @@ from raftcache.errors import (
     PermissionDenied,
     QuotaExceeded,
     RaftCacheError,
+    ReadOnly,
     RedisRefusal,
     StorageFull,
     Unauthenticated,
@@ -172,6 +173,8 @@ def error_text(error: RaftCacheError) -> str:
             "OOM command not allowed when used memory > 'maxmemory'. CONFIG SET maxmemory changes this database's limit. "
             f"{'' if isinstance(error, CacheQuotaExceeded) else advice}In detail: {error.message}"
         )
+    if isinstance(error, ReadOnly):
+        return f"READONLY You can't write against a read only replica: {error.message}"
     if isinstance(error, StorageFull):
         return f"OOM {error.message}"
     if isinstance(error, Unauthenticated):

@@ -142,6 +142,9 @@ class SlotView:
         self.removed_fields_max = 0
         """How many expired fields the call removes from each hash that it opens. It is 0 if the call cannot write."""
 
+        self.rejects_errors = False
+        """Whether an error reply of a later command rejects the whole call (MIGRATION EXPECT)."""
+
         self._before: dict[bytes, ViewEntry | None] = {}
         """The keys that the commands have looked at, as they were when the commands began."""
         self._created: list[bytes] = []
@@ -182,7 +185,7 @@ class SlotView:
             reader.follow(key)
             return AbsenceTag(reader.revision, namespace, self.call.namespaces_epoch).text()
         # After SWAPDB the name may lead to another shard, where the same revision means something else.
-        return version_tag_of(self._stored_entry(key)) + b"%d %d" % (namespace, reader.renamed_epoch(namespace))
+        return version_tag_of(self.stored_entry(key)) + b"%d %d" % (namespace, reader.renamed_epoch(namespace))
 
     def have_stayed_absent(self, tags: dict[bytes, AbsenceTag]) -> bool:
         """Returns whether the absent keys in `tags` have certainly not existed since `watch_version` returned their tags.
@@ -225,7 +228,7 @@ class SlotView:
         item = (
             batch.keys.changed[key]
             if key in batch.keys.changed
-            else _view_entry_of(self._stored_entry(key, needs_content))
+            else _view_entry_of(self.stored_entry(key, needs_content))
         )
         if item is not None and not item.lacks_content:
             item = self._own_entry(key, item)
@@ -240,7 +243,7 @@ class SlotView:
         Raises: `CollectionChanged` if the content was left out, and the key has changed since.
         """
         if item.lacks_content:
-            stored, batch = self._stored_entry(key), self.batch
+            stored, batch = self.stored_entry(key), self.batch
             assert stored is not None, "an absent key lacks its content"
             if not stored.key:
                 again = batch.reader.get(key, batch.namespace, batch.slot)
@@ -259,7 +262,7 @@ class SlotView:
             earlier = changed.pager.source
             assert isinstance(earlier, CollectionPages), type(earlier)
             return changed.fork(self._pages_of(earlier.stored))
-        stored = self._stored_entry(key)
+        stored = self.stored_entry(key)
         assert stored is not None, "a collection is neither stored nor changed"
         collection = decode_collection(stored.root, self._pages_of(stored), self.limits.collection_page_bytes)
         self.meter.count_kept_page(len(stored.root), min(collection.length(), len(stored.root) // 8))
@@ -276,7 +279,7 @@ class SlotView:
         """Returns the keys that these commands or the earlier ones of their batch have read from the shard."""
         return {*self.batch.keys.stored, *self.keys.stored}
 
-    def _stored_entry(self, key: bytes, needs_content: bool = False) -> KeyEntry | None:
+    def stored_entry(self, key: bytes, needs_content: bool = False) -> KeyEntry | None:
         """Returns the key's stored entry, or None if it is absent. The commit will fail if the key changes meanwhile."""
         batch = self.batch
         if key in batch.keys.stored:
@@ -303,7 +306,7 @@ class SlotView:
         if key in batch.keys.changed:
             return batch.keys.changed[key]
         if key in batch.keys.stored or key in self.keys.stored:
-            return _view_entry_of(self._stored_entry(key))
+            return _view_entry_of(self.stored_entry(key))
         if key in batch.peeked:
             return _view_entry_of(batch.peeked[key])
         entry = batch.reader.get(key, batch.namespace, batch.slot)

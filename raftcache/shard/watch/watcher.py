@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Protocol
+from typing import Final, Protocol
 
 from raftcache.auth.permissions import PrefixSet
 from raftcache.errors import RaftCacheError
@@ -62,6 +62,9 @@ class WatchFilter:
             and (self.within is None or self.within.contains(change.key))
             and (change.kind in self.kinds if self.kinds else change.kind is not ChangeKind.TOUCHED)
         )
+
+
+ALL_CHANGES: Final = WatchFilter(b"", None, kinds=tuple(ChangeKind), all_namespaces=True)
 
 
 @dataclass(slots=True)

@@ -73,7 +73,9 @@ class Namespace:
     default_ttl_ms: U64 = 0
     """The TTL of a key whose write names none, or 0 if such keys never expire."""
     renamed_epoch: U64 = 0
-    """The epoch of the list of namespaces at which this namespace was last renamed, or 0 if it never was."""
+    """The epoch of the list of namespaces at which this namespace was last renamed, or 0 if it never was. A change
+    of its seal counts as a rename.
+    """
     suspended_epoch: U64 = 0
     """The epoch of the list of namespaces at which this namespace was suspended, or 0 if it is not suspended. A
     namespace is suspended just before its name is taken away, as by a rename or a replacement.

@@ -10,6 +10,7 @@ right, convert messages, and call `node.admin`, which decides.
 - `jobs`: the methods that submit, list and cancel jobs.
 - `namespaces`: the methods that manage namespaces.
 - `redis_commands`: the method that runs Redis commands, for exports and imports.
+- `changed_keys`: the method that lists changed keys, for a live export.
 - `backup`: the methods that save and restore backups.
 - `diagnostics`: the methods that list events and examine a node.
 """

@@ -41,9 +41,9 @@ class NamespaceService:
         self._pinned_by_default = pinned_by_default
         """The names of the namespaces that are created pinned if the request names no kind."""
 
-    def _admin_for(self, caller: AdminCaller, request: object) -> NamespaceAdmin:
+    def _admin_for(self, caller: AdminCaller, request: object, writer: str = "") -> NamespaceAdmin:
         rule = RULES[caller.action.removeprefix("admin.")]
-        return self._admin.namespaces.on_behalf_of(caller.change_author(), partial(rule.check, caller, request))
+        return self._admin.namespaces.on_behalf_of(caller.change_author(), partial(rule.check, caller, request), writer)
 
     async def create_namespace(
         self, request: admin_pb2.CreateNamespaceRequest, caller: AdminCaller
@@ -79,7 +79,7 @@ class NamespaceService:
         """Puts the namespace `replacement` in place of the namespace `name`, whose name and settings it takes over. The
         replaced namespace keeps its keys under another name.
         """
-        description = await self._admin_for(caller, request).replace(
+        description = await self._admin_for(caller, request, request.writer).replace(
             request.name,
             replacement=request.replacement,
             old_name=request.old_name,

@@ -95,6 +95,7 @@ RULES: Final = {
     "DropNamespace": MethodRule(_namespace_admin, Audit.ALWAYS),
     "ReplaceNamespace": MethodRule(_admin_of_all_three, Audit.ALWAYS),
     "RunRedisCommands": MethodRule(_any_user),  # Each command needs the rights on its keys.
+    "ListChangedKeys": MethodRule(_any_user),  # It needs the right to read all keys of its namespaces.
     "ListNamespaces": MethodRule(_any_user),  # Without the privilege monitor, users see only their own.
     "CopyShard": _BACKUP,
     "ReadCopy": _BACKUP,

@@ -26,6 +26,7 @@ from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.grpc.admin.audit import CallAuditor, reporting_removal
 from raftcache.gateway.grpc.admin.auth import AuthService
 from raftcache.gateway.grpc.admin.backup import BackupService
+from raftcache.gateway.grpc.admin.changed_keys import ChangedKeysService
 from raftcache.gateway.grpc.admin.cluster import ClusterService
 from raftcache.gateway.grpc.admin.diagnostics import DiagnosticsService
 from raftcache.gateway.grpc.admin.jobs import JobService
@@ -144,6 +145,7 @@ def admin_methods(
         JobService(admin),
         NamespaceService(admin, gateway.settings.pinned_by_default),
         BackupService(admin, gateway.authorizer),
+        ChangedKeysService(admin.changed_keys),
         RedisCommandService(run_redis),
         DiagnosticsService(admin),
         AuthService(admin, gateway.clock),

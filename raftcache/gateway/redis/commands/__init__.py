@@ -9,6 +9,7 @@ The commands on keys are in `raftcache.redis.commands`.
 - `database_changes`: how such commands change the list of namespaces.
 - `transactions`: MULTI, EXEC and WATCH.
 - `refill`: a transaction that flushes a large database.
+- `migration`: MIGRATION, for live imports and exports.
 - `scripting`: EVAL, FCALL, SCRIPT and FUNCTION.
 - `pubsub`: SUBSCRIBE, PUBLISH and PUBSUB.
 - `cluster`: CLUSTER, READONLY and the redirection MOVED.

@@ -46,6 +46,8 @@ class DatabaseChange:
 
     awaits_leaders = False
     """Whether each shard's leader must have adopted the list, and not just any of its replicas."""
+    awaits_nodes = False
+    """Whether each node that responds must have it too."""
 
     def __init__(
         self,
@@ -98,7 +100,7 @@ class DatabaseChange:
 
     def changed(self, metadata: ClusterMetadata) -> ClusterMetadata:
         """Returns `metadata` with the change applied, or `metadata` itself if nothing changes."""
-        return metadata.with_namespaces(self._change(metadata.namespaces))
+        return metadata.with_namespaces(self._change(metadata.namespaces), self._client.writer)
 
     def _apply(self, metadata: ClusterMetadata) -> ClusterMetadata:
         """Returns the result of `changed` and notes what to wait for. It changes nothing if the client has given up."""
@@ -123,6 +125,7 @@ class DatabaseChange:
                     sorted(self._numbers),
                     self._deadline_ns,
                     self._on_adopted,
+                    by_nodes=self.awaits_nodes,
                     by_leaders=self.awaits_leaders,
                 )
             except Unavailable as removed:
@@ -174,7 +177,7 @@ class SuspendingChange(DatabaseChange):
         return author if self._parts is None else ChangeAuthor(f"swaps of {author.name}")
 
     def changed(self, metadata: ClusterMetadata) -> ClusterMetadata:
-        return metadata.with_namespaces(self._next_list(metadata.namespaces))
+        return metadata.with_namespaces(self._next_list(metadata.namespaces), self._client.writer)
 
     def _next_list(self, listed: NamespaceList) -> NamespaceList:
         """Returns the list after the next step, and sets `_outcome` if that is the last."""

@@ -184,7 +184,7 @@ class RedisClient(ClientState):
     def reset(self) -> None:
         """Restores the state of a new connection, as the command RESET does. That signs the client out."""
         self.protocol, self.namespace, self.transaction = 2, namespace_of_database(0), MultiState()
-        self.info.name, self.info.flag_letters = b"", ""
+        self.info.name, self.info.flag_letters, self.writer = b"", "", ""
         self.reads_at_replicas, self.consistency = False, Consistency.LINEARIZABLE
         self.unsubscribe_all()
         self.stop_tracking()

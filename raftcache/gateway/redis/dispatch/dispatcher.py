@@ -51,6 +51,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final, cast
 
+from raftcache.catalog.seals import check_writer
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND
 from raftcache.errors import (
     Contended,
@@ -228,6 +229,12 @@ class Dispatcher(SenderContext):
 
     def _prepare(self, slot_request: SlotRequest, namespace: int, namespaces_epoch: int) -> None:
         """Gives a request its `Delivery`, and lets its sender translate it. Raises: `CommandError`, `RaftCacheError`."""
+        if slot_request.writes:
+            seals, writer = self.env.node.require_engine().metadata.seals, slot_request.client.writer
+            if seals or writer:
+                check_writer(seals, slot_request.origin.database, writer)
+            if writer:
+                fall_back(slot_request)  # The router refuses all plain operations that write to a sealed namespace.
         slot = _slot_in_namespace(slot_request, namespace)
         slot_request.delivery = Delivery(namespace, namespaces_epoch, slot, self._owners[slot])
         if slot_request.delivery.shard < 0:

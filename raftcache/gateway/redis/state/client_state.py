@@ -175,6 +175,8 @@ class ClientState:
         self.reads_at_replicas = False
         """Whether the client has sent READONLY, so that a follower does not redirect its reads."""
         self.consistency = Consistency.LINEARIZABLE
+        self.writer = ""
+        """The `Seal.writer` with which the client's writes pass a seal, or ""."""
         self.transaction = MultiState()
         self.blocking: BlockingCommand | None = None
         """The blocking command that is running, or None."""

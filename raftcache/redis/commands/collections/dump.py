@@ -20,7 +20,7 @@ from raftcache.statemachine.collections.collection import Collection
 from raftcache.statemachine.model.results import ValueType
 
 
-def _dump(view: SlotView, key: bytes) -> object:
+def run_dump(view: SlotView, key: bytes) -> object:
     """Runs DUMP. Returns the key's value as a payload, without its TTL, or nil if the key is absent."""
     item = view.look_up(key)
     if (value := view.string_of(item)) is not None:
@@ -129,7 +129,7 @@ def _charge_input(meter: CostMeter, size: int) -> None:
 
 
 COMMANDS: Final[list[RedisCommand]] = [
-    RedisCommand("dump", "readonly", KEY, _dump),
+    RedisCommand("dump", "readonly", KEY, run_dump),
     RedisCommand("restore", "write denyoom", KEY + STRING + STRING + OPTIONS, _restore),
     # A node of a Redis Cluster sends this one for MIGRATE.
     RedisCommand("restore-asking", "write denyoom asking", KEY + STRING + STRING + OPTIONS, _restore),

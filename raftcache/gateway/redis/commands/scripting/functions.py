@@ -159,7 +159,7 @@ class _LibraryChange(DatabaseChange):
             return metadata
         after = draft.stored
         self._proposed = {key: after.get(key) for key in before | after if before.get(key) != after.get(key)}
-        return metadata.with_libraries(after) if self._proposed else metadata
+        return metadata.with_libraries(after, self._client.writer) if self._proposed else metadata
 
 
 def _change(client: RedisClient, name: str, detail: str, edit: Callable[[_UserLibraries], object], done: Done) -> None:

@@ -30,8 +30,7 @@ from raftcache.redis.runtime.pacing import Steps
 from raftcache.shard.rpc.endpoint import OnResponse
 from raftcache.shard.rpc.messages import ChangeAuthor
 from raftcache.shard.watch.hub import WatchHub
-from raftcache.shard.watch.watcher import Watcher, WatchEvents, WatchFilter
-from raftcache.statemachine.tables.changes import ChangeKind
+from raftcache.shard.watch.watcher import ALL_CHANGES, Watcher, WatchEvents
 
 CHECK_SECONDS: Final = 0.1
 """The watcher is checked and reopened once in a Raft tick, because an earlier retry would not help."""
@@ -39,7 +38,6 @@ QUEUED_BYTES_MAX: Final = 1 << 20
 CHANGE_BYTES: Final = 192
 """The memory of a queued change, without its key and its note."""
 
-_ALL_CHANGES: Final = WatchFilter(b"", None, kinds=tuple(ChangeKind), all_namespaces=True)
 _DATABASES: Final[dict[str, int]] = {name: number for number, name in enumerate(DATABASE_NAMESPACES)}
 _Changes = list[tuple[bytes, bytes, bool]]
 """The key and note of each change of one revision in one database, and whether the key was absent."""
@@ -140,7 +138,7 @@ class KeyspaceNotifier:
             self._disconnect_subscribers(removed)
             return
         try:
-            self._watcher = watches, watches.open(_ALL_CHANGES, self, position=self._position)
+            self._watcher = watches, watches.open(ALL_CHANGES, self, position=self._position)
         except RaftCacheError as error:
             self.ended(error, "")
 
