@@ -22,6 +22,7 @@ others are copied.
 - `databases`: finds and creates the namespaces of Redis databases.
 - `remote`: the connection to a Redis.
 - `report`: shows the progress, and names what is left out.
+- `temporary_files`: writes them without filling the disk.
 - `keys`: reads and writes keys of any size, on either side.
 
 Imports point down this list.

@@ -11,20 +11,23 @@ from typing import IO, Final
 import lzf
 from anycrc import Model
 
-REDIS_VERSION_MAX: Final = 14
-"""The RDB version of Redis 8.8. Redis 7.4 has version 12, Redis 7.2 and Valkey 8 have 11, and Redis 7.0 has 10."""
 VALKEY_VERSION: Final = 80
-"""The RDB version of Valkey 9."""
+"""The first RDB version of Valkey's own, that of 9.0. Up to 11, which is that of Redis 7.2 and Valkey 8, both have the
+same format. Since then they give different meanings to the same new types and opcodes.
+"""
 STRING_BYTES_MAX: Final = 1 << 30
 """The longest string that is read: twice the size of Redis' largest value."""
 FOOTER_BYTES: Final = 10
 LIBRARY_OPCODE: Final = 0xF5
 """The byte before the code of a function library, in a file or a payload."""
 
+_FIRST_VERSION_WITH_OPTIONAL_CHECKSUM: Final = 13
+"""The first version in which Redis may put zeros for the checksum of a payload, as it does to replicate HIMPORT."""
 _LZF: Final = 0xC3
 _LZF_RATIO_MAX: Final = 88
 """LZF's longest back reference turns 3 bytes into 264."""
 _READ_AHEAD_BYTES: Final = 64 << 10
+_CHECKSUM_STEP_BYTES: Final = 1 << 20
 _crc64: Final[Callable[[bytes | memoryview, int], int]] = Model("CRC64-REDIS").calc
 
 Charge = Callable[[int], None]
@@ -39,6 +42,10 @@ class TruncatedRdb(RdbError):
     """Raised if RDB data ends although more must follow."""
 
 
+class UnsupportedRdb(RdbError):
+    """Raised for RDB data that may be valid, but holds something that raftcache lacks. The text names that."""
+
+
 class RdbReader:
     """Reads RDB data from `data`, and then from `file`. It charges a string before it allocates that. Its methods raise
     `RdbError`.
@@ -50,19 +57,38 @@ class RdbReader:
         """The RDB version of the data, once it is known."""
         self.fault = ""
         """Why the current value of a file is invalid, or "". `reject` sets it, and `read_file` clears it after each key."""
+        self.omitted: list[str] | None = None
+        """What the current value is read without, if the caller reports that. None makes `omit` reject the value."""
+        self.templates: dict[int, list[bytes]] = {}
+        """The lists of field names that the hashes of a file share, by id."""
         self._data = data
         self._at = 0
         self._file = file
         self._crc = 0
         """The checksum of the bytes before `_data`."""
 
-    def reject(self, reason: object) -> None:
+    def reject(self, reason: RdbError | str) -> None:
         """Reports that the current value is invalid, although its end can still be found. In a payload this raises
         `RdbError`. In a file it only sets `fault`, and the caller continues, so that the following keys can be read.
         """
         if self._file is None:
-            raise RdbError(str(reason))
+            raise reason if isinstance(reason, RdbError) else RdbError(reason)
         self.fault = self.fault or str(reason)
+
+    def lack(self, feature: str) -> None:
+        """Rejects the current value, because it has a `feature` that raftcache lacks and without which it is wrong."""
+        self.reject(UnsupportedRdb(f"raftcache does not support {feature}"))
+
+    def omit(self, feature: str) -> None:
+        """Reports a `feature` of the current value that raftcache lacks, but without which the value is still of use."""
+        if self.omitted is None:
+            self.lack(feature)
+        elif feature not in self.omitted:
+            self.omitted.append(feature)
+
+    def is_from(self, first_version: int) -> bool:
+        """Returns whether the data has `first_version`, or a later version of the same server, Redis or Valkey."""
+        return self.version >= first_version and (self.version >= VALKEY_VERSION) == (first_version >= VALKEY_VERSION)
 
     def take(self, size: int) -> bytes:
         """Reads `size` bytes."""
@@ -141,19 +167,23 @@ def parse_number(item: bytes) -> int:
     return int(item)
 
 
-def is_known_version(version: int) -> bool:
-    """Returns whether data of this RDB version can be read."""
-    return version <= REDIS_VERSION_MAX or version == VALKEY_VERSION
-
-
 def open_payload(payload: bytes, charge: Charge = lambda size: None) -> RdbReader:
-    """Returns a reader of the data in `payload`. Raises: `RdbError` if its version is unknown or its checksum is wrong."""
-    version, crc = int.from_bytes(payload[-FOOTER_BYTES:-8], "little"), int.from_bytes(payload[-8:], "little")
-    if len(payload) < FOOTER_BYTES or not is_known_version(version) or crc != _crc64(memoryview(payload)[:-8], 0):
-        raise RdbError("the payload has an unknown version or a wrong checksum")
+    """Returns a reader of the data in `payload`, whatever its version. Raises: `RdbError` if its checksum is wrong."""
     reader = RdbReader(payload[:-FOOTER_BYTES], charge)
-    reader.version = version
+    reader.version, crc = int.from_bytes(payload[-FOOTER_BYTES:-8], "little"), int.from_bytes(payload[-8:], "little")
+    is_unchecked = not crc and reader.is_from(_FIRST_VERSION_WITH_OPTIONAL_CHECKSUM)
+    if len(payload) < FOOTER_BYTES or not (is_unchecked or crc == _crc64(memoryview(payload)[:-8], 0)):
+        raise RdbError("the payload has a wrong checksum")
     return reader
+
+
+def checksum_of(file: IO[bytes], size: int) -> bytes:
+    """Returns the encoded CRC-64 of the first `size` bytes of a seekable file, and leaves the position behind them."""
+    crc = 0
+    file.seek(0)
+    for at in range(0, size, _CHECKSUM_STEP_BYTES):
+        crc = _crc64(file.read(min(_CHECKSUM_STEP_BYTES, size - at)), crc)
+    return crc.to_bytes(8, "little")
 
 
 def seal_payload(data: bytes, version: int) -> bytes:

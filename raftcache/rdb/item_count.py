@@ -13,11 +13,12 @@ from typing import Final
 from raftcache.rdb import streams
 from raftcache.rdb.encoding import RdbReader
 from raftcache.rdb.packed import END_MARKER, LISTPACK_INTEGER_BYTES, ZIPLIST_INTEGER_BYTES
+from raftcache.rdb.values import is_readable
 
 ITEMS_AT_ONCE: Final = 2048
 """The most items that are skipped in one step, which takes about 0.2 ms."""
 
-_STRINGS_PER_ELEMENT: Final = {1: 1, 2: 1, 3: 1, 4: 2, 5: 1, 22: 2, 24: 2}
+_STRINGS_PER_ELEMENT: Final = {1: 1, 2: 1, 3: 1, 4: 2, 5: 1, 22: 2, 24: 2, 35: 1}
 """For each RDB type that states its number of elements, the strings of an element."""
 
 
@@ -26,10 +27,17 @@ def count_items(reader: RdbReader, payload_bytes: int) -> Iterator[int]:
     at the value's type byte, and is charged for the packed strings. Raises: `RdbError`.
     """
     rdb_type = reader.byte()
-    if rdb_type in (24, 25):  # Hashes that begin with their earliest expiry.
+    if not is_readable(reader, rdb_type):
+        return
+    if rdb_type in (24, 25, 34, 35):  # Hashes and sets that begin with their earliest expiry.
         reader.integer(8)
     if rdb_type in _STRINGS_PER_ELEMENT:
         yield min(reader.length() * _STRINGS_PER_ELEMENT[rdb_type], payload_bytes)
+    elif rdb_type in (29, 31):  # A hash that begins with the names of its fields, singly or in a listpack.
+        if reader.length():
+            yield min(2 * reader.length(), payload_bytes)
+        else:
+            yield from (2 * names for names in _skip_all(reader.string(), 6, _skip_listpack_item))
     elif rdb_type == 9:  # A zipmap.
         yield from (2 * pairs for pairs in _skip_all(reader.string(), 1, _skip_zipmap_pair))
     elif rdb_type == 11:  # An intset.
@@ -44,7 +52,7 @@ def count_items(reader: RdbReader, payload_bytes: int) -> Iterator[int]:
 
 
 def _listpacks(reader: RdbReader, rdb_type: int) -> Iterator[bytes]:
-    if rdb_type in (16, 17, 20, 25):  # A hash, sorted set or set in one listpack.
+    if rdb_type in (16, 17, 20, 25, 34):  # A hash, sorted set or set in one listpack.
         yield reader.string()
     elif rdb_type == 18:  # A quicklist, whose nodes are listpacks (container 2) or single elements.
         for _ in range(reader.length()):

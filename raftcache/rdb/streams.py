@@ -8,7 +8,7 @@
     producers  two limits, [name, [idempotency id, entry id]...]..., two counters
 
 Each list follows its length. `*` came with the type `WITH_COUNTERS`, `**` with `WITH_ACTIVITY`, `***` with
-`WITH_PRODUCERS` and `****` with `WITH_RELEASES`. raftcache has neither XADD's option IDMP nor XNACK. So it skips the
+`WITH_PRODUCERS` and `****` with `WITH_RELEASES`. raftcache has neither XADD's option IDMP nor XNACK. So it omits the
 producers, and rejects a stream with released entries, which are pending without a consumer.
 """
 
@@ -109,6 +109,7 @@ class StreamDecoder:
             reader.string()
             for _ in self._records():
                 reader.string(), self._id()
+                reader.omit("the ids by which a stream recognizes repeated entries (XADD's option IDMP)")
         reader.length(), reader.length()
 
     def _group(self) -> GroupState:
@@ -131,7 +132,7 @@ class StreamDecoder:
                 owners[reader.take(_ID.size)], owned = consumer, owned + 1
         for _ in self._records() if self._type >= WITH_RELEASES else ():
             reader.take(_ID.size)
-            reader.reject("a pending entry was released by XNACK, which raftcache does not support")
+            reader.lack("pending entries that were released by XNACK")
         pending = []
         for entry_id, time_ms, count in deliveries:
             reader.charge(0)

@@ -1,8 +1,10 @@
 """The values of keys in RDB. A value follows a byte that names its type and its encoding.
 
-Every encoding of Redis 2 to 8.8 and of Valkey up to 9 is read, except that of arrays. A value is written in the oldest
-encoding that can hold it, so that as many servers as possible accept it. Redis and Valkey encode the TTLs of hash fields differently, and refuse
-each other's encoding: such a hash is written for Redis 7.4.
+Every encoding of Redis 2 to 8.12 and of Valkey up to 9.2 is read, if raftcache has its type. Neither server has ever
+changed the meaning of a released type's number, so data of a later version is read too, until it has a new number.
+
+A value is written in the oldest encoding that can hold it, so that as many servers as possible accept it. Redis and
+Valkey encode the TTLs of hash fields differently, and refuse each other's encoding: a payload has that of Redis 7.4.
 """
 
 import math
@@ -12,7 +14,7 @@ from io import BytesIO
 from itertools import zip_longest
 from typing import Final
 
-from raftcache.rdb import streams
+from raftcache.rdb import foreign, streams, templates
 from raftcache.rdb.encoding import (
     VALKEY_VERSION,
     Charge,
@@ -26,6 +28,7 @@ from raftcache.rdb.encoding import (
 )
 from raftcache.rdb.packed import read_intset, read_listpack, read_ziplist, read_zipmap
 from raftcache.rdb.parts import CollectionPart, Element, into_parts
+from raftcache.rdb.roaring import read_bitmap
 from raftcache.statemachine.model.ttl import EXPIRY_MS_MAX
 
 _STRING: Final = 0
@@ -35,24 +38,45 @@ _OLDEST_VERSION: Final = 6
 _REDIS_TIMED_HASH: Final = 24
 _REDIS_TIMED_HASH_VERSION: Final = 12
 _VALKEY_TIMED_HASH: Final = 22
+_BITMAP: Final = 33
+_SHARED_TYPE_MAX: Final = 21
+"""The last type that means the same to Redis and Valkey."""
+_FIRST_VERSIONS: Final = {
+    _VALKEY_TIMED_HASH: VALKEY_VERSION,
+    **dict.fromkeys((29, 30, 31, 32), templates.FIRST_VERSION),
+    **dict.fromkeys((_BITMAP, 34, 35), 17),
+}
+"""The version that has introduced a type, if its number means something else in earlier data or in that of forks."""
 _SPECIAL_SCORES: Final = {253: b"nan", 254: b"inf", 255: b"-inf"}
 """The bytes that stand for these scores, where any other score has the length of its text."""
 _SCORE_BYTES_MAX: Final = 252
+_MEMBER_TTLS: Final = "TTLs of set members"
 
 
 def read_value(reader: RdbReader, rdb_type: int, key: bytes) -> bytes | Iterator[CollectionPart]:
     """Returns the string that `reader` is at, or an iterator that reads the collection. That does not check whether
-    members repeat. Raises: `RdbError`, also from the iterator.
+    members repeat. Raises: `RdbError`, also from the iterator; `UnsupportedRdb` for a type that raftcache lacks.
     """
     if rdb_type == _STRING:
         return reader.string()
+    if not is_readable(reader, rdb_type):
+        raise foreign.type_error(reader, rdb_type)
+    if rdb_type == _BITMAP:
+        return read_bitmap(reader, key)
     if rdb_type in streams.VERSIONS:
         decoder = streams.StreamDecoder(reader, rdb_type)
         return into_parts(key, "stream", decoder.entries(), decoder.state)
-    if rdb_type not in _ENCODINGS or (rdb_type == _VALKEY_TIMED_HASH and reader.version != VALKEY_VERSION):
-        raise RdbError(f"the type {rdb_type} of RDB version {reader.version} is unknown")
     type_name, width, read_items = _ENCODINGS[rdb_type]
     return into_parts(key, type_name, _elements(reader, type_name, width, read_items(reader)))
+
+
+def is_readable(reader: RdbReader, rdb_type: int) -> bool:
+    """Returns whether `rdb_type` is a type that raftcache has, in data of the reader's version."""
+    if rdb_type not in _ENCODINGS and rdb_type not in streams.VERSIONS and rdb_type not in (_STRING, _BITMAP):
+        return False
+    if rdb_type in _FIRST_VERSIONS:
+        return reader.is_from(_FIRST_VERSIONS[rdb_type])
+    return rdb_type <= _SHARED_TYPE_MAX or reader.version < VALKEY_VERSION
 
 
 def _elements(reader: RdbReader, type_name: str, width: int, items: Iterator[bytes]) -> Iterator[Element]:
@@ -127,6 +151,25 @@ def _redis_timed_listpack(reader: RdbReader) -> Iterator[bytes]:
     return read_listpack(reader)
 
 
+def _timed_members(reader: RdbReader) -> Iterator[bytes]:
+    """Reads a set in the layout of `_redis_timed_fields`."""
+    reader.integer(8)
+    for _ in range(reader.length()):
+        if reader.length():
+            reader.lack(_MEMBER_TTLS)
+        yield reader.string()
+
+
+def _timed_member_listpack(reader: RdbReader) -> Iterator[bytes]:
+    """Reads a set in which each member is followed by its expiry, or 0. It keeps this encoding if it loses its TTLs."""
+    for member, expiry in zip_longest(*[_redis_timed_listpack(reader)] * 2):
+        if expiry is None:
+            reader.reject("the last element of a set is incomplete")
+        elif expiry != b"0":
+            reader.lack(_MEMBER_TTLS)
+        yield member
+
+
 _ENCODINGS: Final[dict[int, tuple[str, int, Callable[[RdbReader], Iterator[bytes]]]]] = {
     1: ("list", 1, _counted(RdbReader.string)),
     2: ("set", 1, _counted(RdbReader.string)),
@@ -146,6 +189,12 @@ _ENCODINGS: Final[dict[int, tuple[str, int, Callable[[RdbReader], Iterator[bytes
     _VALKEY_TIMED_HASH: ("hash", 3, _counted(RdbReader.string, RdbReader.string, _valkey_expiry)),
     _REDIS_TIMED_HASH: ("hash", 3, _redis_timed_fields),
     25: ("hash", 3, _redis_timed_listpack),
+    29: ("hash", 2, templates.read_packed),
+    30: ("hash", 2, templates.read_packed_by_id),
+    31: ("hash", 2, templates.read_plain),
+    32: ("hash", 2, templates.read_plain_by_id),
+    34: ("set", 1, _timed_member_listpack),
+    35: ("set", 1, _timed_members),
 }
 """For each RDB type: the type of its collection, the number of items in an element, and the reader of the items."""
 

@@ -29,11 +29,17 @@ def test_payload_reads_back() -> None:
     assert (b"text", 10, True) == (reader.string(), reader.version, reader.is_at_end())
 
 
-@pytest.mark.parametrize("payload", [b"", bytes(9), seal_payload(b"a", 79), b"b" + seal_payload(b"a", 9)[1:]])
+@pytest.mark.parametrize("payload", [b"", bytes(9), b"a\x0c\0" + bytes(8), b"b" + seal_payload(b"a", 9)[1:]])
 def test_bad_footer_is_refused(payload: bytes) -> None:
-    """A payload needs a whole footer, a known version and the right checksum."""
+    """A payload needs a whole footer and the right checksum, which is not optional before Redis 8."""
     with pytest.raises(RdbError):
         open_payload(payload)
+
+
+@pytest.mark.parametrize("payload", [seal_payload(b"a", 79), seal_payload(b"a", 987), b"a\x0f\0" + bytes(8)])
+def test_newer_payload_is_opened(payload: bytes) -> None:
+    """It may have any version. Redis 8.10 replicates HIMPORT with payloads that have zeros for a checksum."""
+    assert b"a" == open_payload(payload).take(1)
 
 
 def test_integers_and_compressed_strings_are_read() -> None:

@@ -119,7 +119,11 @@ def test_a_file_is_read_past_malformed_values() -> None:
 def test_a_file_is_read_past_modules_and_hints() -> None:
     """A key of a module is reported by its type's name. An expiry belongs to one key, and unread parts are skipped."""
     module = encode_length(0x45E25238DF912C03) + b"\x02\x07\x03abcd\x04abcdefgh\x05\x01s\x00"
-    data = b"REDIS0012\xfa\x01a\xc0\x40\xf7" + module + b"\xf5\x04code\xfe\x03\xfb\x01\x01\xf4\x01\x01\x01"
+    data = (
+        b"REDIS0012\xfa\x01a\xc0\x40\xf7"
+        + module[:9]
+        + b"\x02\x01\x02\x00\x00\xf5\x04code\xfe\x03\xfb\x01\x01\xf4\x01\x01\x01"
+    )
     data += b"\xfd\x02\0\0\0\xf8\x05\xf9\x05\x07\x01m" + module + b"\x02\x01s\x01\x01a\x00\x01k\x01v\xff" + bytes(8)
     libraries: list[bytes] = []
     found = list(read_file(data[:20], BytesIO(data[20:]), libraries.append))
@@ -132,7 +136,7 @@ def test_a_file_is_read_past_modules_and_hints() -> None:
         data + b"*1\r\n",
         data + end_mark + b"0",
         data[:-9],
-        b"REDIS0079\xff" + bytes(8),
+        b"REDIS00x9\xff" + bytes(8),
     ):
         with pytest.raises(RdbError):
             list(read_file(damaged, BytesIO(), libraries.append))
@@ -169,10 +173,14 @@ def stream_of_redis_8(rdb_type: int, released: bytes) -> bytes:
 
 @pytest.mark.parametrize(("rdb_type", "released"), [(26, b""), (27, b"\x00")])
 def test_a_stream_of_redis_8_is_read_to_its_end(rdb_type: int, released: bytes) -> None:
-    """The state of idempotent producers is skipped."""
+    """The state of idempotent producers is named and skipped, or else the stream is rejected."""
+    with pytest.raises(RdbError, match="IDMP"):
+        parts_in(stream_of_redis_8(rdb_type, released))
     reader = RdbReader(stream_of_redis_8(rdb_type, released))
+    reader.omitted = []
     (part,) = read_value(reader, reader.byte(), b"k")
     assert ([b"c"], True) == ([each.consumer for each in part.stream.groups[0].pending], reader.is_at_end())
+    assert [True] == ["IDMP" in each for each in reader.omitted]
 
 
 def test_a_stream_with_released_entries_is_rejected() -> None:

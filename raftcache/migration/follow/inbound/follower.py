@@ -28,11 +28,11 @@ from raftcache.migration.follow.inbound.replication import (
     SourcePosition,
     check_source,
 )
-from raftcache.migration.follow.inbound.spool import SPACE_HINT, DiskFull
 from raftcache.migration.follow.progress import FollowProgress
 from raftcache.migration.follow.server_time import ServerTime
 from raftcache.migration.keys.namespace_commands import Command
 from raftcache.migration.remote import KeyspaceCounts, RemoteRedis
+from raftcache.migration.temporary_files import SPACE_HINT, DiskFull
 from raftcache.migration.verify import Verification
 from raftcache.rdb.encoding import RdbError
 from raftcache.rdb.files import read_file

@@ -20,11 +20,12 @@ from socket import SHUT_RDWR, socket
 from typing import IO
 
 from raftcache.clock import NS_PER_SECOND, SystemClock
-from raftcache.migration.follow.inbound.spool import Spool, append_checked
+from raftcache.migration.follow.inbound.spool import Spool
 from raftcache.migration.follow.server_time import ServerTime
 from raftcache.migration.keys.namespace_commands import Command
 from raftcache.migration.remote import KeyspaceCounts, RemoteRedis, key_counts, reject_raftcache
 from raftcache.migration.report import PROGRESS_EVERY_NS
+from raftcache.migration.temporary_files import append_checked
 from raftcache.toolkit.exits import CliError, ExitCode
 from raftcache.toolkit.output import format_bytes, note_if_possible, printable
 

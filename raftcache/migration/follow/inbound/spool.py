@@ -3,38 +3,12 @@
 The files have no names, so even a killed follower leaves nothing behind.
 """
 
-import shutil
 import tempfile
 import threading
 from io import RawIOBase
-from typing import IO, Any
+from typing import Any
 
-from raftcache.toolkit.exits import CliError
-from raftcache.toolkit.output import format_bytes
-
-RESERVE_BYTES_MAX = 256 << 20
-"""The follower stops when its disk has less than this left, or less than a tenth if it is a small one."""
-SPACE_HINT = (
-    "set TMPDIR to a directory with enough space for Redis' snapshot and the pending writes, and start again\n"
-    "if the lag was growing, raftcache is too slow for this load"
-)
-
-
-class DiskFull(CliError):
-    """Raised if a temporary file has no more room."""
-
-
-def append_checked(file: IO[bytes], data: bytes) -> None:
-    """Appends `data` to a temporary file. Raises: `DiskFull` if its disk is nearly full, or the write fails."""
-    directory = tempfile.gettempdir()
-    try:
-        total, _, free = shutil.disk_usage(directory)
-        if free - len(data) < min(RESERVE_BYTES_MAX, total // 10):
-            raise DiskFull(f"the disk of {directory} has only {format_bytes(free)} left", hint=SPACE_HINT)
-        file.write(data)
-        file.flush()
-    except OSError as error:
-        raise DiskFull(f"cannot write to a temporary file in {directory}: {error}", hint=SPACE_HINT) from error
+from raftcache.migration.temporary_files import append_checked
 
 
 class Spool(RawIOBase):

@@ -1,12 +1,14 @@
 """DUMP and RESTORE, which exchange the value of a key with Redis and its tools, in the format of `raftcache.rdb`."""
 
+from collections.abc import Iterable
 from functools import partial
 from itertools import chain
 from typing import Final
 
 from raftcache.errors import ValueTooLarge
-from raftcache.rdb.encoding import Charge, RdbError, RdbReader, open_payload
+from raftcache.rdb.encoding import Charge, RdbError, RdbReader, UnsupportedRdb, open_payload
 from raftcache.rdb.item_count import count_items
+from raftcache.rdb.parts import CollectionPart
 from raftcache.rdb.stored import fill, fill_hash, parts_of
 from raftcache.rdb.values import dump_collection, dump_string, read_value
 from raftcache.redis.protocol.parser import ARGUMENT_BYTES_MAX, ARGUMENT_OVERHEAD_BYTES
@@ -68,6 +70,8 @@ def _restore(view: SlotView, key: bytes, ttl: bytes, payload: bytes, options: Ar
     try:
         _reserve_expanded(view.meter, payload)
         value = _decode(view, parse_payload(payload, partial(_charge_input, view.meter)))
+    except UnsupportedRdb as error:
+        raise CommandError(f"ERR Bad data format: {error}") from None
     except RdbError:
         raise CommandError("ERR Bad data format") from None
     if expiry.left_ms < 0:
@@ -107,6 +111,8 @@ def _decode(view: SlotView, reader: RdbReader) -> bytes | Collection:
         return value
     if (first := next(value, None)) is None:
         raise RdbError("the collection is empty")
+    if first.type == "bitmap":
+        return _string_of(view.meter, chain([first], value))
     if first.type == "hash":
         fields = view.new_hash()
         fill_hash(fields, chain([first], value), view.limits, view.now_ms)
@@ -114,6 +120,18 @@ def _decode(view: SlotView, reader: RdbReader) -> bytes | Collection:
     collection = view.new_collection(ValueType[first.type.upper()])
     fill(collection, chain([first], value), view.limits)
     return collection
+
+
+def _string_of(meter: CostMeter, bitmap: Iterable[CollectionPart]) -> bytes:
+    """Returns the string with the bits of `bitmap`, within the limits of a payload that holds this string."""
+    string = bytearray()
+    for offset, data in (element for part in bitmap for element in part.elements):
+        end = int(offset) + len(data)
+        if not string:  # The first element is the last byte.
+            _charge_input(meter, end)
+            string = bytearray(end)
+        string[int(offset) : end] = data
+    return bytes(string)
 
 
 def _charge(meter: CostMeter, overhead_bytes: int, size: int) -> None:

@@ -7,7 +7,8 @@ from random import Random
 
 import pytest
 
-from raftcache.migration.follow.inbound.spool import RESERVE_BYTES_MAX, Spool
+from raftcache.migration.follow.inbound.spool import Spool
+from raftcache.migration.temporary_files import RESERVE_BYTES_MAX
 from raftcache.toolkit.exits import CliError
 
 
