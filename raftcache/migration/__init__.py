@@ -6,7 +6,6 @@ others are copied.
 
 - `follow`: copies a running server in either direction, and then applies its writes.
 - `verify`: compares a running Redis with the cluster.
-- `markers`: what a running follower keeps in the cluster.
 - `redis_import`: scans a running Redis.
 - `preflight`: lists what will not come along from a Redis, before an import.
 - `redis_export`: writes into a running Redis.
@@ -14,9 +13,10 @@ others are copied.
 - `line_export`: prints JSON lines.
 - `rdb_import`: reads an RDB file.
 - `rdb_export`: writes one.
-- `loader`: writes the keys of a Redis or of an RDB file into the namespaces of their databases.
 - `importer`: writes JSON lines into a namespace.
-- `exporter`: reads the keys of a namespace as such lines.
+- `loader`: writes keys into namespaces, for every plain import.
+- `exporter`: reads the keys of namespaces as lines, for every plain export.
+- `markers`: what a running follower keeps in the cluster.
 - `lines`: the format of the lines.
 - `libraries`: copies the function libraries.
 - `databases`: finds and creates the namespaces of Redis databases.

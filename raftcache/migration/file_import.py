@@ -13,10 +13,9 @@ from raftcache.formats.text import decode_text
 from raftcache.migration.databases import check_no_evictions, has_databases, is_database, prepare_namespace
 from raftcache.migration.importer import Importer
 from raftcache.migration.keys.namespace_commands import NamespaceCommands
-from raftcache.migration.line_export import ChangedCollections
 from raftcache.migration.lines import KeyLine, parse_line
 from raftcache.migration.rdb_import import import_rdb
-from raftcache.migration.report import LOSSES_SHOWN
+from raftcache.migration.report import MigrationReport
 from raftcache.rdb.files import HEADER
 from raftcache.toolkit.admin_client import AdminClient
 from raftcache.toolkit.connect import open_client
@@ -54,21 +53,20 @@ def import_file(file: IO[bytes], database: int | None, target: Target, output: s
 
 def _import_lines(lines: Iterable[KeyLine | Exception | None], target: Target, output: str, *, yes: bool) -> None:
     """Runs an `Importer` on a file, and prints its counts. Raises: `CliError`, also if a line or key was left out."""
-    changed, rejected = ChangedCollections(), _RejectedLines()
+    report = MigrationReport(shows_progress=False)
     namespace = target.namespace or "default"
     with translate_errors(writes=True), open_client(target) as client, AdminClient(target) as admin:
         evicted_before = prepare_namespace(admin, target, yes=yes)
-        importer = Importer(client, NamespaceCommands(admin, target.namespace), rejected.add)
-        importer.run(changed.check(line) if isinstance(line, KeyLine) else line for line in lines)
-        if not is_database(namespace) and (importer.collections or (not target.namespace and has_databases(admin))):
+        importer = Importer(client, NamespaceCommands(admin, target.namespace), report)
+        importer.run(lines)
+        if not is_database(namespace) and (report.elements or (not target.namespace and has_databases(admin))):
             note("Redis clients see only the namespaces redis-N: for database 0, import with --namespace redis-0")
-    imported, expired = importer.imported, importer.expired
+    imported, expired = importer.loader.written, report.expired
     skipped = f"; skipped {plural(expired, 'expired key')}" if expired else ""
     document = {"imported": str(imported), "expired": str(expired), "namespace": namespace}
     show(output, "import", document, f"imported {plural(imported, 'key')} into namespace {namespace}{skipped}")
     check_no_evictions(target, evicted_before)
-    rejected.raise_if_any()
-    changed.raise_if_any()
+    report.raise_if_lost()
 
 
 def _parse_lines(lines: Iterable[bytes], source: str) -> Iterator[KeyLine | Exception | None]:
@@ -85,22 +83,3 @@ def _parse_lines(lines: Iterable[bytes], source: str) -> Iterator[KeyLine | Exce
                 hint = "nothing was imported; FILE must be uncompressed JSON lines, or an RDB file"
                 raise CliError(f"line 1: {error}", hint=hint) from error
             yield error
-
-
-class _RejectedLines:
-    """Counts the lines and keys that an import leaves out, and names the first few."""
-
-    def __init__(self) -> None:
-        self._count = 0
-        self._first: CliError | None = None
-
-    def add(self, error: CliError) -> None:
-        self._count, self._first = self._count + 1, self._first or error
-        if self._count <= LOSSES_SHOWN:
-            note(error.message)
-
-    def raise_if_any(self) -> None:
-        """Raises `CliError` with the exit code of the first rejection, if there was one."""
-        if (first := self._first) is not None:
-            message = f"{plural(self._count, 'item')} could not be imported; everything else was imported"
-            raise CliError(message, code=first.code, hint=first.hint)

@@ -4,6 +4,7 @@
     {"key": {"text": "cart:1"}, "type": "hash", "elements": [["apples", "3"]], "expire_at_ms": null}
 
 `expire_at_ms` is a time of day, or null for never. Without the field, an imported key gets its namespace's default TTL.
+A key whose TTL slides also has `sliding_ttl_ms`, which is the TTL that it begins with when it is imported.
 
 A large collection takes consecutive lines. Each but the first has its number in `part`, and each but the last has
 `more`. So a line that is missing is noticed.
@@ -24,11 +25,12 @@ from raftcache.rdb.parts import (
     PendingState,
     StreamMetadata,
 )
-from raftcache.toolkit.output import bytes_document
+from raftcache.statemachine.model.ttl import EXPIRY_MS_MAX, TIME_OF_DAY_MS_MIN, TTL_MS_MAX
+from raftcache.toolkit.output import bytes_document, printable
 
 _TYPES = (*COLLECTION_TYPES, "bitmap")
-_VALUE_FIELDS = {"key", "value", "expire_at_ms"}
-_PART_FIELDS = {"key", "type", "elements", "expire_at_ms", "part", "more", "changed"}
+_VALUE_FIELDS = {"key", "value", "expire_at_ms", "sliding_ttl_ms"}
+_PART_FIELDS = {"key", "type", "elements", "expire_at_ms", "sliding_ttl_ms", "part", "more", "changed"}
 _STREAM_FIELDS = {"last_id", "entries_added", "max_deleted_id", "groups"}
 
 
@@ -41,13 +43,16 @@ class KeyLine:
     expire_at_ms: int | None = None
     """When the key expires, in milliseconds since 1970. None means never, unless `has_default_ttl` is set."""
     has_default_ttl: bool = False
+    sliding_ttl_ms: int = 0
+    """The duration to which a read resets the key's TTL, or 0 if the TTL does not slide."""
 
 
 def encode_line(line: KeyLine) -> str:
     """Returns `line` as the JSON object that `raftcache export` prints, without a newline."""
     content = line.content
     fields = {"value": bytes_document(content)} if isinstance(content, bytes) else _part_fields(content)
-    return json.dumps({"key": bytes_document(line.key), **fields, "expire_at_ms": line.expire_at_ms})
+    sliding = {"sliding_ttl_ms": line.sliding_ttl_ms} if line.sliding_ttl_ms else {}
+    return json.dumps({"key": bytes_document(line.key), **fields, "expire_at_ms": line.expire_at_ms, **sliding})
 
 
 def _part_fields(part: CollectionPart) -> dict[str, Any]:
@@ -92,13 +97,30 @@ def parse_line(text: str) -> KeyLine:
     names = fields.keys() if isinstance(fields, dict) else set()
     if not ({"key", "value"} <= names <= _VALUE_FIELDS or {"key", "type", "elements"} <= names):
         raise ValueError(
-            'a line must be an object with "key", either "value" or "type" and "elements", and optionally "expire_at_ms"'
+            'a line must be an object with "key", either "value" or "type" and "elements", and optionally '
+            '"expire_at_ms" and "sliding_ttl_ms"'
         )
     key, at_ms = _parse_bytes(fields["key"]), fields.get("expire_at_ms")
     if at_ms is not None and type(at_ms) is not int:
         raise ValueError('"expire_at_ms" must be null, or a whole number without quotes or a decimal point')
+    if at_ms is not None:
+        _check_expiry("the key", at_ms)
+    sliding_ms = fields.get("sliding_ttl_ms")
+    if sliding_ms is not None and not (type(sliding_ms) is int and 0 < sliding_ms <= TTL_MS_MAX):
+        raise ValueError('"sliding_ttl_ms" must be null, or a whole number of milliseconds from 1 to 100 years')
+    if not key:
+        raise ValueError("the key is empty")
     content = _parse_part(key, fields) if "type" in fields else _parse_bytes(fields["value"])
-    return KeyLine(key, content, at_ms, "expire_at_ms" not in fields)
+    return KeyLine(key, content, at_ms, "expire_at_ms" not in fields and not sliding_ms, sliding_ms or 0)
+
+
+def _check_expiry(subject: str, at_ms: int) -> None:
+    """Raises `ValueError` unless `at_ms` is a time in milliseconds. One in seconds would seem to have passed long ago."""
+    if not TIME_OF_DAY_MS_MIN <= at_ms <= EXPIRY_MS_MAX:
+        raise ValueError(
+            f"{subject} is to expire at {at_ms}, which is before the year 2001 or too large: "
+            "count milliseconds since 1970"
+        )
 
 
 def _parse_part(key: bytes, fields: dict[str, Any]) -> CollectionPart:
@@ -111,7 +133,7 @@ def _parse_part(key: bytes, fields: dict[str, Any]) -> CollectionPart:
     if not isinstance(elements, list) or not (elements or (name == "stream" and "last_id" in fields)):
         raise ValueError('"elements" must be a list, which can be empty only in a stream with "last_id"')
     added, deleted = fields.get("entries_added"), fields.get("max_deleted_id")
-    if not isinstance(number, int) or not isinstance(added, int | None):
+    if not isinstance(number, int) or not (added is None or (isinstance(added, int) and 0 <= added < 1 << 63)):
         raise ValueError('"part" and "entries_added" must be whole numbers')
     parsed = [_parse_element(name, each) for each in elements]
     part = CollectionPart(key, name, parsed, number, bool(fields.get("more")), bool(fields.get("changed")))
@@ -156,7 +178,8 @@ def _parse_element(type_name: str, field: object) -> Element:
             return [_parse_bytes(field)]
         case "hash", [name, value]:
             return [_parse_bytes(name), _parse_bytes(value)]
-        case "hash", [name, value, str() | int() as at_ms] if int(at_ms) >= 0:
+        case "hash", [name, value, str() | int() as at_ms]:
+            _check_expiry(f"the field {printable(_parse_bytes(name)[:80])}", int(at_ms))
             return [_parse_bytes(name), _parse_bytes(value), b"%d" % int(at_ms)]
         case "zset", [member, str() | int() | float() as score] if not math.isnan(float(str(score))):
             return [_parse_bytes(member), repr(float(str(score))).encode()]

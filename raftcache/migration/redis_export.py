@@ -4,22 +4,17 @@ from dataclasses import replace
 
 import click
 
-from raftcache.admin.v1.admin_pb2 import Namespace
 from raftcache.clock import SystemClock
-from raftcache.errors import InvalidRequest, PermissionDenied
-from raftcache.migration.databases import is_database
-from raftcache.migration.exporter import Exporter
+from raftcache.migration.exporter import export_namespace, list_databases, list_libraries
 from raftcache.migration.keys.collection_writer import CollectionWriter, KeyTtl
-from raftcache.migration.keys.namespace_commands import NamespaceCommands
-from raftcache.migration.libraries import LIST_LIBRARIES, copy_libraries
+from raftcache.migration.libraries import copy_libraries
 from raftcache.migration.remote import open_remote
 from raftcache.migration.report import MigrationReport
 from raftcache.toolkit.admin_client import AdminClient
-from raftcache.toolkit.connect import open_client
 from raftcache.toolkit.exits import CliError, ExitCode
 from raftcache.toolkit.failures import translate_errors
 from raftcache.toolkit.options import Target
-from raftcache.toolkit.output import join_names, note, plural
+from raftcache.toolkit.output import note, plural
 
 
 def export_to_redis(url: str, prefix: bytes | None, target: Target) -> None:
@@ -34,7 +29,7 @@ def export_to_redis(url: str, prefix: bytes | None, target: Target) -> None:
             raise CliError("this is a node of a Redis Cluster", code=ExitCode.USAGE, hint=hint)
         takes_all = remote.database is None and not target.namespace
         if takes_all:
-            chosen = _list_databases(admin)
+            chosen = list_databases(admin, report)
         else:
             chosen = {remote.database or 0: admin.namespaces(target.namespace or f"redis-{remote.database}")[0]}
         total = sum(each.keys for each in chosen.values())
@@ -55,11 +50,7 @@ def export_to_redis(url: str, prefix: bytes | None, target: Target) -> None:
                 writer.abandon()
                 raise
         if takes_all:
-            try:
-                (libraries,) = NamespaceCommands(admin, "").read([LIST_LIBRARIES])
-            except (InvalidRequest, PermissionDenied) as error:
-                libraries = error
-            copy_libraries(libraries, remote.write, report)
+            copy_libraries(list_libraries(admin), remote.write, report)
         click.echo(f"exported {report.summary(writer.written)}; skipped {plural(report.expired, 'expired key')}")
         if info.get("evicted_keys") != remote.info().get("evicted_keys"):
             raise CliError(
@@ -68,32 +59,20 @@ def export_to_redis(url: str, prefix: bytes | None, target: Target) -> None:
         report.raise_if_lost()
 
 
-def _list_databases(admin: AdminClient) -> dict[int, Namespace]:
-    """Returns the namespaces that are Redis databases, by database number. It warns if others have keys."""
-    listed = admin.namespaces("")
-    if others := [each.name for each in listed if each.keys and not is_database(each.name)]:
-        note(f"left out: {join_names(others)}; to export a namespace that is not a Redis database, use --namespace")
-    return {int(each.name.removeprefix("redis-")): each for each in listed if is_database(each.name)}
-
-
 def _copy_namespace(
     admin: AdminClient, source: Target, prefix: bytes | None, writer: CollectionWriter, report: MigrationReport
 ) -> None:
     now_ms = SystemClock().wall_ms
-    with open_client(source) as client:
-        exporter = Exporter(client, NamespaceCommands(admin, source.namespace), now_ms)
-        for line in exporter.lines(exporter.entries(prefix)):
-            key, content = line.key, line.content
-            ttl = KeyTtl(None if line.expire_at_ms is None else line.expire_at_ms - now_ms())
-            ttl = KeyTtl(at_ms=line.expire_at_ms) if ttl.is_far() else ttl
-            is_expired = ttl.left_ms is not None and ttl.left_ms <= 0
-            report.count(content, is_expired=is_expired)
-            if is_expired:
-                writer.abandon()
-            elif isinstance(content, bytes):
-                writer.write_string(key, content, ttl)
-            else:
-                writer.write(content, ttl)
+    for line in export_namespace(admin, source, prefix, report, for_redis=True):
+        key, content = line.key, line.content
+        ttl = KeyTtl(None if line.expire_at_ms is None else line.expire_at_ms - now_ms())
+        ttl = KeyTtl(at_ms=line.expire_at_ms) if ttl.is_far() else ttl
+        is_expired = ttl.left_ms is not None and ttl.left_ms <= 0
+        report.count(content, is_expired=is_expired)
+        if is_expired:
+            writer.abandon()
+        elif isinstance(content, bytes):
+            writer.write_string(key, content, ttl)
+        else:
+            writer.write(content, ttl)
     writer.flush()
-    if exporter.leased:
-        note(f"left out: {plural(exporter.leased, 'key')} of {source.namespace} with a lease")

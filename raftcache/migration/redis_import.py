@@ -13,7 +13,7 @@ from collections.abc import Iterator
 
 from raftcache.clock import SystemClock
 from raftcache.errors import RaftCacheError
-from raftcache.migration.keys.collection_reader import UnreadableKey, read_parts, read_small
+from raftcache.migration.keys.collection_reader import UnreadableKey, read_exact_expiries, read_parts, read_small
 from raftcache.migration.keys.collection_writer import KeyTtl
 from raftcache.migration.libraries import LIST_LIBRARIES, copy_libraries
 from raftcache.migration.loader import DatabaseImport, NamespaceLoader
@@ -135,15 +135,9 @@ def _read_strings(source: RemoteRedis, keys: list[bytes]) -> Iterator[tuple[byte
         else:
             yield key, value, ttl
     if far:
-        exact = _read_far_expiries(source, far)
+        exact = read_exact_expiries(source, far)
         for key, value, ttl in read(far):
-            yield key, value, exact.get(key, ttl) if ttl.is_far() else ttl
-
-
-def _read_far_expiries(source: RemoteRedis, keys: list[bytes]) -> dict[bytes, KeyTtl]:
-    """Returns the far expiries of `keys` as Unix times, because programs compare them. Redis 6 cannot tell them."""
-    replies = zip(keys, source.read([[b"PEXPIRETIME", key] for key in keys]) if keys else [], strict=True)
-    return {key: ttl for key, at_ms in replies if isinstance(at_ms, int) and (ttl := KeyTtl(at_ms=at_ms)).is_far()}
+            yield key, value, KeyTtl(at_ms=exact[key]) if key in exact and ttl.is_far() else ttl
 
 
 def _copy_collections(
@@ -171,5 +165,5 @@ def _read_ttls(source: RemoteRedis, keys: list[bytes]) -> list[KeyTtl]:
         each if isinstance(each, int) else source.call(b"PTTL", key) for key, each in zip(keys, replies, strict=True)
     ]
     ttls = [KeyTtl(None if ttl_ms == NO_TTL else ttl_ms) for ttl_ms in times]
-    exact = _read_far_expiries(source, [key for key, ttl in zip(keys, ttls, strict=True) if ttl.is_far()])
-    return [exact.get(key, ttl) for key, ttl in zip(keys, ttls, strict=True)]
+    exact = read_exact_expiries(source, [key for key, ttl in zip(keys, ttls, strict=True) if ttl.is_far()])
+    return [KeyTtl(at_ms=exact[key]) if key in exact else ttl for key, ttl in zip(keys, ttls, strict=True)]

@@ -236,6 +236,8 @@ def test_bad_lines_are_named_and_stop_no_others(space: Space) -> None:
         {"key": "", "value": ""},
         {"key": "h", "value": "", "expire_at_ms": 60},
         {"key": "h", "value": "", "expire_at_ms": 1 << 63},
+        {"key": "h", "type": "hash", "elements": [["f", "v", 1_800_000_000]]},
+        {"key": "h", "value": "", "sliding_ttl_ms": 0},
         {"key": "k" * 70_000, "value": ""},
         {"key": "h", "type": "list", "elements": ["a"], "more": True},
         {"key": "h", "type": "list", "elements": ["a"], "part": 1},
@@ -353,8 +355,8 @@ def test_fields_keep_their_ttls_in_a_file(space: Space) -> None:
     space.redis("HSETEX h PXAT 4000000000002 FIELDS 1 timed v")
     lines = [json.loads(line) for line in space.cli("export").splitlines()]
     first = next(line for line in lines if line.get("more"))
-    first["elements"] = [[field, value, 5] for field, value, _ in first["elements"]]
-    lines.append({"key": "gone", "type": "hash", "elements": [["f", "v", "5"]]})
+    first["elements"] = [[field, value, 10**12] for field, value, _ in first["elements"]]
+    lines.append({"key": "gone", "type": "hash", "elements": [["f", "v", str(10**12)]]})
     space.cli("del", "--all", "--yes")
     space.cli("import", stdin="\n".join(map(json.dumps, lines)))
     assert ({b"h", b"large"}, 600 - len(first["elements"])) == (set(space.keys()), space.redis("HLEN large"))

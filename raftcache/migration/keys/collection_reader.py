@@ -30,6 +30,8 @@ from raftcache.rdb.parts import (
 FIRST_COUNT = 32
 COUNT_MAX = 256
 """The most elements that one command reads. It bounds the memory if large elements follow small ones."""
+READS_MAX = 3
+"""How often a key is read whose type changes between the question for its type and that for its value."""
 RANGE_BYTES = 512 << 10
 """The bytes of a bitmap that one command reads, which fit the lowest `limits.batch_reply_bytes_max`."""
 
@@ -96,6 +98,14 @@ def read_parts(source: CollectionSource, key: bytes, type_name: str) -> Iterator
     for part in parts:
         part.changed = not part.more and has_changed()
         yield part
+
+
+def read_exact_expiries(source: CollectionSource, keys: list[bytes]) -> dict[bytes, int]:
+    """Returns when `keys` expire, in milliseconds since 1970. It is for the far expiries that mean "never": programs
+    compare them, so they must not be copied as durations. Redis 6 cannot tell them, and then no key is returned.
+    """
+    replies = _read_by_key(source, {key: [b"PEXPIRETIME", key] for key in keys})
+    return {key: at_ms for key, at_ms in replies if isinstance(at_ms, int) and at_ms > 0}
 
 
 def _read_ranges(source: CollectionSource, key: bytes) -> Iterator[tuple[int, bytes]]:

@@ -55,8 +55,10 @@ BATCH_WORDS_MAX = 6000
 ATTEMPTS_MAX = 3
 """The most attempts of a write whose outcome stays unknown."""
 
-_REFUSALS = (InvalidRequest, PermissionDenied, PreconditionFailed)
-"""The errors that refuse only one key. Any other error ends the import."""
+
+def is_refusal(error: RaftCacheError) -> bool:
+    """Returns whether `error` refuses only the keys of its request. Any other error ends the transfer."""
+    return isinstance(error, InvalidRequest | PermissionDenied | PreconditionFailed)
 
 
 @dataclass(slots=True, frozen=True)
@@ -130,7 +132,9 @@ class CollectionWriter:
         try:
             if not part.more:
                 _repeat_if_unknown(partial(self._build, part, ttl))
-        except _REFUSALS as error:
+        except RaftCacheError as error:
+            if not is_refusal(error):
+                raise
             self.abandon()
             self._on_refused(part.key, error)
 
@@ -236,7 +240,9 @@ class CollectionWriter:
         """Runs `commands`. Returns the error if a key is invalid, too large or forbidden, and raises any other error."""
         try:
             _repeat_if_unknown(lambda: _check(self._run(commands)))
-        except _REFUSALS as error:
+        except RaftCacheError as error:
+            if not is_refusal(error):
+                raise
             return error
         return None
 

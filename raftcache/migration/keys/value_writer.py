@@ -4,7 +4,6 @@ from collections.abc import Callable
 from datetime import datetime
 
 from raftcache.client.model.ops import Operation, put
-from raftcache.client.model.results import PutResult
 from raftcache.client.sync_client import Client
 from raftcache.errors import RaftCacheError
 
@@ -24,15 +23,15 @@ class ValueWriter:
         """The number of values that the cluster has acknowledged."""
         self._client = client
         self._on_failure = on_failure
-        self._batch: list[tuple[bytes, Operation[PutResult]]] = []
+        self._batch: list[tuple[bytes, Operation[object]]] = []
         self._batch_bytes = 0
 
-    def write(self, key: bytes, value: bytes, *, ttl: float | datetime | None) -> None:
+    def write(self, key: bytes, value: bytes, *, ttl: float | datetime | None, sliding: bool = False) -> None:
         """Buffers a write, after sending the buffer if that is full. The arguments are those of `Client.put`."""
         size = len(key) + len(value)
         if len(self._batch) >= BATCH_KEYS_MAX or self._batch_bytes + size > BATCH_BYTES_MAX:
             self.flush()
-        self._batch.append((key, put(key, value, ttl=ttl)))
+        self._batch.append((key, put(key, value, ttl=ttl, sliding=sliding)))
         self._batch_bytes += size
 
     def flush(self) -> None:

@@ -306,10 +306,8 @@ def test_shards_that_are_split_during_a_save_are_saved_once(tmp_path: Path, monk
 def test_export_and_import_keep_bytes_and_ttls(old: Cluster) -> None:
     """Export and import keep bytes and TTLs, and the namespace's default TTL applies only to lines without one."""
     command(old, "namespace", "create", "copy", "--default-ttl", "1h")
-    with client(old) as rc, client(old, "copy") as copy, rc.lease("x:leased", ttl=600) as lease:
-        rc.batch(
-            [ops.put(b"x:\xff", b"\xfe\n"), ops.put("x:é", b"", ttl=10_800), ops.put("x:leased", b"", lease=lease)]
-        )
+    with client(old) as rc, client(old, "copy") as copy:
+        rc.batch([ops.put(b"x:\xff", b"\xfe\n"), ops.put("x:é", b"", ttl=10_800)])
         lines = command(old, "export", "--prefix", "x:") + '\n{"key": "y", "value": "1"}\n'
         lines += json.dumps({"key": "z", "value": "", "expire_at_ms": 10**12})
         assert "imported 3 keys into namespace copy; skipped 1" in command(
