@@ -6,6 +6,9 @@ on which both sides agree is not listed, so the check is clean once its commands
 - `check`: runs the comparisons, and prints the result.
 - `commands`: compares the commands and modules.
 - `settings`: compares the limits, the keyspace events and the ports.
+- `sentinel`: compares Sentinel's master name.
+- `users`: compares the users, and whether a login is required.
+- `acl`: translates the rules of a Redis user into a role.
 - `sides`: asks Redis and the cluster.
 - `findings`: what a comparison reports.
 

@@ -5,11 +5,15 @@ import shlex
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import chain
+
+import click
+from click.core import ParameterSource
 
 from raftcache.admin.v1 import auth_pb2
 from raftcache.errors import RaftCacheError
 from raftcache.migration.databases import DatabaseMapping
-from raftcache.migration.preflight import commands, settings
+from raftcache.migration.preflight import commands, sentinel, settings, users
 from raftcache.migration.preflight.findings import Finding, NotChecked
 from raftcache.migration.preflight.sides import ClusterSide, RedisSide
 from raftcache.migration.remote import RemoteRedis
@@ -18,6 +22,7 @@ from raftcache.toolkit.exits import CliError
 from raftcache.toolkit.failures import translate_errors
 from raftcache.toolkit.options import Target
 from raftcache.toolkit.output import Document, note, plural, show
+from raftcache.toolkit.target import TARGET_PARAMETERS
 
 
 def show_check(source: RemoteRedis, target: Target, output: str, *, follow: bool) -> None:
@@ -33,12 +38,13 @@ def note_check(source: RemoteRedis, target: Target, *, follow: bool) -> None:
     try:
         note(_compare(redis, target, follow=follow).text())
     except (CliError, RaftCacheError) as error:
-        note(f"not checked: the differences between Redis and the cluster ({error.message})")
+        note(f"not checked: the setup of Redis and raftcache ({error.message})")
 
 
 @dataclass(slots=True)
 class _Result:
-    target: Target
+    connection: dict[str, list[str]]
+    """The options that make a command reach the same cluster as the import."""
     findings: list[tuple[str, Finding]] = field(default_factory=list)
     """Each finding with its topic."""
     not_checked: dict[str, str] = field(default_factory=dict)
@@ -46,7 +52,7 @@ class _Result:
 
     def text(self) -> str:
         count = plural(len(self.findings), "difference") if self.findings else "no differences"
-        lines = [f"checked Redis' users, settings and commands against the cluster: {count}"]
+        lines = [f"compared the setup of Redis and raftcache: found {count}"]
         for topic, finding in self.findings:
             lines.append(f"- {topic}: {finding.text}")
             lines += [f"  note: {each}" for each in finding.caveats]
@@ -76,7 +82,23 @@ class _Result:
         return {"findings": findings, "not_checked": not_checked}
 
     def _command_lines(self, finding: Finding) -> list[str]:
-        return [shlex.join(["raftcache", *each]) for each in finding.commands]
+        lines = []
+        for words in finding.commands:
+            # A command that names its own user must not get the credentials of the import.
+            options = [each for name, each in self.connection.items() if "--user" not in words or "sign_in" not in name]
+            lines.append(shlex.join(["raftcache", *words, *chain.from_iterable(options)]))
+        return lines
+
+
+def _typed_connection_options() -> dict[str, list[str]]:
+    """Returns the words of each connection option on the command line, by parameter. None of them can hold a secret."""
+    ctx, typed = click.get_current_context(), {}
+    for option in ctx.command.params:
+        name = option.name or ""
+        if name in TARGET_PARAMETERS - {"timeout"} and ctx.get_parameter_source(name) is ParameterSource.COMMANDLINE:
+            value = ctx.params[name]
+            typed[name] = [option.opts[0]] if value is True else [option.opts[0], str(value)]
+    return typed
 
 
 def _compare(redis: RedisSide, target: Target, *, follow: bool) -> _Result:
@@ -88,8 +110,10 @@ def _compare(redis: RedisSide, target: Target, *, follow: bool) -> _Result:
         "port": settings.compare_port,
         "maxmemory": partial(settings.compare_memory, follow=follow),
         "notify-keyspace-events": settings.compare_events,
+        "Sentinel": sentinel.compare_sentinel,
+        "users": users.compare_users,  # Last, because the other commands need a login once access control is on.
     }
-    result = _Result(target)
+    result = _Result(_typed_connection_options())
     with AdminClient(target) as admin:
         mapping = DatabaseMapping.of(target, redis.remote.database)
         cluster = ClusterSide(admin, mapping, requires_login=admin.read(auth_pb2.WhoAmIRequest()).enabled)

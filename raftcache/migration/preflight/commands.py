@@ -11,8 +11,8 @@ from raftcache.toolkit.output import join_names, printable
 NAMES_SHOWN_MAX = 40
 
 _OPERATIONAL = re.compile(
-    rb"(acl|asking|bgrewriteaof|bgsave|cluster|commandlog|config|debug|failover|lastsave|latency|lolwut|migrate|module"
-    rb"|pfdebug|pfselftest|psync|replconf|replicaof|restore-asking|save|shutdown|slaveof|sync)(\|.*)?"
+    rb"(acl|asking|bgrewriteaof|bgsave|cluster|commandlog|config|debug|failover|hotkeys|lastsave|latency|lolwut|migrate"
+    rb"|module|pfdebug|pfselftest|psync|replconf|replicaof|restore-asking|save|shutdown|slaveof|sync|trimslots)(\|.*)?"
     rb"|client\|(capa|pause|unpause)|command\|docs|memory\|(doctor|malloc-stats|purge|stats)|script\|debug|.*\|help"
 )
 """The commands that only replicas, Sentinel and the tools of operators send. So do those that Redis flags `admin`."""
@@ -47,8 +47,7 @@ def compare_modules(redis: RedisSide, cluster: ClusterSide) -> Iterator[Finding]
 
 def _section(redis: RedisSide, name: bytes) -> bytes:
     """Returns the text of a section of INFO. Unlike the fields of `RedisSide.info`, it may repeat a name."""
-    text = redis.ask(b"INFO", name)
-    return text if isinstance(text, bytes) else b""
+    return redis.ask(bytes, b"INFO", name)
 
 
 def _calls(redis: RedisSide) -> dict[bytes, int]:
@@ -62,7 +61,7 @@ def _calls(redis: RedisSide) -> dict[bytes, int]:
 def _administrative(redis: RedisSide, names: list[bytes]) -> set[bytes]:
     """Returns those of the commands `names` that Redis flags `admin`, as far as it tells."""
     with suppress(NotChecked):
-        rows = redis.ask(b"COMMAND", b"INFO", *names) if names else []
+        rows = redis.ask(list, b"COMMAND", b"INFO", *names) if names else []
         return {row[0].lower() for row in rows if row and b"admin" in row[2]}
     return set()
 
@@ -70,7 +69,7 @@ def _administrative(redis: RedisSide, names: list[bytes]) -> set[bytes]:
 def _used_commands(redis: RedisSide, module: bytes) -> list[str]:
     """Returns the commands of `module` that Redis has run, as far as it tells."""
     with suppress(NotChecked):
-        names = redis.ask(b"COMMAND", b"LIST", b"FILTERBY", b"MODULE", module)
+        names = redis.ask(list, b"COMMAND", b"LIST", b"FILTERBY", b"MODULE", module)
         return sorted(map(_shown, _calls(redis).keys() & {name.lower() for name in names}))
     return []
 

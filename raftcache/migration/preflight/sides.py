@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cached_property
-from typing import Any
+from typing import Any, TypeVar
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.errors import InvalidRequest, PermissionDenied, RaftCacheError
@@ -15,6 +15,8 @@ from raftcache.telemetry.facts import NodeFacts
 from raftcache.toolkit.admin_client import AdminClient, AdminRequest, Response
 from raftcache.toolkit.exits import CliError
 
+Reply = TypeVar("Reply")
+
 
 class RedisSide:
     """The source of an import. Its methods raise `NotChecked` if Redis does not answer the question."""
@@ -25,25 +27,25 @@ class RedisSide:
         self.info = remote.info()
         """The fields of INFO, or none if Redis refuses it."""
 
-    def ask(self, *words: bytes) -> Any:
-        """Returns the reply to a command."""
-        name = b" ".join(words[:2]).decode().upper()
+    def ask(self, kind: type[Reply], *words: bytes) -> Reply:
+        """Returns the reply to a command, which must be of this `kind`."""
+        name = " ".join(word.decode() for word in words[:2] if word.isupper())
         try:
             reply = self.remote.try_call(*words)
         except CliError:
             # A proxy may close the connection on a command that it does not forward.
             self.remote.reconnect()
             raise NotChecked(f"Redis does not answer {name}") from None
-        if isinstance(reply, Exception):
+        if not isinstance(reply, kind):
             raise NotChecked(f"Redis refuses {name}")
         return reply
 
     def setting(self, name: str) -> bytes:
         """Returns a setting from CONFIG GET."""
-        match self.ask(b"CONFIG", b"GET", name.encode()):
-            case [_, bytes(value)]:
-                return value
-        raise NotChecked(f"Redis does not show {name}")
+        reply = self.ask(list, b"CONFIG", b"GET", name.encode())
+        if len(reply) != 2 or not isinstance(reply[1], bytes):
+            raise NotChecked(f"Redis does not show {name}")
+        return reply[1]
 
 
 class ClusterSide:
@@ -57,6 +59,14 @@ class ClusterSide:
     def ask(self, request: AdminRequest[Response]) -> Response:
         with _or_not_checked():
             return self._admin.read(request)
+
+    def list_all(self, request: Any, field: str) -> list[Any]:
+        """Returns the entries of the repeated `field` from all pages of a list request."""
+        entries = list(getattr(page := self.ask(request), field))
+        while page.next:
+            request.after = page.next
+            entries += getattr(page := self.ask(request), field)
+        return entries
 
     def run(self, *words: bytes) -> Any:
         """Returns the reply to a Redis command without keys."""
