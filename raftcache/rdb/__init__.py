@@ -3,6 +3,7 @@
 All input is hostile. Nothing is allocated for a count that the input states, and a string only after its size is checked.
 
 - `stored`: converts between parts and the collections of the state machine.
+- `file_writer`: writes an RDB file.
 - `files`: checks an RDB file, and reads it key by key.
 - `item_count`: counts the items of a value quickly, before it is read.
 - `values`: reads a value of any type and version, and writes one.

@@ -19,6 +19,10 @@ _T = TypeVar("_T")
 END_MARKER: Final = 0xFF
 LISTPACK_INTEGER_BYTES: Final = {0xF1: 2, 0xF2: 3, 0xF3: 4, 0xF4: 8}
 ZIPLIST_INTEGER_BYTES: Final = {0xFE: 1, 0xC0: 2, 0xF0: 3, 0xD0: 4, 0xE0: 8}
+DISPUTED_STRING_BYTES: Final = frozenset((1 << bits) - 6 for bits in (14, 21, 28))
+"""The lengths of a string for which Redis writes the size of a listpack's item with one byte more than is needed.
+Valkey 9 and Redis 8.8 to 8.10 do not, and neither kind of server can read the item of the other.
+"""
 
 
 def read_listpack(outer: RdbReader) -> Iterator[bytes]:
@@ -116,8 +120,8 @@ def _unsigned(reader: RdbReader, size: int) -> int:
     return int.from_bytes(reader.take(size), "little")
 
 
-def encode_listpack_item(item: bytes | int) -> bytes:
-    """Encodes a string, or a signed integer of 64 bits, for `encode_listpack`."""
+def encode_listpack_item(item: bytes | int, for_valkey: bool = False) -> bytes:
+    """Encodes a string, or a signed integer of 64 bits, for `encode_listpack`. See `DISPUTED_STRING_BYTES`."""
     if isinstance(item, int):
         kind = 0xF1 if abs(item) < 1 << 15 else 0xF4
         number = item.to_bytes(LISTPACK_INTEGER_BYTES[kind], "little", signed=True)
@@ -129,8 +133,7 @@ def encode_listpack_item(item: bytes | int) -> bytes:
     size = len(data)
     if size < 0x80:
         return data + bytes([size])
-    # Redis takes one byte more than needed for the sizes 2**14 - 1 and 2**21 - 1, and Valkey 9 does not. Each refuses the other's.
-    shift = ((size + 1).bit_length() - 1) // 7 * 7
+    shift = ((size if for_valkey else size + 1).bit_length() - 1) // 7 * 7
     return data + bytes([size >> shift, *(size >> at & 0x7F | 0x80 for at in range(shift - 7, -1, -7))])
 
 

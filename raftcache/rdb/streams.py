@@ -16,7 +16,7 @@ from collections.abc import Iterable, Iterator
 from io import BytesIO
 from itertools import chain
 from struct import Struct
-from typing import Final
+from typing import IO, Final
 
 from raftcache.rdb.encoding import (
     Charge,
@@ -181,16 +181,21 @@ def _read_node(items: Iterator[bytes], node_ms: int, node_sequence: int) -> Iter
             yield entry_id, fields
 
 
-def encode_stream(parts: Iterable[CollectionPart], charge: Charge) -> tuple[int, bytes]:
-    """Returns the oldest type that can hold the stream, and its encoding."""
-    data, state = BytesIO(), None
+def write_stream(
+    data: IO[bytes], parts: Iterable[CollectionPart], charge: Charge, *, for_valkey: bool = False
+) -> tuple[int, int]:
+    """Writes a stream, except for the number of nodes with which it begins. Returns the oldest type that can hold the
+    stream, and that number. `for_valkey` is as for `encode_listpack_item`.
+    """
+    state = None
     nodes = length = 0
     first_id = b"0-0"
     for part in parts:
         first_id = part.elements[0][0] if part.elements and not length else first_id
         length, state, at = length + len(part.elements), part.stream, 0
         while at < len(part.elements):
-            at, nodes = at + _write_node(data, part.elements[at : at + _NODE_ENTRIES_MAX], charge), nodes + 1
+            at += _write_node(data, part.elements[at : at + _NODE_ENTRIES_MAX], charge, for_valkey)
+            nodes += 1
     assert state is not None, "the last part of a stream has its state"
     added, deleted_id = state.entries_added or length, state.max_deleted_id or b"0-0"
     rdb_type = WITH_COUNTERS if state.groups or (added, deleted_id) != (length, b"0-0") else PLAIN
@@ -202,17 +207,17 @@ def encode_stream(parts: Iterable[CollectionPart], charge: Charge) -> tuple[int,
     data.writelines(map(encode_length, [length, *split_id(state.last_id), *counters, len(state.groups)]))
     for group in state.groups:
         _write_group(data, group, rdb_type, charge)
-    return rdb_type, encode_length(nodes) + data.getvalue()
+    return rdb_type, nodes
 
 
-def _write_node(data: BytesIO, entries: list[Element], charge: Charge) -> int:
+def _write_node(data: IO[bytes], entries: list[Element], charge: Charge, for_valkey: bool) -> int:
     """Writes as many of the first `entries` as fit one node, and returns their number."""
     node_id, shared = split_id(entries[0][0]), entries[0][1::2]
     body, item_count, count = BytesIO(), 2, 0
 
     def write(items: list[bytes | int]) -> int:
         for item in items:
-            charge(body.write(encode_listpack_item(item)))
+            charge(body.write(encode_listpack_item(item, for_valkey)))
         return len(items)
 
     item_count += write([len(shared), *shared, 0])
@@ -229,7 +234,7 @@ def _write_node(data: BytesIO, entries: list[Element], charge: Charge) -> int:
     return count
 
 
-def _write_group(data: BytesIO, group: GroupState, rdb_type: int, charge: Charge) -> None:
+def _write_group(data: IO[bytes], group: GroupState, rdb_type: int, charge: Charge) -> None:
     charge(data.write(encode_string(group.name)))
     data.writelines(map(encode_length, [*split_id(group.last_id), group.entries_read % _WRAP, len(group.pending)]))
     owned: dict[bytes, list[bytes]] = {}

@@ -12,7 +12,7 @@ import struct
 from collections.abc import Callable, Iterable, Iterator
 from io import BytesIO
 from itertools import zip_longest
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftcache.rdb import foreign, streams, templates
 from raftcache.rdb.encoding import (
@@ -31,18 +31,16 @@ from raftcache.rdb.parts import CollectionPart, Element, into_parts
 from raftcache.rdb.roaring import read_bitmap
 from raftcache.statemachine.model.ttl import EXPIRY_MS_MAX
 
-_STRING: Final = 0
-_OLDEST_TYPES: Final = {"list": 1, "set": 2, "zset": 3, "hash": 4}
-_OLDEST_VERSION: Final = 6
+STRING_TYPE: Final = 0
+OLDEST_VERSION: Final = 6
 """The RDB version of Redis 2.6, which has introduced RESTORE."""
-_REDIS_TIMED_HASH: Final = 24
-_REDIS_TIMED_HASH_VERSION: Final = 12
-_VALKEY_TIMED_HASH: Final = 22
+_REDIS_TIMED_TYPE: Final = 24
+_VALKEY_TIMED_TYPE: Final = 22
 _BITMAP: Final = 33
 _SHARED_TYPE_MAX: Final = 21
 """The last type that means the same to Redis and Valkey."""
 _FIRST_VERSIONS: Final = {
-    _VALKEY_TIMED_HASH: VALKEY_VERSION,
+    _VALKEY_TIMED_TYPE: VALKEY_VERSION,
     **dict.fromkeys((29, 30, 31, 32), templates.FIRST_VERSION),
     **dict.fromkeys((_BITMAP, 34, 35), 17),
 }
@@ -57,7 +55,7 @@ def read_value(reader: RdbReader, rdb_type: int, key: bytes) -> bytes | Iterator
     """Returns the string that `reader` is at, or an iterator that reads the collection. That does not check whether
     members repeat. Raises: `RdbError`, also from the iterator; `UnsupportedRdb` for a type that raftcache lacks.
     """
-    if rdb_type == _STRING:
+    if rdb_type == STRING_TYPE:
         return reader.string()
     if not is_readable(reader, rdb_type):
         raise foreign.type_error(reader, rdb_type)
@@ -72,7 +70,7 @@ def read_value(reader: RdbReader, rdb_type: int, key: bytes) -> bytes | Iterator
 
 def is_readable(reader: RdbReader, rdb_type: int) -> bool:
     """Returns whether `rdb_type` is a type that raftcache has, in data of the reader's version."""
-    if rdb_type not in _ENCODINGS and rdb_type not in streams.VERSIONS and rdb_type not in (_STRING, _BITMAP):
+    if rdb_type not in _ENCODINGS and rdb_type not in streams.VERSIONS and rdb_type not in (STRING_TYPE, _BITMAP):
         return False
     if rdb_type in _FIRST_VERSIONS:
         return reader.is_from(_FIRST_VERSIONS[rdb_type])
@@ -186,8 +184,8 @@ _ENCODINGS: Final[dict[int, tuple[str, int, Callable[[RdbReader], Iterator[bytes
     17: ("zset", 2, read_listpack),
     18: ("list", 1, _listpack_nodes),
     20: ("set", 1, read_listpack),
-    _VALKEY_TIMED_HASH: ("hash", 3, _counted(RdbReader.string, RdbReader.string, _valkey_expiry)),
-    _REDIS_TIMED_HASH: ("hash", 3, _redis_timed_fields),
+    _VALKEY_TIMED_TYPE: ("hash", 3, _counted(RdbReader.string, RdbReader.string, _valkey_expiry)),
+    _REDIS_TIMED_TYPE: ("hash", 3, _redis_timed_fields),
     25: ("hash", 3, _redis_timed_listpack),
     29: ("hash", 2, templates.read_packed),
     30: ("hash", 2, templates.read_packed_by_id),
@@ -200,29 +198,65 @@ _ENCODINGS: Final[dict[int, tuple[str, int, Callable[[RdbReader], Iterator[bytes
 
 
 def dump_string(value: bytes) -> bytes:
-    return seal_payload(bytes([_STRING]) + encode_string(value), _OLDEST_VERSION)
+    return seal_payload(bytes([STRING_TYPE]) + encode_string(value), OLDEST_VERSION)
 
 
 def dump_collection(
     type_name: str, parts: Iterable[CollectionPart], charge: Charge = lambda size: None, *, has_ttls: bool = False
 ) -> bytes:
     """Returns the payload of a collection. `has_ttls` must be set for a hash in which a field may have a TTL."""
-    if type_name == "stream":
-        rdb_type, stream = streams.encode_stream(parts, charge)
-        return seal_payload(bytes([rdb_type]) + stream, streams.VERSIONS[rdb_type])
     data, count = BytesIO(), 0
-    for part in parts:
-        count += len(part.elements)
-        for first, *rest in part.elements:
-            if has_ttls:
-                data.write(encode_length(int(rest[1]) if len(rest) == 2 else 0))
-            second = b"" if not rest else _encode_score(rest[0]) if type_name == "zset" else encode_string(rest[0])
-            charge(data.write(encode_string(first) + second))
-    head, version = bytes([_OLDEST_TYPES[type_name]]), _OLDEST_VERSION
-    if has_ttls:  # With 1 as the earliest expiry, each field has its own time as its distance.
-        head, version = bytes([_REDIS_TIMED_HASH]) + encode_time(1), _REDIS_TIMED_HASH_VERSION
-    return seal_payload(b"".join([head, encode_length(count), data.getbuffer()]), version)
+    if type_name == "stream":
+        rdb_type, count = streams.write_stream(data, parts, charge)
+        layout = Layout(rdb_type, streams.VERSIONS[rdb_type])
+    else:
+        layout = REDIS_TIMED_HASH if has_ttls else LAYOUTS[type_name]
+        for part in parts:
+            count += len(part.elements)
+            for element in part.elements:
+                charge(data.write(layout.encode(element)))
+    return seal_payload(
+        b"".join([bytes([layout.rdb_type]), layout.head, encode_length(count), data.getbuffer()]), layout.version
+    )
 
 
-def _encode_score(text: bytes) -> bytes:
-    return {b"inf": b"\xfe", b"-inf": b"\xff"}.get(text) or bytes([len(text)]) + text
+def _encode_member(element: Element) -> bytes:
+    return encode_string(element[0])
+
+
+def _encode_field(element: Element) -> bytes:
+    return encode_string(element[0]) + encode_string(element[1])
+
+
+def _encode_scored_member(element: Element) -> bytes:
+    member, score = element
+    return encode_string(member) + ({b"inf": b"\xfe", b"-inf": b"\xff"}.get(score) or bytes([len(score)]) + score)
+
+
+def _encode_redis_timed_field(element: Element) -> bytes:
+    return encode_length(int(element[2]) if len(element) == 3 else 0) + _encode_field(element)
+
+
+def _encode_valkey_timed_field(element: Element) -> bytes:
+    return _encode_field(element) + encode_time(int(element[2]) if len(element) == 3 else -1)
+
+
+class Layout(NamedTuple):
+    """How a collection is written: its type, `head`, the number of its elements, and each element."""
+
+    rdb_type: int
+    version: int
+    """The oldest RDB version that has this type."""
+    encode: Callable[[Element], bytes] = _encode_member
+    head: bytes = b""
+
+
+LAYOUTS: Final = {
+    "list": Layout(1, OLDEST_VERSION),
+    "set": Layout(2, OLDEST_VERSION),
+    "zset": Layout(3, OLDEST_VERSION, _encode_scored_member),
+    "hash": Layout(4, OLDEST_VERSION, _encode_field),
+}
+REDIS_TIMED_HASH: Final = Layout(_REDIS_TIMED_TYPE, 12, _encode_redis_timed_field, encode_time(1))
+"""With 1 as the earliest expiry, each field has its own time as its distance."""
+VALKEY_TIMED_HASH: Final = Layout(_VALKEY_TIMED_TYPE, VALKEY_VERSION, _encode_valkey_timed_field)

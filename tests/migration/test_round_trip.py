@@ -1,7 +1,11 @@
 """Data of every type goes from Redis or Valkey into a real node, and back."""
 
+import errno
 import gzip
+import os
 import re
+import shutil
+import subprocess
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -13,8 +17,10 @@ from click.testing import CliRunner
 from raftcache.cli import main
 from raftcache.migration import report
 from raftcache.migration.keys import collection_commands, collection_writer
+from raftcache.migration.rdb_export import export_rdb
 from raftcache.rdb.encoding import FOOTER_BYTES, encode_length, encode_string, encode_time
-from raftcache.toolkit.exits import ExitCode
+from raftcache.toolkit.exits import CliError, ExitCode
+from raftcache.toolkit.target import Target
 from tests.framework.gateway.redis_data import PROGRAMS, connect, content, fill, real_server
 from tests.framework.processes.cluster import running, wait_until
 from tests.framework.processes.ports import free_port
@@ -33,6 +39,10 @@ class Node:
         assert code == result.exit_code, (result.output, result.exception)
         return result.output
 
+    def export_rdb(self, path: Path, namespace: str = "", *, for_valkey: bool = False) -> None:
+        target = Target((self.endpoints,), "the test", 120, namespace=namespace)
+        export_rdb(str(path), None, target, for_valkey=for_valkey)
+
 
 @pytest.fixture(scope="module")
 def shared_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
@@ -46,6 +56,7 @@ def shared_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
 @pytest.fixture
 def node(shared_node: Node) -> Node:
     call(shared_node.port, 0, "FLUSHALL")
+    call(shared_node.port, 0, "FUNCTION", "FLUSH")
     return shared_node
 
 
@@ -136,6 +147,82 @@ def test_a_file_is_imported_from_a_pipe_and_losses_are_named(node: Node, monkeyp
     cut_list = b"REDIS0012\x01\x01k" + encode_length(3000) + b"\x01a" * 2999
     assert re.search(incomplete, node.run("import", stdin=cut_list, code=ExitCode.FAILURE))
     assert len(expected) == call(node.port, 0, "DBSIZE"), "no part of the list is left"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("way", ["file", "pipe"])
+def test_a_damaged_file_changes_no_key(node: Node, tmp_path: Path, way: str) -> None:
+    """One file has a wrong checksum, and the other is cut off behind its keys."""
+    call(node.port, 0, "SET", "balance", "EUR 1000")
+    node.export_rdb(path := tmp_path / "dump.rdb")
+    wrong = path.read_bytes().replace(b"EUR 1000", b"EUR 9000")
+    for data, error in ((wrong, "the checksum is wrong"), (wrong[:-9], "the data is truncated")):
+        path.write_bytes(data)
+        if way == "file":
+            said = node.run("import", path, code=ExitCode.FAILURE)
+        else:
+            with subprocess.Popen(["cat", path], stdout=subprocess.PIPE) as cat:
+                said = node.run("import", f"/dev/fd/{cat.stdout.fileno()}", code=ExitCode.FAILURE)
+        assert (True, b"EUR 1000") == (f"{error}; nothing was imported" in said, call(node.port, 0, "GET", "balance"))
+
+
+@pytest.mark.slow
+def test_what_a_newer_file_loses_is_named(node: Node) -> None:
+    """A protected key arrives without its protection, and an array does not. Other databases do not count."""
+    data = b"REDIS0017\xf1\0\1p\1v\x1c\1a\0\0\xfe\1\0\1k\1v\xff" + bytes(8)
+    said = node.run("import", stdin=data, code=ExitCode.FAILURE)
+    assert re.search(r"(?s)the key p: .*BLESS.*the key a: its type is array.*imported 2 keys.*2 items could", said), (
+        said
+    )
+    assert "imported 1 key" in node.run("import", "--database", 1, stdin=data)
+
+
+@pytest.mark.parametrize("size", [pytest.param(5, marks=pytest.mark.slow), pytest.param(1100, marks=pytest.mark.long)])
+@pytest.mark.parametrize("program", PROGRAMS)
+def test_an_exported_file_is_loaded_by_a_real_server(
+    node: Node, tmp_path: Path, capsys: pytest.CaptureFixture[str], program: str, size: int
+) -> None:
+    """The server's own checker accepts it too. A note says that the TTLs of fields tie it to one kind of server."""
+    expected = {0: filled(node.port, 0, 6), 15: filled(node.port, 15, size)}
+    call(node.port, 0, "FUNCTION", "LOAD", "REPLACE", LIBRARY)
+    call(node.port, 1, "SETBIT", "bits", 100_000_001, 1)
+    with real_server(program, tmp_path) as port:
+        node.export_rdb(path := tmp_path / "dump.rdb", for_valkey=program == "valkey-server")
+        checker = shutil.which(program.replace("server", "check-rdb"))
+        assert checker is None or b"RDB looks OK" in subprocess.check_output([checker, path])
+        call(port, 0, "DEBUG", "RELOAD", "NOSAVE")
+        assert expected == {number: held(port, number) for number in expected}
+        assert (100_000_001, b"hello") == (call(port, 1, "BITPOS", "bits", 1), call(port, 0, "FCALL", "hello", 0))
+    said = capsys.readouterr().err
+    assert (True, size > 5, 0o600) == ("--for-valkey" in said, "16,378" in said, path.stat().st_mode & 0o777)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("namespace", "database"), [("redis-3", 3), ("default", 0)])
+def test_one_namespace_is_exported_to_a_file(node: Node, tmp_path: Path, namespace: str, database: int) -> None:
+    """A database keeps its number. The file has no libraries, and so the oldest version."""
+    call(node.port, 2, "SET", "other", 1)
+    call(node.port, 3, "SET", "k", "created")
+    node.run("put", "k", "v", "--namespace", namespace)
+    node.export_rdb(path := tmp_path / "dump.rdb", namespace)
+    node.run("del", "k", "--namespace", namespace)
+    assert b"REDIS0006\xfe%c\0\1k\1v\xff" % database == path.read_bytes()[:-8]
+
+
+@pytest.mark.slow
+def test_a_failed_export_keeps_the_earlier_file(node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It leaves no other file, and says that the disk is full. A directory is not replaced."""
+
+    def fail(descriptor: int) -> None:
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    (path := tmp_path / "dump.rdb").write_bytes(b"earlier")
+    monkeypatch.setattr(os, "fsync", fail)
+    with pytest.raises(CliError, match=r"dump\.rdb cannot be written: No space left"):
+        node.export_rdb(path)
+    with pytest.raises(CliError, match="not a regular file"):
+        node.export_rdb(tmp_path)
+    assert [b"earlier"] == [each.read_bytes() for each in tmp_path.iterdir()]
 
 
 @pytest.mark.slow

@@ -10,9 +10,9 @@ import pytest
 from raftcache.rdb.encoding import RdbError, RdbReader, encode_length, encode_string
 from raftcache.rdb.files import InvalidRdbValue, read_file
 from raftcache.rdb.item_count import count_items
-from raftcache.rdb.packed import encode_listpack, encode_listpack_item
 from raftcache.rdb.parts import CollectionPart
 from raftcache.rdb.values import read_value
+from tests.framework.gateway.payloads import listpack
 
 
 def parts_in(data: bytes) -> list[CollectionPart]:
@@ -24,10 +24,6 @@ def parts_in(data: bytes) -> list[CollectionPart]:
 
 def ziplist(*items: bytes) -> bytes:
     return encode_string(bytes(10) + b"".join(b"\x00" + each for each in items) + b"\xff")
-
-
-def listpack(*items: bytes | int) -> bytes:
-    return encode_string(encode_listpack(b"".join(map(encode_listpack_item, items)), len(items)))
 
 
 def stream(ids: list[int], *, tail: bytes = b"\x00", length: int = 2, last_ms: int = 9) -> bytes:

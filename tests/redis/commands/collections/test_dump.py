@@ -13,7 +13,7 @@ from raftcache.rdb import packed
 from raftcache.rdb.encoding import encode_length, encode_string, seal_payload
 from raftcache.rdb.parts import CollectionPart, ConsumerState, GroupState, StreamMetadata
 from raftcache.rdb.values import dump_collection, dump_string
-from tests.framework.gateway.payloads import list_of_empty_elements, stream_of_one_entry
+from tests.framework.gateway.payloads import list_of_empty_elements, roaring_bitmap, stream_of_one_entry
 from tests.framework.gateway.redis_comparison import TINY_PAGES, Comparison, check_pages_of
 from tests.framework.gateway.redis_data import FAR_MS, PROGRAMS, connect, content, every_type, fill, real_server
 from tests.framework.gateway.redis_servers import RedisServers, Wire, assert_nothing_is_held
@@ -184,6 +184,21 @@ def test_a_hostile_payload_changes_nothing() -> None:
         assert error in call("RESTORE", "k", "0", seal_payload(data, 11), "REPLACE"), name
     assert b"old" == call("GET", "k")
     assert_nothing_is_held(servers)
+
+
+def test_restore_takes_newer_payloads_and_names_what_it_lacks() -> None:
+    """A compressed bitmap becomes a string, within the limits of one."""
+    wire = single_node()
+
+    def restore(data: bytes, version: int) -> object:
+        return wire.call([b"RESTORE", b"k", b"0", seal_payload(data, version), b"REPLACE"])
+
+    assert [b"OK", b"v"] == [restore(b"\x00\x01v", 99), wire.call("GET k")]
+    assert [b"OK", b"\x40\0"] == [restore(b"\x21" + roaring_bitmap(2, {0: [1]}), 17), wire.call("GET k")]
+    assert "limits.value_bytes_max" in restore(b"\x21" + roaring_bitmap(500 << 20, {}), 17)
+    assert "TTLs of set members" in restore(b"\x23" + bytes(8) + b"\x01\x01\x01a", 17)
+    assert "does not support arrays" in restore(b"\x1c\x00\x00", 14)
+    assert "type 24 of Valkey's RDB version 82" in restore(b"\x18", 82)
 
 
 def test_a_restored_stream_has_a_state_that_commands_can_report_and_set() -> None:
