@@ -21,7 +21,8 @@ from raftcache.rdb.encoding import (
 from raftcache.rdb.parts import CollectionPart
 from raftcache.rdb.values import is_readable, read_value
 
-HEADER: Final = re.compile(rb"(?:REDIS\d|VALKEY)\d{3}")
+HEADER: Final = re.compile(rb"(?:REDIS\d|VALKEY)\d{3}|VCS\x01")
+"""How an RDB file begins, or the envelope of one that Valkey 9.2 has compressed as a whole."""
 HEADER_BYTES: Final = 9
 EXPIRY_MS, SELECT, END = 0xFC, 0xFE, 0xFF
 
@@ -132,6 +133,9 @@ def _read_version(reader: RdbReader) -> int:
     header = reader.take(HEADER_BYTES)
     if not HEADER.match(header):
         raise RdbError("it does not begin with the header of an RDB file")
+    if header.startswith(b"VCS"):
+        program = "zstd" if header[4] == 2 else "lz4"
+        raise RdbError(f"Valkey has compressed it; unpack it with `tail -c +8 FILE | {program} -dc > dump.rdb`")
     return int(header.lstrip(b"REDISVALKEY"))
 
 

@@ -167,6 +167,15 @@ def test_a_damaged_file_changes_no_key(node: Node, tmp_path: Path, way: str) -> 
 
 
 @pytest.mark.slow
+def test_a_pipe_does_not_fill_the_disk(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The error says where else to put the temporary copy."""
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: (1 << 40, 0, 1 << 20))
+    with subprocess.Popen(["echo", "REDIS0012"], stdout=subprocess.PIPE) as echo:
+        said = node.run("import", f"/dev/fd/{echo.stdout.fileno()}", code=ExitCode.FAILURE)
+    assert "nothing was imported; set TMPDIR" in said
+
+
+@pytest.mark.slow
 def test_what_a_newer_file_loses_is_named(node: Node) -> None:
     """A protected key arrives without its protection, and an array does not. Other databases do not count."""
     data = b"REDIS0017\xf1\0\1p\1v\x1c\1a\0\0\xfe\1\0\1k\1v\xff" + bytes(8)

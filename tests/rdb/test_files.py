@@ -59,6 +59,13 @@ def test_a_future_version_is_checked_for_unknown_types() -> None:
         check_file(BytesIO(sealed(b"REDIS0018\x28\x01k" + BODY)))
 
 
+@pytest.mark.parametrize(("codec", "program"), [(1, "lz4"), (2, "zstd")])
+def test_a_file_that_valkey_has_compressed_is_recognized(codec: int, program: str) -> None:
+    """The error says how to unpack it."""
+    with pytest.raises(RdbError, match=f"{program} -dc"):
+        check_file(BytesIO(b"VCS\1%c\0\1" % codec + bytes(20)))
+
+
 def written(parts: list[CollectionPart], *, for_valkey: bool = False) -> tuple[bytes, object, list[str]]:
     """Returns the header of a file with this collection, what is read back from it, and the reported differences."""
     file, altered = BytesIO(), list[str]()
