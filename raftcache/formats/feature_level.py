@@ -92,6 +92,9 @@ USED_KEYS: Final = 3
 MISSED_MESSAGES: Final = 3
 """A node tells another that it has missed pub/sub messages, so that it disconnects their subscribers (`REPORT_MISSED`)."""
 
+REDIS_8_WRITES: Final = 3
+"""A leader runs the commands and options of Redis 8 and Valkey 9 that a migration replays, such as XDELEX and BITOP DIFF."""
+
 NEWEST: int = 3
 """The highest level that this release supports. It is not `Final`, so that compiled tests can make up another."""
 FIRST_RELEASES: Final = {1: "0.5.0", 2: "0.6.0", 3: "0.7.0"}

@@ -13,6 +13,7 @@ connection, or work on whole databases, are in `raftcache.gateway.redis.commands
 - `migration`: the commands on keys that live imports and exports need.
 - `fast_paths`: translates common commands into one operation of the state machine.
 - `arguments`: parses the arguments that several commands read, or both a command and its fast path.
+- `upgrades`: rejects new commands and options during a rolling upgrade.
 - `unsupported`: the Redis commands that raftcache lacks, and why.
 
 To add a command:
@@ -28,6 +29,5 @@ To add a command:
    `tests/framework/costs/redis_commands.py`. The tests fail until it is in both. Compare its replies with those of a
    real Redis in `tests/redis/commands/`, and list it in `docs/reference/redis-commands.md`.
 4. A leader of the previous release would fail on the command in the middle of a transaction. So the client's node must
-   reject it until the feature level is raised: define it with `gateway_command(..., run=..., on_accepted=...)`, as COPY
-   is, and raise a `CommandError` in `on_accepted` while the level is too low.
+   reject it until the feature level is raised: pass `handler=needs_level(...)`, also for a new option.
 """

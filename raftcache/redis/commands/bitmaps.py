@@ -5,12 +5,14 @@ Bit 0 is the highest bit of the first byte. Bits beyond the end of a value read 
 
 import operator
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import reduce
 from typing import Final
 
+from raftcache.formats.feature_level import REDIS_8_WRITES
 from raftcache.redis.commands.strings import StringParts
+from raftcache.redis.commands.upgrades import needs_level
 from raftcache.redis.protocol.replies import SYNTAX_ERROR, CommandError, keyword
 from raftcache.redis.runtime.command_table import RedisCommand
 from raftcache.redis.runtime.pausing import paced
@@ -43,6 +45,13 @@ _FIELD_TYPES: Final = {b"i%d" % width: (True, width) for width in range(1, 65)} 
 """For each type of BITFIELD, whether it is signed, and its number of bits."""
 _UNIT_BITS: Final = {b"BIT": 1, b"BYTE": 8}
 _BINARY_OPERATORS: Final = {b"AND": operator.and_, b"OR": operator.or_, b"XOR": operator.xor}
+_FIRST_AGAINST_REST: Final[dict[bytes, Callable[[int, int], int]]] = {
+    b"DIFF": lambda first, rest: first & ~rest,
+    b"DIFF1": lambda first, rest: rest & ~first,
+    b"ANDOR": operator.and_,
+}
+"""The operations of BITOP that combine the first source with the union of the others."""
+_NEWER_OPERATIONS: Final = (*_FIRST_AGAINST_REST, b"ONE")
 
 
 def _read_bits(string: StringParts, offset: int, width: int) -> int:
@@ -145,34 +154,44 @@ def _bitpos(view: SlotView, key: bytes, bit: int, options: ArgumentReader) -> ob
 
 def _bitop(view: SlotView, operation: bytes, target: bytes, sources: list[bytes]) -> object:
     """Runs BITOP. Shorter values are padded with zeros, and an empty result deletes the key."""
-    if operation != b"NOT" and operation not in _BINARY_OPERATORS:
+    if operation not in (b"NOT", *_BINARY_OPERATORS, *_NEWER_OPERATIONS):
         raise CommandError(SYNTAX_ERROR)
     if operation == b"NOT" and len(sources) > 1:
         raise CommandError("ERR BITOP NOT must be called with a single source key.")
+    if operation in _FIRST_AGAINST_REST and len(sources) < 2:
+        raise CommandError(f"ERR BITOP {operation.decode()} must be called with at least two source keys.")
     strings = {key: StringParts(view, view.look_up(key)) for key in sources}
     lengths = {key: strings[key].length() for key in paced(sources)}
     size = max(lengths.values())
     if not size:
         view.delete(target)
         return 0
-    # Each string is used once, and only up to its end, so that the time is linear in the bytes that are read.
-    operands = [key for key, count in Counter(sources).items() if operation != b"XOR" or count % 2]
-    operands.sort(key=lengths.__getitem__)
+    # Each string is used only up to its end, and after the shorter ones, so that the time is linear in the bytes read.
+    first = sources[:1] if operation in _FIRST_AGAINST_REST else []
+    operands = sorted(_distinct_operands(operation, sources[len(first) :]), key=lengths.__getitem__)
     result = StringParts(view, None)
     result.write(size, b"")
     lo = 0
     while lo < size:
         operands = [key for key in operands if lengths[key] > lo]
-        if not operands or (operation == b"AND" and len(operands) < len(strings)):
+        if operation == b"AND" and len(operands) < len(strings):
             break
         length = min(PIECE_BYTES, size - lo)
-        number = _combine(operation, (strings[key].read(lo, lo + length) for key in paced(operands)), length)
+        number = _combine(operation, (strings[key].read(lo, lo + length) for key in paced(first + operands)), length)
         result.write(lo, number.to_bytes(length, "little"))
         lo += length
         if not number and operation != b"NOT":
-            lo = max(lo, min(strings[key].skip_gap(lo) for key in paced(operands)))
+            lo = min((strings[key].skip_gap(lo) for key in paced(first + operands) if lengths[key] > lo), default=size)
     result.save(target, b"set")
     return size
+
+
+def _distinct_operands(operation: bytes, sources: list[bytes]) -> list[bytes]:
+    """Returns `sources` without the repetitions that make no difference to a BITOP `operation`."""
+    counts = Counter(sources)
+    if operation == b"ONE":
+        return [*counts, *(key for key, count in counts.items() if count > 1)]
+    return [key for key, count in counts.items() if operation != b"XOR" or count % 2]
 
 
 def _combine(operation: bytes, pieces: Iterator[bytes], length: int) -> int:
@@ -180,7 +199,18 @@ def _combine(operation: bytes, pieces: Iterator[bytes], length: int) -> int:
     numbers = (int.from_bytes(piece, "little") for piece in pieces)
     if operation == b"NOT":
         return next(numbers) ^ ((1 << 8 * length) - 1)
-    return reduce(_BINARY_OPERATORS[operation], numbers)
+    if operation in _FIRST_AGAINST_REST:
+        return _FIRST_AGAINST_REST[operation](next(numbers), reduce(operator.or_, numbers, 0))
+    if operation == b"ONE":
+        anywhere = repeatedly = 0
+        for number in numbers:
+            anywhere, repeatedly = anywhere | number, repeatedly | anywhere & number
+        return anywhere ^ repeatedly
+    return reduce(_BINARY_OPERATORS[operation], numbers, next(numbers, 0))
+
+
+def _newer_operation(operation: bytes, target: bytes, sources: list[bytes]) -> str:
+    return f"BITOP {operation.decode()}" if operation in _NEWER_OPERATIONS else ""
 
 
 # --- Fields -----------------------------------------------------------------------------------------------------------
@@ -287,7 +317,14 @@ COMMANDS: Final[list[RedisCommand]] = [
     RedisCommand("setbit", "write denyoom", KEY + _OFFSET + _BIT, _setbit),
     RedisCommand("bitcount", "readonly", KEY + OPTIONS, _bitcount),
     RedisCommand("bitpos", "readonly", KEY + INTEGER + OPTIONS, _bitpos),
-    RedisCommand("bitop", "write denyoom", one(keyword) + KEY + KEYS, _bitop, access="w r"),
+    RedisCommand(
+        "bitop",
+        "write denyoom",
+        one(keyword) + KEY + KEYS,
+        _bitop,
+        handler=needs_level(REDIS_8_WRITES, _newer_operation),
+        access="w r",
+    ),
     RedisCommand("bitfield", "write denyoom", KEY + _FIELDS, _run_fields),
     RedisCommand("bitfield_ro", "readonly fast", KEY + _FIELDS, _bitfield_ro),
 ]

@@ -55,15 +55,18 @@ class EntryStream:
         self._tree.insert_at(self._tree.count, entry_id, encode_fields(fields))
         self.set_state(entry_id, self.max_deleted_id, min(self.entries_added + 1, INTEGER_MAX))
 
-    def remove(self, entry_id: bytes) -> None:
+    def remove(self, entry_id: bytes) -> bool:
+        """Removes the entry with this id, and returns whether there was one."""
         self._first_id = b""
-        if self._tree.remove(entry_id) is not None:
-            self.set_state(self.last_id, max(entry_id, self.max_deleted_id), self.entries_added)
+        if self._tree.remove(entry_id) is None:
+            return False
+        self.set_state(self.last_id, max(entry_id, self.max_deleted_id), self.entries_added)
+        return True
 
-    def remove_oldest(self, count: int) -> None:
-        """Removes the first `count` entries, which must exist, without reading most of them."""
+    def trim(self, lo: int, hi: int) -> None:
+        """Removes the entries at the positions `[lo, hi)`, without reading most of them. `max_deleted_id` stays."""
         self._first_id = b""
-        self._tree.remove_range(0, count)
+        self._tree.remove_range(lo, hi)
 
     def set_state(self, last_id: bytes, max_deleted_id: bytes, entries_added: int) -> None:
         """Sets the stream's state, and stores it in the collection. No entry's id may be above `last_id`."""
@@ -77,6 +80,10 @@ class EntryStream:
     def count_up_to(self, entry_id: bytes) -> int:
         """Returns the number of entries whose ids are at most `entry_id`."""
         return self._tree.count if entry_id >= self.last_id else self._tree.rank(entry_id + b"\0")
+
+    def rank(self, entry_id: bytes) -> int | None:
+        """Returns the position of the entry with this id, or None if there is none."""
+        return None if self._tree.get(entry_id) is None else self._tree.rank(entry_id)
 
     def id_at(self, rank: int) -> bytes:
         """Returns the id of the entry at position `rank`, which must be in `[0, length)`."""

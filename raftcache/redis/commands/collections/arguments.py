@@ -54,8 +54,8 @@ def read_keys(reader: ArgumentReader, too_few: str = SYNTAX_ERROR) -> list[bytes
     return reader.take_many(parse_at_least(reader.take(), 1, "ERR numkeys should be greater than 0"), too_few)
 
 
-def _read_mpop_count(options: ArgumentReader) -> int:
-    """Reads the option COUNT of LMPOP, ZMPOP or a blocking form. Raises: `CommandError`."""
+def read_count_option(options: ArgumentReader) -> int:
+    """Reads the option COUNT of LMPOP, ZMPOP, ZMOVE or a blocking form. Raises: `CommandError`."""
     count = parse_at_least(options.take(), 1, "ERR count should be greater than 0") if options.accept(b"COUNT") else 1
     options.finish()
     return count
@@ -63,7 +63,7 @@ def _read_mpop_count(options: ArgumentReader) -> int:
 
 TIMEOUT: Final = one(parse_timeout_seconds)
 MPOP_KEYS: Final = counted_keys(read_keys)
-MPOP_COUNT: Final = several(0, _read_mpop_count, more=True)
+MPOP_COUNT: Final = several(0, read_count_option, more=True)
 
 
 def first_existing(view: SlotView, keys: list[bytes]) -> bytes | None:

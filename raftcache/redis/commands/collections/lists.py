@@ -5,6 +5,7 @@ The functions of the blocking commands, such as BLPOP, make one attempt. The gat
 
 from typing import Final
 
+from raftcache.formats.feature_level import REDIS_8_WRITES
 from raftcache.redis.commands.arguments import parse_at_least
 from raftcache.redis.commands.collections.arguments import (
     MPOP_COUNT,
@@ -17,8 +18,10 @@ from raftcache.redis.commands.collections.arguments import (
     rank_range,
 )
 from raftcache.redis.commands.collections.replies import ReplyBuilder
+from raftcache.redis.commands.upgrades import needs_level
 from raftcache.redis.protocol.replies import NULL_ARRAY, SYNTAX_ERROR, CommandError
 from raftcache.redis.runtime.command_table import RedisCommand, Wait
+from raftcache.redis.runtime.limits import KEPT_ITEM_BYTES
 from raftcache.redis.runtime.pausing import paced
 from raftcache.redis.runtime.slot_view import SlotView
 from raftcache.redis.runtime.syntax import (
@@ -34,9 +37,12 @@ from raftcache.redis.runtime.syntax import (
     one_of,
     optional,
     parse_integer,
+    parse_keyword,
 )
 from raftcache.statemachine.collections.element_list import ElementList
 from raftcache.statemachine.model.results import ValueType
+
+_ENDS: Final = {b"LEFT": True, b"RIGHT": False}
 
 
 def _list_to_read(view: SlotView, key: bytes) -> ElementList:
@@ -120,6 +126,38 @@ def _move(
     view.save(destination, target.collection, b"lpush" if to_left else b"rpush")
     view.save(key, source.collection, b"lpop" if from_left else b"rpop")
     return element
+
+
+def _lmovem(view: SlotView, key: bytes, destination: bytes, options: ArgumentReader) -> object:
+    """Runs LMOVEM, which moves several elements. Returns them in the order that they have in `destination`, or nil.
+
+    All are removed before the first is added. With OBO they are pushed in that order, and with BULK they keep their order.
+    """
+    from_left, to_left = parse_keyword(options.take(), _ENDS), parse_keyword(options.take(), _ENDS)
+    is_exact, count, is_bulk = False, 1, False
+    if options.left() == 3:
+        is_exact = parse_keyword(options.take(), {b"COUNT": False, b"EXACTLY": True})
+        count = parse_at_least(options.take(), 1, "ERR count should be greater than 0")
+        is_bulk = parse_keyword(options.take(), {b"OBO": False, b"BULK": True})
+    options.finish()
+    source = _list_to_write(view, key)
+    if source.length() < (count if is_exact else 1):
+        return NULL_ARRAY
+    target, held_bytes = _list_to_write(view, destination), 0
+    moved: list[bytes] = []
+    for chunk in source.chunks(0, min(count, source.length()), left=from_left):
+        view.meter.count_read(size := KEPT_ITEM_BYTES * len(chunk) + sum(map(len, chunk)))
+        moved += chunk
+        held_bytes += size
+    source.remove_range(0, len(moved), left=from_left)
+    if is_bulk and from_left == to_left:
+        moved.reverse()
+    for element in paced(moved):
+        target.push(element, left=to_left)
+    view.save(destination, target.collection, b"lpush" if to_left else b"rpush")
+    view.save(key, source.collection, b"lpop" if from_left else b"rpop")
+    view.meter.release_read(held_bytes)
+    return moved[::-1] if to_left else moved
 
 
 def _llen(view: SlotView, key: bytes) -> object:
@@ -253,7 +291,7 @@ def _move_waits(key: bytes, destination: bytes, from_left: bool, to_left: bool, 
 
 _LEFT: Final = fixed(left=True)
 _RIGHT: Final = fixed(left=False)
-_END: Final = one_of({b"LEFT": True, b"RIGHT": False})
+_END: Final = one_of(_ENDS)
 _SIDE: Final = one_of({b"BEFORE": False, b"AFTER": True})
 _COUNT: Final = optional(parse_pop_count, arity_error=True)
 
@@ -269,6 +307,14 @@ COMMANDS: Final[list[RedisCommand]] = [
     RedisCommand("rpop", "write fast", KEY + _COUNT + _RIGHT, _pop),
     RedisCommand("lmpop", "write movablekeys", MPOP_KEYS + _END + MPOP_COUNT, _mpop),
     RedisCommand("lmove", "write denyoom", KEY + KEY + _END + _END, _move, access="rw w"),
+    RedisCommand(
+        "lmovem",
+        "write denyoom",
+        KEY + KEY + OPTIONS.at_least(2),
+        _lmovem,
+        handler=needs_level(REDIS_8_WRITES, "LMOVEM"),
+        access="rw w",
+    ),
     RedisCommand("rpoplpush", "write denyoom", KEY + KEY + _RIGHT + _LEFT, _move, access="rw w"),
     RedisCommand("llen", "readonly fast", KEY, _llen),
     RedisCommand("lindex", "readonly", KEY + STRING, _lindex),

@@ -7,8 +7,8 @@ northern edge of the map get a further column and row of their own.
 The constants and the order of the floating-point operations decide the digits of replies, which are those of Redis.
 """
 
-from dataclasses import dataclass
-from math import asin, cos, degrees, hypot, inf, pi, radians, sin, sqrt
+from dataclasses import dataclass, field
+from math import asin, atan2, cos, degrees, hypot, inf, pi, radians, sin, sqrt
 from typing import Final
 
 Position = tuple[float, float]
@@ -56,17 +56,40 @@ def distance_meters(start: Position, end: Position) -> float:
 
 @dataclass(slots=True)
 class SearchArea:
-    """A circle or a box around `center`. Its lengths are in meters, and those of the other shape are infinite."""
+    """A circle, a box or a polygon around `center`. Its lengths are in meters, and those of the other shapes are infinite.
+    A polygon has those of a box that contains it.
+    """
 
     center: Position = (0.0, 0.0)
     radius: float = inf
     half_width: float = inf
     """The greatest distance of a position from the point that has its latitude and the centre's longitude."""
     half_height: float = inf
+    vertices: list[Position] = field(default_factory=list)
+    """The corners of a polygon. Its edges are straight lines in longitude and latitude."""
+
+    def set_polygon(self, vertices: list[Position]) -> None:
+        """Makes the area a polygon. Its centre is the mean of the `vertices` in space, unless that is off the map."""
+        x = y = z = 0.0
+        for longitude, latitude in vertices:
+            x += cos(radians(latitude)) * cos(radians(longitude))
+            y += cos(radians(latitude)) * sin(radians(longitude))
+            z += sin(radians(latitude))
+        longitudes, latitudes = [each[0] for each in vertices], [each[1] for each in vertices]
+        west, east, south, north = min(longitudes), max(longitudes), min(latitudes), max(latitudes)
+        center = atan2(y, x) / (pi / 180), atan2(z, sqrt(x * x + y * y)) / (pi / 180)
+        if abs(center[1]) > LATITUDE_MAX:
+            center = (west + east) / 2, (south + north) / 2
+        self.center, self.vertices = center, vertices
+        self.half_width = _EARTH_RADIUS_METERS * radians(max(east - center[0], center[0] - west))
+        self.half_height = _EARTH_RADIUS_METERS * radians(max(north - center[1], center[1] - south))
 
     def distance_to(self, position: Position) -> float | None:
         """Returns the distance of `position` from the centre in meters, or None if it is outside the area."""
-        if self.radius == inf:
+        if self.vertices:
+            if not _is_in_polygon(position, self.vertices):
+                return None
+        elif self.radius == inf:
             level = self.center[0], position[1]
             if (
                 distance_meters(level, self.center) > self.half_height
@@ -127,6 +150,16 @@ class SearchArea:
             for row in _indexes_between(latitude - height, latitude + height, LATITUDE_MAX, shift)
             for column in columns
         )
+
+
+def _is_in_polygon(position: Position, vertices: list[Position]) -> bool:
+    """Returns whether an odd number of the polygon's edges passes to the east of `position`."""
+    (x, y), (end_x, end_y), crossings = position, vertices[-1], 0
+    for start_x, start_y in vertices:
+        if (start_y > y) != (end_y > y) and x < (end_x - start_x) * (y - start_y) / (end_y - start_y) + start_x:
+            crossings += 1
+        end_x, end_y = start_x, start_y
+    return crossings % 2 == 1
 
 
 def _index_of(coordinate: float, limit: float) -> int:

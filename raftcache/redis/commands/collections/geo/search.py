@@ -1,4 +1,5 @@
-"""The commands that find the members in a circle or a box: GEOSEARCH, GEOSEARCHSTORE and the older GEORADIUS commands.
+"""The commands that find the members in a circle, a box or a polygon: GEOSEARCH, GEOSEARCHSTORE and the older GEORADIUS
+commands.
 
 A search reads only the cells that cover its area. Only a sorted one keeps members in memory, and at most COUNT.
 A search for the nearest COUNT members reads only a circle that has so many.
@@ -9,6 +10,8 @@ from heapq import heappop, heappush
 from itertools import islice
 from typing import Final
 
+from raftcache.formats.feature_level import REDIS_8_WRITES
+from raftcache.redis.commands.arguments import parse_int32
 from raftcache.redis.commands.collections.geo.geometry import SearchArea, position_of
 from raftcache.redis.commands.collections.geo.positions import (
     POSITION_WORK_BYTES,
@@ -21,7 +24,8 @@ from raftcache.redis.commands.collections.replies import ReplyBuilder
 from raftcache.redis.commands.collections.sorted_sets.members import sorted_set_to_read
 from raftcache.redis.commands.collections.sorted_sets.ranges import store_members
 from raftcache.redis.commands.collections.sorted_sets.scores import parse_score
-from raftcache.redis.protocol.replies import SYNTAX_ERROR, CommandError
+from raftcache.redis.commands.upgrades import needs_level
+from raftcache.redis.protocol.replies import SYNTAX_ERROR, CommandError, refusal
 from raftcache.redis.runtime.command_table import RedisCommand
 from raftcache.redis.runtime.slot_view import SlotView
 from raftcache.redis.runtime.syntax import KEY, OPTIONS, ArgumentReader, fixed
@@ -32,6 +36,12 @@ MATCH_OVERHEAD_BYTES: Final = 200
 CANDIDATES_MIN: Final = 256
 """A search whose cells have no more members than this is not narrowed, because that would cost as much as it saves."""
 
+VERTICES_MAX: Final = 4096
+"""The most vertices of a polygon. A search does not pause within a pass over them."""
+VERTEX_WORK_BYTES: Final = 64
+"""The work of testing a position against one edge of a polygon, in bytes of values."""
+
+_CENTERS_AND_SHAPES: Final = (b"FROMMEMBER", b"FROMLONLAT", b"BYRADIUS", b"BYBOX")
 _DETAILS: Final = (b"WITHDIST", b"WITHHASH", b"WITHCOORD")
 _STORES: Final = (b"STORE", b"STOREDIST")
 
@@ -74,6 +84,16 @@ class _GeoSearch:
             self._area.half_width, self._area.half_height = [length * unit / 2 for length in lengths]
         else:
             self._area.radius = lengths[0] * unit
+
+    def read_polygon(self) -> None:
+        """Reads the number of vertices, and their positions."""
+        count = parse_int32(self._reader.take(), "ERR invalid number of vertices")
+        if not 3 <= count <= self._reader.left() // 2:
+            raise CommandError("ERR GEOSEARCH BYPOLYGON must have at least 3 vertices")
+        if count > VERTICES_MAX:
+            raise refusal(f"ERR a polygon may have at most {VERTICES_MAX} vertices")
+        self._view.meter.count_scan(count * POSITION_WORK_BYTES)
+        self._area.set_polygon([read_position(self._reader) for _ in range(count)])
 
     def is_key_absent(self) -> bool:
         return not self._members.length()
@@ -153,6 +173,8 @@ class _GeoSearch:
             for names, scores in self._members.chunks(ranks.start, ranks.stop):
                 self._view.meter.count_scan(len(names) * POSITION_WORK_BYTES)
                 for name, score in zip(names, scores, strict=True):
+                    if self._area.vertices:
+                        self._view.meter.count_scan(len(self._area.vertices) * VERTEX_WORK_BYTES)
                     meters = self._area.distance_to(position_of(score))
                     if meters is not None and meters <= within.radius:
                         yield name, score, meters
@@ -180,7 +202,11 @@ def _geosearch(view: SlotView, key: bytes, reader: ArgumentReader, destination: 
     search.destination = destination
     while reader.left():
         view.meter.pace(POSITION_WORK_BYTES)
-        if search.accept(b"FROMMEMBER", 1, unless=b"FROMLONLAT"):
+        if search.flags.isdisjoint(_CENTERS_AND_SHAPES) and search.accept(b"BYPOLYGON", 2):
+            search.read_polygon()
+        elif b"BYPOLYGON" in search.flags and reader.peek() in _CENTERS_AND_SHAPES:
+            raise CommandError(SYNTAX_ERROR)
+        elif search.accept(b"FROMMEMBER", 1, unless=b"FROMLONLAT"):
             search.read_center(is_member=True)
         elif search.accept(b"FROMLONLAT", 2, unless=b"FROMMEMBER"):
             search.read_center(is_member=False)
@@ -192,9 +218,16 @@ def _geosearch(view: SlotView, key: bytes, reader: ArgumentReader, destination: 
             search.read_common_option()
     search.check_store("GEOSEARCHSTORE")
     for first, word, second in [("FROMMEMBER", "or", "FROMLONLAT"), ("BYRADIUS", "and", "BYBOX")]:
-        if search.flags.isdisjoint((first.encode(), second.encode())):
+        if search.flags.isdisjoint((first.encode(), second.encode(), b"BYPOLYGON")):
             raise CommandError(f"ERR exactly one of {first} {word} {second} can be specified for {reader.given_name()}")
     return search.run(b"geosearchstore")
+
+
+def _polygon_option(key: bytes, reader: ArgumentReader) -> str:
+    """Returns "BYPOLYGON" if a GEOSEARCH or GEOSEARCHSTORE has that option, and otherwise ""."""
+    while reader.left() and reader.peek() != b"BYPOLYGON":
+        reader.take_many(2 if reader.peek() == b"FROMMEMBER" and reader.left() > 1 else 1)
+    return reader.peek().decode()
 
 
 def _georadius(view: SlotView, key: bytes, reader: ArgumentReader, by_member: bool, may_store: bool) -> object:
@@ -238,12 +271,19 @@ def _georadius_commands(name: str, *, by_member: bool) -> list[RedisCommand]:
 
 
 COMMANDS: Final[list[RedisCommand]] = [
-    RedisCommand("geosearch", "readonly", KEY + OPTIONS.at_least(5), _geosearch),
+    RedisCommand(
+        "geosearch",
+        "readonly",
+        KEY + OPTIONS.at_least(5),
+        _geosearch,
+        handler=needs_level(REDIS_8_WRITES, _polygon_option),
+    ),
     RedisCommand(
         "geosearchstore",
         "write denyoom",
         KEY + KEY + OPTIONS.at_least(5),
         lambda view, destination, key, reader: _geosearch(view, key, reader, destination),
+        handler=needs_level(REDIS_8_WRITES, lambda destination, key, reader: _polygon_option(key, reader)),
         access="w r",
     ),
     *_georadius_commands("georadius", by_member=False),

@@ -12,17 +12,19 @@ from enum import Enum
 from heapq import heappop, heappush
 from typing import Final
 
+from raftcache.formats.feature_level import REDIS_8_WRITES
 from raftcache.redis.commands.arguments import parse_at_least
 from raftcache.redis.commands.collections.arguments import preloaded
 from raftcache.redis.commands.collections.set_algebra import paced_length
 from raftcache.redis.commands.collections.sorted_sets.ranges import reply_of_members, store_members
 from raftcache.redis.commands.collections.sorted_sets.scores import parse_score
-from raftcache.redis.protocol.replies import CommandError
+from raftcache.redis.commands.upgrades import needs_level
+from raftcache.redis.protocol.replies import CommandError, keyword
 from raftcache.redis.runtime.command_table import RedisCommand
 from raftcache.redis.runtime.limits import ELEMENT_WORK_BYTES
 from raftcache.redis.runtime.pausing import paced
 from raftcache.redis.runtime.slot_view import SlotView
-from raftcache.redis.runtime.syntax import KEY, OPTIONS, ArgumentReader, counted_keys, fixed, parse_keyword
+from raftcache.redis.runtime.syntax import KEY, NAME, ArgumentReader, counted_keys, fixed, parse_keyword
 from raftcache.statemachine.collections.field_map import FieldMap
 from raftcache.statemachine.collections.sorted_set import ScoredChunk, decode_score
 from raftcache.statemachine.model.results import ValueType
@@ -51,7 +53,7 @@ def _number(score: float) -> float:
 
 
 _AGGREGATES: Final[dict[bytes, Callable[[float, float], float]]] = {
-    b"SUM": lambda total, score: _number(total + score),
+    **dict.fromkeys([b"SUM", b"COUNT"], lambda total, score: _number(total + score)),
     b"MIN": min,
     b"MAX": max,
 }
@@ -71,10 +73,12 @@ class _WeightedSet:
 
     members: FieldMap
     weight: float = 1.0
+    has_scores: bool = True
+    """False for AGGREGATE COUNT, which treats every input as a plain set."""
 
     def weighted(self, value: bytes) -> float:
         """Returns the weighted score for a member's stored `value`. A member of a plain set has the score 1."""
-        return self.weight * decode_score(value) if value else self.weight
+        return self.weight * decode_score(value) if value and self.has_scores else self.weight
 
 
 class _SortedSetCombination:
@@ -90,11 +94,13 @@ class _SortedSetCombination:
         self.limit = 0
         """The count at which ZINTERCARD stops, or 0 if it has none."""
 
-    def parse(self, keys: list[bytes], options: ArgumentReader, allowed: tuple[bytes, ...]) -> None:
-        """Opens the inputs, and reads the options, which must be among the `allowed` ones. Raises: `CommandError`."""
-        view = self._view
+    def parse(self, words: list[bytes], name: str, allowed: tuple[bytes, ...]) -> None:
+        """Opens the inputs with which the `words` of the command `name` begin, and reads the options, which must be among
+        the `allowed` ones. Raises: `CommandError`.
+        """
+        view, options = self._view, ArgumentReader(name, words, 0, 0)
         opened: dict[bytes, FieldMap] = {}
-        for key in paced(keys):
+        for key in paced(_read_inputs(options)):
             if key not in opened:
                 item = view.find(key, counted=True)
                 is_plain = item is not None and item.value_type is ValueType.SET
@@ -107,12 +113,13 @@ class _SortedSetCombination:
 
     def _parse_options(self, options: ArgumentReader, allowed: tuple[bytes, ...]) -> None:
         """Reads the options that follow the keys. Raises: `CommandError` for an option that is not `allowed`."""
-        weighs = self._operator is not _SetOperator.DIFF
+        weighs, counts = self._operator is not _SetOperator.DIFF, False
         while options.peek() in allowed:
             if weighs and options.accept(b"WEIGHTS", len(self._inputs)):
                 for each in self._inputs:
                     each.weight = parse_score(options.take(), "ERR weight value is not a float")
             elif weighs and options.accept(b"AGGREGATE"):
+                counts = options.peek() == b"COUNT"
                 self._aggregate = parse_keyword(options.take(), _AGGREGATES)
             elif options.accept(b"LIMIT"):
                 self.limit = parse_at_least(options.take(), 0, "ERR LIMIT can't be negative")
@@ -121,6 +128,8 @@ class _SortedSetCombination:
             else:
                 break
         options.finish()
+        for each in self._inputs if counts else []:
+            each.has_scores = False
 
     def result(self) -> Scores:
         """Returns the union, intersection or difference of the inputs. Its memory is counted until `release`."""
@@ -219,27 +228,27 @@ class _SortedSetCombination:
                 yield name, value
 
 
-def _combine(view: SlotView, keys: list[bytes], options: ArgumentReader, operator: _SetOperator) -> object:
+def _combine(view: SlotView, words: list[bytes], name: str, operator: _SetOperator) -> object:
     """Runs ZUNION, ZINTER or ZDIFF. Returns the members of the result in order."""
     combination = _SortedSetCombination(view, operator)
-    combination.parse(keys, options, (b"WEIGHTS", b"AGGREGATE", b"WITHSCORES"))
+    combination.parse(words, name, (b"WEIGHTS", b"AGGREGATE", b"WITHSCORES"))
     return reply_of_members(view, combination.in_order(), with_scores=combination.with_scores)
 
 
 def _combine_and_store(
-    view: SlotView, destination: bytes, keys: list[bytes], options: ArgumentReader, operator: _SetOperator
+    view: SlotView, destination: bytes, words: list[bytes], name: str, operator: _SetOperator
 ) -> object:
     """Runs ZUNIONSTORE, ZINTERSTORE or ZDIFFSTORE, which replace their first key by the result. Returns its size."""
     combination = _SortedSetCombination(view, operator)
-    combination.parse(keys, options, (b"WEIGHTS", b"AGGREGATE"))
+    combination.parse(words, name, (b"WEIGHTS", b"AGGREGATE"))
     # Adding the members in order fills the pages of the second tree completely.
-    return store_members(view, destination, combination.in_order(), options.name.encode())
+    return store_members(view, destination, combination.in_order(), name.encode())
 
 
-def _zintercard(view: SlotView, keys: list[bytes], options: ArgumentReader) -> object:
+def _zintercard(view: SlotView, words: list[bytes], name: str) -> object:
     """Runs ZINTERCARD. Returns the size of the intersection, but at most its LIMIT."""
     combination = _SortedSetCombination(view, _SetOperator.INTER)
-    combination.parse(keys, options, (b"LIMIT",))
+    combination.parse(words, name, (b"LIMIT",))
     if combination.limit:
         return combination.count_up_to_limit()
     count = combination.discard(combination.result())
@@ -255,7 +264,19 @@ def _read_inputs(reader: ArgumentReader) -> list[bytes]:
     return reader.take_many(count)
 
 
-_INPUTS: Final = counted_keys(_read_inputs)
+def _count_option(words: list[bytes], name: str, operator: _SetOperator) -> str:
+    """Returns "AGGREGATE COUNT" if the command has that option, and otherwise ""."""
+    try:
+        _read_inputs(options := ArgumentReader(name, words, 0, 0))
+    except CommandError:
+        return ""
+    return "AGGREGATE COUNT" if b"COUNT" in map(keyword, paced(options.rest())) else ""
+
+
+_INPUTS: Final = counted_keys(ArgumentReader.rest)
+"""The number of inputs, their keys and the options. They are parsed when the command runs, as `needs_level` demands."""
+_MAY_COUNT: Final = needs_level(REDIS_8_WRITES, _count_option)
+_MAY_STORE_COUNT: Final = needs_level(REDIS_8_WRITES, lambda destination, *rest: _count_option(*rest))
 _UNION: Final = fixed(operator=_SetOperator.UNION)
 _INTER: Final = fixed(operator=_SetOperator.INTER)
 _DIFF: Final = fixed(operator=_SetOperator.DIFF)
@@ -264,11 +285,25 @@ _READS: Final = "readonly movablekeys"
 _STORES: Final = "write denyoom movablekeys"
 
 COMMANDS: Final[list[RedisCommand]] = [
-    RedisCommand("zunion", _READS, _INPUTS + OPTIONS + _UNION, _combine),
-    RedisCommand("zinter", _READS, _INPUTS + OPTIONS + _INTER, _combine),
-    RedisCommand("zdiff", _READS, _INPUTS + OPTIONS + _DIFF, _combine),
-    RedisCommand("zunionstore", _STORES, KEY + _INPUTS + OPTIONS + _UNION, _combine_and_store, access="w r"),
-    RedisCommand("zinterstore", _STORES, KEY + _INPUTS + OPTIONS + _INTER, _combine_and_store, access="w r"),
-    RedisCommand("zdiffstore", _STORES, KEY + _INPUTS + OPTIONS + _DIFF, _combine_and_store, access="w r"),
-    RedisCommand("zintercard", _READS, _INPUTS + OPTIONS, _zintercard),
+    RedisCommand("zunion", _READS, _INPUTS + NAME + _UNION, _combine, handler=_MAY_COUNT),
+    RedisCommand("zinter", _READS, _INPUTS + NAME + _INTER, _combine, handler=_MAY_COUNT),
+    RedisCommand("zdiff", _READS, _INPUTS + NAME + _DIFF, _combine),
+    RedisCommand(
+        "zunionstore",
+        _STORES,
+        KEY + _INPUTS + NAME + _UNION,
+        _combine_and_store,
+        handler=_MAY_STORE_COUNT,
+        access="w r",
+    ),
+    RedisCommand(
+        "zinterstore",
+        _STORES,
+        KEY + _INPUTS + NAME + _INTER,
+        _combine_and_store,
+        handler=_MAY_STORE_COUNT,
+        access="w r",
+    ),
+    RedisCommand("zdiffstore", _STORES, KEY + _INPUTS + NAME + _DIFF, _combine_and_store, access="w r"),
+    RedisCommand("zintercard", _READS, _INPUTS + NAME, _zintercard),
 ]

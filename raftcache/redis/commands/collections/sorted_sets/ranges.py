@@ -45,7 +45,7 @@ def _by_rank(start: bytes, stop: bytes) -> RankFinder:
     return lambda members: rank_range(first, last, members.length())
 
 
-def _by_score(low: bytes, high: bytes) -> RankFinder:
+def ranks_by_score(low: bytes, high: bytes) -> RankFinder:
     """Parses a range between two scores, such as `(1` and `+inf`. Raises: `CommandError`."""
     (lowest, skips_lowest), (highest, skips_highest) = parse_score_bound(low), parse_score_bound(high)
 
@@ -74,7 +74,7 @@ def _by_member(low: bytes, high: bytes) -> RankFinder:
     return find
 
 
-_RANGE_PARSERS: Final = {b"BYRANK": _by_rank, b"BYSCORE": _by_score, b"BYLEX": _by_member}
+_RANGE_PARSERS: Final = {b"BYRANK": _by_rank, b"BYSCORE": ranks_by_score, b"BYLEX": _by_member}
 
 
 @dataclass(slots=True)
@@ -255,9 +255,9 @@ COMMANDS: Final[list[RedisCommand]] = [
     _older_range("zrangebylex", b"BYLEX", reverse=False),
     _older_range("zrevrangebylex", b"BYLEX", reverse=True),
     RedisCommand("zrangestore", "write denyoom", KEY + KEY + STRING + STRING + OPTIONS, _zrangestore, access="w r"),
-    RedisCommand("zcount", "readonly fast", KEY + _range(_by_score), _count),
+    RedisCommand("zcount", "readonly fast", KEY + _range(ranks_by_score), _count),
     RedisCommand("zlexcount", "readonly fast", KEY + _range(_by_member), _count),
     RedisCommand("zremrangebyrank", "write", KEY + _range(_by_rank) + NAME, _zremrange),
-    RedisCommand("zremrangebyscore", "write", KEY + _range(_by_score) + NAME, _zremrange),
+    RedisCommand("zremrangebyscore", "write", KEY + _range(ranks_by_score) + NAME, _zremrange),
     RedisCommand("zremrangebylex", "write", KEY + _range(_by_member) + NAME, _zremrange),
 ]

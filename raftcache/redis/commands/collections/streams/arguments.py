@@ -5,7 +5,7 @@ from typing import Final
 
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import ValueTooLarge
-from raftcache.redis.commands.arguments import parse_timeout_ms
+from raftcache.redis.commands.arguments import parse_at_least, parse_timeout_ms
 from raftcache.redis.protocol.replies import SYNTAX_ERROR, CommandError
 from raftcache.redis.runtime.pausing import paced
 from raftcache.redis.runtime.syntax import ArgumentReader, parse_integer
@@ -13,6 +13,8 @@ from raftcache.statemachine.collections.stream import ID_PARTS, MAX_ID, STREAM_I
 from raftcache.statemachine.model.limits import INTEGER_MAX
 
 ID_PART_MAX: Final = (1 << 64) - 1
+REFERENCE_POLICIES: Final = (b"KEEPREF", b"DELREF", b"ACKED")
+"""The options that say how a deletion treats entries which consumer groups still need (see `references`)."""
 
 _ID: Final = re.compile(rb"\s*\+?(\d+)(?:-\s*\+?(\d+))?")
 _ID_TEXT_BYTES_MAX: Final = 127
@@ -80,6 +82,8 @@ class AddOptions:
         self.approximate = False
         self.removed_max = -1
         """The option LIMIT: the most entries to remove, 0 for no limit, or -1 without that option."""
+        self.policy = b""
+        """One of `REFERENCE_POLICIES`, or b"", which means the same as KEEPREF."""
         self.creates = True
         self.new_id = b""
         """The id of the new entry, or b"" for `*`. Its sequence number is 0 unless `has_sequence`."""
@@ -115,6 +119,8 @@ class AddOptions:
                 self.removed_max = _parse_amount(options.take(), "LIMIT")
             elif adds and options.accept(b"NOMKSTREAM"):
                 self.creates = False
+            elif not self.policy and (policy := options.accept_any(REFERENCE_POLICIES)):
+                self.policy = policy
             else:
                 return
 
@@ -137,6 +143,21 @@ def check_entry(limits: LimitsSection, key: bytes, options: ArgumentReader) -> N
                 f"the fields and values of the stream entry have {size} bytes together; limits.value_bytes_max allows "
                 f"{limits.value_bytes_max}"
             )
+
+
+def read_deletion(options: ArgumentReader) -> tuple[bytes, list[bytes]]:
+    """Reads the options of XDELEX or XACKDEL. Returns the policy or b"", and the ids as text. Raises: `CommandError`."""
+    policy = b""
+    given_ids: list[bytes] = []
+    while options.left():
+        if options.accept(b"IDS", 1):
+            count = parse_at_least(options.take(), 1, "ERR Number of IDs must be a positive integer")
+            given_ids = options.take_many(count, "ERR The `numids` parameter must match the number of arguments")
+        elif policy or not (policy := options.accept_any(REFERENCE_POLICIES)):
+            raise CommandError(SYNTAX_ERROR)
+    if not given_ids:
+        raise CommandError("ERR IDS option is required")
+    return policy, given_ids
 
 
 class ReadOptions:

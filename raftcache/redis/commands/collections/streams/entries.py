@@ -1,16 +1,26 @@
 """The commands on the entries of a stream: XADD, XRANGE, XTRIM and their relatives."""
 
+from functools import partial
 from typing import Final
 
 from raftcache.errors import KeyClaimed
+from raftcache.formats.feature_level import REDIS_8_WRITES
 from raftcache.redis.commands.collections.streams.arguments import (
     AddOptions,
     check_entry,
     parse_id,
     parse_interval,
+    read_deletion,
     shifted_id,
 )
 from raftcache.redis.commands.collections.streams.lookup import NO_SUCH_KEY, entries_reply, stream_at
+from raftcache.redis.commands.collections.streams.references import (
+    NOT_FOUND,
+    delete_entries,
+    trim_acknowledged,
+    trim_with_references,
+)
+from raftcache.redis.commands.upgrades import needs_level
 from raftcache.redis.protocol.replies import NULL_ARRAY, SYNTAX_ERROR, CommandError
 from raftcache.redis.runtime.command_table import RedisCommand
 from raftcache.redis.runtime.pausing import paced
@@ -25,6 +35,9 @@ BLOCK_BYTES_MAX: Final = 8192
 """The maximum size of a block for approximate trimming (`~`), in bytes as quotas count them. So a block of large
 entries has fewer than `BLOCK_ENTRIES_MAX` entries.
 """
+
+CHECKED_ENTRIES_MAX: Final = 10_000
+"""The default LIMIT of `~` with DELREF or ACKED, whose work grows with the entries. It is that of Redis."""
 
 
 def _xadd(view: SlotView, key: bytes, reader: ArgumentReader) -> object:
@@ -59,7 +72,7 @@ def _next_id(last_id: bytes, options: AddOptions, now_ms: int) -> bytes:
 
 
 def _trimmed_count(stream: EntryStream, options: AddOptions) -> int:
-    """Returns how many of the oldest entries to trim. `~` rounds down to whole blocks, unless all entries go."""
+    """Returns how many entries to trim at most. With KEEPREF, `~` rounds down to whole blocks, unless all entries go."""
     length = stream.length()
     if options.id_min:
         count = stream.count_below(options.id_min)
@@ -67,6 +80,8 @@ def _trimmed_count(stream: EntryStream, options: AddOptions) -> int:
         count = length - options.length_max if 0 <= options.length_max < length else 0
     if options.removed_max > 0:
         count = min(count, options.removed_max)
+    if options.approximate and options.policy in (b"DELREF", b"ACKED"):
+        return min(count, CHECKED_ENTRIES_MAX) if options.removed_max < 0 else count
     if options.approximate and 0 < count < length:
         entry_bytes = 1 + stream.collection.stored_footprint // length
         count -= count % max(1, min(BLOCK_ENTRIES_MAX, BLOCK_BYTES_MAX // entry_bytes))
@@ -75,12 +90,28 @@ def _trimmed_count(stream: EntryStream, options: AddOptions) -> int:
 
 def _trim(view: SlotView, key: bytes, stream: EntryStream, options: AddOptions) -> int:
     """Removes the oldest entries of the `stream` under `key` as `options` say, and returns their number."""
-    if count := _trimmed_count(stream, options):
+    before, count = stream.length(), _trimmed_count(stream, options)
+    if not count:
+        return 0
+    if options.policy == b"ACKED":
+        trim_acknowledged(view, stream, stream.count_below(options.id_min) if options.id_min else before, count)
+    elif options.policy == b"DELREF":
+        trim_with_references(view, stream, count)
+    else:
+        stream.trim(0, count)
+    if stream.length() < before:
         if key in view.claimed_keys:
             raise KeyClaimed("the command may trim an entry for which a blocked client has been woken")
-        stream.remove_oldest(count)
         view.save(key, stream.collection, b"xtrim")
-    return count
+    return before - stream.length()
+
+
+def _given_policy(adds: bool, key: bytes, reader: ArgumentReader) -> str:
+    """Returns the option KEEPREF, DELREF or ACKED of a valid XADD or XTRIM, or ""."""
+    try:
+        return AddOptions(reader, adds=adds).policy.decode()
+    except CommandError:
+        return ""
 
 
 def _xtrim(view: SlotView, key: bytes, reader: ArgumentReader) -> object:
@@ -93,11 +124,17 @@ def _xdel(view: SlotView, key: bytes, given_ids: list[bytes]) -> object:
         return 0
     stream = stream_at(view, key)
     before = stream.length()
-    for entry_id in [parse_id(given) for given in paced(given_ids)]:
-        stream.remove(entry_id)
-    if stream.length() < before:
-        view.save(key, stream.collection, b"xdel")
+    delete_entries(view, key, stream, [parse_id(given) for given in paced(given_ids)], b"KEEPREF")
     return before - stream.length()
+
+
+def _xdelex(view: SlotView, key: bytes, options: ArgumentReader) -> object:
+    """Runs XDELEX. Returns for each id whether its entry was deleted, is missing, or is still needed by a group."""
+    stream = stream_at(view, key)
+    policy, given_ids = read_deletion(options)
+    if view.find(key) is None:
+        return [NOT_FOUND] * len(given_ids)
+    return delete_entries(view, key, stream, [parse_id(given) for given in paced(given_ids)], policy)
 
 
 def _xsetid(view: SlotView, key: bytes, last_id: bytes, options: ArgumentReader) -> object:
@@ -150,11 +187,21 @@ COMMANDS: Final[list[RedisCommand]] = [
         "write denyoom fast",
         (KEY + OPTIONS.at_least(3)).with_check(check_entry),
         _xadd,
+        handler=needs_level(REDIS_8_WRITES, partial(_given_policy, True)),
         access="w",
         only_pushes=True,
     ),
-    RedisCommand("xtrim", "write", KEY + OPTIONS.at_least(2), _xtrim),
+    RedisCommand(
+        "xtrim",
+        "write",
+        KEY + OPTIONS.at_least(2),
+        _xtrim,
+        handler=needs_level(REDIS_8_WRITES, partial(_given_policy, False)),
+    ),
     RedisCommand("xdel", "write fast", KEY + STRINGS, _xdel),
+    RedisCommand(
+        "xdelex", "write fast", KEY + OPTIONS.at_least(3), _xdelex, handler=needs_level(REDIS_8_WRITES, "XDELEX")
+    ),
     RedisCommand("xsetid", "write denyoom fast", KEY + one(parse_id) + OPTIONS, _xsetid),
     RedisCommand("xlen", "readonly fast", KEY, _xlen),
     RedisCommand("xrange", "readonly", KEY + STRING + STRING + OPTIONS + fixed(reverse=False), _xrange),

@@ -1,9 +1,16 @@
-"""The commands on the pending entries of a consumer group: XACK, XPENDING, XCLAIM and XAUTOCLAIM."""
+"""The commands on the pending entries of a consumer group: XACK, XACKDEL, XPENDING, XCLAIM and XAUTOCLAIM."""
 
 from typing import Final
 
+from raftcache.formats.feature_level import REDIS_8_WRITES
 from raftcache.redis.commands.collections.replies import ReplyBuilder
-from raftcache.redis.commands.collections.streams.arguments import maybe_parse_id, parse_id, parse_interval, parse_start
+from raftcache.redis.commands.collections.streams.arguments import (
+    maybe_parse_id,
+    parse_id,
+    parse_interval,
+    parse_start,
+    read_deletion,
+)
 from raftcache.redis.commands.collections.streams.lookup import (
     NO_KEY_OR_GROUP,
     GroupMember,
@@ -11,13 +18,16 @@ from raftcache.redis.commands.collections.streams.lookup import (
     require_group,
     stream_at,
 )
+from raftcache.redis.commands.collections.streams.references import DELETED, NOT_FOUND, delete_entries
+from raftcache.redis.commands.upgrades import needs_level
 from raftcache.redis.protocol.replies import NULL_ARRAY, SYNTAX_ERROR, CommandError, text
 from raftcache.redis.runtime.command_table import RedisCommand
+from raftcache.redis.runtime.limits import ELEMENT_WORK_BYTES
 from raftcache.redis.runtime.pausing import paced
 from raftcache.redis.runtime.slot_view import SlotView
 from raftcache.redis.runtime.syntax import KEY, OPTIONS, STRING, STRINGS, ArgumentReader, parse_integer
 from raftcache.statemachine.collections.consumer_groups import ConsumerGroup, PendingEntry, find_group
-from raftcache.statemachine.collections.stream import STREAM_ID_BYTES, ZERO_ID, StreamEntry, format_id
+from raftcache.statemachine.collections.stream import STREAM_ID_BYTES, ZERO_ID, EntryStream, StreamEntry, format_id
 from raftcache.statemachine.model.limits import INTEGER_MAX
 
 SCANNED_PER_CLAIM: Final = 10
@@ -26,17 +36,40 @@ SCANNED_PER_CLAIM: Final = 10
 
 def _xack(view: SlotView, key: bytes, name: bytes, given_ids: list[bytes]) -> object:
     """Runs XACK. Returns how many of the entries were pending."""
-    stream = stream_at(view, key, counted=True).collection
-    group = find_group(stream, name)
-    if group is None:
-        return 0
-    ids, count = [parse_id(given) for given in paced(given_ids)], 0
+    stream = stream_at(view, key, counted=True)
+    group = find_group(stream.collection, name)
+    return 0 if group is None else len(_acknowledge(view, key, stream, group, given_ids))
+
+
+def _acknowledge(
+    view: SlotView, key: bytes, stream: EntryStream, group: ConsumerGroup, given_ids: list[bytes]
+) -> dict[int, bytes]:
+    """Removes entries from the pending list of `group`. Returns the ids that were pending, by their place in `given_ids`."""
+    ids = [parse_id(given) for given in paced(given_ids)]
+    acknowledged: dict[int, bytes] = {}
     for at, entry_id in enumerate(ids):
-        stream.pager.source.preload(group.pending, ids, at)
-        count += int(group.remove_pending(entry_id))
-    if count:
-        view.save(key, stream, b"")
-    return count
+        stream.collection.pager.source.preload(group.pending, ids, at)
+        if group.remove_pending(entry_id):
+            acknowledged[at] = entry_id
+    if acknowledged:
+        view.save(key, stream.collection, b"")
+    return acknowledged
+
+
+def _xackdel(view: SlotView, key: bytes, name: bytes, options: ArgumentReader) -> object:
+    """Runs XACKDEL, which acknowledges entries, and deletes those that were pending. The reply is like that of XDELEX, but
+    a pending entry that the stream has lost counts as deleted.
+    """
+    stream = stream_at(view, key, counted=True)
+    policy, given_ids = read_deletion(options)
+    replies = [NOT_FOUND] * len(given_ids)
+    if (group := find_group(stream.collection, name)) is not None:
+        acknowledged = _acknowledge(view, key, stream, group, given_ids)
+        outcomes = delete_entries(view, key, stream, list(acknowledged.values()), policy)
+        for at, outcome in zip(acknowledged, outcomes, strict=True):
+            view.meter.pace(ELEMENT_WORK_BYTES)
+            replies[at] = DELETED if outcome == NOT_FOUND else outcome
+    return replies
 
 
 def _xpending(view: SlotView, key: bytes, name: bytes, options: ArgumentReader) -> object:
@@ -180,6 +213,13 @@ def _xautoclaim(view: SlotView, key: bytes, name: bytes, consumer: bytes, option
 
 COMMANDS: Final[list[RedisCommand]] = [
     RedisCommand("xack", "write fast", KEY + STRING + STRINGS, _xack),
+    RedisCommand(
+        "xackdel",
+        "write fast",
+        KEY + STRING + OPTIONS.at_least(3),
+        _xackdel,
+        handler=needs_level(REDIS_8_WRITES, "XACKDEL"),
+    ),
     RedisCommand("xpending", "readonly", KEY + STRING + OPTIONS, _xpending),
     RedisCommand("xclaim", "write fast", KEY + STRING + STRING + STRING + OPTIONS.at_least(1), _xclaim),
     RedisCommand("xautoclaim", "write fast", KEY + STRING + STRING + OPTIONS.at_least(2), _xautoclaim),
