@@ -75,6 +75,8 @@ LINES = {
     "zinterstore with a set": "ZINTERSTORE {t}other 2 {t}zset {t}set2",
     "zdiff with a set": "ZDIFF 2 {t}zset {t}set2",
     "xtrim to one": "XTRIM {t}stream MAXLEN 1",
+    "xtrim that passes pending entries": "XTRIM {t}stream MAXLEN 1 ACKED",
+    "xtrim that removes references": "XTRIM {t}stream MAXLEN half DELREF",
     "xadd that trims": "XADD {t}stream MAXLEN half * word word",
     "xread of everything": "XREAD STREAMS {t}stream 0",
     "xreadgroup of new entries": "XREADGROUP GROUP group new STREAMS {t}stream >",

@@ -2,6 +2,9 @@
 
 In a form, `a|b` is a choice, `[a]` is optional, `_` joins the words of an alternative, and a name in lower case is a random
 value of that kind. Many commands fail or change nothing, which a follower must cope with too.
+
+Three forms are left out, because what Redis 8.8 sends for them does not determine their effect: XDELEX with DELREF, an exact
+MAXLEN with ACKED, and `MINID ~` with DELREF or ACKED.
 """
 
 import itertools
@@ -23,18 +26,18 @@ SETNX str word; SETEX str s word; PSETEX str ms word; GETSET str word; GETDEL st
 GETEX str EX_s|PX_ms|EXAT_at|PXAT_atms|PERSIST
 MSET str word num int; MSETNX str word str word; MSETEX 2 str word str word [NX|XX] [PX_ms|EX_s|KEEPTTL]
 APPEND str word; SETRANGE str small word; DELIFEQ str word; DELEX str [IFEQ_word|IFNE_word]
-INCR num; INCRBY num int; DECR num; DECRBY num int; INCRBYFLOAT num float
-SETBIT bits offset 0|1; BITOP AND|OR|XOR bits bits bits; BITOP NOT bits bits
+INCR num; INCRBY num int; DECR num; DECRBY num int; INCRBYFLOAT num float; INCREX num [BYINT_int] [PX_ms|PERSIST]
+SETBIT bits offset 0|1; BITOP AND|OR|XOR|DIFF|DIFF1|ANDOR|ONE bits bits bits [bits]; BITOP NOT bits bits
 BITFIELD bits [OVERFLOW_SAT] SET|INCRBY i5|u9 offset int
 PFADD hll word word int; PFMERGE hll hll hll; PFCOUNT hll [hll]
 LPUSH|RPUSH list word word word; LPUSHX|RPUSHX list word; LPOP|RPOP list [small]; LMPOP 2 list list LEFT|RIGHT [COUNT_2]
 LMOVE list list LEFT|RIGHT LEFT|RIGHT; RPOPLPUSH list list; LSET list int word; LINSERT list BEFORE|AFTER word word
-LTRIM list small int; LREM list int word
+LTRIM list small int; LREM list int word; LMOVEM list list LEFT|RIGHT LEFT|RIGHT COUNT|EXACTLY 2 OBO|BULK
 BLPOP|BRPOP list list 0.001; BLMPOP 0.001 1 list LEFT; BLMOVE list list LEFT RIGHT 0.001; BRPOPLPUSH list list 0.001
 HSET|HMSET hash field int field int field word; HSETNX hash field word; HDEL hash field
 HINCRBY hash field int; HINCRBYFLOAT hash field float; HGETDEL hash FIELDS 2 field field
 HEXPIRE hash s [NX|XX|GT|LT] FIELDS 1_field|2_field_field; HPEXPIRE hash ms [NX|XX|GT|LT] FIELDS 1_field|3_field_field_field
-HEXPIREAT hash at FIELDS 1 field; HPEXPIREAT hash atms [GT|LT] FIELDS 2 field field; HPERSIST hash FIELDS 2 field field
+HEXPIREAT hash at FIELDS 1 field; HPEXPIREAT hash atms [XX] [GT|LT] FIELDS 2 field field; HPERSIST hash FIELDS 2 field field
 HGETEX hash EX_s|PX_ms|PXAT_atms|PERSIST FIELDS 2 field field
 HSETEX hash [FNX|FXX] [EX_s|PX_ms|PXAT_atms|KEEPTTL] FIELDS 2 field int field word
 SADD set word word int; SREM set word; SPOP set [small]; SMOVE set set word; SINTERSTORE|SUNIONSTORE|SDIFFSTORE set set set
@@ -42,11 +45,16 @@ ZADD zset [NX|XX|GT|LT] [CH] float word int word; ZADD zset INCR float word; ZIN
 ZRANGESTORE zset zset 0 int [REV]; ZREMRANGEBYRANK zset small small; ZREMRANGEBYSCORE zset float float
 ZADD lex 0 word 0 word; ZREMRANGEBYLEX lex (b (d
 ZPOPMIN|ZPOPMAX zset [small]; ZMPOP 1 zset MIN|MAX; BZPOPMIN|BZPOPMAX zset 0.001; BZMPOP 0.001 1 zset MIN
-ZINTERSTORE|ZUNIONSTORE zset 2 zset set [WEIGHTS_0.5_1] [AGGREGATE_MIN]; ZDIFFSTORE zset 2 zset zset
+ZINTERSTORE|ZUNIONSTORE zset 2 zset set [WEIGHTS_0.5_1] [AGGREGATE_MIN|AGGREGATE_COUNT]
+ZDIFFSTORE zset 2 zset zset; ZMOVE zset zset MIN|MAX|BYSCORE_0_5 [COUNT_2]; ZMOVEMEMBER zset zset [NX|XX] MEMBERS 2 word word
 GEOADD geo float float word float float word; GEOSEARCHSTORE geo geo FROMLONLAT 0 0 BYRADIUS 700 km
+GEOSEARCHSTORE geo geo BYPOLYGON 3 -9.1 -9.1 9.1 -8.1 0.1 9.1
 GEORADIUS geo 0 0 700 km STORE_geo|STOREDIST_zset; GEORADIUSBYMEMBER geo word 500 km STORE geo
 XADD stream [NOMKSTREAM] [MAXLEN_20|MAXLEN_~_9|MAXLEN_~_5_LIMIT_100|MINID_~_id] *|0-* field word
 XADD stream 0-* field word; XTRIM stream MAXLEN|MINID [~] small; XTRIM stream MAXLEN ~ 3 LIMIT 50; XDEL stream id; XSETID stream id
+XADD stream IDMPAUTO_field|IDMP_field_field * field word; XCFGSET stream IDMP-MAXSIZE 3
+XADD stream KEEPREF|DELREF|ACKED MAXLEN ~ 9 0-* field word; XTRIM stream MAXLEN_~_3|MINID_id KEEPREF|DELREF|ACKED
+XDELEX stream [KEEPREF|ACKED] IDS 2 id id; XACKDEL stream group [KEEPREF|DELREF|ACKED] IDS 3 id id id
 XGROUP CREATE stream group 0|$ [MKSTREAM]; XGROUP SETID stream group 0|$; XGROUP CREATECONSUMER|DELCONSUMER stream group field
 XGROUP DESTROY stream group; XREADGROUP GROUP group field COUNT 2 [NOACK] STREAMS stream >; XACK stream group id id
 XCLAIM stream group field 0 id id [JUSTID] [FORCE]; XAUTOCLAIM stream group field 0 0 COUNT 2 [JUSTID]

@@ -6,11 +6,16 @@ from functools import partial
 from raftcache.migration.follow.inbound.batches import BATCH_WEIGHT_MAX, rejection_error
 from raftcache.migration.follow.inbound.deadlines import DeadlineIndex
 from raftcache.migration.follow.inbound.destination import Destination
-from raftcache.migration.follow.inbound.normalization import key_commands, normalize
+from raftcache.migration.follow.inbound.normalization import (
+    is_idempotent_add,
+    key_commands,
+    may_be_renamed_flush,
+    normalize,
+)
 from raftcache.migration.keys.namespace_commands import Command
 from raftcache.rdb.files import FileKey
 from raftcache.toolkit.exits import CliError
-from raftcache.toolkit.output import printable
+from raftcache.toolkit.output import note_if_possible, printable
 
 _SKIPPED = frozenset({b"PING", b"REPLCONF", b"PUBLISH", b"SPUBLISH", b"PFCOUNT"})
 """Commands that change no data. PFCOUNT only caches its result."""
@@ -40,7 +45,9 @@ class Replayer:
         """The database of the current key or command."""
         self._is_in_multi = False
         self._transaction_length = 0
+        self._has_noted_idempotency = False
         self._across_databases: dict[bytes, Callable[[Command], bool]] = {
+            b"SELECT": self._select,
             b"FLUSHDB": lambda _: self._flush([self._database]),
             b"FLUSHALL": lambda _: self._flush(list(destination.writers)),
             b"SWAPDB": self._swap,
@@ -48,7 +55,9 @@ class Replayer:
             b"MOVE": self._copy,
             b"COPY": self._copy,
         }
-        """The handlers of the commands that are more than a write to the current database. Each returns what `replay` does."""
+        """The handlers of the commands that are more than a write to the current database. Each gets the standard form, and
+        returns what `replay` does.
+        """
 
     def load(self, saved: FileKey) -> bool:
         """Queues a key of the snapshot. Returns whether its database is followed."""
@@ -66,19 +75,30 @@ class Replayer:
     def replay(self, command: Command) -> bool:
         """Queues a command of the stream, whose name is in upper case. Returns whether it may change followed data."""
         name, is_write = command[0], False
-        if name == b"SELECT":
-            self._database = int(command[1])
-        elif name in (b"MULTI", b"EXEC"):
+        if name in (b"MULTI", b"EXEC"):
             self._is_in_multi = name == b"MULTI"
         elif name in self._across_databases:
-            is_write = self._across_databases[name](command)
-        elif is_write := name not in _SKIPPED and self._includes(self._database):
+            is_write = self._across_databases[name](next(normalize(command)))
+        elif is_write := name not in _SKIPPED and (self._includes(self._database) or may_be_renamed_flush(command)):
             self._write(normalize(command))
+            self._note_idempotency(command)
         if is_write and name not in _DELETIONS:
             self.client_write = command[:3]
         if not self._is_in_multi:
             self._end_transaction()
         return is_write
+
+    def _note_idempotency(self, command: Command) -> None:
+        if not self._has_noted_idempotency and is_idempotent_add(command):
+            self._has_noted_idempotency = True
+            note_if_possible(
+                f"the stream {printable(command[1][:80])} gets entries with IDMP or IDMPAUTO; they are copied, but "
+                "raftcache's XADD lacks these options, so remove them from the application before you switch"
+            )
+
+    def _select(self, command: Command) -> bool:
+        self._database = int(command[1])
+        return False
 
     def _end_transaction(self) -> None:
         self._transaction_length = 0
@@ -113,10 +133,10 @@ class Replayer:
         if name == b"HSETEX" and command[2] == b"PXAT":
             return [*command[:3], deadlines.record(database, key, int(command[3]), command[6::2]), *command[4:]]
         if name == b"HPEXPIREAT":
-            at_ms = int(command[2])
-            fields = (
-                command[5:] if command[3] == b"FIELDS" else self._fields_meeting(command[3], key, command[6:], at_ms)
-            )
+            at_ms, label = int(command[2]), command.index(b"FIELDS", 3)
+            conditions, fields = command[3:label], command[label + 2 :]
+            if conditions:
+                fields = self._fields_meeting(conditions, key, fields, at_ms)
             deadline = deadlines.record(database, key, at_ms, fields)
             return [name, key, deadline, b"FIELDS", b"%d" % len(fields), *fields] if fields else None
         if name == b"DEL":
@@ -128,25 +148,26 @@ class Replayer:
             deadlines.forget(database, key)
         return command
 
-    def _fields_meeting(self, condition: bytes, key: bytes, fields: list[bytes], at_ms: int) -> list[bytes]:
-        """Returns the `fields` that meet the `condition` of an HPEXPIREAT. The cluster cannot decide that, because it does
-        not know the real deadline of a field that is held.
+    def _fields_meeting(self, conditions: list[bytes], key: bytes, fields: list[bytes], at_ms: int) -> list[bytes]:
+        """Returns the `fields` that meet the `conditions` of an HPEXPIREAT. The cluster cannot decide that, because it
+        does not know the real deadline of a field that is held.
         """
         (ttls,) = self._destination.read(self._database, [b"HPTTL", key, b"FIELDS", b"%d" % len(fields), *fields])
 
         def meets(field: bytes, ttl_ms: int) -> bool:
             if ttl_ms < 0:
-                return condition.upper() in (b"NX", b"LT")
+                return all(each in (b"NX", b"LT") for each in conditions)
             old_ms = self._deadlines.find(self._database, key, field)
-            return {b"NX": False, b"XX": True, b"GT": at_ms > old_ms, b"LT": at_ms < old_ms}[condition.upper()]
+            holds = {b"NX": False, b"XX": True, b"GT": at_ms > old_ms, b"LT": at_ms < old_ms}
+            return all(holds[each] for each in conditions)
 
         return [field for field, ttl_ms in zip(fields, ttls, strict=True) if meets(field, ttl_ms)]
 
     def _copy(self, command: Command) -> bool:
         """Handles COPY and MOVE. No commit spans two databases, so the key is read from one and written to the other."""
         is_move, key = command[0] == b"MOVE", command[1]
-        new_key, numbers = (key, command[2:3]) if is_move else (command[2], list(filter(bytes.isdigit, command[3:])))
-        database = int(numbers[-1]) if numbers else self._database
+        new_key, numbers = (key, command[2:]) if is_move else (command[2], command[3:])
+        database = int(numbers[0]) if numbers else self._database
         if self._includes(database):
             if not self._includes(self._database):
                 raise rejection_error(command, f"the key comes from database {self._database}, which is not followed")
@@ -177,12 +198,6 @@ class Replayer:
         return self._includes(first)
 
     def _change_libraries(self, command: Command) -> bool:
-        """Makes LOAD and RESTORE safe to repeat. They have succeeded in Redis, so REPLACE changes nothing else."""
-        action = command[1].upper()
-        if action == b"LOAD":
-            command = [b"FUNCTION", b"LOAD", b"REPLACE", command[-1]]
-        elif action == b"RESTORE" and command[-1].upper() != b"FLUSH":
-            command = [*command[:3], b"REPLACE"]
         if is_followed := self._destination.mapping.only is None:
             self._destination.change_libraries(command)
         return is_followed

@@ -1,10 +1,14 @@
 """What the commands of a replication stream do to the destination and to the index of deadlines."""
 
+import re
 from contextlib import closing
+from itertools import product
+from random import Random
 
 import pytest
 
 from raftcache.migration.follow.inbound.batches import BATCH_WEIGHT_MAX
+from raftcache.migration.follow.inbound.normalization import _REWRITES
 from raftcache.migration.follow.inbound.replayer import Replayer
 from raftcache.toolkit.exits import CliError
 from tests.framework.migration.fake_destination import FakeDestination
@@ -45,7 +49,8 @@ def test_a_near_deadline_is_held_and_released_where_it_ends_up(stream: str, expe
 
 
 @pytest.mark.parametrize(
-    ("condition", "fields"), [("NX", "1 none"), ("XX", "2 early late"), ("GT", "1 early"), ("lt", "2 late none")]
+    ("condition", "fields"),
+    [("NX", "1 none"), ("XX", "2 early late"), ("GT", "1 early"), ("lt", "2 late none"), ("XX LT", "1 late")],
 )
 def test_a_condition_on_several_fields_is_decided_by_their_real_deadlines(condition: str, fields: str) -> None:
     """Valkey also sends the fields for which the condition has failed. In the cluster both deadlines are held."""
@@ -59,3 +64,38 @@ def test_one_followed_database_ignores_the_others_and_the_libraries() -> None:
     assert {"end"} == set(replayed("SET a 1; FUNCTION FLUSH; SWAPDB 0 1; FLUSHDB", only=3))
     with pytest.raises(CliError, match="only one of the databases 0 and 3"):
         replayed("SWAPDB 0 3", only=3)
+
+
+@pytest.mark.parametrize("only", [None, 3])
+@pytest.mark.parametrize("command", ["EMPTY_CACHE", "EMPTY_CACHE async"])
+def test_a_renamed_flush_is_named_in_any_database(command: str, only: int | None) -> None:
+    """It may be FLUSHALL. An unknown command with a key concerns only its own database."""
+    with pytest.raises(CliError, match=f"cannot apply `{command}`: .* renamed"):
+        replayed(command, only=only)
+    assert ["end"] == replayed("VADD k", only=3)
+
+
+def test_idempotent_entries_are_copied_and_noted_once(capsys: pytest.CaptureFixture[str]) -> None:
+    """The application would fail after the switch."""
+    stream = "XADD a 1-1 IDMP v; XADD b IDMPAUTO p 1-1 f v; XADD c IDMP p i * f v"
+    assert ["0 XADD a 1-1 IDMP v", "end", "0 XADD b 1-1 f v", "end", "end"] == replayed(stream)
+    assert ["b"] == re.findall(r"the stream (\w+) gets entries with IDMP", capsys.readouterr().err)
+
+
+@pytest.mark.slow
+def test_a_malformed_command_is_queued_or_named_but_never_a_traceback() -> None:
+    """Every known command gets random arguments, and none at all."""
+    draw, destination, errors = Random(0), FakeDestination(None), 0
+    words = b"k 0 1 1 2 -1 x FIELDS FIELDS IDS MEMBERS PXAT GT IFEQ MAXLEN = IDMP DB LOAD RESTORE".split()
+    destination.swap_databases = destination.change_libraries = lambda *_: None
+    destination.read = lambda database, *commands: [[5] * (len(each) - 4) or -1 for each in commands]
+    with closing(destination.index) as index:
+        replayer = Replayer(destination, index, destination.end_transaction)
+        for name, count in product(_REWRITES, [0, *[1, 2, 3, 4, 5, 6] * 40]):
+            command = [name, *draw.choices(words, k=count)]
+            try:
+                replayer.replay(command)
+            except CliError as error:
+                assert f"cannot apply `{name.decode()}" in error.message, command
+                errors += 1
+    assert errors > 1000
