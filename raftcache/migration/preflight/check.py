@@ -14,7 +14,7 @@ from raftcache.admin.v1 import auth_pb2
 from raftcache.errors import RaftCacheError
 from raftcache.migration.databases import DatabaseMapping
 from raftcache.migration.preflight import commands, sentinel, settings, users
-from raftcache.migration.preflight.findings import Finding, NotChecked
+from raftcache.migration.preflight.findings import NotChecked, SetupFinding
 from raftcache.migration.preflight.sides import ClusterSide, RedisSide
 from raftcache.migration.remote import RemoteRedis
 from raftcache.toolkit.admin_client import AdminClient
@@ -45,7 +45,7 @@ def note_check(source: RemoteRedis, target: Target, *, follow: bool) -> None:
 class _Result:
     connection: dict[str, list[str]]
     """The options that make a command reach the same cluster as the import."""
-    findings: list[tuple[str, Finding]] = field(default_factory=list)
+    findings: list[tuple[str, SetupFinding]] = field(default_factory=list)
     """Each finding with its topic."""
     not_checked: dict[str, str] = field(default_factory=dict)
     """The reason for each topic that could not be compared."""
@@ -81,7 +81,7 @@ class _Result:
         not_checked = [{"topic": topic, "reason": reason} for topic, reason in self.not_checked.items()]
         return {"findings": findings, "not_checked": not_checked}
 
-    def _command_lines(self, finding: Finding) -> list[str]:
+    def _command_lines(self, finding: SetupFinding) -> list[str]:
         lines = []
         for words in finding.commands:
             # A command that names its own user must not get the credentials of the import.
@@ -103,7 +103,7 @@ def _typed_connection_options() -> dict[str, list[str]]:
 
 def _compare(redis: RedisSide, target: Target, *, follow: bool) -> _Result:
     """Compares every topic. Raises: `CliError` or `RaftCacheError` if the cluster cannot be used at all."""
-    comparisons: dict[str, Callable[[RedisSide, ClusterSide], Iterator[Finding]]] = {
+    comparisons: dict[str, Callable[[RedisSide, ClusterSide], Iterator[SetupFinding]]] = {
         "commands": commands.compare_commands,
         "modules": commands.compare_modules,
         "databases": settings.compare_databases,

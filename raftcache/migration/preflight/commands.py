@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterator
 from contextlib import suppress
 
-from raftcache.migration.preflight.findings import Finding, NotChecked
+from raftcache.migration.preflight.findings import NotChecked, SetupFinding
 from raftcache.migration.preflight.sides import ClusterSide, RedisSide
 from raftcache.toolkit.output import join_names, printable
 
@@ -20,29 +20,29 @@ _ENGINES = {b"lua"}
 """The modules that stand for something that raftcache has built in. Valkey runs scripts in one."""
 
 
-def compare_commands(redis: RedisSide, cluster: ClusterSide) -> Iterator[Finding]:
+def compare_commands(redis: RedisSide, cluster: ClusterSide) -> Iterator[SetupFinding]:
     """Looks for commands and subcommands that Redis has run since its start, and that the cluster lacks."""
     calls = {name: count for name, count in _calls(redis).items() if not _OPERATIONAL.fullmatch(name)}
     lacking = sorted(calls.keys() - cluster.commands, key=lambda name: (-calls[name], name))
     administrative = _administrative(redis, lacking)
     if used := [f"{_shown(name)} ({calls[name]:,})" for name in lacking if name not in administrative]:
-        yield Finding(f"raftcache lacks these, which Redis has run (calls): {join_names(used, NAMES_SHOWN_MAX)}")
+        yield SetupFinding(f"raftcache lacks these, which Redis has run (calls): {join_names(used, NAMES_SHOWN_MAX)}")
 
 
-def compare_modules(redis: RedisSide, cluster: ClusterSide) -> Iterator[Finding]:
+def compare_modules(redis: RedisSide, cluster: ClusterSide) -> Iterator[SetupFinding]:
     """Lists the loaded modules, and stresses those whose commands were used."""
     modules = sorted(set(re.findall(rb"(?m)^module:name=([^,\r]+)", _section(redis, b"modules"))) - _ENGINES)
     others = []
     for module in modules:
         if used := _used_commands(redis, module):
-            yield Finding(
+            yield SetupFinding(
                 f"{printable(module)} is in use ({join_names(used)}), but raftcache has no modules; these commands "
                 "will fail, and the module's keys cannot be copied"
             )
         else:
             others.append(printable(module))
     if others:
-        yield Finding(f"raftcache lacks {join_names(others, NAMES_SHOWN_MAX)}, of which the check saw no use")
+        yield SetupFinding(f"raftcache lacks {join_names(others, NAMES_SHOWN_MAX)}, of which the check saw no use")
 
 
 def _section(redis: RedisSide, name: bytes) -> bytes:

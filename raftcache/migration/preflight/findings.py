@@ -4,7 +4,7 @@ from dataclasses import dataclass, field
 
 
 @dataclass(frozen=True, slots=True)
-class Finding:
+class SetupFinding:
     """One difference between Redis and the cluster. Whatever it quotes from Redis is already printable."""
 
     text: str

@@ -7,7 +7,7 @@ listens there, and never has to connect to a sentinel.
 from collections.abc import Iterator
 
 from raftcache.clock import NS_PER_SECOND, SystemClock
-from raftcache.migration.preflight.findings import Finding, NotChecked
+from raftcache.migration.preflight.findings import NotChecked, SetupFinding
 from raftcache.migration.preflight.sides import ClusterSide, RedisSide
 from raftcache.toolkit import signals
 from raftcache.toolkit.output import printable
@@ -19,14 +19,16 @@ POLL_SECONDS = 0.05
 _HELLO = b"__sentinel__:hello"
 
 
-def compare_sentinel(redis: RedisSide, cluster: ClusterSide) -> Iterator[Finding]:
+def compare_sentinel(redis: RedisSide, cluster: ClusterSide) -> Iterator[SetupFinding]:
     """If sentinels monitor Redis, looks for a Sentinel port that knows the master's name on every node."""
     if not _has_sentinels(redis):
         return
     announced = _master_name(redis)
     name = printable(announced[:200])
     if name.encode() != announced or " " in name:
-        yield Finding(f"raftcache cannot use the master name {name}; give the clients one of redis.sentinel_masters")
+        yield SetupFinding(
+            f"raftcache cannot use the master name {name}; give the clients one of redis.sentinel_masters"
+        )
         return
     serving = [each for each in cluster.node_settings if each.get("listen.redis_sentinel")]
     needed = {} if serving else {"listen.redis_sentinel": "0.0.0.0:26379"}
@@ -34,7 +36,7 @@ def compare_sentinel(redis: RedisSide, cluster: ClusterSide) -> Iterator[Finding
     if not all(name in each for each in known):
         needed["redis.sentinel_masters"] = ",".join(dict.fromkeys([*(other for each in known for other in each), name]))
     if needed:
-        yield Finding(f"clients may ask Sentinel for the master {name}", node_settings=needed)
+        yield SetupFinding(f"clients may ask Sentinel for the master {name}", node_settings=needed)
 
 
 def _has_sentinels(redis: RedisSide) -> bool:

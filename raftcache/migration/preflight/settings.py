@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from raftcache.admin.v1 import admin_pb2
 from raftcache.catalog.settings import EVENT_FLAGS, KEYSPACE_EVENTS, SETTINGS
 from raftcache.config.quantities import format_size
-from raftcache.migration.preflight.findings import Finding, NotChecked
+from raftcache.migration.preflight.findings import NotChecked, SetupFinding
 from raftcache.migration.preflight.sides import ClusterSide, RedisSide
 from raftcache.migration.remote import key_counts
 from raftcache.model.eviction_names import REDIS_POLICIES
@@ -14,27 +14,27 @@ from raftcache.toolkit.output import join_names, printable
 _EVENTS = "notify-keyspace-events"
 
 
-def compare_port(redis: RedisSide, cluster: ClusterSide) -> Iterator[Finding]:
+def compare_port(redis: RedisSide, cluster: ClusterSide) -> Iterator[SetupFinding]:
     """Looks for a port on which the cluster serves the kind of client that Redis has."""
     is_cluster = redis.info.get("cluster_enabled") == "1"
     setting, clients = ("listen.redis_cluster", "Redis Cluster") if is_cluster else ("listen.redis", "Redis")
     if not any(each.get(setting) for each in cluster.node_settings):
         address = "0.0.0.0:6380" if is_cluster else "0.0.0.0:6379"
-        yield Finding(f"no node accepts {clients} clients", node_settings={setting: address})
+        yield SetupFinding(f"no node accepts {clients} clients", node_settings={setting: address})
 
 
-def compare_databases(redis: RedisSide, cluster: ClusterSide) -> Iterator[Finding]:
+def compare_databases(redis: RedisSide, cluster: ClusterSide) -> Iterator[SetupFinding]:
     """Looks for databases that have keys, and whose number is too high for raftcache."""
     if not redis.info and cluster.mapping.only is None:
         raise NotChecked("Redis refuses INFO")
     if beyond := [str(each) for each in _databases(redis, cluster) if not cluster.mapping.has_namespace(each)]:
-        yield Finding(
+        yield SetupFinding(
             f"raftcache has only the databases 0 to 15, but Redis also uses {join_names(beyond)}; import each into a "
             f"free database, by ending the URL in /{beyond[0]} and adding --namespace redis-N"
         )
 
 
-def compare_memory(redis: RedisSide, cluster: ClusterSide, *, follow: bool) -> Iterator[Finding]:
+def compare_memory(redis: RedisSide, cluster: ClusterSide, *, follow: bool) -> Iterator[SetupFinding]:
     """Compares `maxmemory` and its policy with the limit and the policy of each destination."""
     bytes_max, policy = _memory_limit(redis)
     nearest = "volatile-lru" if policy.startswith("volatile") else "lru"
@@ -55,35 +55,35 @@ def compare_memory(redis: RedisSide, cluster: ClusterSide, *, follow: bool) -> I
             commands += [["namespace", "create", name]] * (name not in existing)
             commands.append(["namespace", "set", name, *options])
     if evicting:
-        yield Finding(
+        yield SetupFinding(
             "--follow cannot copy into a database with an eviction policy; before you start it, run",
             commands=[["namespace", "set", name, "--evict", "none"] for name in evicting],
         )
     if commands and not bytes_max:
         unused = f" (without it, {policy} has no effect in Redis)" * (policy != "noeviction")
         text = f"Redis has no maxmemory and never evicts{unused}, but the destination has a limit or evicts"
-        yield Finding(text, commands=commands)
+        yield SetupFinding(text, commands=commands)
     elif commands:
         caveats = ["the limit applies to each database here, so divide it if they must share it"] * (len(names) > 1)
         caveats += [f"raftcache lacks {policy}, and {eviction} is the nearest policy"] * (policy not in REDIS_POLICIES)
         when = "only after the switch" if follow else "after the import, so that all keys fit"
-        yield Finding(f"Redis has {format_size(bytes_max)} with {policy}; set this {when}", caveats, commands)
+        yield SetupFinding(f"Redis has {format_size(bytes_max)} with {policy}; set this {when}", caveats, commands)
 
 
-def compare_events(redis: RedisSide, cluster: ClusterSide) -> Iterator[Finding]:
+def compare_events(redis: RedisSide, cluster: ClusterSide) -> Iterator[SetupFinding]:
     """Looks for keyspace events that Redis publishes and the cluster does not."""
     flags = printable(redis.setting(_EVENTS))
     if not {"K", "E"} & set(flags):
         return
     setting = SETTINGS[KEYSPACE_EVENTS]
     if unknown := "".join(each for each in flags if each not in "A" + EVENT_FLAGS):
-        yield Finding(f"raftcache has no events of the classes {unknown}")
+        yield SetupFinding(f"raftcache has no events of the classes {unknown}")
     wanted = setting.to_number("".join(each for each in flags if each not in unknown))
     current = setting.to_number(cluster.run(b"CONFIG", b"GET", _EVENTS.encode())[1].decode())
     if wanted & ~current:
         # The setting applies to the whole cluster, whose other clients may rely on the current events.
         command = ["cluster", "set", KEYSPACE_EVENTS, setting.format(wanted | current)]
-        yield Finding(f"Redis publishes the keyspace events {flags}", commands=[command])
+        yield SetupFinding(f"Redis publishes the keyspace events {flags}", commands=[command])
 
 
 def _databases(redis: RedisSide, cluster: ClusterSide) -> list[int]:

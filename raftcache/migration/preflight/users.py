@@ -21,7 +21,7 @@ from raftcache.auth.roles import (
 )
 from raftcache.errors import InvalidRequest
 from raftcache.migration.preflight.acl import ALL_DATABASES, AclUser, Translation, is_text_prefix, parse_user
-from raftcache.migration.preflight.findings import Finding, NotChecked
+from raftcache.migration.preflight.findings import NotChecked, SetupFinding
 from raftcache.migration.preflight.sides import ClusterSide, RedisSide
 from raftcache.toolkit.output import printable
 
@@ -29,7 +29,7 @@ _DEFAULT = b"default"
 _UNRESTRICTED = [parse_user(b"user default ~* &* +@all").selectors[0]]
 
 
-def compare_users(redis: RedisSide, cluster: ClusterSide) -> Iterator[Finding]:
+def compare_users(redis: RedisSide, cluster: ClusterSide) -> Iterator[SetupFinding]:
     """Looks for users that the cluster lacks or gives other rights, and for a login that only one side requires."""
     try:
         lines = redis.ask(list, b"ACL", b"LIST")
@@ -59,13 +59,13 @@ def compare_users(redis: RedisSide, cluster: ClusterSide) -> Iterator[Finding]:
         yield accounts.enabling()
 
 
-def _compare_requirepass(redis: RedisSide, cluster: ClusterSide) -> Iterator[Finding]:
+def _compare_requirepass(redis: RedisSide, cluster: ClusterSide) -> Iterator[SetupFinding]:
     """Compares the one password of a server that does not show its ACL, as far as it tells whether it has one."""
     with suppress(NotChecked):
         if redis.setting("requirepass"):
             accounts = _Accounts(cluster)
             if "default" not in accounts.users:
-                yield Finding(
+                yield SetupFinding(
                     "Redis has a password, which belongs to the user default in raftcache",
                     [
                         "may be wider than in Redis, which does not show its rules: the role allows all keys and channels"
@@ -85,14 +85,14 @@ class _Accounts:
             each.name: _role_of(each.rights) for each in cluster.list_all(auth_pb2.ListRolesRequest(), "roles")
         }
 
-    def compare(self, user: AclUser, wanted: Role, caveats: list[str], may_administer: bool) -> Iterator[Finding]:
+    def compare(self, user: AclUser, wanted: Role, caveats: list[str], may_administer: bool) -> Iterator[SetupFinding]:
         """Compares a Redis user, whose rights are `wanted` apart from the `caveats`, with the user of the same name."""
         name = printable(user.name[: NAME_LENGTH_MAX + 1])
         try:
             check_name("user", name)
             wanted.check()
         except InvalidRequest as error:
-            yield Finding(f"{name} cannot be set up as it is, because {error.message}")
+            yield SetupFinding(f"{name} cannot be set up as it is, because {error.message}")
             return
         existing = self.users.get(name)
         if may_administer:
@@ -104,25 +104,25 @@ class _Accounts:
             password = f"enter its Redis password, or a new one if that has under {PASSWORD_BYTES_MIN} bytes"
             if user.is_open:
                 password = "it needs no password in Redis, but its clients must send one to raftcache"
-            yield Finding(f"{name} does not exist in the cluster; {password}", caveats, commands)
+            yield SetupFinding(f"{name} does not exist in the cluster; {password}", caveats, commands)
             return
         current = reduce(Role.plus, (self._roles.get(each, Role()) for each in existing.roles), Role())
         if not existing.passwords and not existing.certificate_name:
-            yield Finding(f"{name} has no password in the cluster", commands=[["auth", "user", "password", name]])
+            yield SetupFinding(f"{name} has no password in the cluster", commands=[["auth", "user", "password", name]])
         if not _includes(current, wanted):
             role, commands = self._new_role(name, wanted)
             commands.append(["auth", "user", "grant", name, role])
-            yield Finding(f"{name} has fewer rights in the cluster", caveats, commands)
+            yield SetupFinding(f"{name} has fewer rights in the cluster", caveats, commands)
         # Where the translation is inexact, the user may well have been given more on purpose.
         if not caveats and not _includes(wanted, Role(current.keys, current.channels)):
-            yield Finding(f"{name} has more rights in the cluster; see `raftcache auth user show {name}`")
+            yield SetupFinding(f"{name} has more rights in the cluster; see `raftcache auth user show {name}`")
 
-    def enabling(self) -> Finding:
+    def enabling(self) -> SetupFinding:
         """Returns the finding that turns on access control, which takes an administrator."""
         administrators = [name for name, each in self.users.items() if ADMIN_ROLE in each.roles and each.passwords]
         name = administrators[0] if administrators else _free_name("cluster-admin", self.users)
         commands = [] if administrators else [["auth", "user", "add", name, "--role", ADMIN_ROLE]]
-        return Finding(
+        return SetupFinding(
             "Redis restricts access, but the cluster lets everybody in; once all its clients have credentials, run",
             []
             if administrators
