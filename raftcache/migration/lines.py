@@ -24,6 +24,7 @@ from raftcache.rdb.parts import (
     GroupState,
     PendingState,
     StreamMetadata,
+    split_id,
 )
 from raftcache.statemachine.model.ttl import EXPIRY_MS_MAX, TIME_OF_DAY_MS_MIN, TTL_MS_MAX
 from raftcache.toolkit.output import bytes_document, printable
@@ -164,6 +165,8 @@ def _parse_group(fields: dict[str, Any]) -> GroupState:
         for entry_id, consumer, *numbers in fields["pending"]
     ]
     name, last_id = _parse_bytes(fields["name"]), _parse_bytes(fields["last_id"])
+    for entry_id in (last_id, *(each.id for each in pending)):
+        split_id(entry_id)
     return GroupState(name, last_id, number(fields["entries_read"]), consumers, pending)
 
 

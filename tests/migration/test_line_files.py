@@ -317,7 +317,7 @@ def test_an_import_outlasts_lost_responses(space: Space, monkeypatch: pytest.Mon
     space.redis("SADD s " + " ".join(map(str, range(600))))
     space.redis("XADD x 1 f v")
     lines, write = space.cli("export"), NamespaceCommands.write
-    fatal = {(b"HSET", b"value"), (b"RPUSH", b"500"), (b"SADD", b"7"), (b"RENAME", b"s"), (b"XADD", b"1-0")}
+    fatal = {(b"HSET", b"value"), (b"RPUSH", b"500"), (b"SADD", b"7"), (b"RENAME", b"s"), (b"RESTORE", b"x")}
 
     def dying(self: NamespaceCommands, commands: list[list[bytes]]) -> list[Any]:
         replies = write(self, commands)

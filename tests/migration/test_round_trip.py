@@ -268,7 +268,7 @@ def test_an_export_names_what_redis_refuses(node: Node, tmp_path: Path, monkeypa
     """A denied command costs only the keys that need it, and leaves no temporary key. A full Redis ends the export."""
     expected = filled(node.port, 0, 5)
     with real_server("redis-server", tmp_path) as port:
-        call(port, 0, "ACL", "SETUSER", "app", "on", ">secret", "~*", "+@all", "-hpexpireat", "-xsetid")
+        call(port, 0, "ACL", "SETUSER", "app", "on", ">secret", "~*", "+@all", "-hpexpireat", "-xsetid", "-restore")
         monkeypatch.setenv("REDISCLI_AUTH", "secret")
         said = node.run("export", f"redis://app@127.0.0.1:{port}/0", code=ExitCode.FAILURE)
         refused = {key.encode() for key in re.findall(r"rejected the key (.*?): ", said)}

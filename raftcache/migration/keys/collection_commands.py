@@ -1,19 +1,28 @@
 """The Redis commands that create a collection from its parts.
 
 Only RESTORE can create consumer groups exactly, and it replaces the key. So a stream begins as the payload of its groups.
-These come with its last part, and its entries wait in a temporary file until then.
+These come with its last part, and its entries wait in a temporary file until then. A small stream is a single payload.
 """
 
 import heapq
 import marshal
 from collections.abc import Iterable, Iterator
+from dataclasses import replace
 from itertools import chain, islice
 from os import SEEK_END
 from tempfile import SpooledTemporaryFile
 from typing import IO
 
 from raftcache.migration.keys.namespace_commands import Command
-from raftcache.rdb.parts import CollectionPart, Element, PendingState, StreamMetadata, split_id
+from raftcache.rdb.parts import (
+    PART_ELEMENTS_MAX,
+    CollectionPart,
+    Element,
+    PendingState,
+    StreamMetadata,
+    fits_one_part,
+    split_id,
+)
 from raftcache.rdb.values import dump_collection
 from raftcache.statemachine.model.ttl import FIELD_EXPIRY_MS_MAX
 
@@ -33,10 +42,26 @@ def creation_commands(parts: Iterable[CollectionPart]) -> Iterator[Command]:
         if part.type != "stream":
             yield from add_commands(part.key, part.type, part.elements)
             continue
+        if payload := small_stream_payload(part):
+            yield [b"RESTORE", part.key, b"0", payload]
+            continue
         with SpooledTemporaryFile(SPOOL_MEMORY_BYTES) as spool:
             for each in chain([part], remaining):
                 marshal.dump(each.elements, spool)
             yield from stream_commands(each.key, spooled_elements(spool), each.stream)
+
+
+def small_stream_payload(part: CollectionPart) -> bytes | None:
+    """Returns the payload for RESTORE if `part` is a whole, small stream with well-formed ids."""
+    if part.type != "stream" or part.number or part.more or (part.elements and not fits_one_part(part.elements)):
+        return None
+    state = part.stream or StreamMetadata(part.elements[-1][0])
+    if sum(1 + len(group.consumers) + len(group.pending) for group in state.groups) > PART_ELEMENTS_MAX:
+        return None
+    try:
+        return dump_collection("stream", [replace(part, stream=state)])
+    except ValueError:  # XADD also accepts ids such as `*`.
+        return None
 
 
 def add_commands(key: bytes, type_name: str, elements: list[Element]) -> list[Command]:

@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any, Protocol
 
 from raftcache.client.model.arguments import UINT64_MAX
+from raftcache.clock import SystemClock
 from raftcache.migration.keys.namespace_commands import Command
 from raftcache.rdb.parts import (
     PART_BYTES_MAX,
@@ -62,20 +63,43 @@ def read_small(source: CollectionSource, types: dict[bytes, str]) -> dict[bytes,
     """Reads collections of up to about `FIRST_COUNT` elements together, given the type of each key. Returns the parts of
     each, or [] for a key that is gone. The keys that it leaves out need `read_parts`.
     """
-    reads = {key: _read_command(key, name, _START, FIRST_COUNT) for key, name in types.items() if name != "stream"}
+    reads = {key: _first_command(key, name) for key, name in types.items()}
     found: dict[bytes, list[Element]] = {}
+    streams: dict[bytes, list[CollectionPart]] = {}
     for key, reply in _read_by_key(source, reads):
-        if not isinstance(reply, Exception):
+        if isinstance(reply, Exception):
+            continue
+        if types[key] != "stream":
             elements, following = _parse(types[key], reply, _START, FIRST_COUNT)
             if following is None:
                 found[key] = elements
+        elif parts := _whole_stream(key, by_name(reply)):
+            streams[key] = parts
     reads = {key: _expiry_command(key, fields) for key, fields in found.items() if fields and types[key] == "hash"}
     for key, reply in _read_by_key(source, reads):
         try:
             found[key] = _with_expiry(found[key], reply)
         except UnreadableKey:
             del found[key]
-    return {key: list(into_parts(key, types[key], elements)) for key, elements in found.items()}
+    return streams | {key: list(into_parts(key, types[key], elements)) for key, elements in found.items()}
+
+
+def _first_command(key: bytes, type_name: str) -> Command:
+    """Returns the command that reads all of a small collection."""
+    if type_name == "stream":
+        return [b"XINFO", b"STREAM", key, b"FULL", b"COUNT", b"%d" % FIRST_COUNT]
+    return _read_command(key, type_name, _START, FIRST_COUNT)
+
+
+def _whole_stream(key: bytes, info: dict[bytes, Any]) -> list[CollectionPart]:
+    """Returns the stream that XINFO STREAM FULL describes by `info`, or [] if that does not show all of it."""
+    groups = list(map(by_name, info.get(b"groups", ())))
+    if b"groups" not in info or len(info[b"entries"]) < info[b"length"]:
+        return []
+    if any(len(group[b"pending"]) < group[b"pel-count"] for group in groups):
+        return []
+    entries = [[entry_id, *fields] for entry_id, fields in info[b"entries"]]
+    return list(into_parts(key, "stream", entries, lambda: _stream_state(info, list(map(_parse_group, groups)))))
 
 
 def _read_by_key(source: CollectionSource, commands: dict[bytes, Command]) -> Iterator[tuple[bytes, Any]]:
@@ -124,7 +148,7 @@ def _read_elements(source: CollectionSource, key: bytes, type_name: str) -> Iter
     while position is not None:
         (reply,) = source.read([_read_command(key, type_name, position, count)])
         if isinstance(reply, Exception):
-            if str(reply).startswith("WRONGTYPE"):
+            if _is_gone(reply):
                 return
             if count == 1:
                 raise UnreadableKey(str(reply))
@@ -181,46 +205,93 @@ def _with_expiry(fields: list[Element], reply: Any) -> list[Element]:
 
 def _read_stream_state(source: CollectionSource, key: bytes) -> StreamMetadata | None:
     """Returns a stream's counters and consumer groups, or None if it is gone. Raises: `UnreadableKey`."""
-    info = by_name(_unless_gone(*source.read([[b"XINFO", b"STREAM", key]])) or [])
-    if info and info[b"groups"]:
-        info = by_name(_unless_gone(*source.read([[b"XINFO", b"STREAM", key, b"FULL", b"COUNT", b"1"]])) or [])
+    info = by_name(_read_list(source, [b"XINFO", b"STREAM", key]))
+    if info.get(b"groups"):  # Redis 5 lacks FULL, which a stream without groups does not need.
+        info = by_name(_read_list(source, [b"XINFO", b"STREAM", key, b"FULL", b"COUNT", b"1"]))
     if not info:
         return None
-    groups = [_read_group(source, key, by_name(group)) for group in info[b"groups"] or []]
+    if b"groups" not in info:
+        return _stream_state(info, _read_unlisted_groups(source, key))
+    groups = []
+    for fields in map(by_name, info[b"groups"] or []):
+        groups.append(group := _parse_group(fields))
+        if len(group.pending) < fields[b"pel-count"]:
+            _read_pending(source, key, group)
+    return _stream_state(info, groups)
+
+
+def _stream_state(info: dict[bytes, Any], groups: list[GroupState]) -> StreamMetadata:
     return StreamMetadata(
         info[b"last-generated-id"], info.get(b"entries-added"), info.get(b"max-deleted-entry-id"), groups
     )
 
 
-def _read_group(source: CollectionSource, key: bytes, info: dict[bytes, Any]) -> GroupState:
-    """Returns the group that XINFO STREAM FULL describes by `info`, with all its pending entries."""
-    consumers = {
-        each[b"name"]: ConsumerState(each[b"name"], each[b"seen-time"], each.get(b"active-time", each[b"seen-time"]))
+def _parse_group(info: dict[bytes, Any]) -> GroupState:
+    """Returns the group that XINFO STREAM FULL describes by `info`, with the pending entries that it shows."""
+    consumers = [
+        ConsumerState(each[b"name"], each[b"seen-time"], each.get(b"active-time", each[b"seen-time"]))
         for each in map(by_name, info[b"consumers"])
-    }
-    pending, now_ms, is_incomplete = [PendingState(*each) for each in info[b"pending"]], 0, info[b"pel-count"] > 1
-    while is_incomplete:
-        # XPENDING tells only idle times. Each page begins with an entry whose time is known, and so reveals the clock.
-        last = pending[-1]
-        page = _unless_gone(*source.read([[b"XPENDING", key, info[b"name"], last.id, b"+", b"%d" % COUNT_MAX]])) or []
-        for entry_id, consumer, idle_ms, deliveries in page:
-            if entry_id == last.id or not now_ms:
-                now_ms = last.delivered_ms + idle_ms
-            if entry_id != last.id:
-                consumers.setdefault(consumer, ConsumerState(consumer, now_ms, now_ms))
-                pending.append(PendingState(entry_id, consumer, now_ms - idle_ms, deliveries))
-        is_incomplete = len(page) == COUNT_MAX
+    ]
+    return _group_state(info, consumers, [PendingState(*each) for each in info[b"pending"]])
+
+
+def _group_state(info: dict[bytes, Any], consumers: list[ConsumerState], pending: list[PendingState]) -> GroupState:
     entries_read = -1 if info.get(b"entries-read") is None else info[b"entries-read"]
-    return GroupState(info[b"name"], info[b"last-delivered-id"], entries_read, list(consumers.values()), pending)
+    return GroupState(info[b"name"], info[b"last-delivered-id"], entries_read, consumers, pending)
+
+
+def _read_unlisted_groups(source: CollectionSource, key: bytes) -> list[GroupState]:
+    """Returns a stream's groups from a server whose XINFO STREAM leaves them out, such as Kvrocks. It tells only idle
+    times, so this machine's clock dates them. Raises: `UnreadableKey`.
+    """
+    groups = []
+    for info in map(by_name, _read_list(source, [b"XINFO", b"GROUPS", key])):
+        consumers, now_ms = [], SystemClock().wall_ms()
+        for each in map(by_name, _read_list(source, [b"XINFO", b"CONSUMERS", key, info[b"name"]])):
+            inactive_ms = each.get(b"inactive", each[b"idle"])
+            active_ms = -1 if inactive_ms < 0 else max(-1, now_ms - inactive_ms)
+            consumers.append(ConsumerState(each[b"name"], max(0, now_ms - each[b"idle"]), active_ms))
+        groups.append(_group_state(info, consumers, []))
+        _read_pending(source, key, groups[-1])
+    return groups
+
+
+def _read_pending(source: CollectionSource, key: bytes, group: GroupState) -> None:
+    """Adds to `group` the pending entries after those that it has. Raises: `UnreadableKey`."""
+    names, now_ms, is_incomplete = {each.name for each in group.consumers}, 0, True
+    while is_incomplete:
+        # XPENDING tells only idle times. A page that begins with an entry whose time is known reveals the clock.
+        last = group.pending[-1] if group.pending else None
+        page = _read_list(source, [b"XPENDING", key, group.name, last.id if last else b"-", b"+", b"%d" % COUNT_MAX])
+        for entry_id, consumer, idle_ms, deliveries in page:
+            if last is not None and entry_id == last.id:
+                now_ms = last.delivered_ms + idle_ms
+                continue
+            now_ms = now_ms or (last.delivered_ms + idle_ms if last else SystemClock().wall_ms())
+            if consumer not in names:
+                names.add(consumer)
+                group.consumers.append(ConsumerState(consumer, now_ms, now_ms))
+            group.pending.append(PendingState(entry_id, consumer, now_ms - idle_ms, deliveries))
+        is_incomplete = len(page) == COUNT_MAX
+
+
+def _read_list(source: CollectionSource, command: Command) -> list[Any]:
+    """Returns the reply to `command`, which is empty if the key has gone. Raises: `UnreadableKey`."""
+    return _unless_gone(*source.read([command])) or []
 
 
 def _unless_gone(reply: Any) -> Any:
     """Returns `reply`, or None if it says that the key has gone. Raises: `UnreadableKey` for any other error."""
     if not isinstance(reply, Exception):
         return reply
-    if not str(reply).removeprefix("ERR ").startswith(("no such key", "WRONGTYPE", "NOGROUP")):
+    if not _is_gone(reply):
         raise UnreadableKey(str(reply))
     return None
+
+
+def _is_gone(error: Exception) -> bool:
+    """Returns whether an error reply says that the key or the group is missing, or that the key has another type."""
+    return bool(re.match("(ERR )?(Invalid argument: )?(no such key|WRONGTYPE|NOGROUP)", str(error)))
 
 
 def by_name(reply: list[Any]) -> dict[bytes, Any]:
@@ -230,4 +301,4 @@ def by_name(reply: list[Any]) -> dict[bytes, Any]:
 
 def is_unknown_command(reply: Any) -> bool:
     """Returns whether `reply` says that the server lacks the command."""
-    return isinstance(reply, Exception) and bool(re.search("unknown command|unsupported", str(reply), re.IGNORECASE))
+    return isinstance(reply, Exception) and bool(re.search("(?i)unknown (sub)?command|unsupported", str(reply)))

@@ -2,10 +2,12 @@
 interrupted and repeated.
 
     one part    DEL key, add the elements, set the TTL      one transaction, together with other small collections
+                or RESTORE a stream
     more        add each part to a temporary key; then set the TTL, and RENAME it
 
 The temporary key is in the slot of the real one and begins like it, so the same rights cover both. It expires if the
-transfer dies. A stream always uses one, because each of its entries is a command that can fail.
+transfer dies. A small stream uses one only if RESTORE is refused, because each of its entries is then a command that can
+fail.
 
 The parts wait in a temporary file until the last one has come.
 
@@ -16,20 +18,28 @@ be repeated, so the collection is then built again from the file.
 import marshal
 import secrets
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
 from tempfile import SpooledTemporaryFile
-from typing import Any
+from typing import Any, NamedTuple
 
 from raftcache.clock import NS_PER_MS, SystemClock
-from raftcache.errors import InvalidRequest, OutcomeUnknown, PermissionDenied, PreconditionFailed, RaftCacheError
+from raftcache.errors import (
+    InvalidRequest,
+    OutcomeUnknown,
+    PermissionDenied,
+    PreconditionFailed,
+    RaftCacheError,
+    ReadOnly,
+)
 from raftcache.migration.keys.background import BackgroundCall
 from raftcache.migration.keys.collection_commands import (
     SPOOL_MEMORY_BYTES,
     add_commands,
+    small_stream_payload,
     spooled_elements,
     stream_commands,
 )
@@ -38,6 +48,7 @@ from raftcache.rdb.parts import (
     PART_BYTES_MAX,
     PART_ELEMENTS_MAX,
     CollectionPart,
+    Element,
     batch_elements,
     bytes_of,
     fits_one_part,
@@ -58,7 +69,7 @@ ATTEMPTS_MAX = 3
 
 def is_refusal(error: RaftCacheError) -> bool:
     """Returns whether `error` refuses only the keys of its request. Any other error ends the transfer."""
-    return isinstance(error, InvalidRequest | PermissionDenied | PreconditionFailed)
+    return isinstance(error, InvalidRequest | PermissionDenied | PreconditionFailed) and not isinstance(error, ReadOnly)
 
 
 @dataclass(slots=True, frozen=True)
@@ -84,6 +95,21 @@ class KeyTtl:
             return [b"PEXPIRE", key, b"%d" % left_ms]
         return [b"PERSIST", key] if self.at_ms is None else [b"PEXPIREAT", key, b"%d" % self.at_ms]
 
+    def restore_command(self, key: bytes, payload: bytes) -> Command:
+        """Returns the Redis command that replaces `key` by `payload`, with this TTL."""
+        if (left_ms := self.left_now_ms()) is not None:
+            return [b"RESTORE", key, b"%d" % max(1, left_ms), payload, b"REPLACE"]
+        absolute = [] if self.at_ms is None else [b"ABSTTL"]
+        return [b"RESTORE", key, b"%d" % (self.at_ms or 0), payload, b"REPLACE", *absolute]
+
+
+class _SmallKey(NamedTuple):
+    """A key that is written together with others."""
+
+    commands: list[Command]
+    otherwise: Callable[[], None] | None
+    """Writes the key in another way, if its commands are refused."""
+
 
 class CollectionWriter:
     """Writes collections part by part, and overwrites existing keys. Call `flush` at the end.
@@ -97,11 +123,11 @@ class CollectionWriter:
         """The number of keys that have been written completely."""
         self._run = run
         self._on_refused = on_refused
-        self._batch: dict[bytes, list[Command]] = {}
-        """The commands that write each small collection that is not sent yet, by key."""
+        self._batch: dict[bytes, _SmallKey] = {}
+        """The small collections that are not sent yet, by key."""
         self._batch_bytes = self._batch_commands = self._batch_words = 0
         self._background = BackgroundCall()
-        self._refusals: list[tuple[bytes, RaftCacheError]] = []
+        self._refusals: list[tuple[bytes, _SmallKey, RaftCacheError]] = []
         """The keys of the batch in the background that were refused. The caller's thread reports them."""
         self._expects_parts = False
         """Whether a large collection has begun, and is neither written nor abandoned yet."""
@@ -122,6 +148,10 @@ class CollectionWriter:
             commands = add_commands(part.key, part.type, part.elements)
             self.add_to_batch(part.key, [[b"DEL", part.key], *commands, ttl.command(part.key)])
             return
+        if payload := small_stream_payload(part):
+            build = partial(self._build_or_refuse, part, partial(iter, part.elements), ttl)
+            self.add_to_batch(part.key, [ttl.restore_command(part.key, payload)], otherwise=build)
+            return
         if not part.number:
             self.flush()
             self._end_collection()
@@ -129,21 +159,17 @@ class CollectionWriter:
         if not self._expects_parts:
             return
         marshal.dump(part.elements, self._spool)
-        try:
-            if not part.more:
-                _repeat_if_unknown(partial(self._build, part, ttl))
-        except RaftCacheError as error:
-            if not is_refusal(error):
-                raise
-            self.abandon()
-            self._on_refused(part.key, error)
+        if not part.more:
+            self._build_or_refuse(part, partial(spooled_elements, self._spool), ttl)
 
     def write_string(self, key: bytes, value: bytes, ttl: KeyTtl) -> None:
         """Buffers a plain value. Unlike `ValueWriter`, it accepts every TTL that Redis does."""
         self.add_to_batch(key, [[b"SET", key, value], ttl.command(key)])
 
-    def add_to_batch(self, key: bytes, commands: list[Command]) -> None:
-        """Buffers the `commands` that replace `key`, after sending the buffer if that is full."""
+    def add_to_batch(self, key: bytes, commands: list[Command], otherwise: Callable[[], None] | None = None) -> None:
+        """Buffers the `commands` that replace `key`, after sending the buffer if that is full. If they are refused,
+        `otherwise` is called to write the key.
+        """
         size, words = bytes_of(commands), sum(map(len, commands))
         if (
             self._batch_bytes + size > PART_BYTES_MAX
@@ -151,7 +177,7 @@ class CollectionWriter:
             or self._batch_words + words > BATCH_WORDS_MAX
         ):
             self.start_batch()
-        self._batch[key] = commands
+        self._batch[key] = _SmallKey(commands, otherwise)
         self._batch_bytes += size
         self._batch_commands += len(commands)
         self._batch_words += words
@@ -179,25 +205,39 @@ class CollectionWriter:
     def _finish_batch(self) -> None:
         self._background.wait()
         while self._refusals:
-            self._on_refused(*self._refusals.pop(0))
+            key, small, error = self._refusals.pop(0)
+            if small.otherwise is None:
+                self._on_refused(key, error)
+            else:
+                small.otherwise()
 
-    def _write_batch(self, batch: dict[bytes, list[Command]]) -> None:
+    def _write_batch(self, batch: dict[bytes, _SmallKey]) -> None:
         """Writes small collections. If that is refused, it writes them one by one to find the key at fault."""
-        if len(batch) > 1 and self._try([command for commands in batch.values() for command in commands]) is None:
+        if len(batch) > 1 and self._try([command for each in batch.values() for command in each.commands]) is None:
             self.written += len(batch)
             return
-        for key, commands in batch.items():
-            if (error := self._try(commands)) is None:
+        for key, small in batch.items():
+            if (error := self._try(small.commands)) is None:
                 self.written += 1
             else:
-                self._refusals.append((key, error))
+                self._refusals.append((key, small, error))
 
-    def _build(self, part: CollectionPart, ttl: KeyTtl) -> None:
-        """Writes the collection whose last part is `part`. Each attempt has a temporary key of its own."""
+    def _build_or_refuse(self, part: CollectionPart, read: Callable[[], Iterator[Element]], ttl: KeyTtl) -> None:
+        """Writes the collection whose last part is `part` through a temporary key. `read` yields all its elements."""
+        try:
+            _repeat_if_unknown(lambda: self._build(part, read(), ttl))
+        except RaftCacheError as error:
+            if not is_refusal(error):
+                raise
+            self.abandon()
+            self._on_refused(part.key, error)
+
+    def _build(self, part: CollectionPart, elements: Iterator[Element], ttl: KeyTtl) -> None:
+        """Makes one attempt of `_build_or_refuse`, with a temporary key of its own."""
         if self._is_created:
             self._run([[b"DEL", self._temporary]])
         key = self._temporary = temporary_key(part.key)
-        self._is_created, elements = False, spooled_elements(self._spool)
+        self._is_created = False
         # A further field keeps a hash from vanishing when all its fields so far have expired.
         keep = [[b"HSET", key, key, b""]] if part.type == "hash" else []
         if part.type == "stream":
