@@ -120,7 +120,7 @@ def test_lacking_commands_and_databases_are_named(node: DestinationCluster) -> N
         for command in ("SET k v", "MOVE k 17", "CLIENT PAUSE 0", "SAVE", "ACL LOG", "MEMORY DOCTOR", "SLOWLOG LEN"):
             source.call(*command.split())
         result = check(node, source.url)
-        assert "raftcache lacks these, which Redis has run (calls): MOVE (1)" == about(result, "commands")
+        assert "Redis has run these, which are not supported (calls): MOVE (1)" == about(result, "commands")
         assert "also uses 17" in about(result, "databases")
         assert "" == about(check(node, f"{source.url}/17", "--namespace", "redis-1"), "databases")
 
@@ -249,7 +249,7 @@ def test_the_check_needs_no_package_of_the_server() -> None:
 def test_a_module_is_stressed_once_it_is_used(node: DestinationCluster) -> None:
     """Redis 8 always has the module of vector sets."""
     with running_source(name="redis-8") as source:
-        assert "raftcache lacks vectorset, of which the check saw no use" == about(check(node, source.url), "modules")
+        assert "not supported, but no use was seen: vectorset" == about(check(node, source.url), "modules")
         source.call("VADD", "k", "VALUES", 1, 1, "a")
         assert "vectorset is in use (VADD)" in about(check(node, source.url), "modules")
 

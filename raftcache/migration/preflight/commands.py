@@ -26,7 +26,7 @@ def compare_commands(redis: RedisSide, cluster: ClusterSide) -> Iterator[SetupFi
     lacking = sorted(calls.keys() - cluster.commands, key=lambda name: (-calls[name], name))
     administrative = _administrative(redis, lacking)
     if used := [f"{_shown(name)} ({calls[name]:,})" for name in lacking if name not in administrative]:
-        yield SetupFinding(f"raftcache lacks these, which Redis has run (calls): {join_names(used, NAMES_SHOWN_MAX)}")
+        yield SetupFinding(f"Redis has run these, which are not supported (calls): {join_names(used, NAMES_SHOWN_MAX)}")
 
 
 def compare_modules(redis: RedisSide, cluster: ClusterSide) -> Iterator[SetupFinding]:
@@ -42,7 +42,7 @@ def compare_modules(redis: RedisSide, cluster: ClusterSide) -> Iterator[SetupFin
         else:
             others.append(printable(module))
     if others:
-        yield SetupFinding(f"raftcache lacks {join_names(others, NAMES_SHOWN_MAX)}, of which the check saw no use")
+        yield SetupFinding(f"not supported, but no use was seen: {join_names(others, NAMES_SHOWN_MAX)}")
 
 
 def _section(redis: RedisSide, name: bytes) -> bytes:

@@ -26,9 +26,7 @@ def compare_sentinel(redis: RedisSide, cluster: ClusterSide) -> Iterator[SetupFi
     announced = _master_name(redis)
     name = printable(announced[:200])
     if name.encode() != announced or " " in name:
-        yield SetupFinding(
-            f"raftcache cannot use the master name {name}; give the clients one of redis.sentinel_masters"
-        )
+        yield SetupFinding(f"the master name {name} is not valid here; give the clients one of redis.sentinel_masters")
         return
     serving = [each for each in cluster.node_settings if each.get("listen.redis_sentinel")]
     needed = {} if serving else {"listen.redis_sentinel": "0.0.0.0:26379"}

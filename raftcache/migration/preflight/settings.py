@@ -65,7 +65,7 @@ def compare_memory(redis: RedisSide, cluster: ClusterSide, *, follow: bool) -> I
         yield SetupFinding(text, commands=commands)
     elif commands:
         caveats = ["the limit applies to each database here, so divide it if they must share it"] * (len(names) > 1)
-        caveats += [f"raftcache lacks {policy}, and {eviction} is the nearest policy"] * (policy not in REDIS_POLICIES)
+        caveats += [f"{policy} is not supported, and {eviction} is the nearest policy"] * (policy not in REDIS_POLICIES)
         when = "only after the switch" if follow else "after the import, so that all keys fit"
         yield SetupFinding(f"Redis has {format_size(bytes_max)} with {policy}; set this {when}", caveats, commands)
 
