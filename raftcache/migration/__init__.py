@@ -18,6 +18,7 @@ others are copied.
 - `exporter`: reads the keys of namespaces as lines, for every plain export.
 - `markers`: what a running follower keeps in the cluster.
 - `lines`: the format of the lines.
+- `member_ttls`: finds the TTLs of members, which raftcache cannot hold.
 - `libraries`: copies the function libraries.
 - `databases`: finds and creates the namespaces of Redis databases.
 - `remote`: the connection to a Redis.

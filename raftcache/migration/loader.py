@@ -155,6 +155,10 @@ class DatabaseImport:
         """Returns whether `database` is to be imported, and has a namespace."""
         return self._mapping.includes(database) and self._mapping.has_namespace(database)
 
+    def commands(self, database: int) -> NamespaceCommands:
+        """Returns the way to run Redis commands in the namespace of `database`."""
+        return NamespaceCommands(self._admin, self._mapping.namespace(database))
+
     def written(self) -> int:
         """Returns the number of keys that the cluster has acknowledged."""
         return sum(loader.written for loader in self._loaders)
@@ -167,7 +171,7 @@ class DatabaseImport:
         evictions = prepare_namespace(self._admin, target, yes=self._yes)
         self._evictions_before.setdefault(target.namespace, evictions)
         with open_client(target) as client:
-            self._loaders.append(NamespaceLoader(client, NamespaceCommands(self._admin, target.namespace), self.report))
+            self._loaders.append(NamespaceLoader(client, self.commands(database), self.report))
             try:
                 yield self._loaders[-1]
             except (KeyboardInterrupt, RdbError) as error:

@@ -5,14 +5,17 @@ from dataclasses import replace
 import click
 
 from raftcache.clock import SystemClock
+from raftcache.errors import RaftCacheError
 from raftcache.migration.exporter import export_namespace, list_databases, list_libraries
 from raftcache.migration.keys.collection_writer import CollectionWriter, KeyTtl
+from raftcache.migration.keys.namespace_commands import NamespaceCommands
 from raftcache.migration.libraries import copy_libraries
-from raftcache.migration.remote import open_remote
+from raftcache.migration.remote import open_remote, reject_same_database
 from raftcache.migration.report import MigrationReport
 from raftcache.toolkit.admin_client import AdminClient
 from raftcache.toolkit.exits import CliError, ExitCode
 from raftcache.toolkit.failures import translate_errors
+from raftcache.toolkit.losses import may_hold_keys
 from raftcache.toolkit.options import Target
 from raftcache.toolkit.output import note, plural
 
@@ -32,26 +35,35 @@ def export_to_redis(url: str, prefix: bytes | None, target: Target) -> None:
             chosen = list_databases(admin, report)
         else:
             chosen = {remote.database or 0: admin.namespaces(target.namespace or f"redis-{remote.database}")[0]}
+        if sum(map(may_hold_keys, chosen.values())) > 1 and remote.ignores_select():
+            hint = "export each database to a server of its own, with /0 in the URL and --namespace"
+            raise CliError("this server has only one database", code=ExitCode.PRECONDITION, hint=hint)
         total = sum(each.keys for each in chosen.values())
         report.position = lambda: f", of about {plural(total, 'key')}" if total and prefix is None else ""
         writer = CollectionWriter(report.with_progress(remote.write), report.refuse)
         sizes = remote.database_sizes(info) or {}
         for number, each in chosen.items():
+            remote.select(number)
+            reject_same_database(info, remote.write, NamespaceCommands(admin, each.name).read)
             if size := sizes.get(number):
                 note(
                     f"Redis already has {plural(size, 'key')} in database {number}; "
                     "keys that the export does not overwrite are kept"
                 )
-            remote.select(number)
             try:
                 _copy_namespace(admin, replace(target, namespace=each.name), prefix, writer, report)
             except KeyboardInterrupt:
                 remote.reconnect()
                 writer.abandon()
                 raise
+            except (CliError, RaftCacheError):
+                note(f"stopped after {plural(writer.written, 'key')}; it is safe to repeat the export")
+                raise
         if takes_all:
             copy_libraries(list_libraries(admin), remote.write, report)
         click.echo(f"exported {report.summary(writer.written)}; skipped {plural(report.expired, 'expired key')}")
+        if not info:
+            note("Redis may have evicted keys unnoticed: this user may not call INFO")
         if info.get("evicted_keys") != remote.info().get("evicted_keys"):
             raise CliError(
                 "Redis is full, and has evicted keys during the export", hint="raise its maxmemory, and export again"

@@ -10,23 +10,35 @@ Rules of this file:
 
 import os
 import re
+import secrets
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from socket import socket
 from typing import Any, NamedTuple
 from urllib.parse import SplitResult, parse_qsl, unquote_to_bytes, urlsplit
 
 import click
 from redis import Connection, SSLConnection
-from redis.exceptions import AuthenticationError, InvalidResponse, NoPermissionError, RedisError, ResponseError
+from redis.exceptions import (
+    AuthenticationError,
+    InvalidResponse,
+    NoPermissionError,
+    OutOfMemoryError,
+    ReadOnlyError,
+    RedisError,
+    ResponseError,
+)
 
-from raftcache.errors import InvalidRequest
+from raftcache.errors import InvalidRequest, PermissionDenied
 from raftcache.migration.keys.collection_reader import is_unknown_command
+from raftcache.migration.keys.namespace_commands import RunCommands
 from raftcache.toolkit.exits import CliError, ExitCode
 from raftcache.toolkit.target import has_terminal
 
 DATABASES_PROBED_MAX = 1024
-"""The most databases that are counted one by one if INFO is denied. Each costs two round trips; Redis has 16 by default."""
+"""The most databases that are searched for keys. Redis has 16 by default; beyond this number, INFO is trusted."""
+DATABASES_PROBED_TOGETHER = 17
+_NO_SUCH_DATABASE = (1 << 31) - 1
 NO_TTL = -1
 """The reply of PTTL for a key that never expires. For a key that is gone it is -2."""
 _URL_FORM = "write the URL as redis[s]://[USER@]HOST[:PORT][/DATABASE]"
@@ -35,6 +47,13 @@ _TLS_PARAMETERS = ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile")
 _PASSWORD_HINT = (
     "put Redis' password into REDISCLI_AUTH, or write redis://default@HOST to be prompted for it on a terminal"
 )
+_REMEDIES = {
+    "OOM": "free some memory in Redis, or raise its maxmemory",
+    "READONLY": "use the address of a master that accepts writes",
+    "MISCONF": "Redis cannot write to its disk; its log says why",
+    "LOADING": "try again when Redis has loaded its data",
+}
+"""What to do about an error reply, by its code."""
 
 
 class KeyspaceCounts(NamedTuple):
@@ -61,6 +80,22 @@ def reject_raftcache(info: dict[str, str]) -> None:
     if "raftcache_version" in info:
         hint = "the URL must point to Redis, and --endpoints to raftcache"
         raise CliError("this is the Redis port of raftcache", code=ExitCode.USAGE, hint=hint)
+
+
+def reject_same_database(info: dict[str, str], write: RunCommands, read: RunCommands) -> None:
+    """Raises `CliError` if a copy would overwrite the keys that it reads, because the server with this `info` is a Redis
+    port of the same cluster. It finds out by briefly writing a key to the destination, and looking for it in the source.
+    """
+    if "raftcache_version" not in info:
+        return
+    key, is_same = b"raftcache-probe:" + secrets.token_hex(16).encode(), False
+    with suppress(InvalidRequest, PermissionDenied):
+        write([[b"SET", key, b"", b"PX", b"60000"]])
+        is_same = read([[b"EXISTS", key]]) == [1]
+        write([[b"DEL", key]])
+    if is_same:
+        hint = "the URL must point to the other server, and --endpoints to raftcache"
+        raise CliError("this would copy a database of the cluster onto itself", code=ExitCode.USAGE, hint=hint)
 
 
 def without_arguments(reply: str) -> str:
@@ -123,12 +158,22 @@ class RemoteRedis:
         return isinstance(hello, list) and b"cluster" in hello
 
     def database_sizes(self, info: dict[str, str]) -> dict[int, int] | None:
-        """Returns the number of keys of each database that has some, or None if the user lacks the permission. `info`
-        has the fields of INFO. If it is empty, the databases are queried one by one.
+        """Returns each database that has keys with an estimate of their number, or None if the user lacks the permission
+        to find all. `info` has the fields of INFO, if the user may call it.
+
+        A count of 0 proves nothing, because servers such as Kvrocks count only on request. So such a database is scanned.
         """
-        if not info:
-            return self._probe_databases()
-        return {number: counts.total for number, counts in key_counts(info).items()}
+        sizes, is_complete = {number: counts.total for number, counts in key_counts(info).items()}, True
+        for number, size in self._probe_databases():
+            is_complete = is_complete and size is not None
+            sizes[number] = sizes.get(number) or size or 0
+        self.try_call(b"SELECT", b"%d" % self._selected)
+        return {number: size for number, size in sizes.items() if size} if info or is_complete else None
+
+    def ignores_select(self) -> bool:
+        """Returns whether SELECT accepts any number and changes nothing, as in Kvrocks."""
+        reply, _ = self.read([[b"SELECT", b"%d" % _NO_SUCH_DATABASE], [b"SELECT", b"%d" % self._selected]])
+        return not isinstance(reply, ResponseError)
 
     def other_clients(self) -> list[str]:
         """Returns the addresses of all other clients except replicas and sentinels, or [] if Redis does not tell."""
@@ -149,15 +194,29 @@ class RemoteRedis:
         self.close()
         self._connection.db = self._selected
 
-    def _probe_databases(self) -> dict[int, int] | None:
-        """Returns the number of keys in each database by SELECT and DBSIZE, or None if either command is denied."""
-        sizes: dict[int, Any] = {}
-        for number in range(DATABASES_PROBED_MAX):
-            if isinstance(self.try_call(b"SELECT", b"%d" % number), ResponseError):
-                break
-            self._selected, sizes[number] = number, self.try_call(b"DBSIZE")
-        is_known = sizes and all(isinstance(size, int) for size in sizes.values())
-        return {number: size for number, size in sizes.items() if size} if is_known else None
+    def _probe_databases(self) -> Iterator[tuple[int, int | None]]:
+        """Yields each database with a lower bound of its number of keys, which is 0 only if it is empty, or with None
+        if it cannot be searched. It leaves any database selected.
+        """
+        count = 1 if self.ignores_select() else DATABASES_PROBED_MAX
+        for first in range(0, count, DATABASES_PROBED_TOGETHER):
+            numbers = range(first, min(count, first + DATABASES_PROBED_TOGETHER))
+            replies = self.read(
+                [words for each in numbers for words in ([b"SELECT", b"%d" % each], [b"DBSIZE"], [b"SCAN", b"0"])]
+            )
+            for number, selected, size, page in zip(numbers, replies[::3], replies[1::3], replies[2::3], strict=True):
+                # Without the permission to select, the connection is still in database 0.
+                if number and isinstance(selected, ResponseError):
+                    if isinstance(selected, NoPermissionError) or is_unknown_command(selected):
+                        yield number, None
+                    return
+                yield number, size if isinstance(size, int) and size else self._count_first_keys(number, page)
+
+    def _count_first_keys(self, database: int, page: Any) -> int | None:
+        """Returns how many keys the first page of a scan has that is not empty. `page` is the reply to `SCAN 0`."""
+        while isinstance(page, list) and page[0] != b"0" and not page[1]:
+            _, page = self.read([[b"SELECT", b"%d" % database], [b"SCAN", page[0], b"COUNT", b"1000"]])
+        return len(page[1]) if isinstance(page, list) else None
 
     def read_strings(self, keys: list[bytes]) -> Iterator[tuple[bytes, bytes | CliError | None, int]]:
         """Yields `(key, value, TTL in milliseconds or NO_TTL)` for each key.
@@ -201,6 +260,8 @@ class RemoteRedis:
                 raise InvalidRequest(_to_cli_error(reply).message)
             if isinstance(reply, ResponseError):
                 raise _to_cli_error(reply)
+        if failure := next((each for each in replies if isinstance(each, OutOfMemoryError | ReadOnlyError)), None):
+            raise _to_cli_error(failure)
         return list(replies)
 
     def watch(self, key: bytes) -> Callable[[], bool]:
@@ -309,13 +370,14 @@ def _to_cli_error(error: RedisError) -> CliError:
     """Returns an error of redis-py as a `CliError` with the fitting exit code."""
     if isinstance(error, InvalidResponse):
         return CliError("the source does not speak Redis' protocol")
+    remedy = _REMEDIES.get(error.status_code or str(error).partition(" ")[0], "")
     if not isinstance(error, ResponseError | AuthenticationError):
-        return CliError(f"Redis cannot be reached: {error}", code=ExitCode.UNAVAILABLE)
+        return CliError(f"Redis cannot be reached: {error}", code=ExitCode.UNAVAILABLE, hint=remedy)
     text = without_arguments(str(error))
     if error.status_code and not text.startswith(error.status_code):
         text = f"{error.status_code} {text}"
     denied = isinstance(error, AuthenticationError | NoPermissionError)
-    hint = _PASSWORD_HINT if isinstance(error, AuthenticationError) else ""
+    hint = _PASSWORD_HINT if isinstance(error, AuthenticationError) else remedy
     if "without any password" in text:
         hint = "this Redis has no password: unset REDISCLI_AUTH"
     return CliError(f"Redis says: {text}", code=ExitCode.PERMISSION if denied else ExitCode.FAILURE, hint=hint)

@@ -252,10 +252,15 @@ def test_a_user_who_can_only_read_imports_and_is_told_what_stays(both: Both, rul
     assert (b"hello", 9000) == (both.new.get("greeting"), round(both.new.ttl("greeting"), -3))
     if "@" in rules:
         assert [b"1"] == both.new.lrange("list", 0, -1)
-        assert "left out: database 13 with 3 keys;" in said
     else:
         assert "left out the key list: its type is unknown" in said
-        assert "other databases may have keys" in said
+    assert "left out: database 13 with 3 keys;" in said
+
+
+def test_a_user_who_cannot_search_other_databases_is_told_so(both: Both) -> None:
+    """Neither INFO nor SELECT is allowed."""
+    url = url_of_user(both, "~*", "+@read", "+function").removesuffix("/2")
+    assert "other databases may have keys" in both.run("import", url, code=ExitCode.FAILURE)
 
 
 def test_keys_that_the_user_may_not_read_are_named(both: Both) -> None:
@@ -283,6 +288,9 @@ def test_a_user_with_a_prefix_imports_its_keys(both: Both, monkeypatch: pytest.M
         with monkeypatch.context() as patch:
             patch.setenv("RAFTCACHE_TOKEN", app)
             said = both.run("import", both.url, code=ExitCode.FAILURE)
+            assert "may not read" in both.run("export", "--namespace", "redis-2", code=ExitCode.FAILURE)
+            assert "exported 17 keys" in both.run("export", "--namespace", "redis-2", "--prefix", "app:")
+            assert "may not read" in both.run("export", both.url.removesuffix("/2"), code=ExitCode.FAILURE)
             missing = both.run("import", both.url.removesuffix("2") + "9", code=ExitCode.PERMISSION)
     finally:
         both.run("auth", "disable")

@@ -148,7 +148,7 @@ def _read_elements(source: CollectionSource, key: bytes, type_name: str) -> Iter
     while position is not None:
         (reply,) = source.read([_read_command(key, type_name, position, count)])
         if isinstance(reply, Exception):
-            if _is_gone(reply):
+            if is_gone(reply):
                 return
             if count == 1:
                 raise UnreadableKey(str(reply))
@@ -284,12 +284,12 @@ def _unless_gone(reply: Any) -> Any:
     """Returns `reply`, or None if it says that the key has gone. Raises: `UnreadableKey` for any other error."""
     if not isinstance(reply, Exception):
         return reply
-    if not _is_gone(reply):
+    if not is_gone(reply):
         raise UnreadableKey(str(reply))
     return None
 
 
-def _is_gone(error: Exception) -> bool:
+def is_gone(error: Exception) -> bool:
     """Returns whether an error reply says that the key or the group is missing, or that the key has another type."""
     return bool(re.match("(ERR )?(Invalid argument: )?(no such key|WRONGTYPE|NOGROUP)", str(error)))
 
