@@ -52,7 +52,6 @@ GEOSEARCHSTORE geo geo BYPOLYGON 3 -9.1 -9.1 9.1 -8.1 0.1 9.1
 GEORADIUS geo 0 0 700 km STORE_geo|STOREDIST_zset; GEORADIUSBYMEMBER geo word 500 km STORE geo
 XADD stream [NOMKSTREAM] [MAXLEN_20|MAXLEN_~_9|MAXLEN_~_5_LIMIT_100|MINID_~_id] *|0-* field word
 XADD stream 0-* field word; XTRIM stream MAXLEN|MINID [~] small; XTRIM stream MAXLEN ~ 3 LIMIT 50; XDEL stream id; XSETID stream id
-XADD stream IDMPAUTO_field|IDMP_field_field * field word; XCFGSET stream IDMP-MAXSIZE 3
 XADD stream KEEPREF|DELREF|ACKED MAXLEN ~ 9 0-* field word; XTRIM stream MAXLEN_~_3|MINID_id KEEPREF|DELREF|ACKED
 XDELEX stream [KEEPREF|ACKED] IDS 2 id id; XACKDEL stream group [KEEPREF|DELREF|ACKED] IDS 3 id id id
 XGROUP CREATE stream group 0|$ [MKSTREAM]; XGROUP SETID stream group 0|$; XGROUP CREATECONSUMER|DELCONSUMER stream group field

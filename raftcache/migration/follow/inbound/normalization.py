@@ -2,10 +2,11 @@
 
 Most commands stay as they are, because Redis has already made them deterministic: SPOP arrives as SREM, a script as its
 writes, and every TTL as a Unix time in milliseconds. Commands with many elements are divided, so that batches stay short.
-All that sets a deadline, or deletes a key with its deadline, takes one of these forms:
+All that sets a deadline, or deletes a key or a field with its deadline, takes one of these forms:
 
     SET key value [PXAT time | KEEPTTL]
     DEL key
+    HDEL key field...
     PEXPIREAT key time
     HPEXPIREAT key time [condition...] FIELDS count field...
     HSETEX key [PXAT time | KEEPTTL] FIELDS count field value...
@@ -249,6 +250,10 @@ def _hsetex(words: ArgumentReader) -> Iterable[Command]:
     return _pieces([b"HSETEX", key, *_take_ttl(words.arguments, options)], fields, b"FIELDS")
 
 
+def _hgetdel(words: ArgumentReader) -> Iterable[Command]:
+    return _pieces([b"HDEL", words.take()], _take_list(words, b"FIELDS", 1)[1])
+
+
 def _saddex(words: ArgumentReader) -> Iterable[Command]:
     """Without a time, SADDEX is SADD, because no member has a TTL to keep or to lose."""
     key = words.take()
@@ -363,6 +368,7 @@ _REWRITES_BY_NAMES: dict[bytes, _Rewrite] = {
     b"RESTORE RESTORE-ASKING": _restore,
     b"HPEXPIREAT": _hpexpireat,
     b"HSETEX": _hsetex,
+    b"HGETDEL": _hgetdel,
     b"SADDEX": _saddex,
     b"XADD XTRIM": _trimming,
     b"XCFGSET XIDMPRECORD": lambda _: [],  # They concern only the option IDMP.

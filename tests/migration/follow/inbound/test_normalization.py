@@ -34,6 +34,7 @@ def rewritten(command: str, *last: bytes) -> str:
         ("SADDEX k MNX KEEPTTL MEMBERS 2 a PXAT", "SADD k a PXAT"),
         ("BITCONVERT k", "APPEND k "),
         ("BITROAROP DIFF k a b", "BITOP DIFF k a b"),
+        ("HGETDEL k FIELDS 2 a b", "HDEL k a b"),
         ("PFADD k", "PFADD k"),
         ("COPY 1 2 DB 3 REPLACE", "COPY 1 2 3"),
         ("MOVE k 3 REPLACE", "MOVE k 3"),

@@ -88,7 +88,9 @@ def test_a_malformed_command_is_queued_or_named_but_never_a_traceback() -> None:
     draw, destination, errors = Random(0), FakeDestination(None), 0
     words = b"k 0 1 1 2 -1 x FIELDS FIELDS IDS MEMBERS PXAT GT IFEQ MAXLEN = IDMP DB LOAD RESTORE".split()
     destination.swap_databases = destination.change_libraries = lambda *_: None
-    destination.read = lambda database, *commands: [[5] * (len(each) - 4) or -1 for each in commands]
+    destination.read = lambda database, *commands: [
+        {b"DUMP": None, b"PEXPIRETIME": -1}.get(each[0], [5] * (len(each) - 4)) for each in commands
+    ]
     with closing(destination.index) as index:
         replayer = Replayer(destination, index, destination.end_transaction)
         for name, count in product(_REWRITES, [0, *[1, 2, 3, 4, 5, 6] * 40]):
