@@ -13,6 +13,8 @@ and the command line do not have to load the client. Type checkers read the name
 The subpackages are internal. They are listed here from the top layer down, and each imports only those below it.
 
 - `cli`: the `raftcache` command.
+- `migration`: imports and exports, with files and with Redis.
+- `toolkit`: what the commands share, such as options, connections and output.
 - `server`: the server process, which assembles and runs a node.
 - `gateway`: the gRPC and Redis protocol servers that clients connect to.
 - `client`: the Python client.

@@ -48,7 +48,7 @@ COMMANDS: dict[str, dict[str, tuple[str, str]]] = {
         "txn": ("data.transaction:txn", "Run a transaction: compare, then write, atomically."),
         "lease": ("data.lease:lease", "Grant, renew and revoke leases."),
         "lock": ("data.lock:lock", "Run a program under a lock, or show who holds the lock."),
-        "export": ("transfer:export", "Write keys as JSON lines or to Redis."),
+        "export": ("transfer:export", "Write keys as JSON lines, to an RDB file or to Redis."),
         "import": ("transfer:import_keys", "Read keys from JSON lines, an RDB file or Redis."),
     },
     "Cluster": {

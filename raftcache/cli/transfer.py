@@ -11,35 +11,80 @@ _SCHEMES = ("redis://", "rediss://")
 
 
 @click.command()
-@click.argument("url", required=False)
+@click.argument("destination", metavar="[URL|FILE.rdb]", required=False)
 @click.option("--prefix", type=text_bytes, metavar="TEXT", help="Export only keys with this prefix.")
+@click.option("--follow", is_flag=True, help="Copy to a Redis server, and then apply all writes until Ctrl-C.")
+@click.option("--verify", is_flag=True, help="Compare a Redis server with the cluster, without exporting.")
+@click.option("--for-valkey", is_flag=True, help="Write the TTLs of hash fields to an RDB file in Valkey's format.")
+@yes_option
 @keys_options
-def export(url: str | None, prefix: bytes | None, target: Target) -> None:
-    """Write keys as JSON lines or to Redis.
+@output_option
+def export(
+    destination: str | None,
+    prefix: bytes | None,
+    follow: bool,
+    verify: bool,
+    for_valkey: bool,
+    yes: bool,
+    target: Target,
+    output: str,
+) -> None:
+    """Write keys as JSON lines, to an RDB file or to Redis.
 
-    The command exports one namespace, in key order. An export is a scan rather than a consistent snapshot; for a
-    snapshot, use `raftcache backup save`. Keys with a lease are skipped, and a sliding TTL becomes a fixed TTL.
-    --timeout applies to each request.
+    Without an argument, the command prints one namespace as JSON lines, in key order. An export is a scan rather than a
+    consistent snapshot; for a snapshot, use `raftcache backup save`. --timeout applies to each request.
 
-    Given a URL of the form redis[s]://[USER@]HOST[:PORT], the command copies all Redis databases and function libraries
-    to that server, and overwrites existing keys. If the URL ends in /N, it copies only the namespace redis-N, or the
-    one given by --namespace, into database N. Authentication works as for `raftcache import`.
+    Given a file name that ends in .rdb, or a URL of the form redis[s]://[USER@]HOST[:PORT], the command copies all Redis
+    databases and function libraries. It overwrites existing keys of that server. If the URL ends in /N, it copies only
+    the namespace redis-N, or the one given by --namespace, into database N. Authentication works as for `raftcache
+    import`.
 
-    The exit code is 1 if a key was rejected or evicted, or if a large collection changed while it was being read.
+    The exit code is 0 only if everything was copied. Keys with a lease cannot be exported, and only JSON lines can hold
+    a sliding TTL.
+
+    With --follow, applications can keep writing to the cluster. The server may be Redis, Valkey, or the Redis port of
+    another raftcache cluster. The command empties it after asking for confirmation, and prints its lag. To switch to
+    that server, wait for "in sync", stop the writers, and press Ctrl-C. With --follow or --verify, the exit code is 0
+    only if both sides have the same data, including TTLs.
 
     \b
     raftcache export > keys.jsonl
     raftcache export --namespace sessions --prefix user: | gzip > users.jsonl.gz
+    raftcache export dump.rdb
     raftcache export redis://localhost:6379
+    raftcache export redis://localhost:6379 --follow
     """
-    if url is not None:
-        if not url.startswith(_SCHEMES):
-            raise click.UsageError("the URL must begin with redis:// or rediss://; for a file, redirect the output")
+    is_url = destination is not None and destination.startswith(_SCHEMES)
+    is_file = destination is not None and "://" not in destination and destination.endswith(".rdb")
+    if destination is not None and not (is_url or is_file):
+        raise click.UsageError(
+            "a URL must begin with redis:// or rediss://, and a file must end in .rdb; for JSON lines, redirect the output"
+        )
+    modes = _given({"--follow": follow, "--verify": verify, "--prefix": prefix is not None})
+    if (follow or verify) and not is_url:
+        raise click.UsageError(f"{modes[0]} is for an export to a URL, such as redis://localhost:6379")
+    if for_valkey and not is_file:
+        raise click.UsageError("--for-valkey is for an export to an RDB file")
+    if output != "table" and not (follow or verify):
+        raise click.UsageError("--output is for an export with --follow or --verify")
+    if destination is None:
+        export_lines(prefix, target)
+    elif is_file:
+        from raftcache.migration.rdb_export import export_rdb
+
+        export_rdb(destination, prefix, target, for_valkey=for_valkey)
+    elif follow:
+        from raftcache.migration.follow.outbound.follower import follow_cluster
+        from raftcache.migration.remote import open_remote
+
+        with open_remote(destination, target.timeout) as remote:
+            follow_cluster(remote, target, output, yes=yes)
+    elif verify:
+        _verify(destination, target, output, command="export")
+    else:
         from raftcache.migration.redis_export import export_to_redis
 
-        export_to_redis(url, prefix, target)
-        return
-    export_lines(prefix, target)
+        export_to_redis(destination, prefix, target)
 
 
 @click.command("import")
@@ -84,7 +129,7 @@ def import_keys(
     continues. The exit code is 0 only if nothing was left out or evicted.
 
     With --follow, applications can keep writing to Redis during the copy. The command connects to Redis as a replica,
-    empties the destination after asking for confirmation, and prints its lag. To switch to raftcache, wait for "in
+    empties the destination after asking for confirmation, makes it read-only for other clients, and prints its lag. To switch to raftcache, wait for "in
     sync", stop the writers, and press Ctrl-C. With --follow or --verify, the exit code is 0 only if both sides have the
     same data, including TTLs.
 
@@ -99,18 +144,14 @@ def import_keys(
     zcat users.jsonl.gz | raftcache import --namespace sessions
     echo '{"key": "greeting", "value": "hello"}' | raftcache import --namespace staging
     """
-    modes = [name for name, given in (("--follow", follow), ("--verify", verify), ("--resume", resume)) if given]
-    if len(modes) > 1:
-        raise click.UsageError(f"{modes[0]} and {modes[1]} cannot be combined; run one after the other")
+    modes = _given({"--follow": follow, "--verify": verify, "--resume": bool(resume)})
     if dry_run and (verify or resume):
         raise click.UsageError(f"{modes[0]} and --dry-run cannot be combined; run one after the other")
     if source.startswith(_SCHEMES):
         if database is not None:
             raise click.UsageError("specify the database at the end of the URL, as in redis://localhost/2")
         if verify:
-            from raftcache.migration.verify import verify_redis
-
-            verify_redis(source, target, output)
+            _verify(source, target, output, command="import")
         else:
             _import_from_url(source, resume, target, output, follow=follow, dry_run=dry_run, yes=yes)
         return
@@ -121,6 +162,22 @@ def import_keys(
         option = modes[0] if modes else "--dry-run"
         raise click.UsageError(f"{option} is for an import from a URL, such as redis://localhost:6379")
     import_file(click.File("rb")(source, ctx=click.get_current_context()), database, target, output, yes=yes)
+
+
+def _given(options: dict[str, bool]) -> list[str]:
+    """Returns the names of those `options` that are set. Raises: `click.UsageError` if there are several."""
+    given = [name for name, is_set in options.items() if is_set]
+    if len(given) > 1:
+        raise click.UsageError(f"{given[0]} and {given[1]} cannot be combined")
+    return given
+
+
+def _verify(url: str, target: Target, output: str, *, command: str) -> None:
+    from raftcache.migration.remote import open_remote
+    from raftcache.migration.verify import verify_redis
+
+    with open_remote(url, target.timeout) as remote:
+        verify_redis(remote, target, output, command=command)
 
 
 def _import_from_url(

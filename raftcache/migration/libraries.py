@@ -6,9 +6,21 @@ from raftcache.errors import InvalidRequest, PermissionDenied
 from raftcache.migration.keys.collection_reader import by_name, is_unknown_command
 from raftcache.migration.keys.namespace_commands import RunCommands
 from raftcache.migration.report import MigrationReport
+from raftcache.toolkit.exits import CliError
 from raftcache.toolkit.output import printable
 
 LIST_LIBRARIES = [b"FUNCTION", b"LIST", b"WITHCODE"]
+
+
+def code_by_name(listed: Any) -> dict[bytes, bytes]:
+    """Returns the code of each library, given the reply to `LIST_LIBRARIES`. Raises: `CliError` if that is a refusal."""
+    if isinstance(listed, Exception) and not is_unknown_command(listed):
+        hint = "to skip them, specify a database in the URL"
+        raise CliError(f"cannot list the function libraries: {listed}", hint=hint)
+    return {
+        each[b"library_name"]: each[b"library_code"]
+        for each in map(by_name, listed if isinstance(listed, list) else ())
+    }
 
 
 def copy_library(code: bytes, run: RunCommands, report: MigrationReport) -> None:

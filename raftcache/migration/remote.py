@@ -31,7 +31,7 @@ from redis.exceptions import (
 
 from raftcache.errors import InvalidRequest, PermissionDenied
 from raftcache.migration.keys.collection_reader import is_unknown_command
-from raftcache.migration.keys.namespace_commands import RunCommands
+from raftcache.migration.keys.namespace_commands import RunCommands, info_fields
 from raftcache.toolkit.exits import CliError, ExitCode
 from raftcache.toolkit.target import has_terminal
 
@@ -98,9 +98,22 @@ def reject_same_database(info: dict[str, str], write: RunCommands, read: RunComm
         raise CliError("this would copy a database of the cluster onto itself", code=ExitCode.USAGE, hint=hint)
 
 
+def reject_same_cluster(info: dict[str, str], own_info: dict[str, str]) -> None:
+    """Raises `CliError` if `info`, the INFO of the server in the URL, comes from the same cluster as `own_info`."""
+    if info.get("raftcache_cluster", "") == own_info.get("raftcache_cluster"):
+        hint = "the URL must point to the destination, and --endpoints to the source"
+        raise CliError("this is a Redis port of the cluster itself", code=ExitCode.USAGE, hint=hint)
+
+
 def without_arguments(reply: str) -> str:
     """Returns an error reply without the arguments that it quotes for an unknown command, which may be secret."""
     return reply.partition(", with args")[0]
+
+
+def error_text(reply: Exception) -> str:
+    """Returns an error reply `without_arguments`, but with its code, which redis-py removes from some."""
+    text, code = without_arguments(str(reply)), getattr(reply, "status_code", None)
+    return f"{code} {text}" if code and not text.startswith(code) else text
 
 
 class RemoteRedis:
@@ -117,6 +130,10 @@ class RemoteRedis:
 
     def close(self) -> None:
         self._connection.disconnect()  # type: ignore[no-untyped-call] # redis-py leaves it untyped
+
+    def another(self) -> "RemoteRedis":
+        """Opens another connection to the same server, for another thread. The caller must close it."""
+        return RemoteRedis(self._connect, self.database)
 
     def open_socket(self) -> socket:
         """Opens another connection and logs in. Returns its socket, which the caller must close."""
@@ -142,13 +159,12 @@ class RemoteRedis:
         """Returns the fields of Redis' INFO by name, or an empty dict if Redis refuses the command. Raises: `CliError`
         for a sentinel, which would look like an empty Redis.
         """
-        reply = self.try_call(b"INFO", *sections)
-        lines = reply.decode(errors="replace").splitlines() if isinstance(reply, bytes) else []
-        if "redis_mode:sentinel" in lines or "server_mode:sentinel" in lines:
+        fields = info_fields(self.try_call(b"INFO", *sections))
+        if "sentinel" in (fields.get("redis_mode"), fields.get("server_mode")):
             raise CliError(
                 "this is a sentinel, which has no keys", code=ExitCode.USAGE, hint="use the address of its master"
             )
-        return dict(line.split(":", 1) for line in lines if ":" in line)
+        return fields
 
     def is_cluster_node(self, info: dict[str, str]) -> bool:
         """Returns whether this is a Redis Cluster node. If `info` is empty it sends HELLO, which no ACL denies."""
@@ -373,9 +389,7 @@ def _to_cli_error(error: RedisError) -> CliError:
     remedy = _REMEDIES.get(error.status_code or str(error).partition(" ")[0], "")
     if not isinstance(error, ResponseError | AuthenticationError):
         return CliError(f"Redis cannot be reached: {error}", code=ExitCode.UNAVAILABLE, hint=remedy)
-    text = without_arguments(str(error))
-    if error.status_code and not text.startswith(error.status_code):
-        text = f"{error.status_code} {text}"
+    text = error_text(error)
     denied = isinstance(error, AuthenticationError | NoPermissionError)
     hint = _PASSWORD_HINT if isinstance(error, AuthenticationError) else remedy
     if "without any password" in text:

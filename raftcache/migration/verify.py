@@ -1,4 +1,4 @@
-"""`raftcache import redis://... --verify`: compares a Redis with the cluster, and changes neither.
+"""`--verify` of `raftcache import` and `export`: compares a Redis with the cluster, and changes neither.
 
 Both sides are read by the same commands, and each key is reduced to a digest, so a collection may have any size. A key that
 seems to differ is read again for a few seconds, because a writer may have changed it between the two reads, or a follower
@@ -6,30 +6,27 @@ may not have applied the change yet.
 """
 
 import hashlib
-import math
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack, suppress
+from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
-from functools import cache, partial
-from itertools import islice
+from functools import partial
+from itertools import chain, islice
 from typing import Any
 
 from raftcache.client.sync_client import Client
-from raftcache.clock import NS_PER_SECOND, SystemClock
+from raftcache.clock import SystemClock
 from raftcache.errors import InvalidRequest
 from raftcache.migration.databases import DatabaseMapping
 from raftcache.migration.keys.collection_reader import (
     UnreadableKey,
-    by_name,
-    is_unknown_command,
     read_parts,
     read_small,
 )
 from raftcache.migration.keys.namespace_commands import Command, ErrorReply, NamespaceCommands, RunCommands
-from raftcache.migration.libraries import LIST_LIBRARIES
-from raftcache.migration.markers import HELD_DEADLINE_MS, MARKER_PREFIX, is_follower_running
-from raftcache.migration.remote import RemoteRedis, open_remote, reject_raftcache
-from raftcache.migration.report import PROGRESS_EVERY_NS
+from raftcache.migration.libraries import LIST_LIBRARIES, code_by_name
+from raftcache.migration.markers import HELD_DEADLINE_MS, MARKER_PREFIX
+from raftcache.migration.remote import RemoteRedis, reject_raftcache, reject_same_cluster
+from raftcache.migration.report import LOSSES_SHOWN, PROGRESS_EVERY_NS
 from raftcache.rdb.hyperloglog import registers_of
 from raftcache.rdb.parts import COLLECTION_TYPES, CollectionPart, StreamMetadata
 from raftcache.toolkit import signals
@@ -49,6 +46,8 @@ TOLERANCE_MS = 1000
 RECHECK_PAUSES_SECONDS = (0.2, 0.5, 1.0, 2.0)
 DIFFERENCES_MAX = 1000
 """The comparison ends after about this many keys that differ."""
+SAMPLE_PAGES = 2
+"""How many pages of each side's keys a sample takes from each database."""
 _DAY_MS = 86_400_000
 
 _clock = SystemClock()
@@ -71,6 +70,8 @@ class KeyFingerprint:
     pending_digest: int = 0
     error: str = ""
     """Why the key cannot be read."""
+    is_unread: bool = False
+    """Whether the value is too large for a sample, so that only the key's type and TTL are known."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,10 +87,17 @@ class Difference:
         return f"{subject} {printable(self.name[:200])} {self.reason}"
 
 
-def verify_redis(url: str, target: Target, output: str) -> None:
-    """Compares the Redis at `url` with the cluster `target`, and prints the result. Raises: `CliError` unless they are equal."""
-    with translate_errors(writes=False), open_remote(url, target.timeout) as source, AdminClient(target) as admin:
-        reject_raftcache(info := source.info())
+def verify_redis(source: RemoteRedis, target: Target, output: str, *, command: str) -> None:
+    """Compares `source` with the cluster `target`, and prints the result. `command` is `import` or `export`.
+
+    Raises: `CliError` unless they are equal.
+    """
+    with translate_errors(writes=False), AdminClient(target) as admin:
+        info = source.info()
+        if command == "import":
+            reject_raftcache(info)
+        elif "raftcache_version" in info:
+            reject_same_cluster(info, NamespaceCommands(admin, "").info())
         if source.is_cluster_node(info):
             raise CliError(
                 "this is a node of a Redis Cluster, which --verify cannot compare", code=ExitCode.PRECONDITION
@@ -98,9 +106,9 @@ def verify_redis(url: str, target: Target, output: str) -> None:
         run.run()
     differing, changing = run.differing, run.changing
     lines = [*map(str, differing + changing), f"compared {plural(run.keys, 'key')}"]
-    lines[-1] += "" if differing or changing else ": raftcache has the same data as Redis"
+    lines[-1] += "" if differing or changing else f": raftcache has the same data as {run.other_name}"
     document = {"keys": str(run.keys), "differing": _documents(differing), "changing": _documents(changing)}
-    show(output, "import-verify", document, "\n".join(lines))
+    show(output, f"{command}-verify", document, "\n".join(lines))
     if run.held_deadlines:
         note("an import with --follow is running; keys that expire soon get their real TTLs only when it finishes")
     if differing:
@@ -117,14 +125,12 @@ def _documents(differences: list[Difference]) -> list[dict[str, object]]:
     ]
 
 
-class _TimeIsUp(Exception):
-    """Ends a comparison that has a time limit."""
-
-
 class _DatabaseReader:
     """Reads the keys of one database on one side. It is a `CollectionSource`."""
 
-    def __init__(self, run: RunCommands, before_read: Callable[[], None]) -> None:
+    def __init__(self, run: RunCommands, before_read: Callable[[], None], *, is_sample: bool) -> None:
+        """With `is_sample`, it reads no value that takes several commands."""
+        self._is_sample = is_sample
         self._run = run
         self._before_read = before_read
 
@@ -165,6 +171,8 @@ class _DatabaseReader:
             try:
                 if isinstance(value := values.get(key), bytes):
                     fingerprint.digest = _digest([registers_of(value) or value])
+                elif self._is_sample and key not in small:
+                    fingerprint.is_unread = True
                 elif fingerprint.type in ("string", *COLLECTION_TYPES):
                     kind = "bitmap" if fingerprint.type == "string" else fingerprint.type
                     _add_parts(fingerprint, small[key] if key in small else read_parts(self, key, kind))
@@ -214,18 +222,23 @@ class Verification:
         """The keys that were never equal, but changed at least once between two reads."""
         self.held_deadlines = 0
         """How often a deadline was accepted because a running follower holds it."""
+        self.other_name = "Redis"
+        self._is_followed = False
+        """Whether a follower is writing to the current database of the cluster."""
         self._source = source
         self._admin = admin
         self._target = target
         self._mapping = mapping
         self._source_lead_ms = 0
         """How far Redis' clock is ahead of this machine's."""
-        self._give_up_ns = math.inf
+        self._is_sample = False
         self._shown_ns = _clock.monotonic_ns()
 
-    def run(self, seconds_max: float = math.inf) -> None:
-        """Compares the libraries and the keys, or as many as `seconds_max` allows, which the databases share evenly."""
-        info = self._source.info()
+    def run(self, *, is_sample: bool = False) -> None:
+        """Compares the libraries, and all keys or a sample. A sample takes about as long for any amount of data."""
+        info, self._is_sample = self._source.info(), is_sample
+        if "raftcache_version" in info:
+            self.other_name = "the other cluster"
         if "server_time_usec" in info:
             self._source_lead_ms = int(info["server_time_usec"]) // 1000 - _clock.wall_ms()
         sizes = self._source.database_sizes(info)
@@ -234,24 +247,19 @@ class Verification:
         existing = self._mapping.existing(self._admin)
         if self._mapping.only is None:
             self._compare_libraries()
-        databases = sorted(filter(self._mapping.includes, {*existing, *(sizes or [self._mapping.only or 0])}))
-        for database in databases:
-            self._give_up_ns = _clock.monotonic_ns() + seconds_max / len(databases) * NS_PER_SECOND
-            name = self._mapping.namespace(database)
-            with ExitStack() as stack:
-                is_there = database in existing
-                client = stack.enter_context(open_client(replace(self._target, namespace=name))) if is_there else None
+        for database in sorted(filter(self._mapping.includes, {*existing, *(sizes or [self._mapping.only or 0])})):
+            name, namespace = self._mapping.namespace(database), existing.get(database)
+            self._is_followed = namespace is not None and namespace.sealed
+            with open_client(replace(self._target, namespace=name)) if namespace else nullcontext() as client:
                 self._compare_database(database, client, is_empty=sizes is not None and database not in sizes)
 
-    def _compare_libraries(self) -> None:
-        def code_by_name(listed: Any) -> dict[bytes, bytes]:
-            if isinstance(listed, Exception) and not is_unknown_command(listed):
-                raise CliError(
-                    f"cannot list the function libraries: {listed}", hint="to skip them, specify a database in the URL"
-                )
-            libraries = map(by_name, listed if isinstance(listed, list) else ())
-            return {each[b"library_name"]: each[b"library_code"] for each in libraries}
+    def raise_if_different(self) -> None:
+        """Raises `CliError`, which names the first differences, unless `run` has found the two sides equal."""
+        if found := self.differing + self.changing:
+            hint = "\n".join([*map(str, found[:LOSSES_SHOWN]), "--verify in place of --follow lists all differences"])
+            raise CliError("the copy differs from its source", hint=hint)
 
+    def _compare_libraries(self) -> None:
         theirs = code_by_name(self._source.try_call(*LIST_LIBRARIES))
         ours = code_by_name(*NamespaceCommands(self._admin, "").read([LIST_LIBRARIES]))
         for name in sorted(theirs.keys() | ours.keys()):
@@ -271,45 +279,38 @@ class Verification:
                 raise
             read_redis = _read_empty_database
         commands = NamespaceCommands(self._admin, self._mapping.namespace(database))
-        theirs = _DatabaseReader(read_redis, self._before_read)
-        ours = _DatabaseReader(commands.read if client else _read_empty_database, self._before_read)
-        is_followed = cache(partial(is_follower_running, client)) if client else _never_followed
+        reader = partial(_DatabaseReader, before_read=self._maybe_show_progress, is_sample=self._is_sample)
+        theirs, ours = reader(read_redis), reader(commands.read if client else _read_empty_database)
+        pages_max = SAMPLE_PAGES if self._is_sample else None
         suspects: list[bytes] = []
-        with suppress(_TimeIsUp):
-            for keys in self._pages(theirs, client):
-                expected, found = theirs.fingerprints(keys), ours.fingerprints(keys)
-                suspects += [key for key in keys if self._difference(expected[key], found[key], is_followed)]
-                if len(suspects) >= DIFFERENCES_MAX:
-                    self._recheck(database, suspects, (theirs, ours), is_followed)
-                    suspects = []
-                if len(self.differing) >= DIFFERENCES_MAX:
-                    break
+        for keys in chain(islice(self._their_pages(theirs), pages_max), islice(_own_pages(theirs, client), pages_max)):
+            expected, found = theirs.fingerprints(keys), ours.fingerprints(keys)
+            suspects += [key for key in keys if self._difference(expected[key], found[key])]
+            if len(suspects) >= DIFFERENCES_MAX:
+                self._recheck(database, suspects, (theirs, ours))
+                suspects = []
+            if len(self.differing) >= DIFFERENCES_MAX:
+                break
         if suspects:
-            self._give_up_ns = math.inf
-            self._recheck(database, suspects, (theirs, ours), is_followed)
+            self._recheck(database, suspects, (theirs, ours))
 
-    def _pages(self, theirs: _DatabaseReader, client: Client | None) -> Iterator[list[bytes]]:
-        """Yields Redis' keys, and then those that only the cluster has."""
+    def _their_pages(self, theirs: _DatabaseReader) -> Iterator[list[bytes]]:
+        """Yields Redis' keys. No page is empty."""
         cursor = None
         while cursor != b"0":
             (reply,) = theirs.read([[b"SCAN", cursor or b"0", b"COUNT", b"%d" % (PAGE_KEYS - 10)]])
             if isinstance(reply, Exception):
                 raise CliError(f"cannot list Redis' keys: {reply}")
             cursor, keys = reply
-            yield keys
             self.keys += len(keys)
-        own_keys = (entry.key for entry in client.scan(keys_only=True)) if client else iter(())
-        while keys := list(islice(own_keys, PAGE_KEYS)):
-            exists = theirs.read([[b"EXISTS", key] for key in keys])
-            absent = [key for key, count in zip(keys, exists, strict=True) if count != 1]
-            yield [key for key in absent if not key.startswith(MARKER_PREFIX)]
+            if keys:
+                yield keys
 
     def _recheck(
         self,
         database: int,
         keys: list[bytes],
         readers: tuple[_DatabaseReader, _DatabaseReader],
-        is_followed: Callable[[], bool],
     ) -> None:
         """Reads `keys` again until they are equal, and reports the others as differing or as changing."""
         history: dict[bytes, list[tuple[KeyFingerprint, KeyFingerprint]]] = {key: [] for key in keys}
@@ -318,66 +319,62 @@ class Verification:
             expected, found = (reader.fingerprints(list(history)) for reader in readers)
             for key in list(history):
                 history[key].append((expected[key], found[key]))
-                if not self._difference(expected[key], found[key], is_followed):
+                if not self._difference(expected[key], found[key]):
                     del history[key]
         for key, (*earlier, last) in history.items():
             if any(
-                not old.error and self._difference(old, new, _never_followed)
+                not old.error and self._difference(old, new)
                 for pair in earlier
                 for old, new in zip(pair, last, strict=True)
             ):
                 self.changing.append(Difference(database, key, "kept changing, and could not be compared"))
             else:
-                self.differing.append(Difference(database, key, self._difference(*last, is_followed)))
+                self.differing.append(Difference(database, key, self._difference(*last)))
 
-    def _difference(self, expected: KeyFingerprint, found: KeyFingerprint, is_followed: Callable[[], bool]) -> str:
+    def _difference(self, expected: KeyFingerprint, found: KeyFingerprint) -> str:
         """Returns how the key in the cluster differs from that in Redis, as a phrase without its subject, or ""."""
         if error := expected.error or found.error:
             return f"cannot be read: {error}"
         if expected.type != found.type:
             if "none" in (expected.type, found.type):
                 return _MISSING if found.type == "none" else _EXTRA
-            return f"is a {expected.type} in Redis, but a {found.type} in raftcache"
-        if not self._have_same_fields(expected.expiring_fields, found.expiring_fields, is_followed):
+            return f"is a {expected.type} in {self.other_name}, but a {found.type} in raftcache"
+        if not self._is_same_deadline(expected.deadline_ms, found.deadline_ms):
+            return f"has {_describe_ttl(expected)} in {self.other_name}, but {_describe_ttl(found)} in raftcache"
+        if expected.is_unread or found.is_unread:
+            return ""
+        if not self._have_same_fields(expected.expiring_fields, found.expiring_fields):
             return "has a field with a different TTL or value"
         if expected.digest != found.digest:
             return "has a different value"
-        if not self._is_same_deadline(expected.deadline_ms, found.deadline_ms, is_followed):
-            return f"has {_describe_ttl(expected)} in Redis, but {_describe_ttl(found)} in raftcache"
         if expected.groups_digest != found.groups_digest:
             return "has different consumer groups"
         return "has different pending entries" if expected.pending_digest != found.pending_digest else ""
 
-    def _have_same_fields(
-        self, expected: dict[int, int], found: dict[int, int], is_followed: Callable[[], bool]
-    ) -> bool:
+    def _have_same_fields(self, expected: dict[int, int], found: dict[int, int]) -> bool:
         """Compares two `KeyFingerprint.expiring_fields`. A field that has expired by now may be missing on one side."""
         expired_ms = _clock.wall_ms() + self._source_lead_ms + TOLERANCE_MS
         for name in expected.keys() | found.keys():
             theirs, ours = expected.get(name), found.get(name)
             if theirs and ours:
-                if not self._is_same_deadline((theirs, theirs), (ours, ours), is_followed):
+                if not self._is_same_deadline((theirs, theirs), (ours, ours)):
                     return False
             elif (theirs or ours or 0) > expired_ms:
                 return False
         return True
 
-    def _is_same_deadline(
-        self, expected: tuple[int, int] | None, found: tuple[int, int] | None, is_followed: Callable[[], bool]
-    ) -> bool:
+    def _is_same_deadline(self, expected: tuple[int, int] | None, found: tuple[int, int] | None) -> bool:
         if expected is None or found is None:
             return expected == found
         if max(expected[0] - found[1], found[0] - expected[1]) <= TOLERANCE_MS:
             return True
-        if abs(found[0] - HELD_DEADLINE_MS) < _DAY_MS and is_followed():
+        if abs(found[0] - HELD_DEADLINE_MS) < _DAY_MS and self._is_followed:
             self.held_deadlines += 1
             return True
         return False
 
-    def _before_read(self) -> None:
-        if (now_ns := _clock.monotonic_ns()) > self._give_up_ns:
-            raise _TimeIsUp
-        if now_ns - self._shown_ns >= PROGRESS_EVERY_NS and self._give_up_ns == math.inf:
+    def _maybe_show_progress(self) -> None:
+        if (now_ns := _clock.monotonic_ns()) - self._shown_ns >= PROGRESS_EVERY_NS and not self._is_sample:
             self._shown_ns = now_ns
             note(f"compared {plural(self.keys, 'key')} so far")
 
@@ -385,8 +382,13 @@ class Verification:
 _MISSING, _EXTRA = "is missing in raftcache", "exists only in raftcache"
 
 
-def _never_followed() -> bool:
-    return False
+def _own_pages(theirs: _DatabaseReader, client: Client | None) -> Iterator[list[bytes]]:
+    """Yields, for each page of the cluster's keys, those that Redis lacks."""
+    own_keys = (entry.key for entry in client.scan(keys_only=True)) if client else iter(())
+    while keys := list(islice(own_keys, PAGE_KEYS)):
+        exists = theirs.read([[b"EXISTS", key] for key in keys])
+        absent = [key for key, count in zip(keys, exists, strict=True) if count != 1]
+        yield [key for key in absent if not key.startswith(MARKER_PREFIX)]
 
 
 def _read_empty_database(commands: list[Command]) -> list[Any]:

@@ -3737,12 +3737,15 @@ class NamespaceChanges(_message.Message):
     RENAMED_EPOCH_FIELD_NUMBER: _builtins.int
     KEYS_FIELD_NUMBER: _builtins.int
     REVISIONS_FIELD_NUMBER: _builtins.int
+    WRITTEN_KEY_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The name of the namespace."""
     number: _builtins.int
     """The internal id of the namespace."""
     renamed_epoch: _builtins.int
     """The `epoch` at which the namespace was last renamed, or 0."""
+    written_key: _builtins.bytes
+    """One of the keys that a client has changed. Empty if all changes are expirations or evictions."""
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """The key of each change."""
@@ -3759,10 +3762,11 @@ class NamespaceChanges(_message.Message):
         renamed_epoch: _builtins.int = ...,
         keys: _abc.Iterable[_builtins.bytes] | None = ...,
         revisions: _abc.Iterable[_builtins.int] | None = ...,
+        written_key: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["keys", b"keys", "name", b"name", "number", b"number", "renamed_epoch", b"renamed_epoch", "revisions", b"revisions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["keys", b"keys", "name", b"name", "number", b"number", "renamed_epoch", b"renamed_epoch", "revisions", b"revisions", "written_key", b"written_key"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,8 +1,13 @@
-"""The clocks of Redis and of the cluster. They decide when keys expire, so the follower does not use its own time of day."""
+"""The clocks of the two sides. They decide when keys expire, so the follower does not use its own time of day."""
 
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from raftcache.clock import NS_PER_MS, SystemClock
+from raftcache.toolkit.exits import CliError
+
+CLOCK_DIFFERENCE_MS_MAX = 1000
+"""Deadlines are times of day, so a TTL is wrong by as much as the clocks of the two sides differ."""
 
 _now_ns = SystemClock().monotonic_ns
 
@@ -29,3 +34,22 @@ class ServerTime:
         """Returns `later`, unless it agrees with this reading but is less exact, as after a call that waited for an election."""
         is_less_exact = later.answered_ns - later.asked_ns > self.answered_ns - self.asked_ns
         return self if is_less_exact and not self.distance_ms(later) else later
+
+
+def read_clock(info: Callable[[], dict[str, str]]) -> ServerTime | None:
+    """Returns the time of the server whose INFO the function `info` fetches, or None if that does not tell it."""
+    asked_ns, fields = _now_ns(), info()
+    return (
+        ServerTime(int(fields["server_time_usec"]) // 1000, asked_ns, _now_ns())
+        if "server_time_usec" in fields
+        else None
+    )
+
+
+def check_clocks(one: ServerTime | None, other: ServerTime | None) -> None:
+    """Raises `CliError` if the clocks of the two sides are known to differ too much."""
+    if one and other and (distance_ms := one.distance_ms(other)) > CLOCK_DIFFERENCE_MS_MAX:
+        raise CliError(
+            f"the clocks of Redis and of the cluster differ by {distance_ms / 1000:.1f} s, and so would all TTLs",
+            hint="synchronize the clocks, for example with NTP, and start again",
+        )

@@ -7,8 +7,10 @@ from io import BytesIO
 from typing import Any
 
 from raftcache.admin.v1 import admin_pb2
+from raftcache.errors import DeadlineExpired, RaftCacheError
 from raftcache.redis.protocol.packing import pack
 from raftcache.toolkit.admin_client import AdminClient
+from raftcache.toolkit.exits import CliError, ExitCode
 
 LISTED_WORDS_MAX = 30
 """A longer command is packed. The 512 commands of a call then stay within the 16,384 fields that a node accepts."""
@@ -51,6 +53,10 @@ class NamespaceCommands:
         response = self._admin.send(self._request(commands))
         return [_decode(BytesIO(reply)) for reply in response.replies]
 
+    def info(self) -> dict[str, str]:
+        """Returns the fields of the section `server` of a node's INFO, by name."""
+        return info_fields(*self.read([[b"INFO", b"server"]]))
+
     def default_ttl_ms(self) -> int:
         """Returns the TTL that the namespace gives to keys that are written without one, or 0 if it gives none."""
         request = admin_pb2.ListNamespacesRequest(name=self._namespace or "default")
@@ -63,6 +69,19 @@ class NamespaceCommands:
             message(packed=pack(each)) if len(each) > LISTED_WORDS_MAX else message(arguments=each) for each in commands
         ]
         return admin_pb2.RunRedisCommandsRequest(namespace=self._namespace, commands=messages, writer=self._writer)
+
+
+def info_fields(reply: object) -> dict[str, str]:
+    """Returns the fields of a reply to INFO by name, or nothing if it is an error."""
+    lines = reply.decode(errors="replace").splitlines() if isinstance(reply, bytes) else []
+    return dict(line.split(":", 1) for line in lines if ":" in line)
+
+
+def is_outage(error: CliError | RaftCacheError) -> bool:
+    """Returns whether a call may succeed when it is repeated later."""
+    if isinstance(error, CliError):
+        return error.code is ExitCode.UNAVAILABLE
+    return error.retryable or not error.definite or isinstance(error, DeadlineExpired)
 
 
 def _decode(data: BytesIO) -> Any:

@@ -6,6 +6,7 @@ histories faster than a client asks. A call that finds no such watcher, as on an
 
 import asyncio
 from collections import deque
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final
@@ -16,6 +17,7 @@ from raftcache.node.admin.peer_client import PeerClient
 from raftcache.node.node import Node
 from raftcache.shard.watch.hub import WatchHub
 from raftcache.shard.watch.watcher import ALL_CHANGES, WatchEvents
+from raftcache.statemachine.tables.changes import Change
 
 CHANGE_BYTES: Final = 150
 """The memory of a collected change, without its key."""
@@ -27,8 +29,8 @@ IDLE_SECONDS_MAX: Final = 10.0
 WAIT_SECONDS_MAX: Final = 1.0
 """How long a call waits for a shard that is slow, before it returns the changes of the others."""
 
-KeyChange = tuple[int, bytes, int]
-"""The number of a namespace, a key, and the revision at which the key has changed."""
+KeyChange = tuple[int, bytes, int, bool]
+"""The number of a namespace, a key, the revision at which the key has changed, and whether a client has changed it."""
 
 
 @dataclass(slots=True)
@@ -46,8 +48,9 @@ class ChangedKeys:
 class _Collector:
     """The `WatchSink` that keeps the names of changed keys until they are taken."""
 
-    def __init__(self, hub: WatchHub, position: str) -> None:
+    def __init__(self, hub: WatchHub, position: str, is_by_client: Callable[[Change], bool]) -> None:
         self._hub = hub
+        self._is_by_client = is_by_client
         self._pages = deque[tuple[list[KeyChange], int, str]]()
         """Changes, their size, and the position after them."""
         self._bytes = 0
@@ -117,7 +120,8 @@ class _Collector:
 
     def changed(self, events: WatchEvents, position: str) -> None:
         size = sum([CHANGE_BYTES + len(each.key) for each in events.changes])
-        self._pages.append(([(each.namespace, each.key, each.revision) for each in events.changes], size, position))
+        changes: list[KeyChange] = [(each.namespace, each.key, each.revision, self._is_by_client(each)) for each in events.changes]
+        self._pages.append((changes, size, position))
         self._bytes += size
         if self._bytes >= PAGE_BYTES:
             self._news.set()
@@ -142,12 +146,14 @@ class ChangedKeysAdmin:
         self._idle: dict[str, tuple[_Collector, asyncio.TimerHandle]] = {}
         """The collectors that wait for their next call, by the position that this call will name. The oldest is first."""
 
-    async def changes_since(self, position: str) -> tuple[ChangedKeys, NamespaceList]:
+    async def changes_since(
+        self, position: str, is_by_client: Callable[[Change], bool]
+    ) -> tuple[ChangedKeys, NamespaceList]:
         """Returns the changes after `position`, or none if that is empty, and a list of namespaces that is no older.
 
         Raises: `InvalidRequest` for a bad position; `Unavailable`; `Overloaded`.
         """
-        collector = self._pop(position) or _Collector(self._node.require_engine().watches, position)
+        collector = self._pop(position) or _Collector(self._node.require_engine().watches, position, is_by_client)
         is_kept = False
         try:
             changed = await collector.take()

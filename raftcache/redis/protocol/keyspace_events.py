@@ -58,6 +58,13 @@ def note_of(change: Change) -> bytes:
     return encode_event(0, b"del" if kind is ChangeKind.DELETED else b"expire" if has_ttl else b"persist")
 
 
+def is_field_expiry(note: bytes) -> bool:
+    """Returns whether a commit's note says only that fields of a hash have expired, which may have emptied the hash."""
+    if len(note) not in (_EVENT.size, 2 * _EVENT.size):
+        return False
+    return [_NAMES[number] for _, number in _EVENT.iter_unpack(note)] in ([b"hexpired"], [b"hexpired", b"del"])
+
+
 def events_in(note: bytes, key: bytes, *, was_absent: bool) -> Iterator[tuple[int, bytes, bytes]]:
     """Yields `(rank, key, event)` for the events of a note. The ranks order the events of one revision."""
     for position, number in _EVENT.iter_unpack(note):

@@ -7,6 +7,8 @@ from raftcache.catalog.namespaces import NAMESPACES_MAX
 from raftcache.errors import InvalidRequest
 from raftcache.node.admin.auth.caller import AdminCaller
 from raftcache.node.admin.changed_keys import ChangedKeysAdmin, KeyChange
+from raftcache.redis.protocol.keyspace_events import is_field_expiry
+from raftcache.statemachine.tables.changes import Change, ChangeKind
 
 
 class ChangedKeysService:
@@ -24,7 +26,7 @@ class ChangedKeysService:
         for name in request.namespaces:
             if not caller.permissions().in_namespace(name).readable.everything:
                 raise caller.deny(f"read all keys in namespace {name[:64]!r}")
-        changed, listed = await self._admin.changes_since(request.position)
+        changed, listed = await self._admin.changes_since(request.position, _is_by_client)
         response = admin_pb2.ListChangedKeysResponse(
             position=changed.position, current=changed.is_current, gap=changed.has_gap, epoch=listed.epoch
         )
@@ -33,11 +35,20 @@ class ChangedKeysService:
             by_number[change[0]].append(change)
         for each in listed.by_name.values():
             if each.name in request.namespaces:
+                changes = by_number[each.number]
                 response.namespaces.add(
                     name=each.name,
                     number=each.number,
                     renamed_epoch=each.renamed_epoch,
-                    keys=[key for _, key, _ in by_number[each.number]],
-                    revisions=[revision for _, _, revision in by_number[each.number]],
+                    keys=[key for _, key, _, _ in changes],
+                    revisions=[revision for _, _, revision, _ in changes],
+                    written_key=next((key for _, key, _, is_by_client in changes if is_by_client), b""),
                 )
         return response
+
+
+def _is_by_client(change: Change) -> bool:
+    """Returns whether `change` is neither an eviction, nor the expiry of a key or of hash fields."""
+    if change.kind in (ChangeKind.EXPIRED, ChangeKind.EVICTED):
+        return False
+    return not is_field_expiry(change.note or b"")

@@ -17,8 +17,7 @@ from typing import Final
 
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.catalog.namespaces import NAMESPACES_MAX, check_name
-from raftcache.catalog.seals import LIBRARIES, Seal, check_writer
-from raftcache.errors import PreconditionFailed
+from raftcache.catalog.seals import LIBRARIES, Seal
 from raftcache.formats.feature_level import MIGRATIONS
 from raftcache.gateway.redis.commands.database_changes import DatabaseChange
 from raftcache.gateway.redis.commands.definition import gateway_command
@@ -38,67 +37,73 @@ class _SealChange(DatabaseChange):
     """One change of a seal in progress. With `awaits_fence`, the reply waits until all nodes and shards obey it."""
 
     def __init__(self, client: RedisClient, seal_id: str, edit: Edit, done: Done, *, awaits_fence: bool) -> None:
-        super().__init__(client, [b"migration", b"release", b""], [], lambda listed: listed, done)
+        """`done` gets the seal as it is afterwards, which may be None, or an error."""
+        super().__init__(client, [b"migration", b"release", b""], [], lambda listed: listed, partial(self._end, done))
         self.awaits_nodes = awaits_fence
         self._id = seal_id
         self._edit = edit
+        self._seal: Seal | None = None
 
     def changed(self, metadata: ClusterMetadata) -> ClusterMetadata:
         old = metadata.seals.get(self._id)
-        new = self._edit(metadata, old)
-        if self.awaits_nodes and (seal := new or old):
+        self._seal = self._edit(metadata, old)
+        if self.awaits_nodes and (seal := self._seal or old):
             self._names = list(seal.names)
-        return metadata.with_seal(self._id, new)
+        return metadata.with_seal(self._id, self._seal)
+
+    def _end(self, done: Done, outcome: object) -> None:
+        done(self._seal if outcome == "OK" else outcome)
 
 
 def _seal(client: RedisClient, seal_id: bytes, options: ArgumentReader) -> object:
-    """Runs MIGRATION SEAL, which may be repeated. It fails with READONLY if one of the namespaces has another seal."""
+    """Runs MIGRATION SEAL, which may be repeated. Returns 1, or 0 if one of the namespaces has another seal."""
     names = tuple(map(text, options.take_many(min(options.left(), NAMESPACES_MAX))))
     options.finish()
     for name in names:
         check_name(name)
-    seal = Seal(text(seal_id), names or (*DATABASE_NAMESPACES, LIBRARIES))
+    new = Seal(text(seal_id), names or (*DATABASE_NAMESPACES, LIBRARIES))
 
-    def edit(metadata: ClusterMetadata, old: Seal | None) -> Seal:
-        for name in seal.names if old is None else ():
-            check_writer(metadata.seals, name, "")
-        if old is None and len(metadata.seals) >= NAMESPACES_MAX:
-            raise PreconditionFailed(f"a cluster can have at most {NAMESPACES_MAX} seals")
-        return old or seal
+    def edit(metadata: ClusterMetadata, old: Seal | None) -> Seal | None:
+        taken = {name for each in metadata.seals.values() for name in each.names}
+        return old or (new if taken.isdisjoint(new.names) and len(metadata.seals) < NAMESPACES_MAX else None)
 
-    return _change(client, "seal", seal, edit, awaits_fence=True)
+    return _change(client, seal_id, 0, edit, awaits_fence=True, audited_as="seal")
 
 
 def _renew(client: RedisClient, seal_id: bytes, generation: int) -> object:
-    """Runs MIGRATION RENEW. A higher `generation` shuts out the writes of earlier ones, and 0 only keeps the seal."""
+    """Runs MIGRATION RENEW. Returns 1, or 0 if the seal has lapsed. A higher `generation` shuts out the writes of the
+    earlier ones, and 0 only keeps the seal.
+    """
 
-    def edit(metadata: ClusterMetadata, old: Seal | None) -> Seal:
-        if old is None:
-            raise PreconditionFailed("the seal has lapsed")
-        return replace(old, generation=max(generation, old.generation), renewals=old.renewals + 1)
+    def edit(metadata: ClusterMetadata, old: Seal | None) -> Seal | None:
+        return old and replace(old, generation=max(generation, old.generation), renewals=old.renewals + 1)
 
-    return _change(client, "renew", Seal(text(seal_id), (), generation), edit, awaits_fence=generation > 0)
+    return _change(client, seal_id, generation, edit, awaits_fence=generation > 0)
 
 
 def _release(client: RedisClient, seal_id: bytes) -> object:
-    """Runs MIGRATION RELEASE, which may be repeated."""
-    return _change(client, "release", Seal(text(seal_id), ()), lambda *_: None, awaits_fence=True)
+    """Runs MIGRATION RELEASE, which may be repeated. Returns 0."""
+    return _change(client, seal_id, 0, lambda *_: None, awaits_fence=True, audited_as="release")
 
 
-def _change(client: RedisClient, action: str, seal: Seal, edit: Edit, *, awaits_fence: bool) -> DeferredReply:
+def _change(
+    client: RedisClient, seal_id: bytes, generation: int, edit: Edit, *, awaits_fence: bool, audited_as: str = ""
+) -> DeferredReply:
+    """Returns the reply, which says whether the seal exists afterwards. If so, the client writes as its `generation`."""
     _check_level(client)
-    if not re.fullmatch("[0-9A-Za-z]{1,64}", seal.id):
+    if not re.fullmatch(rb"[0-9A-Za-z]{1,64}", seal_id):
         raise CommandError("ERR the id of a seal must have 1 to 64 letters and digits")
 
-    def on_changed(done: Done, reply: object) -> None:
-        if reply == "OK":
-            client.writer = "" if action == "release" else seal.writer
-        if action != "renew":
-            client.access.record_change(f"redis.migration|{action}", ", ".join(seal.names), reply)
-        done(reply)
+    def on_changed(done: Done, outcome: object) -> None:
+        if audited_as:
+            client.access.record_change(f"redis.migration|{audited_as}", f"seal {text(seal_id)}", outcome)
+        if isinstance(outcome, Seal | None):
+            client.writer = "" if outcome is None else replace(outcome, generation=generation).writer
+            outcome = int(outcome is not None)
+        done(outcome)
 
     def start(done: Done) -> None:
-        _SealChange(client, seal.id, edit, partial(on_changed, done), awaits_fence=awaits_fence).attempt()
+        _SealChange(client, text(seal_id), edit, partial(on_changed, done), awaits_fence=awaits_fence).attempt()
 
     return DeferredReply(start)
 

@@ -1,6 +1,6 @@
 """`raftcache import redis://... --follow`: copies a running Redis, and then applies its writes until it is stopped.
 
-The *follower* connects to Redis as a replica does. It loads Redis' snapshot, and then replays its *replication stream*: the
+The follower connects to Redis as a replica does. It loads Redis' snapshot, and then replays its *replication stream*: the
 commands that have changed Redis since. It needs only the cluster's client ports.
 
     Redis ──► ReplicationLink ──► Spool ──► Replayer ──► Destination ──► BatchWriter ──► cluster
@@ -8,14 +8,12 @@ commands that have changed Redis since. It needs only the cluster's client ports
                                                └► DeadlineIndex
 
 - `follower`: the command, and the checks before it exits with 0.
-- `progress`: the lines that show the lag.
 - `replayer`: queues the keys of the snapshot and the commands of the stream for the cluster.
 - `normalization`: rewrites both as short commands in a few standard forms.
 - `deadlines`: keeps the cluster from expiring a key while Redis may still renew it.
-- `destination`: checks, empties and swaps the cluster's databases.
+- `destination`: checks, seals, empties and swaps the cluster's databases.
 - `batches`: applies commands to one database exactly once.
 - `replication`: receives the snapshot and the stream, and reconnects.
-- `server_time`: estimates the clocks of Redis and of the cluster.
 - `spool`: keeps the stream on disk until it is applied.
 
 Imports point down this list.

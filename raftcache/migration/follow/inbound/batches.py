@@ -2,28 +2,22 @@
 
 A command such as INCR must not be repeated, but a call whose node has died or hangs has an unknown outcome. Reading a
 position afterwards would not settle it, because a hung node may still run the call later. So each batch is a
-compare-and-swap on the name of a *marker* key, and is simply sent until a node responds:
+compare-and-swap on a *marker* key, and is simply sent until a node responds:
 
-    SETBIT  marker:8 2147483648 1    makes the next marker a sparse string of 256 MiB
-    RENAME  marker:7 marker:8        replaces that string, if the previous marker is still there
-    GET     marker:8                 otherwise the string is too long, and the cluster rejects the whole call
-    ...                              the commands of the batch
+    MIGRATION EXPECT marker "batch 7"    rejects the whole call otherwise, and also if a later command fails
+    ...                                  the commands of the batch
+    SET marker "batch 8"
 
-WATCH or a script would be the usual way, but only the Redis port has them. The follower would then need that port's
-address and credentials, and a failover of its own.
-
-Caveat: if the response to a batch is lost, so are the replies of its commands, and an error among them goes unnoticed.
+So a marker that names a batch proves that all its commands have succeeded, even if the response was lost.
 """
 
 import secrets
 from collections.abc import Callable
-from datetime import UTC, datetime
 from functools import partial
 from typing import Any, NamedTuple
 
-from raftcache.client.sync_client import Client
 from raftcache.clock import SystemClock
-from raftcache.errors import InvalidRequest
+from raftcache.errors import InvalidRequest, PreconditionFailed
 from raftcache.migration.follow.inbound.replication import PLAIN_IMPORT_HINT
 from raftcache.migration.follow.server_time import ServerTime
 from raftcache.migration.keys.background import BackgroundCall
@@ -35,70 +29,69 @@ from raftcache.toolkit.output import printable
 
 BATCH_WEIGHT_MAX = 500
 """The limit of a batch. A command weighs 1, and 1 more for every 24 words and for every 2 KiB. So a batch stays within the
-512 commands and 16,384 fields of a call, and within 1 MiB unless it is a single command.
+512 commands of a call, and within 1 MiB unless it is a single command.
 """
-_MARKER_VALUE = b"`raftcache import --follow` is writing to this database, or was interrupted"
-_LONG_STRING_BITS = b"%d" % (1 << 31)
+STALE_ATTEMPTS_MAX = 50
+"""How often a batch is sent again if a new leader, which has yet to apply the previous batch, rejects it."""
+_MARKER_VALUE = b"`raftcache import --follow` is writing to this database, or was interrupted: batch %d"
 
 
 class _QueuedCommand(NamedTuple):
     command: Command
     weight: int
     on_reply: Callable[[Any], None] | None
+    may_fail: bool
 
 
 class BatchWriter:
     """Buffers the commands for one database, and applies them in order. Its methods raise `CliError` and `RaftCacheError`.
 
-    `run` runs commands in the database, and retries until it gets a response. Batches are sent by `background`, which
-    calls `on_commit` after each, with the time of the cluster's clock.
+    `run` runs commands in the database, and retries until it gets a response. It is called in a thread of this writer, so
+    that the databases commit at the same time. `on_commit` is called there after each batch, with the cluster's time.
     """
 
-    def __init__(self, run: RunCommands, background: BackgroundCall, on_commit: Callable[[ServerTime], None]) -> None:
+    def __init__(self, run: RunCommands, on_commit: Callable[[ServerTime], None]) -> None:
         self.run = run
-        self._background = background
         self._on_commit = on_commit
-        self._prefix = MARKER_PREFIX + secrets.token_hex(8).encode()
+        self._background = BackgroundCall()
+        self._marker = MARKER_PREFIX + secrets.token_hex(8).encode()
         self._sent = 0
-        """The number of batches so far. It includes rejected ones, so that no two batches have the same marker."""
-        self._marker = self._prefix
+        """The number of batches so far. It includes rejected ones, so that no two batches write the same value."""
+        self._applied: bytes | None = None
+        """The value of the marker, or None before the first batch."""
         self._queue: list[_QueuedCommand] = []
         self._weight = 0
         self._complete_commands = 0
         """How many of the queued commands belong to transactions that have ended."""
 
-    def create_marker(self, client: Client) -> None:
-        """Writes the first marker into an empty database. `client` belongs to it, and never applies a retry twice."""
-        # The marker's TTL tells the cluster's time, for which there is no other call.
-        client.put(self._marker, _MARKER_VALUE, ttl=datetime.fromtimestamp(HELD_DEADLINE_MS / 1000, UTC))
-        # Of two followers that start together, at least one sees the other's marker.
-        if other := [entry.key for entry in client.scan(limit=2, keys_only=True) if entry.key != self._marker]:
-            client.delete(self._marker)
-            hint = "another import or an application is writing to it; stop that writer, and start again"
-            raise CliError(f"the destination is no longer empty: it has the key {printable(other[0][:80])}", hint=hint)
-
     def delete_marker(self) -> None:
         """Ends the writing. A batch that some node still holds can no longer take effect."""
+        self.wait()
         self.run([[b"DEL", self._marker]])
 
-    def write(self, command: Command, on_reply: Callable[[Any], None] | None = None) -> None:
+    def write(self, command: Command, on_reply: Callable[[Any], None] | None = None, *, may_fail: bool = False) -> None:
         """Queues `command`, after sending earlier ones if the batch is full. `on_reply` is called in the background with its
-        reply, unless that is lost. Without `on_reply`, an error reply is fatal.
+        reply, unless that is lost. An error reply is fatal, unless the command `may_fail`.
         """
         weight = 1 + len(command) // 24 + sum(map(len, command)) // 2048
+        if may_fail and self._queue and not self._queue[-1].may_fail:
+            self.send()  # Such commands must precede the batch's precondition.
         while self._queue and self._weight + weight > BATCH_WEIGHT_MAX:
             self._send_first(self._complete_commands or len(self._queue))
-        self._queue.append(_QueuedCommand(command, weight, on_reply))
+        self._queue.append(_QueuedCommand(command, weight, on_reply, may_fail))
         self._weight += weight
 
     def end_transaction(self) -> None:
         """Notes that a batch may end here. It ends elsewhere only if one transaction does not fit."""
         self._complete_commands = len(self._queue)
 
-    def flush(self, *, even_if_empty: bool = False) -> None:
-        """Applies all queued commands. An empty batch only renames the marker."""
+    def send(self, *, even_if_empty: bool = False) -> None:
+        """Starts to apply all queued commands. An empty batch only writes the marker, which tells the cluster's time."""
         if self._queue or even_if_empty:
             self._send_first(len(self._queue))
+
+    def wait(self) -> None:
+        """Waits until all that was sent is applied."""
         self._background.wait()
 
     def _send_first(self, count: int) -> None:
@@ -109,31 +102,44 @@ class BatchWriter:
     def _apply(self, batch: list[_QueuedCommand]) -> None:
         """Applies `batch`. If the cluster rejects it, this applies its halves, to find the command at fault."""
         self._sent += 1
-        previous, marker = self._marker, b"%b:%d" % (self._prefix, self._sent)
-        swap = [[b"SETBIT", marker, _LONG_STRING_BITS, b"1"], [b"RENAME", previous, marker], [b"GET", marker]]
-        now_ns = SystemClock().monotonic_ns
-        asked_ns, replies = now_ns(), list[Any]()
+        now_ns, value = SystemClock().monotonic_ns, _MARKER_VALUE % self._sent
+        asked_ns = now_ns()
         try:
-            *replies, ttl_ms = self.run([*swap, *(each.command for each in batch), [b"PTTL", marker]])[len(swap) :]
+            replies, ttl_ms = self._commit(batch, value)
         except InvalidRequest as error:
-            ttl_ms, has_previous = self.run([[b"PTTL", marker], [b"EXISTS", previous]])
-            if has_previous and len(batch) > 1:
-                self._apply(batch[: len(batch) // 2])
-                self._apply(batch[len(batch) // 2 :])
-                return
-            if has_previous:
-                reason = without_arguments(error.message)
-                raise rejection_error(batch[0].command if batch else swap[0], reason) from error
-        if ttl_ms < 0:
-            hint = "nothing else may write to the destination; start again"
-            raise CliError("the destination was flushed, or another import has taken it over", hint=hint)
-        self._marker = marker
+            if len(batch) < 2:
+                raise rejection_error(
+                    batch[0].command if batch else [b"SET", self._marker], without_arguments(error.message)
+                ) from error
+            self._apply(batch[: len(batch) // 2])
+            self._apply(batch[len(batch) // 2 :])
+            return
+        self._applied = value
         for queued, reply in zip(batch, replies, strict=False):
             if queued.on_reply is not None:
                 queued.on_reply(reply)
-            elif isinstance(reply, Exception):
-                raise rejection_error(queued.command, reply)
         self._on_commit(ServerTime(HELD_DEADLINE_MS - ttl_ms, asked_ns, now_ns()))
+
+    def _commit(self, batch: list[_QueuedCommand], value: bytes) -> tuple[list[Any], int]:
+        """Applies `batch`, and sets the marker to `value`. Returns the replies, or [] if they are lost, and the marker's
+        TTL, for lack of a call that tells the time of a shard. Raises: `InvalidRequest` if the batch has had no effect.
+        """
+        commands, at = [each.command for each in batch], sum(each.may_fail for each in batch)
+        commands.insert(at, [b"MIGRATION", b"EXPECT", self._marker, *filter(None, [self._applied])])
+        commands += [[b"SET", self._marker, value, b"PXAT", b"%d" % HELD_DEADLINE_MS], [b"PTTL", self._marker]]
+        for _ in range(STALE_ATTEMPTS_MAX):
+            try:
+                *replies, _, ttl_ms = self.run(commands)
+                return replies[:at] + replies[at + 1 :], ttl_ms
+            except (InvalidRequest, PreconditionFailed) as error:
+                found, ttl_ms = self.run([[b"GET", self._marker], [b"PTTL", self._marker]])
+                if found == value:
+                    return [], ttl_ms
+                if found != self._applied:
+                    break
+                if isinstance(error, InvalidRequest):
+                    raise
+        raise CliError("the destination no longer has what this import has written", hint="start again")
 
 
 def describe(command: Command) -> str:

@@ -181,7 +181,6 @@ class DeadlineIndex:
 
     def _write(self, database: int, key: bytes, field: bytes | int, at_ms: int) -> None:
         writer, deadline = self._destination.writer(database), b"%d" % at_ms
-        if isinstance(field, bytes):  # An error is ignored, because the key may no longer be a hash.
-            writer.write([b"HPEXPIREAT", key, deadline, b"XX", b"FIELDS", b"1", field], lambda _: None)
-        else:
-            writer.write([b"PEXPIREAT", key, deadline, b"XX"])
+        # The key may no longer be a hash. The other command cannot fail, but may share its batch in this way.
+        fields = [b"FIELDS", b"1", field] if isinstance(field, bytes) else []
+        writer.write([b"HPEXPIREAT" if fields else b"PEXPIREAT", key, deadline, b"XX", *fields], may_fail=True)

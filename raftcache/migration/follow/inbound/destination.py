@@ -5,22 +5,23 @@ another, so their time does not depend on the number of keys.
 """
 
 import secrets
+import threading
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.clock import SystemClock
-from raftcache.errors import InvalidRequest, NamespaceNotFound, PermissionDenied, RaftCacheError
-from raftcache.formats.feature_level import LARGE_BITMAPS
+from raftcache.errors import InvalidRequest, NamespaceNotFound, RaftCacheError, ReadOnly
 from raftcache.migration.databases import DatabaseMapping
+from raftcache.migration.follow import switchover
 from raftcache.migration.follow.inbound.batches import BatchWriter, rejection_error
-from raftcache.migration.follow.inbound.replication import OUTAGE_NS_MAX, POLL_SECONDS
+from raftcache.migration.follow.inbound.replication import POLL_SECONDS
+from raftcache.migration.follow.seal import Seal
 from raftcache.migration.follow.server_time import ServerTime
-from raftcache.migration.keys.background import BackgroundCall
-from raftcache.migration.keys.namespace_commands import Command, NamespaceCommands, RunCommands
+from raftcache.migration.keys.namespace_commands import Command, NamespaceCommands, RunCommands, is_outage
 from raftcache.migration.libraries import LIST_LIBRARIES
 from raftcache.model.ids import REPLACED_MARK
 from raftcache.toolkit import losses, signals
@@ -28,7 +29,7 @@ from raftcache.toolkit.admin_client import AdminClient
 from raftcache.toolkit.connect import open_client
 from raftcache.toolkit.exits import CliError, EndpointsFailed, ExitCode
 from raftcache.toolkit.options import Target, confirm
-from raftcache.toolkit.output import note_if_possible, plural
+from raftcache.toolkit.output import note_if_possible, printable
 from raftcache.toolkit.temporary_namespace import create_temporary_namespace
 
 Value = TypeVar("Value")
@@ -37,7 +38,7 @@ Value = TypeVar("Value")
 class Destination:
     """The namespaces into which a follower writes. Its methods raise `CliError` and `RaftCacheError`.
 
-    `on_commit` is called after each batch.
+    `on_commit` is called after each batch, in the thread that has sent it.
     """
 
     def __init__(
@@ -51,41 +52,65 @@ class Destination:
         self._admin = admin
         self._target = target
         self._on_commit = on_commit
-        self._background = BackgroundCall()
-        """Sends the batches of all databases, because `admin` makes one call at a time."""
+        self._stack = ExitStack()
+        self._admins: dict[str, AdminClient] = {}
+        """A client for each thread that makes calls, by the thread's purpose."""
+        self._seal_lock = threading.Lock()
+        names = [] if mapping.only is None else [mapping.namespace(mapping.only)]
+        self._seal = Seal(names, lambda command: self._retry(partial(self._call_seal, command)), self._call_seal)
+        self._confirmed: set[int | None] = set()
+        """The databases that the user has allowed to be emptied. None stands for the function libraries."""
+
+    def close(self) -> None:
+        self._seal.close()
+        self._stack.close()
 
     # --- Before and after the copy ------------------------------------------------------------------------------------
 
-    def confirm_emptying(self, *, yes: bool) -> list[int]:
-        """Checks that the existing namespaces can hold an exact copy, and asks before anything in them is deleted.
-        Returns the databases that must be replaced by new ones, which also resets their counts of evictions.
+    def confirm_emptying(self, *, yes: bool) -> bool:
+        """Checks that the user may seal the cluster, and that its namespaces can hold an exact copy. Then it asks before
+        anything in them is deleted. Returns whether there is something to delete.
         """
-        with suppress(PermissionDenied):  # The first batch would fail too, with a similar message.
-            if self._admin.cluster().feature_level < LARGE_BITMAPS:
-                hint = "finish it with `raftcache cluster upgrade`"
-                raise CliError(
-                    "cannot follow: the upgrade from 0.5 is not finished", code=ExitCode.PRECONDITION, hint=hint
-                )
         existing = self.mapping.existing(self._admin)
+        self._seal.check_allowed()
         for namespace in existing.values():
             _check_settings(namespace)
-        filled = [number for number, each in existing.items() if losses.may_hold_keys(each)]
-        warnings = [losses.of_emptying(existing[number]) for number in filled]
-        if self.mapping.only is None and (libraries := self._count_libraries()):
-            warnings.append(f"this deletes the function libraries of the cluster ({libraries:,})")
-        confirm("\n".join(warnings), yes=yes)
-        return [number for number, each in existing.items() if number in filled or each.evictions]
+        warnings: dict[int | None, str] = {
+            number: losses.of_emptying(each) for number, each in existing.items() if losses.may_hold_keys(each)
+        }
+        if libraries := self._count_libraries():
+            warnings[None] = f"this deletes the function libraries of the cluster ({libraries:,})"
+        confirm("\n".join(warnings.values()), yes=yes)
+        self._confirmed = set(warnings)
+        return bool(warnings)
 
-    def prepare(self, to_replace: list[int]) -> None:
-        """Deletes what `confirm_emptying` has asked about, and commits an empty batch, which tells the cluster's time."""
-        for database in to_replace:
-            self.empty_database(database)
-        if self.mapping.only is None and self._count_libraries():
+    def prepare(self) -> None:
+        """Seals the destination, and deletes what `confirm_emptying` has asked about. Then it commits an empty batch,
+        which tells the cluster's time.
+        """
+        self._seal.take()
+        existing = self._retry(partial(self.mapping.existing, self._admin))
+        for namespace in existing.values():
+            _check_settings(namespace)
+        for number in existing.keys() - self._confirmed:
+            with open_client(replace(self._target, namespace=existing[number].name)) as client:
+                if found := list(client.scan(limit=1, keys_only=True)):
+                    raise _no_longer_empty_error(f"the key {printable(found[0].key[:80])}")
+        if self._count_libraries():
+            if None not in self._confirmed:
+                raise _no_longer_empty_error("a function library")
             self.change_libraries([b"FUNCTION", b"FLUSH"])
+        for number in existing.keys() & self._confirmed:
+            self.empty_database(number)
         self.writer(self.mapping.only or 0)
 
+    def release(self) -> None:
+        """Lets other clients write. Raises: `CliError` if they have been able to at any time since `prepare`."""
+        self._seal.confirm()
+        self._seal.release()
+
     def count_keys(self) -> dict[int, int]:
-        """Returns the number of keys in each database that exists. Raises: `CliError` if one may have lost keys."""
+        """Returns the number of keys in each database that exists."""
 
         def statistics() -> dict[int, admin_pb2.Namespace]:
             found = self.mapping.existing(self._admin)
@@ -94,10 +119,6 @@ class Destination:
             return found
 
         existing = self._retry(statistics)
-        for namespace in existing.values():
-            _check_settings(namespace)
-            if namespace.evictions and namespace.name in map(self.mapping.namespace, self.writers):
-                raise CliError(f"{namespace.name} has evicted {plural(namespace.evictions, 'key')}", hint="start again")
         return {number: each.keys for number, each in existing.items()}
 
     def delete_markers(self) -> None:
@@ -111,25 +132,27 @@ class Destination:
         if (writer := self.writers.get(database)) is None:
             name = self.mapping.namespace(database)
             _check_settings(self._find(name) or self._create(name))
-            writer = self.writers[database] = BatchWriter(self._runner(name), self._background, self._note_commit)
-            with open_client(replace(self._target, namespace=name)) as client:
-                writer.create_marker(client)
-            writer.flush(even_if_empty=True)
+            writer = self.writers[database] = BatchWriter(self._runner(name), self._note_commit)
+            writer.send(even_if_empty=True)
+            writer.wait()
         return writer
 
     def end_transaction(self) -> None:
         for writer in self.writers.values():
             writer.end_transaction()
 
-    def flush(self, *, even_if_empty: bool = False) -> None:
-        """Applies the queued commands of all databases."""
+    def flush(self, *, reads_clock: bool = False) -> None:
+        """Applies the queued commands of all databases. With `reads_clock`, there is at least one commit."""
+        for at, writer in enumerate(self.writers.values()):
+            writer.send(even_if_empty=reads_clock and not at)
         for writer in self.writers.values():
-            writer.flush(even_if_empty=even_if_empty)
+            writer.wait()
 
     def read(self, database: int, *commands: Command) -> list[Any]:
         """Applies the queued commands of `database`, and then returns the replies to `commands`, which only read."""
         writer = self.writer(database)
-        writer.flush()
+        writer.send()
+        writer.wait()
         try:
             replies = writer.run(list(commands))
         except InvalidRequest as error:
@@ -147,7 +170,8 @@ class Destination:
 
     def empty_database(self, database: int) -> None:
         """Does what FLUSHDB does. The queued commands of `database` are dropped."""
-        self.writers.pop(database, None)
+        if writer := self.writers.pop(database, None):
+            writer.wait()
         if old := self._find(self.mapping.namespace(database)):
             self._drop(self._replace(old.name, self._create(_temporary_name(old.name), old.pinned_slot)))
 
@@ -172,12 +196,23 @@ class Destination:
         self._on_commit()
 
     def _count_libraries(self) -> int:
-        (listed,) = NamespaceCommands(self._admin, "").read([LIST_LIBRARIES])
+        """Returns the number of function libraries, or 0 if the import leaves them alone."""
+        (listed,) = self._runner("")([LIST_LIBRARIES]) if self.mapping.only is None else [None]
         return len(listed) if isinstance(listed, list) else 0
 
+    def _own_admin(self, purpose: str) -> AdminClient:
+        """Returns a client for one thread, because each makes one call at a time."""
+        if purpose not in self._admins:
+            self._admins[purpose] = self._stack.enter_context(AdminClient(self._target))
+        return self._admins[purpose]
+
     def _runner(self, name: str) -> RunCommands:
-        run = NamespaceCommands(self._admin, name).run_with_retries
+        run = NamespaceCommands(self._own_admin(name), name, self._seal.writer).run_with_retries
         return lambda commands: self._retry(partial(run, commands))
+
+    def _call_seal(self, command: Command) -> Any:
+        with self._seal_lock:
+            return NamespaceCommands(self._own_admin("the seal"), "").run_with_retries([command])[0]
 
     def _find(self, name: str) -> admin_pb2.Namespace | None:
         try:
@@ -196,6 +231,7 @@ class Destination:
             replacement_number=replacement.number,
             old_name=_temporary_name(name),
             ignore_retries=True,
+            writer=self._seal.writer,
         )
         self._retry(partial(self._admin.call_with_retries, request))
         if (replaced := self._find(request.old_name)) is None:
@@ -207,17 +243,25 @@ class Destination:
 
     def _retry(self, call: Callable[[], Value]) -> Value:
         """Returns the result of `call`, which must be safe to repeat. It waits for a cluster that is unavailable."""
-        self._background.wait()
         now_ns = SystemClock().monotonic_ns
-        give_up_ns = now_ns() + OUTAGE_NS_MAX
+        give_up_ns = now_ns() + switchover.OUTAGE_NS_MAX
         while True:
             try:
                 return call()
-            except (EndpointsFailed, RaftCacheError) as error:
-                if (isinstance(error, RaftCacheError) and error.definite) or now_ns() > give_up_ns:
+            except (CliError, RaftCacheError) as error:
+                if isinstance(error, ReadOnly):
+                    self._seal.confirm()  # If the seal still holds, the node has yet to hear of it.
+                elif not is_outage(error):
+                    raise
+                if now_ns() > give_up_ns:
                     raise
                 note_if_possible(f"waiting for the cluster: {error.message}")
             signals.sleep(POLL_SECONDS)
+
+
+def _no_longer_empty_error(what: str) -> CliError:
+    hint = "an application has written to it; stop that writer, and start again"
+    return CliError(f"the destination is no longer empty: it has {what}", hint=hint)
 
 
 def _temporary_name(name: str) -> str:

@@ -4,7 +4,12 @@ The stream has no timestamps, and a silent link looks like an idle Redis. So a s
 *position* a few times a second, and the follower advances from one position to the next. That tells it how far it lags, and
 when it has applied everything.
 
-The follower announces no port. Sentinel therefore lists it as a replica that is down, and never promotes it.
+The follower must never become the primary:
+
+- It announces no port. Sentinel therefore lists it as a replica that is down.
+- FAILOVER without TO takes the first replica that has acknowledged exactly the whole stream. So the follower acknowledges
+  one byte more than the cluster has committed. No command is that short, so WAIT still counts only committed writes.
+- SHUTDOWN waits for the same exact acknowledgement, for up to 10 s. So the follower disconnects when it sees one begin.
 """
 
 import re
@@ -20,6 +25,7 @@ from socket import SHUT_RDWR, socket
 from typing import IO
 
 from raftcache.clock import NS_PER_SECOND, SystemClock
+from raftcache.migration.follow import switchover
 from raftcache.migration.follow.inbound.spool import Spool
 from raftcache.migration.follow.server_time import ServerTime
 from raftcache.migration.keys.namespace_commands import Command
@@ -33,8 +39,6 @@ POLL_SECONDS = 0.2
 """The time between two positions, and between two acknowledgements."""
 SILENCE_SECONDS_MAX = 60
 """How long Redis may send nothing while a snapshot or a part of the stream is due. It is Redis' own `repl-timeout`."""
-OUTAGE_NS_MAX = 300 * NS_PER_SECOND
-"""How long the follower waits for Redis or for the cluster to come back."""
 RECEIVE_BYTES = 1 << 20
 PLAIN_IMPORT_HINT = "without --follow the import only scans Redis, but you must stop the writers for the entire import"
 _END_MARK_BYTES = 40
@@ -51,11 +55,12 @@ class SourcePosition:
     clock: ServerTime
     key_counts: dict[int, KeyspaceCounts]
     """The counts of each database that has keys."""
+    is_shutting_down: bool = False
 
 
-def check_source(source: RemoteRedis) -> ServerTime:
-    """Returns the time of `source`. Raises: `CliError` unless it is a single primary whose stream the follower understands."""
-    asked_ns, info = _now_ns(), source.info(b"default", b"commandstats") or source.info()
+def check_source(source: RemoteRedis) -> None:
+    """Raises `CliError` unless `source` is a single primary whose stream the follower understands."""
+    info = source.info(b"default", b"commandstats") or source.info()
     reject_raftcache(info)
     if source.is_cluster_node(info):
         problem, hint = "this is a node of a Redis Cluster", "stop the writers, and import each master without --follow"
@@ -70,7 +75,7 @@ def check_source(source: RemoteRedis) -> ServerTime:
         problem = f"Redis {info['redis_version']} drops the TTL of a hash field when it replicates HINCRBYFLOAT"
         hint = f"upgrade it to 7.4.7 or 8.2\n{PLAIN_IMPORT_HINT}"
     else:
-        return _clock_of(info, asked_ns)
+        return
     raise CliError(f"cannot follow: {problem}", code=ExitCode.PRECONDITION, hint=hint)
 
 
@@ -85,10 +90,6 @@ def _loses_field_ttls(info: dict[str, str]) -> bool:
     )
 
 
-def _clock_of(info: dict[str, str], asked_ns: int) -> ServerTime:
-    return ServerTime(int(info["server_time_usec"]) // 1000, asked_ns, _now_ns())
-
-
 def _primary_of(info: dict[str, str]) -> str:
     return f"{info.get('master_host')}:{info.get('master_port')}"
 
@@ -99,15 +100,17 @@ class ReplicationLink:
     def __init__(self, source: RemoteRedis) -> None:
         self.source_offset = 0
         """The offset that Redis has reported last."""
-        self.committed_offset = 0
-        """The offset up to which the cluster has committed the stream. The caller sets it, and Redis' WAIT counts on it."""
+        self.committed_offset: int | None = None
+        """The offset up to which the cluster has committed the stream, or None until it has the snapshot. The caller sets
+        it, and Redis' WAIT counts on it.
+        """
         self.is_connected = True
         self.failure: CliError | None = None
         """Why the thread has ended, once it has. The positions that it has received can still be read."""
         self._source = source
         self._socket: socket | None = None
         self._replication_id = b"?"
-        self._received_offset = self._read_offset = 0
+        self._start_offset = self._received_offset = self._read_offset = 0
         self._spool = Spool()
         self._stream = BufferedReader(self._spool, 1 << 16)
         self._positions = SimpleQueue[SourcePosition]()
@@ -130,7 +133,7 @@ class ReplicationLink:
                     + PLAIN_IMPORT_HINT,
                 )
             self._replication_id = started[1]
-            self.source_offset = self._received_offset = self._read_offset = int(started[2])
+            self.source_offset = self._start_offset = self._received_offset = self._read_offset = int(started[2])
             self._download(snapshot)
         except OSError as error:
             hint = (
@@ -267,11 +270,13 @@ class ReplicationLink:
             while not self._stopped.is_set():
                 if _now_ns() - polled_ns >= POLL_SECONDS * NS_PER_SECOND:
                     polled_ns = _now_ns()
-                    self._send(b"REPLCONF", b"ACK", b"%d" % self.committed_offset)
+                    self._acknowledge()
                     if position := self._ask_position():
                         awaited.append(position)
                 while awaited and awaited[0].offset <= self._received_offset:
-                    self._positions.put(awaited.popleft())
+                    self._positions.put(received := awaited.popleft())
+                    if received.is_shutting_down:
+                        return "Redis is shutting down"
                 with suppress(TimeoutError):
                     data = self._receive_bytes(RECEIVE_BYTES)
                     self._spool.append(data)
@@ -284,6 +289,11 @@ class ReplicationLink:
         except OSError as error:
             return str(error)
         return ""
+
+    def _acknowledge(self) -> None:
+        """Acknowledges an offset that Redis' stream never ends at. The offset of a Redis without any write so far is 0."""
+        committed = 0 if self._start_offset == 0 and self.committed_offset is None else self.committed_offset
+        self._send(b"REPLCONF", b"ACK", b"%d" % (0 if committed is None else committed + 1))
 
     def _ask_position(self) -> SourcePosition | None:
         """Returns Redis' position, or None while a script keeps it busy. Raises: `ConnectionError`, `CliError`."""
@@ -305,11 +315,12 @@ class ReplicationLink:
         if info["master_replid"].encode() != self._replication_id:
             raise ConnectionError("another primary responds at this address")
         self.source_offset = int(info["master_repl_offset"])
-        return SourcePosition(self.source_offset, _clock_of(info, asked_ns), key_counts(info))
+        clock = ServerTime(int(info["server_time_usec"]) // 1000, asked_ns, _now_ns())
+        return SourcePosition(self.source_offset, clock, key_counts(info), "shutdown_in_milliseconds" in info)
 
     def _reconnect(self) -> None:
         """Continues the stream on a new connection. Raises: `CliError` if Redis stays away or cannot continue it."""
-        give_up_ns = _now_ns() + OUTAGE_NS_MAX
+        give_up_ns = _now_ns() + switchover.OUTAGE_NS_MAX
         while not self._stopped.wait(POLL_SECONDS):
             self._disconnect()
             try:

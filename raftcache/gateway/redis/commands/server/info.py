@@ -159,6 +159,7 @@ class InfoCommand:
         return {
             "redis_version": REDIS_VERSION,
             "raftcache_version": VERSION,
+            "raftcache_cluster": client.env.gateway.routes.cluster(),
             "redis_mode": client.mode,
             "os": f"{system.sysname} {system.release} {system.machine}",
             "arch_bits": 64,

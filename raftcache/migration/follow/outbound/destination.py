@@ -1,0 +1,330 @@
+"""The server into which an export follows the cluster: a Redis, or the Redis port of another cluster.
+
+Another cluster is sealed. A Redis is only observed: for other writers, for evictions, and for a restart or failover,
+after which it may lack keys that it has acknowledged.
+"""
+
+import threading
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, TypeVar
+
+from redis.exceptions import NoPermissionError, ReadOnlyError
+
+from raftcache.errors import InvalidRequest
+from raftcache.migration.follow.outbound.source import KeyCopy
+from raftcache.migration.follow.outbound.write_counts import WriteCounts
+from raftcache.migration.follow.seal import Seal
+from raftcache.migration.keys.collection_commands import creation_commands
+from raftcache.migration.keys.collection_writer import CollectionWriter, KeyTtl
+from raftcache.migration.keys.namespace_commands import Command
+from raftcache.migration.libraries import LIST_LIBRARIES, code_by_name
+from raftcache.migration.remote import RemoteRedis, error_text, without_arguments
+from raftcache.rdb.encoding import open_payload
+from raftcache.rdb.parts import CollectionPart
+from raftcache.rdb.values import read_value
+from raftcache.toolkit.exits import CliError, ExitCode
+from raftcache.toolkit.options import confirm
+from raftcache.toolkit.output import note_if_possible, plural
+
+Value = TypeVar("Value")
+
+_PASSING = ("TRYAGAIN", "UNCERTAIN", "BUSY ", "LOADING")
+"""The codes of the errors after which a command is worth repeating."""
+_HINTS = {
+    "OOM": "give the destination more memory or disk space, and start again",
+    "MISCONF": "the destination cannot save its data; repair that, and start again",
+    "NOREPLICAS": "the destination has too few replicas for `min-replicas-to-write`; repair that, and start again",
+    "READONLY": "the destination has failed over; start again with the address of the new primary",
+    "NOPERM": "the user needs the ACL rules ~* +@read +@write +@transaction +@connection +info +function; start again",
+    "NOAUTH": "the user's password has changed; start again",
+}
+"""What to do after an error that is not about one key, by its code."""
+
+
+class DestinationLost(CliError):
+    """The destination has not responded, or has asked for a retry. The last write may or may not have happened."""
+
+    def __init__(self, reason: object) -> None:
+        super().__init__(str(reason), code=ExitCode.UNAVAILABLE)
+
+
+class Destination:
+    """Writes to `remote`. `only` is the one database that the export takes, or None for all and the libraries.
+
+    The methods raise `DestinationLost`, after which the caller must `reconnect`, and any other `CliError`.
+    """
+
+    def __init__(self, remote: RemoteRedis, only: int | None) -> None:
+        self.info = remote.info()
+        self.writes = 0
+        """The number of keys that have been written or deleted."""
+        self._remote = remote
+        self._only = only
+        self._is_cluster = "raftcache_version" in self.info
+        self.name = "the other cluster" if self._is_cluster else "Redis"
+        self._counts: WriteCounts | None = None
+        self._seal: Seal | None = None
+        self._seal_remote: RemoteRedis | None = None
+        self._seal_lock = threading.Lock()
+        self._evictions = 0
+        self._unreadable_types: set[int] = set()
+        """The RDB types of the payloads that RESTORE has rejected. Such keys are written by ordinary commands."""
+
+    def close(self) -> None:
+        if self._seal is not None:
+            self._seal.close()
+        if self._seal_remote is not None:
+            self._seal_remote.close()
+
+    # --- Before and after the copy ------------------------------------------------------------------------------------
+
+    def confirm_emptying(self, databases: Iterable[int], *, yes: bool) -> None:
+        """Checks that the server can hold a copy of `databases`, and asks before anything in it is deleted."""
+        remote = self._remote
+        if remote.is_cluster_node(self.info):
+            hint = "export to a single Redis, or to the port listen.redis of a raftcache cluster"
+            raise CliError("cannot follow: this is a node of a Redis Cluster", code=ExitCode.PRECONDITION, hint=hint)
+        if "run_id" not in self.info:
+            hint = "allow it with +info; without it, a restart of Redis would go unnoticed"
+            raise CliError(
+                "cannot follow: this Redis does not let you call INFO", code=ExitCode.PRECONDITION, hint=hint
+            )
+        if self.info.get("role") != "master":
+            hint = f"use the address of its primary, {self.info.get('master_host')}:{self.info.get('master_port')}"
+            raise CliError("cannot follow: this Redis is a replica", code=ExitCode.PRECONDITION, hint=hint)
+        for database in databases:
+            remote.select(database)
+        if self._is_cluster:
+            names = [] if self._only is None else [f"redis-{self._only}"]
+            self._seal = Seal(names, self._call_seal, self._call_seal_in_background)
+            self._seal.check_allowed()
+        sizes = remote.database_sizes(self.info) or {}
+        warnings = [
+            f"this deletes all keys of database {number} in {self.name}, which holds {plural(size, 'key')}"
+            for number, size in sizes.items()
+            if self._only in (None, number)
+        ]
+        if self._only is None and (libraries := len(self._libraries())):
+            warnings.append(f"this deletes the function libraries in {self.name} ({libraries:,})")
+        confirm("\n".join(warnings), yes=yes)
+
+    def prepare(self) -> None:
+        """Begins to keep other writers out, or to count their writes, and deletes the keys."""
+        if self._seal is not None:
+            self._seal.take()
+        else:
+            self._counts = WriteCounts(self._remote)
+            self._note_doubt()
+        self._run_checked(self._only or 0, [b"FLUSHALL" if self._only is None else b"FLUSHDB", b"ASYNC"])
+        self._evictions = int(self._info().get("evicted_keys", 0))
+
+    def check(self) -> None:
+        """Raises `CliError` if the server has evicted keys, and notices other writers. Call it every few seconds."""
+        evictions = int(self._info().get("evicted_keys", 0))
+        if evictions > self._evictions:
+            raise CliError(f"{self.name} is full, and has evicted keys", hint="raise its maxmemory, and start again")
+        self._evictions = evictions
+        if self._counts is not None and not self._counts.doubt:
+            self._guarded(self._counts.check)
+            self._note_doubt()
+
+    def has_had_no_other_writer(self) -> bool:
+        """Returns whether the seal or Redis' counters prove that."""
+        self.check()
+        if self._seal is not None:
+            self._seal.confirm()
+        return self._counts is None or not self._counts.doubt
+
+    def release(self) -> None:
+        if self._seal is not None:
+            self._seal.release()
+
+    def reconnect(self) -> bool:
+        """Continues after `DestinationLost`. Returns whether the server still has all that it has acknowledged."""
+        self._remote.reconnect()
+        if self._seal is not None:
+            self._seal.confirm(disowns_earlier_writes=True)
+            return True
+        info = self._info()
+        if info.get("role") != "master":
+            raise CliError("Redis has failed over, and this server is now a replica", hint=_HINTS["READONLY"])
+        if info["run_id"] == self.info["run_id"]:
+            self.check()
+            return True
+        assert self._counts is not None, "only a copy that has begun reconnects"
+        doubt, counts = self._counts.doubt, self._guarded(lambda: WriteCounts(self._remote))
+        # All keys are copied again, so only later writes matter. But the user should know if others are overwritten.
+        if counts.has_seen_writes() and not doubt:
+            note_if_possible("warning: writes that other clients have made to this server are overwritten")
+        self.info, self._counts, self._evictions = info, counts, int(info.get("evicted_keys", 0))
+        self._note_doubt()
+        return False
+
+    def _note_doubt(self) -> None:
+        if self._counts is not None and self._counts.doubt:
+            note_if_possible(f"warning: the switchover will compare all keys with Redis, because {self._counts.doubt}")
+
+    # --- Keys and libraries -------------------------------------------------------------------------------------------
+
+    def keys(self, database: int) -> Iterator[bytes]:
+        """Yields the names of all keys in `database`. Other methods may be called meanwhile."""
+        cursor = None
+        while cursor != b"0":
+            cursor, keys = self._run_checked(database, [b"SCAN", cursor or b"0", b"COUNT", b"1000"])
+            yield from keys
+
+    def has_database(self, database: int) -> bool:
+        """Returns whether the server has so many databases."""
+        try:
+            self._select(database)
+        except DestinationLost:
+            raise
+        except CliError:
+            return False
+        return True
+
+    def flush(self, database: int) -> None:
+        self._run_checked(database, [b"FLUSHDB", b"ASYNC"])
+
+    def write(self, database: int, copies: list[KeyCopy]) -> dict[bytes, str]:
+        """Writes keys that are not large, in one transaction if the server accepts that. Returns those that it has
+        rejected, with the reasons.
+        """
+        commands = [self._commands_for(each) for each in copies]
+        try:
+            replies = iter(self._transaction(database, [command for each in commands for command in each]))
+        except InvalidRequest as error:
+            if len(copies) > 1:
+                half = len(copies) // 2
+                return self.write(database, copies[:half]) | self.write(database, copies[half:])
+            replies = iter([error] * len(commands[0]))
+        rejected, again = dict[bytes, str](), list[KeyCopy]()
+        for copy, own in zip(copies, commands, strict=True):
+            errors = [reply for _, reply in zip(own, replies, strict=False) if isinstance(reply, Exception)]
+            if errors and own[0][0] == b"RESTORE":
+                self._unreadable_types.add(own[0][3][0])
+                again.append(copy)
+            elif errors:
+                rejected[copy.key] = without_arguments(str(errors[0]))
+        self.writes += len(copies) - len(again)
+        return rejected | (self.write(database, again) if again else {})
+
+    def write_large(
+        self, database: int, copy: KeyCopy, parts: Iterable[CollectionPart], on_temporary: Callable[[bytes], None]
+    ) -> dict[bytes, str]:
+        """Is `write` for one large collection. `on_temporary` gets the key under which it is built."""
+        rejected: dict[bytes, str] = {}
+
+        def run(commands: list[Command]) -> list[Any]:
+            on_temporary(commands[0][1])
+            return self._transaction(database, commands)
+
+        writer = CollectionWriter(run, lambda key, error: rejected.__setitem__(key, error.message))
+        for part in parts:
+            writer.write(part, KeyTtl(at_ms=copy.expire_at_ms or None))
+        writer.flush()
+        self.writes += 1
+        return rejected
+
+    def _commands_for(self, copy: KeyCopy) -> list[Command]:
+        key, content, at_ms = copy.key, copy.content, b"%d" % copy.expire_at_ms
+        if content is None:
+            return [[b"DEL", key]]
+        # A database of another cluster may have a default TTL.
+        persist = [[b"PERSIST", key]] if self._is_cluster and not copy.expire_at_ms else []
+        if copy.type == "string":
+            return [[b"SET", key, content, *([b"PXAT", at_ms] if copy.expire_at_ms else [])], *persist]
+        if content[0] not in self._unreadable_types:
+            return [[b"RESTORE", key, at_ms, content, b"REPLACE", b"ABSTTL"], *persist]
+        reader = open_payload(content)
+        parts = read_value(reader, reader.byte(), key)
+        assert not isinstance(parts, bytes), "the payload of a collection holds a string"
+        return [
+            [b"DEL", key],
+            *creation_commands(parts),
+            *([[b"PEXPIREAT", key, at_ms]] if copy.expire_at_ms else persist),
+        ]
+
+    def set_libraries(self, wanted: dict[bytes, bytes]) -> dict[bytes, str]:
+        """Gives the server exactly the `wanted` code for each library. Returns the rejected ones, with the reasons."""
+        present = self._libraries()
+        for name in present.keys() - wanted.keys():
+            self._run_checked(0, [b"FUNCTION", b"DELETE", name])
+        rejected = {name: "" for name, code in wanted.items() if present.get(name) != code}
+        for _ in range(2):  # A function may have moved to a library that is loaded before its old one.
+            for name in list(rejected):
+                (reply,) = self._run(0, [[b"FUNCTION", b"LOAD", b"REPLACE", wanted[name]]])
+                rejected[name] = without_arguments(str(reply))
+                if not isinstance(reply, Exception):
+                    del rejected[name]
+        return rejected
+
+    def _libraries(self) -> dict[bytes, bytes]:
+        return code_by_name(*self._run(0, [LIST_LIBRARIES]))
+
+    # --- Calls --------------------------------------------------------------------------------------------------------
+
+    def _transaction(self, database: int, commands: list[Command]) -> list[Any]:
+        """Runs `commands` atomically, and returns their replies. Raises: `InvalidRequest` if they are rejected together."""
+        *queued, replies = self._run(database, [[b"MULTI"], *commands, [b"EXEC"]], own_writes=commands)
+        if isinstance(replies, Exception):
+            raise InvalidRequest(str(next((each for each in queued if isinstance(each, Exception)), replies)))
+        _raise_if_general(replies)
+        return list(replies)
+
+    def _run_checked(self, database: int, command: Command) -> Any:
+        (reply,) = self._run(database, [command])
+        if isinstance(reply, Exception):
+            raise CliError(f"{self.name} has rejected {command[0].decode()}: {without_arguments(str(reply))}")
+        return reply
+
+    def _run(self, database: int, commands: list[Command], own_writes: list[Command] | None = None) -> list[Any]:
+        """Returns the replies to a pipeline. Redis runs `own_writes`, by default all, unless the last reply is an error."""
+        self._select(database)
+        if self._counts is not None:
+            self._counts.before_sending(commands if own_writes is None else own_writes)
+        replies = self._guarded(lambda: self._remote.read(commands))
+        if self._counts is not None:
+            self._counts.on_replied(have_run=not isinstance(replies[-1], Exception))
+        if self._seal is not None and any(isinstance(each, ReadOnlyError) for each in replies):
+            raise DestinationLost("it has not recognized the seal")  # `reconnect` tells whether that has lapsed.
+        _raise_if_general(replies)
+        return replies
+
+    def _select(self, database: int) -> None:
+        self._guarded(lambda: self._remote.select(database))
+
+    def _info(self) -> dict[str, str]:
+        if not (info := self._guarded(self._remote.info)):
+            raise DestinationLost("it does not respond to INFO")
+        return info
+
+    def _call_seal(self, command: Command) -> Any:
+        (reply,) = self._guarded(lambda: self._remote.read([command]))
+        if not isinstance(reply, NoPermissionError):
+            _raise_if_general([reply])
+        return reply
+
+    def _call_seal_in_background(self, command: Command) -> Any:
+        with self._seal_lock:
+            self._seal_remote = self._seal_remote or self._remote.another()
+            return self._seal_remote.try_call(*command)
+
+    def _guarded(self, call: Callable[[], Value]) -> Value:
+        try:
+            return call()
+        except CliError as error:
+            if error.code is ExitCode.UNAVAILABLE or any(code in error.message for code in _PASSING):
+                raise DestinationLost(error.message) from error
+            raise
+
+
+def _raise_if_general(replies: list[Any]) -> None:
+    """Raises `CliError` for the first error among `replies` that is not about one key."""
+    for reply in (each for each in replies if isinstance(each, Exception)):
+        text = error_text(reply).removeprefix("EXECABORT Transaction discarded because of: ")
+        if text.startswith(_PASSING):
+            raise DestinationLost(text)
+        if (hint := _HINTS.get(text.partition(" ")[0])) is not None:
+            code = ExitCode.PERMISSION if text.startswith(("NOPERM", "NOAUTH")) else ExitCode.FAILURE
+            raise CliError(f"the destination says: {text}", code=code, hint=hint)

@@ -1,0 +1,335 @@
+"""The run of an export's follower: it copies in rounds until Ctrl-C, and checks the copy.
+
+A round copies all keys that have changed before it began. The first copy is no different: each round adds the next names
+of a scan to the changed ones. So does the recovery from a gap in the feed, or from a restart of the destination.
+
+Exit code 0 means that the copy is equal. The feed proves that no change was missed, and the seal or Redis' counters prove
+that nobody else has written. Without that proof, all keys are compared.
+"""
+
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, closing
+from dataclasses import replace
+from functools import partial
+from itertools import chain, islice
+
+from raftcache.admin.v1 import admin_pb2
+from raftcache.clock import NS_PER_SECOND, SystemClock
+from raftcache.errors import InvalidRequest, NamespaceNotFound, RaftCacheError
+from raftcache.migration.databases import DatabaseMapping
+from raftcache.migration.exporter import list_databases, list_libraries
+from raftcache.migration.follow.outbound.destination import Destination, DestinationLost
+from raftcache.migration.follow.outbound.feed import ChangeFeed, Restart
+from raftcache.migration.follow.outbound.source import KeyCopy, Source, unreadable_error
+from raftcache.migration.follow.progress import FollowProgress, Lag
+from raftcache.migration.follow.server_time import check_clocks, read_clock
+from raftcache.migration.follow.switchover import OUTAGE_NS_MAX, Switchover
+from raftcache.migration.keys.collection_reader import UnreadableKey
+from raftcache.migration.keys.namespace_commands import NamespaceCommands, is_outage
+from raftcache.migration.libraries import code_by_name
+from raftcache.migration.remote import RemoteRedis, reject_same_cluster
+from raftcache.migration.report import LOSSES_SHOWN, MigrationReport
+from raftcache.migration.verify import Verification
+from raftcache.toolkit import signals
+from raftcache.toolkit.admin_client import AdminClient
+from raftcache.toolkit.exits import CliError, ExitCode
+from raftcache.toolkit.failures import translate_errors
+from raftcache.toolkit.options import Target
+from raftcache.toolkit.output import note_if_possible, plural, printable, show
+
+ROUND_SECONDS = 0.15
+"""A round begins at most this often. Longer rounds copy a busy key less often, and cost the cluster fewer calls."""
+SCANNED_KEYS = 4000
+"""A round adds this many names of a scan, or as many as there are changed keys."""
+BATCH_KEYS_MAX, BATCH_BYTES_MAX = 5000, 16 << 20
+"""A round with more is written in several batches, between which the destination is not consistent."""
+READS_MAX = 12
+"""How often a batch is extended to make it consistent, before it is written as it is."""
+CHECK_EVERY_NS = 2 * NS_PER_SECOND
+RETRY_SECONDS = 0.5
+LOSSES_MAX = 100_000
+
+_RESTRICTIONS = {"lease": "it has a lease, and is left out", "sliding": "its sliding TTL becomes a fixed one"}
+_Batch = dict[int, dict[bytes, KeyCopy]]
+
+_now_ns = SystemClock().monotonic_ns
+
+
+def follow_cluster(remote: RemoteRedis, target: Target, output: str, *, yes: bool) -> None:
+    """Makes `remote` a copy of the cluster `target`, and keeps it up to date until SIGINT, SIGTERM or SIGHUP.
+
+    Raises: `CliError` unless the copy is equal at the end.
+    """
+    with ExitStack() as stack:
+        stack.enter_context(translate_errors(writes=False))
+        admin, feed_admin = (stack.enter_context(AdminClient(target)) for _ in range(2))
+        follower = stack.enter_context(closing(Follower(remote, admin, feed_admin, target)))
+        keys = follower.run(yes=yes)
+    name = follower.destination.name
+    text = f"{name} has the same data as raftcache: {plural(keys, 'key')}; you can now point the writers at it"
+    show(output, "export-follow", {"keys": str(keys), "writes": str(follower.destination.writes)}, text)
+
+
+class Follower:
+    """One run of `raftcache export --follow`. `feed_admin` is for the feed, which has a thread of its own."""
+
+    def __init__(self, remote: RemoteRedis, admin: AdminClient, feed_admin: AdminClient, target: Target) -> None:
+        self._mapping = mapping = DatabaseMapping.of(target, remote.database)
+        namespaces = {each: mapping.namespace(each) for each in (range(16) if mapping.only is None else [mapping.only])}
+        self.destination = Destination(remote, mapping.only)
+        self._remote = remote
+        self._admin = admin
+        self._target = target
+        self._sources = {number: Source(admin, target, name) for number, name in namespaces.items()}
+        self._switchover = Switchover("raftcache")
+        self._feed = ChangeFeed(namespaces, feed_admin.call_with_retries, self._on_write)
+        self._progress = FollowProgress("raftcache", self.destination.name, partial(plural, noun="change"), self._lag)
+        self._scans: dict[int, Iterator[bytes]] = {}
+        """The names that remain to be copied, of each database that is being copied as a whole."""
+        self._scanned = self._scan_total = 0
+        self._as_of_ns = 0
+        """See `Lag.as_of_ns`. It stands still during a scan."""
+        self._awaited = ""
+        self._checked_ns = _now_ns()
+        self._libraries_epoch = -1
+        self._losses: dict[tuple[int | None, bytes], str] = {}
+        """The keys, by database, and the libraries that the destination does not have as they are now, with the reasons."""
+
+    def close(self) -> None:
+        self._feed.close()
+        self.destination.close()
+
+    def run(self, *, yes: bool) -> int:
+        """Copies and follows the cluster, and returns its number of keys. Raises: `CliError`, `RaftCacheError`."""
+        existing = self._check_source()
+        self.destination.confirm_emptying([number for number, each in existing.items() if each.keys], yes=yes)
+        with self._switchover.on_signals():
+            self._feed.start(self._progress.maybe_show)
+            self.destination.prepare()
+            try:
+                self._follow()
+                return self._check_copy()
+            except (CliError, RaftCacheError, KeyboardInterrupt):
+                note_if_possible(f"{self.destination.name} does not have an exact copy of raftcache")
+                raise
+
+    def _check_source(self) -> dict[int, admin_pb2.Namespace]:
+        """Returns the namespaces to copy. Raises: `CliError` if following them would be wrong or impossible."""
+        if self._mapping.only is None:
+            list_databases(self._admin, report := MigrationReport())
+            report.raise_if_lost()
+        else:
+            self._admin.namespaces(self._mapping.namespace(self._mapping.only))
+        existing = self._existing()
+        commands = NamespaceCommands(self._admin, next((each.name for each in existing.values()), ""))
+        try:
+            commands.read([[b"MIGRATION", b"READ", b"any key"]])
+        except InvalidRequest as error:
+            hint = "finish the cluster's upgrade with `raftcache cluster upgrade`, or export without --follow"
+            raise CliError(f"cannot follow: {error.message}", code=ExitCode.PRECONDITION, hint=hint) from error
+        reject_same_cluster(self.destination.info, commands.info())
+        check_clocks(read_clock(commands.info), read_clock(self._remote.info))
+        self._feed.poll()
+        return existing
+
+    def _existing(self) -> dict[int, admin_pb2.Namespace]:
+        """Returns the namespaces to copy. Raises: `CliError` if one of them is itself a destination."""
+        existing = self._mapping.existing(self._admin)
+        # The two followers might form a circle, in which emptying one side would empty the other too.
+        if any(each.sealed for each in existing.values()):
+            hint = "stop the `raftcache import --follow` or `export --follow` that writes to it, and start again"
+            raise CliError(
+                "cannot follow: the cluster is itself the destination of a follower",
+                code=ExitCode.PRECONDITION,
+                hint=hint,
+            )
+        return existing
+
+    # --- Rounds -------------------------------------------------------------------------------------------------------
+
+    def _follow(self) -> None:
+        """Copies until the switchover is due. It waits for a side that is unavailable."""
+        worked_ns, is_lost = _now_ns(), False
+        while is_lost or self._scans or self._feed.restarts() or not self._switchover.is_due(self._as_of_ns):
+            began_ns = _now_ns()
+            try:
+                if is_lost and not self.destination.reconnect():
+                    note_if_possible(f"{self.destination.name} has restarted or failed over; copying all keys again")
+                    self._feed.restart_all()
+                    self._libraries_epoch = -1
+                is_lost = False
+                self._round()
+            except (CliError, RaftCacheError) as error:
+                if not is_outage(error):
+                    raise
+                is_lost = is_lost or isinstance(error, DestinationLost)
+                self._wait(
+                    error, self.destination.name if isinstance(error, DestinationLost) else "raftcache", worked_ns
+                )
+                continue
+            worked_ns, self._awaited = _now_ns(), ""
+            self._progress.maybe_show()
+            if not self._scans:
+                signals.sleep(ROUND_SECONDS - (worked_ns - began_ns) / NS_PER_SECOND)
+
+    def _wait(self, error: CliError | RaftCacheError, side: str, worked_ns: int) -> None:
+        if self._awaited != side:
+            note_if_possible(f"waiting for {side}: {error.message}")
+        self._awaited = side
+        self._switchover.check_silence(side, worked_ns)
+        if _now_ns() - worked_ns > OUTAGE_NS_MAX:
+            hint = "if it has failed over, start again with the new address"
+            raise CliError(f"{side} did not come back: {error.message}", code=ExitCode.UNAVAILABLE, hint=hint)
+        signals.sleep(RETRY_SECONDS)
+
+    def _round(self) -> None:
+        as_of_ns = self._feed.poll()
+        self._restart_databases()
+        if self._mapping.only is None and (epoch := self._feed.epoch) != self._libraries_epoch:
+            rejected = self.destination.set_libraries(code_by_name(list_libraries(self._admin)))
+            self._note_outcomes(None, [name for database, name in self._losses if database is None], rejected)
+            self._libraries_epoch = epoch
+        is_scanning = bool(self._scans)
+        if is_scanning:
+            self._continue_scan()
+        self._copy(self._feed.changed_keys(), is_consistent=not is_scanning)
+        if _now_ns() - self._checked_ns > CHECK_EVERY_NS:
+            self.destination.check()
+            self._checked_ns = _now_ns()
+        if as_of_ns and not (self._scans or self._feed.restarts()):
+            if not self._switchover.has_copy:
+                note_if_possible(f"copied {plural(self._scanned, 'key')}; following the cluster's writes until Ctrl-C")
+            self._as_of_ns, self._switchover.has_copy = as_of_ns, True
+
+    def _restart_databases(self) -> None:
+        """Begins to copy those databases as a whole whose changes the feed cannot list."""
+        if not (restarts := self._feed.restarts()):
+            return
+        existing = self._existing()
+        if not self._scans:
+            self._scanned = self._scan_total = 0
+        for database, restart in restarts.items():
+            names: Iterator[bytes] = self._sources[database].keys()
+            if database not in existing and not self.destination.has_database(database):
+                names = iter(())
+            elif restart is Restart.FLUSH:
+                self.destination.flush(database)
+                self._note_outcomes(database, [key for number, key in self._losses if number == database], {})
+            elif self.destination.writes:
+                names = chain(names, self.destination.keys(database))
+            self._feed.take_restart(database, restart)
+            self._scans[database] = names
+            self._scan_total += existing[database].keys if database in existing else 0
+
+    def _continue_scan(self) -> None:
+        """Adds the next names of the scans to the changed keys."""
+        count = max(SCANNED_KEYS, self._feed.received - self._feed.settled)
+        while self._scans and count:
+            database = next(iter(self._scans))
+            try:
+                names = list(islice(self._scans[database], count))
+            except (CliError, RaftCacheError):
+                self._scans[database] = chain(self._sources[database].keys(), self.destination.keys(database))
+                raise
+            self._feed.add_keys(database, names)
+            self._scanned, count = self._scanned + len(names), count - len(names)
+            if count:
+                del self._scans[database]
+
+    def _copy(self, wanted: dict[int, list[bytes]], *, is_consistent: bool) -> None:
+        """Copies the `wanted` keys. With `is_consistent`, it adds those that make the batch consistent, if it can."""
+        batch: _Batch = {}
+        count = size = 0
+        for reads in range(1, READS_MAX + 1):
+            for database, keys in wanted.items():
+                for copy in self._sources[database].copies(keys):
+                    batch.setdefault(database, {})[copy.key] = copy
+                    count, size = count + (reads == 1), size + len(copy.key) + len(copy.content or b"")
+                    if count >= BATCH_KEYS_MAX or size >= BATCH_BYTES_MAX:
+                        self._write(batch)
+                        batch, count, size, is_consistent = {}, 0, 0, False
+            if not (batch and is_consistent and self._feed.poll()):
+                break
+            missing = {
+                database: self._feed.missing_keys(database, _revisions(each)) for database, each in batch.items()
+            }
+            wanted = {database: keys for database, keys in missing.items() if keys}
+            if not wanted:
+                break
+        self._write(batch)
+
+    def _write(self, batch: _Batch) -> None:
+        for database, copies in batch.items():
+            if self._feed.restarts().get(database) is Restart.FLUSH:
+                continue
+            rejected = {key: _RESTRICTIONS[each.restriction] for key, each in copies.items() if each.restriction}
+            kept = [
+                replace(each, type="none", content=None) if each.restriction == "lease" else each
+                for each in copies.values()
+            ]
+            for copy in (each for each in kept if each.is_large):
+                rejected |= self._write_large(database, copy)
+            if small := [each for each in kept if not each.is_large]:
+                rejected |= self.destination.write(database, small)
+            self._note_outcomes(database, copies, rejected)
+            self._feed.settle(database, _revisions(copies))
+
+    def _write_large(self, database: int, copy: KeyCopy) -> dict[bytes, str]:
+        temporary: set[bytes] = set()
+        try:
+            return self.destination.write_large(database, copy, self._sources[database].parts(copy), temporary.add)
+        except UnreadableKey as error:
+            raise unreadable_error(copy.key, error) from error
+        except NamespaceNotFound:
+            return {}
+        except (CliError, RaftCacheError):
+            self._feed.add_keys(database, temporary)  # The source has no such key, so the next round deletes it.
+            raise
+
+    def _note_outcomes(self, database: int | None, names: Iterable[bytes], rejected: dict[bytes, str]) -> None:
+        """Notes that these keys, or with None these libraries, have been copied, except the `rejected` ones."""
+        for name in names if self._losses else ():
+            if name not in rejected:
+                self._losses.pop((database, name), None)
+        for name, reason in rejected.items():
+            if (database, name) not in self._losses and len(self._losses) < LOSSES_SHOWN:
+                note_if_possible(f"warning: {_describe_loss(database, name, reason)}")
+            self._losses[database, name] = reason
+        if len(self._losses) > LOSSES_MAX:
+            self._raise_if_lost()
+
+    def _on_write(self, by_ns: int, key: bytes) -> None:
+        self._switchover.note_write(by_ns, f"one to the key {printable(key[:80])}")
+
+    def _lag(self) -> Lag | str:
+        if self._scans or not self._as_of_ns:
+            return f"copied {plural(self._scanned, 'key')}, of about {self._scan_total:,}"
+        return Lag(self._as_of_ns, self._feed.received, self._feed.settled, self.destination.writes, self._awaited)
+
+    # --- The end ------------------------------------------------------------------------------------------------------
+
+    def _check_copy(self) -> int:
+        """Returns the number of keys in the cluster. Raises: `CliError` if the destination is not an exact copy."""
+        self._feed.close()
+        self._raise_if_lost()
+        check_clocks(read_clock(NamespaceCommands(self._admin, "").info), read_clock(self._remote.info))
+        verification = Verification(self._remote, self._admin, self._target, self._mapping)
+        verification.run(is_sample=self.destination.has_had_no_other_writer())
+        verification.raise_if_different()
+        keys = sum(each.keys for each in self._existing().values())
+        self.destination.release()
+        return keys
+
+    def _raise_if_lost(self) -> None:
+        if self._losses:
+            named = [_describe_loss(*subject, reason) for subject, reason in islice(self._losses.items(), LOSSES_SHOWN)]
+            raise CliError(f"{plural(len(self._losses), 'item')} could not be copied completely", hint="\n".join(named))
+
+
+def _revisions(copies: dict[bytes, KeyCopy]) -> dict[bytes, int]:
+    return {key: each.revision for key, each in copies.items()}
+
+
+def _describe_loss(database: int | None, name: bytes, reason: str) -> str:
+    subject = "the function library" if database is None else f"database {database}: the key"
+    return f"{subject} {printable(name[:80])} cannot be copied: {reason}"
