@@ -165,8 +165,13 @@ def _parse_group(fields: dict[str, Any]) -> GroupState:
         for entry_id, consumer, *numbers in fields["pending"]
     ]
     name, last_id = _parse_bytes(fields["name"]), _parse_bytes(fields["last_id"])
-    for entry_id in (last_id, *(each.id for each in pending)):
-        split_id(entry_id)
+    if any(each.deliveries < 0 for each in pending):
+        raise ValueError("the delivery count of a pending entry must not be negative")
+    try:
+        for entry_id in (last_id, *(each.id for each in pending)):
+            split_id(entry_id)
+    except ValueError as error:
+        raise ValueError(f"{printable(entry_id[:80])} is not a stream id such as 5-1") from error
     return GroupState(name, last_id, number(fields["entries_read"]), consumers, pending)
 
 

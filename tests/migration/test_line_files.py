@@ -231,6 +231,8 @@ def test_a_long_string_of_redis_is_imported_as_a_bitmap(space: Space, tmp_path: 
 @pytest.mark.slow
 def test_bad_lines_are_named_and_stop_no_others(space: Space) -> None:
     """A good line follows each bad one."""
+    group = {"name": "g", "last_id": "1-0", "entries_read": 1, "consumers": [["c", 1, 1]], "pending": []}
+    stream = {"key": "h", "type": "stream", "elements": [], "last_id": "1-0"}
     bad = [
         {"key": "h", "value": 1},
         {"key": "", "value": ""},
@@ -238,6 +240,8 @@ def test_bad_lines_are_named_and_stop_no_others(space: Space) -> None:
         {"key": "h", "value": "", "expire_at_ms": 1 << 63},
         {"key": "h", "type": "hash", "elements": [["f", "v", 1_800_000_000]]},
         {"key": "h", "value": "", "sliding_ttl_ms": 0},
+        stream | {"groups": [group | {"last_id": "$"}]},
+        stream | {"groups": [group | {"pending": [["1-0", "c", 1, -1]]}]},
         {"key": "k" * 70_000, "value": ""},
         {"key": "h", "type": "list", "elements": ["a"], "more": True},
         {"key": "h", "type": "list", "elements": ["a"], "part": 1},
