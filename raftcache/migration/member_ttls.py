@@ -7,7 +7,7 @@ lacks.
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
-from raftcache.migration.keys.collection_reader import CollectionSource, is_gone, is_unknown_command
+from raftcache.migration.keys.collection_reader import CollectionSource, is_gone, is_unknown_command, is_wrong_arity
 from raftcache.migration.keys.namespace_commands import Command
 from raftcache.migration.report import MigrationReport
 from raftcache.rdb.parts import CollectionPart
@@ -59,7 +59,7 @@ class MemberTtlCheck:
         for dialect in [each for each in self._untried if part.type in each.types]:
             self._untried.remove(dialect)
             (reply,) = self._source.read(dialect.commands(part.key, [b""]))
-            if not is_unknown_command(reply) and "wrong number of arguments" not in str(reply):
+            if not is_unknown_command(reply) and not is_wrong_arity(reply):
                 self._supported.append(dialect)
         return [each for each in self._supported if part.type in each.types]
 

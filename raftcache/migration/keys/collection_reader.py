@@ -289,9 +289,15 @@ def _unless_gone(reply: Any) -> Any:
     return None
 
 
-def is_gone(error: Exception) -> bool:
+def is_gone(reply: Exception) -> bool:
     """Returns whether an error reply says that the key or the group is missing, or that the key has another type."""
-    return bool(re.match("(ERR )?(Invalid argument: )?(no such key|WRONGTYPE|NOGROUP)", str(error)))
+    beginnings = ("no such key", "WRONGTYPE", "NOGROUP", "Invalid argument: WRONGTYPE")  # The last is from Kvrocks.
+    return str(reply).removeprefix("ERR ").startswith(beginnings)
+
+
+def is_wrong_arity(reply: Any) -> bool:
+    """Returns whether `reply` says that the server's command takes another number of arguments."""
+    return isinstance(reply, Exception) and "wrong number of arguments" in str(reply)
 
 
 def by_name(reply: list[Any]) -> dict[bytes, Any]:
