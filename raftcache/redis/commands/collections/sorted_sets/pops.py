@@ -20,7 +20,7 @@ from raftcache.redis.commands.collections.arguments import (
 )
 from raftcache.redis.commands.collections.replies import ReplyBuilder
 from raftcache.redis.commands.collections.sorted_sets.members import sorted_set_to_write
-from raftcache.redis.commands.collections.sorted_sets.ranges import ranks_by_score, remove_ranks
+from raftcache.redis.commands.collections.sorted_sets.ranges import RankFinder, ranks_by_score, remove_ranks
 from raftcache.redis.commands.upgrades import needs_level
 from raftcache.redis.protocol.replies import NULL_ARRAY, SYNTAX_ERROR, CommandError
 from raftcache.redis.runtime.command_table import RedisCommand, Wait
@@ -119,7 +119,8 @@ class _Move:
 
 def _zmove(view: SlotView, key: bytes, destination: bytes, options: ArgumentReader) -> object:
     """Runs ZMOVE, which moves the members at one end, or the lowest ones between two scores."""
-    find, lowest = None, True
+    find: RankFinder | None = None
+    lowest = True
     if not options.accept(b"BYSCORE"):
         lowest = parse_keyword(options.take(), _ENDS)
     elif options.left() < 2:
