@@ -123,15 +123,14 @@ def test_fields_that_expire_between_the_reads_are_no_difference(node: Destinatio
     node.run("import", source.url, "--verify")
 
 
-def test_a_running_follower_excuses_only_held_deadlines(
-    node: DestinationCluster, source: Source, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_running_follower_excuses_only_held_deadlines(node: DestinationCluster, source: Source) -> None:
     """Any other TTL must be right already."""
-    monkeypatch.setattr(verify, "is_follower_running", lambda _: True)
     for key, at_ms in (("held", HELD_DEADLINE_MS), ("wrong", FAR_MS)):
         source.call("SET", key, 1, "EX", 9000)
         node.call("SET", key, 1, "PXAT", at_ms)
+    node.call("MIGRATION", "SEAL", "test")
     said = node.run("import", source.url, "--verify", code=ExitCode.FAILURE)
+    node.call("MIGRATION", "RELEASE", "test")
     assert ("the key wrong has a TTL" in said, "the key held" in said) == (True, False)
 
 

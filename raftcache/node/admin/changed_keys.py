@@ -120,7 +120,9 @@ class _Collector:
 
     def changed(self, events: WatchEvents, position: str) -> None:
         size = sum([CHANGE_BYTES + len(each.key) for each in events.changes])
-        changes: list[KeyChange] = [(each.namespace, each.key, each.revision, self._is_by_client(each)) for each in events.changes]
+        changes: list[KeyChange] = [
+            (each.namespace, each.key, each.revision, self._is_by_client(each)) for each in events.changes
+        ]
         self._pages.append((changes, size, position))
         self._bytes += size
         if self._bytes >= PAGE_BYTES:

@@ -25,7 +25,7 @@ class FakeDestination:
         self._committed: list[str] = []
 
     def writer(self, database: int) -> Any:
-        def write(command: list[bytes], on_reply: object = None) -> None:
+        def write(command: list[bytes], on_reply: object = None, *, may_fail: bool = False) -> None:
             self._queued.append(f"{database} {b' '.join(command).replace(HELD, b'held').decode()}")
 
         return self.writers.setdefault(database, SimpleNamespace(write=write))

@@ -1,4 +1,4 @@
-"""`raftcache import --follow` as a process, and a comparison of two servers that shares no code with it."""
+"""`raftcache import --follow` or `export --follow` as a process, and a comparison of two servers that shares no code with it."""
 
 import os
 import signal
@@ -6,7 +6,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any
 
 from redis import Redis
@@ -62,25 +62,33 @@ class RunningFollower:
 
 @contextmanager
 def following(
-    url: str, endpoints: str, *options: str, patches: Sequence[str] = (), **variables: str
+    url: str, endpoints: str, *options: str, command: str = "import", patches: Sequence[str] = (), **variables: str
 ) -> Iterator[RunningFollower]:
-    """Starts a follower, and kills it at the end. `patches` are statements that run in its process first, such as
+    """Starts a follower, and aborts it at the end. `patches` are statements that run in its process first, such as
     `deadlines.HOLD_MS = 0`. `variables` are added to its environment.
     """
     program = [
         "import signal; signal.signal(signal.SIGINT, signal.default_int_handler)",  # A background job ignores it.
-        "from raftcache.migration.follow import progress",
+        "signal.signal(signal.SIGUSR2, signal.default_int_handler)",
+        "from raftcache.migration.follow import progress, seal, switchover",
         "from raftcache.migration.follow.inbound import batches, deadlines, follower, replication",
+        "from raftcache.migration.follow.outbound import feed, follower as outbound",
         *patches,
         "from raftcache.cli import main; main()",
     ]
-    command = [sys.executable, "-c", "\n".join(program), "import", url, "--follow", "--endpoints", endpoints, *options]
+    words = [sys.executable, "-c", "\n".join(program), command, url, "--follow", "--endpoints", endpoints, *options]
     pipes = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
-    with subprocess.Popen(command, env=os.environ | variables, text=True, **pipes) as process:
+    with subprocess.Popen(words, env=os.environ | variables, text=True, **pipes) as process:
         follower = RunningFollower(process)
         try:
             yield follower
         finally:
+            # A killed follower would leave its seal to the next test.
+            process.send_signal(signal.SIGCONT)
+            if follower.reader.is_alive():
+                process.send_signal(signal.SIGUSR2)
+                with suppress(subprocess.TimeoutExpired):
+                    process.wait(20)
             process.kill()
             follower.reader.join()
 

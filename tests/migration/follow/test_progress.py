@@ -1,14 +1,12 @@
 """The lines that a follower prints, with a clock that the test sets."""
 
 from collections.abc import Callable
-from types import SimpleNamespace
 
 import pytest
 
 from raftcache.clock import NS_PER_SECOND
 from raftcache.migration.follow import progress
-from raftcache.migration.follow.inbound.replication import SourcePosition
-from raftcache.migration.follow.server_time import ServerTime
+from raftcache.toolkit.output import format_bytes
 
 Lines = Callable[..., list[str]]
 
@@ -23,12 +21,15 @@ def lines(monkeypatch: pytest.MonkeyPatch) -> Lines:
         printed, now = list[str](), [0]
         monkeypatch.setattr(progress, "note_if_possible", printed.append)
         monkeypatch.setattr(progress, "_now_ns", lambda: now[0] * NS_PER_SECOND)
-        link = SimpleNamespace(source_offset=0, is_connected=is_connected)
-        shown = progress.FollowProgress(link)
+
+        def measure() -> progress.Lag:
+            applied, awaited = applied_second(now[0]), "" if is_connected else "Redis"
+            return progress.Lag(
+                round(applied * NS_PER_SECOND), 1024 * now[0], round(1024 * applied), round(10 * applied), awaited
+            )
+
+        shown = progress.FollowProgress("Redis", "raftcache", format_bytes, measure)
         for now[0] in range(90):
-            applied = applied_second(now[0])
-            link.source_offset, shown.writes = 1024 * now[0], round(10 * applied)
-            shown.applied = SourcePosition(round(1024 * applied), ServerTime(0, round(applied * NS_PER_SECOND), 0), {})
             shown.maybe_show()
         return printed
 

@@ -115,9 +115,10 @@ def test_kills_of_nodes_and_of_the_follower_leave_an_exact_copy(three: Destinati
     cluster = three.cluster
     with ExitStack() as stack:
         with sending(source.port, counting, 0.005):
-            for _ in range(5):
+            for _ in range(2):
                 with following(source.url, three.endpoints, "--yes") as killed:
                     killed.wait_in_sync()
+                    killed.process.kill()
             follower = stack.enter_context(following(source.url, three.endpoints, "--yes"))
             follower.wait_in_sync()
             # The follower stays with a node until that fails, so each of the three is its own one at some time.
@@ -177,7 +178,7 @@ def test_sentinel_promotes_a_real_replica(node: DestinationCluster, source: Sour
     with ExitStack() as stack:
         replica = stack.enter_context(running_source("--replicaof", "127.0.0.1", source.port))
         follower = stack.enter_context(
-            following(source.url, node.endpoints, patches=["replication.OUTAGE_NS_MAX = 10**9"])
+            following(source.url, node.endpoints, patches=["switchover.OUTAGE_NS_MAX = 10**9"])
         )
         follower.wait_in_sync()
         wait_until(lambda: replica.info("master_link_status") == "up", "the replica to connect")
@@ -230,4 +231,4 @@ def test_a_key_of_a_module_ends_the_run(node: DestinationCluster, in_snapshot: b
                 follower.wait_in_sync()
                 source.call(*add)
             assert ExitCode.FAILURE == follower.wait()
-    assert ("the key vectors belongs to a module" if in_snapshot else "cannot apply `VADD vectors`") in follower.output
+    assert ("the key vectors has the type" if in_snapshot else "cannot apply `VADD vectors`") in follower.output

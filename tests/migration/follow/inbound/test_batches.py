@@ -1,15 +1,14 @@
 """Each batch takes effect exactly once on a real node, however often its call is repeated."""
 
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
 import pytest
 
-from raftcache import Client
-from raftcache.errors import InvalidRequest
+from raftcache.errors import InvalidRequest, PreconditionFailed
 from raftcache.migration.follow.inbound.batches import BATCH_WEIGHT_MAX, BatchWriter
-from raftcache.migration.keys.background import BackgroundCall
 from raftcache.migration.keys.namespace_commands import Command, NamespaceCommands
 from raftcache.toolkit.admin_client import AdminClient
 from raftcache.toolkit.exits import CliError
@@ -32,7 +31,8 @@ class Calls:
     def __call__(self, commands: list[Command]) -> list[Any]:
         self.sent.append(commands)
         if self.repeats:
-            self.run(commands)
+            with suppress(InvalidRequest):
+                self.run(commands)
         return self.run(commands)
 
 
@@ -40,13 +40,14 @@ class Calls:
 def writer(node: DestinationCluster) -> Iterator[BatchWriter]:
     node.run("namespace", "create", "redis-0")
     target = Target((node.endpoints,), "the test", 120.0)
-    with AdminClient(target) as admin, Client(node.endpoints, namespace="redis-0") as client:
-        made = BatchWriter(
-            Calls(NamespaceCommands(admin, "redis-0").run_with_retries), BackgroundCall(), lambda _: None
-        )
-        made.create_marker(client)
+    with AdminClient(target) as admin:
         node.call("SET", "n", 0)
-        yield made
+        yield BatchWriter(Calls(NamespaceCommands(admin, "redis-0").run_with_retries), lambda _: None)
+
+
+def flush(writer: BatchWriter) -> None:
+    writer.send()
+    writer.wait()
 
 
 def test_a_repeated_or_delayed_call_has_no_effect(node: DestinationCluster, writer: BatchWriter) -> None:
@@ -55,12 +56,12 @@ def test_a_repeated_or_delayed_call_has_no_effect(node: DestinationCluster, writ
     for _ in range(3):
         writer.write(INCR)
         writer.write(INCR)
-        writer.flush()
-    batches = [each for each in writer.run.sent if INCR in each]
+        flush(writer)
+    batches = [each for each in writer.run.sent if INCR in each][1:]  # The first expects no marker.
     for end in (lambda: None, writer.delete_marker):
         end()
         for batch in batches:
-            with pytest.raises(InvalidRequest):
+            with pytest.raises(PreconditionFailed):
                 writer.run.run(batch)
     assert (b"6", [b"n"]) == (node.call("GET", "n"), node.call("KEYS", "*"))
 
@@ -71,7 +72,7 @@ def test_a_batch_ends_between_transactions_if_it_can(node: DestinationCluster, w
         for _ in range(length):
             writer.write(INCR)
         writer.end_transaction()
-    writer.flush()
+    flush(writer)
     assert ([300, 300, 500, 1], b"1101") == ([each.count(INCR) for each in writer.run.sent], node.call("GET", "n"))
 
 
@@ -79,8 +80,8 @@ def test_large_values_get_calls_of_their_own_and_an_error_may_be_expected(writer
     """A call has a limit on its size too."""
     replies: list[object] = []
     for _ in range(2):
-        writer.write([b"LPUSH", b"n", bytes(600_000)], replies.append)
-    writer.flush()
+        writer.write([b"LPUSH", b"n", bytes(600_000)], replies.append, may_fail=True)
+    flush(writer)
     assert (2, 2) == (len(writer.run.sent), sum("WRONGTYPE" in str(each) for each in replies))
 
 
@@ -93,19 +94,37 @@ def test_large_values_get_calls_of_their_own_and_an_error_may_be_expected(writer
     ],
     ids=["error", "unknown", "large"],
 )
-def test_a_command_that_fails_is_named(writer: BatchWriter, command: Command, reason: str) -> None:
-    """The cluster rejects the whole call for some, and hides the error of others among the replies."""
+@pytest.mark.parametrize("is_response_lost", [False, True])
+def test_a_command_that_fails_is_named(node, writer, command, reason, is_response_lost) -> None:
+    """Nothing after it takes effect."""
+    writer.run.repeats = is_response_lost
     with pytest.raises(CliError, match=f"cannot apply `{command[0].decode()} n`: .*{reason}") as raised:
         for each in (INCR, INCR, command, INCR):
             writer.write(each)
-        writer.flush()
-    assert "secret" not in raised.value.message
+        flush(writer)
+    assert ("secret" not in raised.value.message, b"2") == (True, node.call("GET", "n"))
+
+
+def test_only_the_commands_that_may_fail_are_excused(node, writer) -> None:
+    """They keep their place in the order, and an error before or after them still counts."""
+    writer.write([b"SET", b"n", b"5"])
+    writer.write([b"LPUSH", b"n", b"x"], may_fail=True)
+    writer.write([b"INCRBY", b"n", b"10"], may_fail=True)
+    writer.write([b"APPEND", b"n", b"0"])
+    flush(writer)
+    assert b"150" == node.call("GET", "n")
+    writer.write([b"LPUSH", b"n", b"x"])
+    with pytest.raises(CliError, match="cannot apply `LPUSH n`"):
+        writer.write(INCR, may_fail=True)
+        flush(writer)
 
 
 def test_a_flush_by_somebody_else_ends_the_writing(node: DestinationCluster, writer: BatchWriter) -> None:
     """The batch is not applied to the empty database."""
+    writer.write(INCR)
+    flush(writer)
     node.call("FLUSHDB")
     writer.write(INCR)
-    with pytest.raises(CliError, match="the destination was flushed"):
-        writer.flush()
+    with pytest.raises(CliError, match="no longer has what this import has written"):
+        flush(writer)
     assert [] == node.call("KEYS", "*")

@@ -6,9 +6,8 @@ import time
 from pathlib import Path
 
 import pytest
+from redis.exceptions import ReadOnlyError
 
-from raftcache.formats.feature_level import NEWEST
-from raftcache.migration.follow.inbound import destination
 from raftcache.migration.follow.inbound.deadlines import HOLD_MS
 from raftcache.migration.markers import HELD_DEADLINE_MS
 from raftcache.server.system.dev_ca import create_authority, issue_node
@@ -118,18 +117,6 @@ def test_an_idle_timeout_of_redis_does_not_break_the_stream(node: DestinationClu
     assert "0" == source.info("sync_partial_ok")
 
 
-def test_an_eviction_in_the_destination_is_noticed(node: DestinationCluster, source: Source) -> None:
-    """The policy is gone again by the end, and the count of keys with a TTL would not show the loss."""
-    run_all(source.client, [("SET", key, 1, "EX", 9000) for key in ("a", "b")])
-    with following(source.url, node.endpoints) as follower:
-        follower.wait_in_sync()
-        node.run("namespace", "set", "redis-0", "--max-keys", 2, "--evict", "ttl", "--yes")
-        wait_until(lambda: node.call("DBSIZE") <= 2, "an eviction")
-        node.run("namespace", "set", "redis-0", "--max-keys", "none", "--evict", "none", "--yes")
-        assert ExitCode.FAILURE == follower.interrupt()
-    assert "redis-0 has evicted" in follower.output
-
-
 def test_one_database_goes_to_another_namespace(node: DestinationCluster, source: Source) -> None:
     """Writes to the others are ignored, until a key comes from one of them."""
     node.call("SET", "untouched", 1)
@@ -211,7 +198,7 @@ def test_a_stream_that_cannot_continue_ends_the_run(node: DestinationCluster, so
 
 def test_ctrl_c_while_redis_is_away_ends_the_run(node: DestinationCluster, source: Source) -> None:
     """All that has arrived is applied first, although the cluster hung when Redis died."""
-    with following(source.url, node.endpoints, patches=["follower.STOP_WAIT_NS = 0"]) as follower:
+    with following(source.url, node.endpoints, patches=["switchover.STOP_WAIT_NS = 0"]) as follower:
         follower.wait_in_sync()
         node.cluster.nodes[0].pause()
         for _ in range(3):
@@ -252,7 +239,7 @@ def test_running_writers_prevent_exit_code_0(node: DestinationCluster, source: S
     source.call("HSET", "hash", *(word for number in range(3000) for word in (number, 1)))
     with (
         following(
-            source.url, node.endpoints, patches=["follower.STOP_WAIT_NS = 3 * 10**9", "follower.QUIET_NS = 10**11"]
+            source.url, node.endpoints, patches=["switchover.STOP_WAIT_NS = 3 * 10**9", "switchover.QUIET_NS = 10**11"]
         ) as follower,
         sending(source.port, lambda number: [(write % number).split()], 0.05),
     ):
@@ -264,7 +251,7 @@ def test_running_writers_prevent_exit_code_0(node: DestinationCluster, source: S
 def test_expiry_does_not_count_as_a_writer(node: DestinationCluster, source: Source) -> None:
     """Keys and fields keep expiring after Ctrl-C. A client that stays connected is named, because it may write again."""
     ttls_ms = range(10, 30_000, 50)
-    with following(source.url, node.endpoints, patches=["follower.STOP_WAIT_NS = 10**10"]) as follower:
+    with following(source.url, node.endpoints, patches=["switchover.STOP_WAIT_NS = 10**10"]) as follower:
         follower.wait_in_sync()
         writes = [
             (("SET", ms, 1, "PX", ms), ("HSET", "h", ms, 1), ("HPEXPIRE", "h", ms, "FIELDS", 1, ms)) for ms in ttls_ms
@@ -287,15 +274,23 @@ def test_the_end_needs_no_terminal(node: DestinationCluster, source: Source) -> 
 
 
 def test_a_second_follower_that_finds_the_first_one_ends(node: DestinationCluster, source: Source) -> None:
-    """Both have seen an empty destination, and together they would apply every write twice."""
+    """Together they would apply every write twice."""
     source.call("RPUSH", "jobs", 1)
-    patches = ["follower.Destination.confirm_emptying = lambda *_, **__: []"]
     with following(source.url, node.endpoints) as first:
         first.wait_in_sync()
-        with following(source.url, node.endpoints, patches=patches) as second:
-            assert ExitCode.FAILURE == second.wait()
+        with following(source.url, node.endpoints, "--yes", patches=["seal.LAPSE_WAIT_NS = 0"]) as second:
+            assert ExitCode.PRECONDITION == second.wait()
         first.finish()
-    assert ("no longer empty" in second.output, 1) == (True, assert_same_data(source.port, node.port))
+    assert ("another follower" in second.output, 1) == (True, assert_same_data(source.port, node.port))
+
+
+def test_keys_that_come_after_the_confirmation_are_not_deleted(node: DestinationCluster, source: Source) -> None:
+    """The destination was empty when the user would have been asked. The seal ends with the run."""
+    node.call("SET", "late", 1)
+    patches = ["follower.Destination.confirm_emptying = lambda *_, **__: False"]
+    with following(source.url, node.endpoints, patches=patches) as follower:
+        assert ExitCode.FAILURE == follower.wait()
+    assert ("no longer empty: it has the key late" in follower.output, 2) == (True, node.call("INCR", "late"))
 
 
 def test_the_past_of_an_empty_destination_does_not_matter(node: DestinationCluster) -> None:
@@ -314,7 +309,7 @@ def test_the_past_of_an_empty_destination_does_not_matter(node: DestinationClust
 
 def test_a_hung_redis_does_not_keep_the_follower_from_ending(node: DestinationCluster, source: Source) -> None:
     """Its connections stay open."""
-    with following(source.url, node.endpoints, "--timeout", "2s", patches=["follower.STOP_WAIT_NS = 0"]) as follower:
+    with following(source.url, node.endpoints, "--timeout", "2s", patches=["switchover.STOP_WAIT_NS = 0"]) as follower:
         follower.wait_in_sync()
         source.process.send_signal(signal.SIGSTOP)
         assert ExitCode.UNAVAILABLE == follower.interrupt()
@@ -328,23 +323,90 @@ def test_raftcache_is_not_compared_with_itself(node: DestinationCluster, option:
     )
 
 
-@pytest.mark.parametrize(
-    ("command", "message"),
-    [(("SET", "foreign", 1), "a different number of keys"), (("SET", "k", 2), "the copy differs from Redis")],
-)
-def test_another_writer_in_the_destination_is_noticed(
-    node: DestinationCluster, source: Source, command: tuple[object, ...], message: str
-) -> None:
-    """It may be a program that was switched too early."""
+def test_the_destination_takes_no_other_writes_until_the_end(node: DestinationCluster, source: Source) -> None:
+    """A program may be switched too early, also to a database that Redis does not use."""
     source.call("SET", "k", 1)
-    with following(source.url, node.endpoints, patches=["follower.SPOT_CHECK_SECONDS = 100"]) as follower:
+    with following(source.url, node.endpoints) as follower:
         follower.wait_in_sync()
-        node.call(*command)
+        for database in (0, 9):
+            with pytest.raises(ReadOnlyError):
+                node.call("SET", "k", 2, database=database)
+        assert b"1" == node.call("GET", "k")
+        follower.finish()
+    assert 2 == node.call("INCR", "k")
+
+
+@pytest.mark.parametrize(
+    ("wrong", "message"),
+    [
+        ("[b'SET', b'other', b'1']", "a different number of keys"),
+        ("[b'SET', b'k', b'2']", "the key k has a different value"),
+    ],
+)
+def test_a_write_that_is_replayed_wrongly_is_noticed(node, source, wrong, message) -> None:
+    """The last check has no time limit, so it reaches some keys however slow the machine is."""
+    source.call("SET", "k", 0)
+    patches = ["from raftcache.migration.follow.inbound import replayer", f"replayer.normalize = lambda _: iter([{wrong}])"]
+    with following(source.url, node.endpoints, patches=patches) as follower:
+        follower.wait_in_sync()
+        source.call("SET", "k", 1)
         assert ExitCode.FAILURE == follower.interrupt()
     assert message in follower.output
 
 
-def test_the_copy_of_a_killed_follower_is_not_mistaken_for_a_good_one(node: DestinationCluster, source: Source) -> None:
+def test_redis_never_fails_over_to_the_follower_nor_waits_for_it(node: DestinationCluster) -> None:
+    """FAILOVER takes a replica that has acknowledged exactly all writes, and SHUTDOWN waits until each has."""
+    options = ("--repl-ping-replica-period", 3600, "--shutdown-timeout", 3600)
+    with running_source(*options) as source, following(source.url, node.endpoints) as follower:
+        follower.wait_in_sync()
+        for _ in range(2):  # First without any write, when the offset is 0.
+            goal = source.calls_of("replconf") + 3
+            wait_until(lambda goal=goal: source.calls_of("replconf") >= goal, "an acknowledgement")
+            source.call("FAILOVER")
+            for _ in range(20):
+                assert "waiting-for-sync" == source.info("master_failover_state")
+            source.call("FAILOVER", "ABORT")
+            source.call("INCR", "n")
+            wait_for_commit(source)
+        source.process.terminate()
+        assert 0 == source.process.wait(120)
+
+
+def test_wait_counts_the_follower_only_for_committed_writes(node: DestinationCluster, source: Source) -> None:
+    """The follower keeps receiving and acknowledging while the cluster hangs."""
+    with following(source.url, node.endpoints) as follower:
+        follower.wait_in_sync()
+        node.cluster.nodes[0].pause()
+        try:
+            source.call("INCR", "n")
+            assert 0 == source.call("WAIT", 1, 1000)
+        finally:
+            node.cluster.nodes[0].resume()
+        wait_for_commit(source)
+        assert b"1" == node.call("GET", "n")
+
+
+def test_the_stream_that_is_waiting_shares_its_commits(node: DestinationCluster, source: Source) -> None:
+    """Otherwise slow commits would fall behind for ever. Here ten positions pile up while the cluster hangs."""
+    count = "follower.FollowProgress.maybe_show = lambda *_: 0; batches.BatchWriter._commit = (lambda commit: lambda self, batch, value: (batch and print('batch', flush=True), commit(self, batch, value))[1])(batches.BatchWriter._commit)"
+    patches = [count, "follower.MERGE_NS_MAX = follower.MAINTAIN_EVERY_NS = 10**12"]
+    with following(source.url, node.endpoints, patches=patches) as follower:
+        follower.wait_for("following Redis' writes")
+        node.cluster.nodes[0].pause()
+        try:
+            for _ in range(10):
+                source.call("INCR", "n")
+                goal = source.calls_of("replconf") + 1
+                wait_until(lambda goal=goal: source.calls_of("replconf") >= goal, "the next position")
+        finally:
+            node.cluster.nodes[0].resume()
+        follower.finish()
+    assert (b"10", True) == (node.call("GET", "n"), follower.lines.count("batch\n") <= 4)
+
+
+def test_the_copy_of_an_aborted_follower_is_not_mistaken_for_a_good_one(
+    node: DestinationCluster, source: Source
+) -> None:
     """`--verify` accepts held deadlines only while it runs, and the next run starts afresh once that is confirmed."""
     source.call("SET", "session", 1, "EX", 3600)
     with following(source.url, node.endpoints, patches=["deadlines.HOLD_MS = 10**7"]) as follower:
@@ -404,29 +466,25 @@ def test_a_destination_that_would_change_the_data_is_rejected(
     assert advice in said
 
 
-def test_an_unfinished_upgrade_is_rejected(
-    node: DestinationCluster, source: Source, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The marker needs a feature that came after 0.5."""
-    monkeypatch.setattr(destination, "LARGE_BITMAPS", NEWEST + 1)
-    assert "raftcache cluster upgrade" in node.run("import", source.url, "--follow", code=ExitCode.PRECONDITION)
-
-
 def test_a_database_above_15_is_named(node: DestinationCluster) -> None:
     """Leaving it out would be a wrong copy."""
+    node.call("SET", "precious", 1)
     with running_source("--databases", 32) as source, connect(source.port, 20) as client:
         client.set("k", 1)
         for option in ("--follow", "--verify"):
-            assert "keys in database 20" in node.run("import", source.url, option, code=ExitCode.FAILURE)
+            assert "keys in database 20" in node.run("import", source.url, option, "--yes", code=ExitCode.FAILURE)
+    assert b"1" == node.call("GET", "precious")
 
 
 def test_clocks_that_differ_are_rejected(node: DestinationCluster, source: Source) -> None:
     """Every TTL would be off by the difference."""
-    ahead = "lambda source, check=follower.check_source: replace(t := check(source), time_ms=t.time_ms + 600_000)"
-    patches = ["from dataclasses import replace", f"follower.check_source = {ahead}"]
-    with following(source.url, node.endpoints, patches=patches) as follower:
+    ahead = "lambda one, other, check=follower.check_clocks: check(replace(one, time_ms=one.time_ms + 600_000), other)"
+    patches = ["from dataclasses import replace", f"follower.check_clocks = {ahead}"]
+    node.call("SET", "precious", 1)
+    with following(source.url, node.endpoints, "--yes", patches=patches) as follower:
         assert ExitCode.FAILURE == follower.wait()
     assert "the clocks of Redis and of the cluster differ" in follower.output
+    assert b"1" == node.call("GET", "precious")
 
 
 def test_options_that_do_not_fit_are_rejected(node: DestinationCluster) -> None:
