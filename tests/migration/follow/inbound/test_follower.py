@@ -13,7 +13,7 @@ from raftcache.migration.markers import HELD_DEADLINE_MS
 from raftcache.server.system.dev_ca import create_authority, issue_node
 from raftcache.toolkit.exits import ExitCode
 from tests.framework.gateway.redis_data import FAR_MS, connect, fill
-from tests.framework.migration.follower import assert_same_data, following, run_all
+from tests.framework.migration.follower import RunningFollower, assert_same_data, following, run_all
 from tests.framework.migration.nodes import DestinationCluster, running_destination
 from tests.framework.migration.random_writes import sending
 from tests.framework.migration.sources import CuttableProxy, Source, running_source
@@ -24,9 +24,14 @@ pytestmark = pytest.mark.slow
 LIBRARY = "#!lua name=%s\nredis.register_function('%s', function() return 1 end)"
 
 
-def wait_for_commit(source: Source) -> None:
+def wait_for_commit(source: Source, follower: RunningFollower) -> None:
     """Waits until the follower has acknowledged all writes of the source's own client."""
-    wait_until(lambda: source.call("WAIT", 1, 1000) == 1, "the follower to acknowledge the writes")
+
+    def is_committed() -> bool:
+        assert follower.reader.is_alive(), follower.output
+        return source.call("WAIT", 1, 1000) == 1
+
+    wait_until(is_committed, "the follower to acknowledge the writes")
 
 
 @pytest.mark.parametrize("diskless", ["yes", "no"])
@@ -67,7 +72,7 @@ def test_commands_across_databases_and_long_commands_are_replayed(node: Destinat
         )
         run_all(source.client, [("RPUSH", "list", *words), ("MSET", *words[:2000]), ("DEL", *words[:1500])])
         source.call("RESTORE", "restored", 3_600_000, source.call("DUMP", "copied"))
-        wait_for_commit(source)
+        wait_for_commit(source, follower)
         assert HELD_DEADLINE_MS == pytest.approx(node.call("PEXPIRETIME", "restored"), abs=1000)
         follower.finish()
     assert_same_data(source.port, node.port, range(4))
@@ -124,7 +129,7 @@ def test_one_database_goes_to_another_namespace(node: DestinationCluster, source
     with following(f"{source.url}/3", node.endpoints, "--namespace", "redis-7") as follower:
         follower.wait_in_sync()
         run_all(source.client, [("MOVE", "moved", 0), ("SELECT", 0), ("SET", "new", 1), ("SWAPDB", 1, 2)])
-        wait_for_commit(source)
+        wait_for_commit(source, follower)
         assert [b"2", None, None] == node.call("MGET", "kept", "moved", "new", database=7)
         source.call("MOVE", "other", 3)
         assert ExitCode.FAILURE == follower.wait()
@@ -346,7 +351,10 @@ def test_the_destination_takes_no_other_writes_until_the_end(node: DestinationCl
 def test_a_write_that_is_replayed_wrongly_is_noticed(node, source, wrong, message) -> None:
     """The last check has no time limit, so it reaches some keys however slow the machine is."""
     source.call("SET", "k", 0)
-    patches = ["from raftcache.migration.follow.inbound import replayer", f"replayer.normalize = lambda _: iter([{wrong}])"]
+    patches = [
+        "from raftcache.migration.follow.inbound import replayer",
+        f"replayer.normalize = lambda sent: iter([{wrong} if sent[0] == b'SET' else sent])",
+    ]
     with following(source.url, node.endpoints, patches=patches) as follower:
         follower.wait_in_sync()
         source.call("SET", "k", 1)
@@ -367,7 +375,7 @@ def test_redis_never_fails_over_to_the_follower_nor_waits_for_it(node: Destinati
                 assert "waiting-for-sync" == source.info("master_failover_state")
             source.call("FAILOVER", "ABORT")
             source.call("INCR", "n")
-            wait_for_commit(source)
+            wait_for_commit(source, follower)
         source.process.terminate()
         assert 0 == source.process.wait(120)
 
@@ -382,7 +390,7 @@ def test_wait_counts_the_follower_only_for_committed_writes(node: DestinationClu
             assert 0 == source.call("WAIT", 1, 1000)
         finally:
             node.cluster.nodes[0].resume()
-        wait_for_commit(source)
+        wait_for_commit(source, follower)
         assert b"1" == node.call("GET", "n")
 
 
