@@ -12,7 +12,9 @@ from raftcache.redis.runtime.command_table import GatewayHandler
 from raftcache.redis.runtime.env import ExecutionEnv
 
 
-class _Client(Protocol):
+class _EnvHolder(Protocol):
+    """What the check needs of the gateway's `RedisClient`."""
+
     @property
     def env(self) -> ExecutionEnv: ...
 
@@ -27,8 +29,10 @@ def needs_level(level: int, feature: str | Callable[..., str]) -> GatewayHandler
     return GatewayHandler(on_accepted=partial(_check, level, feature))
 
 
-def _check(level: int, feature: str | Callable[..., str], client: _Client, *parameters: object) -> None:
+def _check(level: int, feature: str | Callable[..., str], client: _EnvHolder, *parameters: object) -> None:
     engine = client.env.node.engine
     if engine is None or engine.feature_level < level:
         if name := feature if isinstance(feature, str) else feature(*parameters):
-            raise refusal(f"ERR {name} is not available until the upgrade is finished with `raftcache cluster upgrade`")
+            raise refusal(
+                f"ERR {name} needs feature level {level}; finish the upgrade with `raftcache cluster upgrade`"
+            )

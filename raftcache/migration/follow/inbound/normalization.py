@@ -57,8 +57,8 @@ _REASONS = {
         _NO_MEMBER_TTLS: b"SPEXPIREAT SPERSIST",
         "raftcache has no arrays": b"ARSET ARMSET ARINSERT ARRING ARSEEK ARDEL ARDELRANGE",
         "raftcache has no path hashes": b"PHSET PHMSET PHDEL PHPATHDEL",
-        "raftcache cannot hold a pending entry without a consumer": b"XNACK",
-        "raftcache cannot protect single keys from eviction": b"BLESS",
+        "raftcache has no pending entries without a consumer": b"XNACK",
+        "raftcache has no protection of single keys from eviction": b"BLESS",
     }.items()
     for name in names.split()
 }
