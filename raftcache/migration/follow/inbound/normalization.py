@@ -73,6 +73,12 @@ def normalize(command: Command) -> Iterator[Command]:
     return _rewritten(command)
 
 
+def standard_form(command: Command) -> Command:
+    """Does `normalize` for FUNCTION, or a command that concerns more than one database. One command replaces these."""
+    (rewritten,) = normalize(command)
+    return rewritten
+
+
 def _rewritten(command: Command) -> Iterator[Command]:
     try:
         yield from _REWRITES[command[0]](_reader(command))

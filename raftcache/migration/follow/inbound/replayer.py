@@ -11,6 +11,7 @@ from raftcache.migration.follow.inbound.normalization import (
     key_commands,
     may_be_renamed_flush,
     normalize,
+    standard_form,
 )
 from raftcache.migration.keys.namespace_commands import Command
 from raftcache.rdb.files import FileKey
@@ -78,7 +79,7 @@ class Replayer:
         if name in (b"MULTI", b"EXEC"):
             self._is_in_multi = name == b"MULTI"
         elif name in self._across_databases:
-            is_write = self._across_databases[name](next(normalize(command)))
+            is_write = self._across_databases[name](standard_form(command))
         elif is_write := name not in _SKIPPED and (self._includes(self._database) or may_be_renamed_flush(command)):
             self._write(normalize(command))
             self._note_idempotency(command)
