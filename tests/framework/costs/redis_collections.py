@@ -90,6 +90,8 @@ LINES = {
     "dump of a hash": "DUMP {t}hash",
     "dump of a sorted set": "DUMP {t}zset",
     "dump of a stream": "DUMP {t}stream",
+    "migration read of a hash": "MIGRATION READ {t}hash",
+    "migration read of a stream": "MIGRATION READ {t}stream",
     "rename over a collection": "RENAME {t}hash {t}set",
     "del of collections": "DEL {t}hash {t}list {t}zset",
     "set over a collection": "SET {t}hash 1",

@@ -225,6 +225,7 @@ EXAMPLES: dict[str, dict[str, Any]] = {
             {"arguments": [b"SADD", b"set%d" % key, *[b"%d" % each for each in range(95)]]} for key in range(512)
         ]
     },
+    "AdminService/ListChangedKeys": {"namespaces": ["default"]},
     "AdminService/ListNamespaces": {},
     "AdminService/CopyShard": _COPY,
     "AdminService/ReadCopy": _COPY,

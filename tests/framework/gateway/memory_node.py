@@ -281,6 +281,8 @@ def call_of(
 class MemoryAdministration:
     """A stand-in for `ClusterAdmin` that remembers what it was asked."""
 
+    changed_keys = None
+
     def __init__(self) -> None:
         self.asked: list[tuple[object, ...]] = []
         self.error: RaftCacheError | None = None

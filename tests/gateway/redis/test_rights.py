@@ -145,6 +145,8 @@ MATRIX: list[tuple[set[str], str]] = [
     (set(), "PUBLISH __keyevent@0__:del K; SPUBLISH __keyspace@0__:a del"),
     ({"database-admin", "admin"}, "CONFIG SET maxmemory 0; CONFIG SET MAXMEMORY-policy noeviction maxmemory 0"),
     ({"admin"}, "CONFIG SET maxmemory 0 notify-keyspace-events AKE; MONITOR"),
+    (READERS, "MIGRATION READ K; MIGRATION EXPECT K 1"),
+    ({"admin"}, "MIGRATION SEAL id unused; MIGRATION RENEW id 0; MIGRATION RELEASE id"),
     ({"operator", "admin"}, "CONFIG SET notify-keyspace-events AKE; SLOWLOG RESET"),
 ]
 """The kinds of users that may run each group of commands. K and L are keys of one slot, and SHA names `return 1`."""

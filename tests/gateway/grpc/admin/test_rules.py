@@ -69,7 +69,7 @@ ADMITTED: dict[str, set[str]] = {
         ("AddUser ChangeUser DeleteUser ListUsers CreateRole ChangeRole DeleteRole ListRoles", set()),
         ("ChangePassword CreateToken DeleteLibraries", set()),
         ("ListTokens", {"nothing"}),
-        ("WhoAmI RevokeToken RunRedisCommands", set(USERS)),
+        ("WhoAmI RevokeToken RunRedisCommands ListChangedKeys", set(USERS)),
     )
     for name in names.split()
 }
@@ -162,7 +162,7 @@ async def test_one_user_cannot_take_all_places_for_redis_commands() -> None:
     """Another user's call starts while the first user's surplus calls wait, and these run afterwards."""
     bench, release, started = AuthBench(), asyncio.Event(), []
 
-    async def run(login: Login, namespace: str, commands: list[list[bytes]]) -> list[bytes]:
+    async def run(login: Login, namespace: str, commands: list[list[bytes] | bytes], writer: str) -> list[bytes]:
         started.append(namespace)
         await release.wait()
         return []
