@@ -223,7 +223,7 @@ redis-failover: native-tree .venv-redis/.installed tests/redis_suites/programs/b
 
 # make redis-switch SWITCH_ARGS="--stay celery"         one library, which restarts on Valkey for comparison
 redis-switch: NATIVE ?= 1
-redis-switch: native-tree redis-sources .venv-redis/.installed tests/redis_suites/programs/bullmq/node_modules/.installed ## Switch Sidekiq, Celery and BullMQ from Valkey to three nodes in mid-run.
+redis-switch: native-tree redis-sources .venv-redis/.installed tests/redis_suites/programs/bullmq/node_modules/.installed ## Switch Sidekiq, Celery and BullMQ from Valkey to three nodes and back in mid-run.
 	$(RUN) -m tests.redis_suites.switch $(SWITCH_ARGS)
 
 # Those libraries get an environment of their own, because their pytest plugins must not meet our tests. So do the release tools,

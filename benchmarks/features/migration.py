@@ -1,6 +1,7 @@
-"""Measures a move from Valkey: the speed of the initial copy, the write rate that a follower sustains, and the switch.
+"""Measures a move from Valkey and back: the speed of the initial copy, the write rate that a follower sustains, its lag,
+and the switch.
 
-    python -m benchmarks.features.migration [--old OTHER_CHECKOUT] [--scale 0.1]
+    python -m benchmarks.features.migration [--only copy|limit|live] [--old OTHER_CHECKOUT] [--scale 0.1]
 
 Each measurement gets three fresh nodes with default settings. The peer is a Valkey replica that syncs every write. Times
 include the start of the command. `--old` also runs the plain imports with the command line of another checkout.
@@ -8,8 +9,10 @@ include the start of the command. `--old` also runs the plain imports with the c
 
 import argparse
 import os
+import re
 import resource
 import signal
+import statistics
 import subprocess
 import sys
 import tempfile
@@ -19,13 +22,15 @@ from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 
 from benchmarks.measure.usage import cpu_seconds
-from tests.framework.migration.follower import following, run_all
+from tests.framework.gateway.redis_data import connect
+from tests.framework.migration.follower import RunningFollower, following, run_all
 from tests.framework.migration.nodes import DestinationCluster, running_destination
 from tests.framework.migration.random_writes import sending
 from tests.framework.migration.sources import Source, running_source
 from tests.framework.processes.cluster import wait_until
 
 VALUE = "v" * 100
+_THREE_ENTRIES = "for at = 1, 3 do redis.call('xadd', KEYS[1], '*', 'word', at, 'other', at) end"
 DATA_SETS: dict[str, tuple[int, Callable[[int], tuple[object, ...]]]] = {
     "strings of 100 bytes with a TTL": (200_000, lambda number: ("SET", number, VALUE, "EX", 86_400)),
     "hashes of 10 fields": (60_000, lambda number: ("HSET", number, *(f"word:{at}" for at in range(20)))),
@@ -33,11 +38,12 @@ DATA_SETS: dict[str, tuple[int, Callable[[int], tuple[object, ...]]]] = {
         60_000,
         lambda number: ("ZADD", number, *(word for at in range(10) for word in (at * 1.5, f"member:{at}"))),
     ),
+    "streams of 3 entries": (20_000, lambda number: ("EVAL", _THREE_ENTRIES, 1, number)),
 }
 """The number of keys of each data set, and the command that writes one of them."""
 BACKLOG_WRITES = 200_000
-STEADY_WRITES_PER_SECOND = 3000
-STEADY_SECONDS = 60
+LIVE_KEYS, LIVE_DATABASES, LIVE_WRITES_PER_SECOND, LIVE_SECONDS = 1_000_000, 5, 2000, 60
+PROBE_SECONDS = 0.1
 
 
 def mixed_writes(number: int) -> list[tuple[object, ...]]:
@@ -105,18 +111,27 @@ def measure_copy(source: Source, keys: int, old: Path | None) -> None:
         ):
             follower.wait_in_sync()
         with measuring("--verify", keys, destination, peer_rate):
-            run_import(Path.cwd(), destination, source.url, "--verify")
+            run_command(Path.cwd(), destination, "import", source.url, "--verify")
+        with running_source(name="valkey-9") as back:
+            with (
+                measuring("export --follow", keys, destination, peer_rate),
+                following(back.url, destination.endpoints, command="export") as follower,
+            ):
+                follower.wait_in_sync()
+            back.call("FLUSHALL")
+            with measuring("export", keys, destination, peer_rate):
+                run_command(Path.cwd(), destination, "export", back.url)
     for tree in filter(None, (Path.cwd(), old)):
         for label, origin in (("from a file", file), ("from the server", source.url)):
             with (
                 fresh_cluster() as destination,
                 measuring(f"{label}{', old' * (tree == old)}", keys, destination, peer_rate),
             ):
-                run_import(tree, destination, origin)
+                run_command(tree, destination, "import", origin)
 
 
-def run_import(tree: Path, destination: DestinationCluster, *words: str) -> None:
-    command = [sys.executable, "-m", "raftcache.cli", "import", *words, "--endpoints", destination.endpoints]
+def run_command(tree: Path, destination: DestinationCluster, *words: str) -> None:
+    command = [sys.executable, "-m", "raftcache.cli", *words, "--endpoints", destination.endpoints]
     subprocess.run(command, cwd=tree, env=os.environ | {"PYTHONPATH": str(tree)}, check=True, capture_output=True)
 
 
@@ -147,40 +162,91 @@ def measure_limit(source: Source, writes: int) -> None:
             follower.wait()
 
 
-def measure_switch(source: Source, seconds: float) -> None:
-    """Follows a steady load, and measures the time from the end of the writes to exit code 0."""
+def measure_lags(source_port: int, destination_port: int, seconds: float) -> list[float]:
+    """Returns how long each of a series of writes has taken from its acknowledgement to being readable in the copy."""
+    lags, end = list[float](), time.monotonic() + seconds
+    with connect(source_port) as source, connect(destination_port) as destination:
+        while time.monotonic() < end:
+            value = b"%d" % source.execute_command("INCR", "probe")
+            written = time.monotonic()
+            while destination.execute_command("GET", "probe") != value:
+                time.sleep(0.01)
+            lags.append(time.monotonic() - written)
+            time.sleep(PROBE_SECONDS)
+    return lags
+
+
+def peak_memory_mib(follower: RunningFollower) -> int:
+    return int(re.search(r"VmHWM:\s+(\d+) kB", Path(f"/proc/{follower.process.pid}/status").read_text())[1]) >> 10
+
+
+def measure_live(command: str, valkey: Source, cluster: DestinationCluster, seconds: float) -> None:
+    """Follows a steady load, which begins before the first copy. Then it times the switch, from the last write to exit
+    code 0.
+    """
 
     def batch(number: int) -> list[tuple[object, ...]]:
-        return [each for at in range(10 * number, 10 * number + 10) for each in mixed_writes(at)]
+        writes = [each for at in range(2 * number, 2 * number + 2) for each in mixed_writes(at)]
+        return [("SELECT", number % LIVE_DATABASES), *writes]
 
-    with fresh_cluster() as destination, following(source.url, destination.endpoints) as follower:
-        follower.wait_in_sync()
-        with sending(source.port, batch, 100 / STEADY_WRITES_PER_SECOND) as sizes:
-            time.sleep(seconds)
-        lag = max(float(line.split(": ")[1].split()[0]) for line in follower.lines if " behind" in line)
-        began = time.monotonic()
+    ports = (valkey.port, cluster.port) if command == "import" else (cluster.port, valkey.port)
+    began = time.monotonic()
+    with following(valkey.url, cluster.endpoints, "--yes", command=command) as follower:
+        with sending(ports[0], batch, 20 / LIVE_WRITES_PER_SECOND) as sizes:
+            follower.wait_in_sync()
+            in_sync, batches, cpu = time.monotonic(), len(sizes), cpu_seconds(follower.process.pid)
+            lags = measure_lags(*ports, seconds)
+            cpu, rate = (
+                cpu_seconds(follower.process.pid) - cpu,
+                20 * (len(sizes) - batches) / (time.monotonic() - in_sync),
+            )
+        stopped, memory = time.monotonic(), peak_memory_mib(follower)
         follower.finish()
-    print(f"  {sum(sizes) / seconds:,.0f} writes/s, largest lag {lag:.1f} s, switch {time.monotonic() - began:.1f} s")
+    print(
+        f"  {command}: in sync after {in_sync - began:.0f} s; at {rate:,.0f} writes/s, lag {statistics.median(lags):.2f} s "
+        f"(largest {max(lags):.2f} s) and {cpu / seconds:.0%} of a core; switch {time.monotonic() - stopped:.1f} s; "
+        f"{memory} MiB",
+        flush=True,
+    )
+
+
+def measure_there_and_back(keys: int, seconds: float) -> None:
+    """Moves `keys` keys, of which every tenth is a hash and every second has a TTL, to the cluster and back."""
+
+    def write(number: int) -> tuple[object, ...]:
+        if not number % 10:
+            return ("HSET", f"key:{number}", *(f"word:{at}" for at in range(20)))
+        return ("SET", f"key:{number}", VALUE, *(("EX", 86_400) if number % 2 else ()))
+
+    with running_source(name="valkey-9") as valkey, fresh_cluster() as cluster:
+        for start in range(0, keys, 1000):
+            numbers = range(start, min(keys, start + 1000))
+            run_all(valkey.client, [("SELECT", start // 1000 % LIVE_DATABASES), *map(write, numbers)])
+        for command in ("import", "export"):
+            measure_live(command, valkey, cluster, seconds)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--old", type=Path, help="another checkout, whose imports are measured too")
     parser.add_argument("--scale", type=float, default=1.0, help="a factor for all sizes and durations")
+    parser.add_argument("--only", choices=["copy", "limit", "live"], help="one part of the benchmark")
     options = parser.parse_args()
-    for name, (count, write) in DATA_SETS.items():
+    for name, (count, write) in DATA_SETS.items() if options.only in (None, "copy") else ():
         keys = round(count * options.scale)
         print(f"{keys:,} {name}")
         with running_source(name="valkey-9") as source:
             for start in range(0, keys, 1000):
                 run_all(source.client, map(write, range(start, min(keys, start + 1000))))
             measure_copy(source, keys, options.old and options.old.resolve())
-    print("a backlog of mixed writes")
-    with running_source(name="valkey-9") as source:
-        measure_limit(source, round(BACKLOG_WRITES * options.scale))
-    print("a steady load of mixed writes")
-    with running_source(name="valkey-9") as source:
-        measure_switch(source, STEADY_SECONDS * options.scale)
+    if options.only in (None, "limit"):
+        print("a backlog of mixed writes")
+        with running_source(name="valkey-9") as source:
+            measure_limit(source, round(BACKLOG_WRITES * options.scale))
+    if options.only in (None, "live"):
+        keys = round(LIVE_KEYS * options.scale)
+        print(f"{keys:,} keys and a steady load of mixed writes, in {LIVE_DATABASES} databases")
+        measure_there_and_back(keys, LIVE_SECONDS * options.scale)
 
 
 if __name__ == "__main__":

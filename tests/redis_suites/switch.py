@@ -1,8 +1,8 @@
-"""Switches Sidekiq, Celery and BullMQ from Valkey to three nodes in mid-run, with `raftcache import --follow`.
+"""Switches Sidekiq, Celery and BullMQ from Valkey to three nodes and back in mid-run, with `--follow`.
 
-A producer and a worker run on Valkey with a backlog of over 10,000 jobs while the follower copies it. Then they are stopped
-gracefully, the follower gets Ctrl-C, and they start again with the cluster's address. A library passes if every
-acknowledged job runs exactly once, and its programs are stopped for less than ten seconds.
+A producer and a worker run with a backlog of over 10,000 jobs while the follower copies their server. Then they are stopped
+gracefully, the follower gets Ctrl-C, and they start again with the other address. A library passes if every acknowledged
+job runs exactly once, and each switch stops its programs for less than ten seconds.
 """
 
 import argparse
@@ -30,13 +30,14 @@ OUTPUT = TOP / "build" / "redis-switch"
 SOURCE = "valkey-9"
 STOPPED_SECONDS_MAX = 10
 WAITING_JOBS_MIN = 10_000
-BACKLOG_JOBS = 12_000
+BACKLOG_JOBS = 14_000
 """The jobs that are enqueued first. The margin covers a producer that is slower than the worker."""
 JOBS_PER_SECOND = 100
 JOB_SECONDS = 0.05
-"""How long a job takes before the switch, so that the worker's four slots cannot outrun the producer. After the switch
-a job returns immediately, which shortens the run.
+"""How long a job takes, so that the worker's four slots cannot outrun the producer. After the last switch a job returns
+immediately, which shortens the run.
 """
+PHASES = ("valkey", "raftcache", "back")
 STEP_JOBS = 1200
 """How many jobs run between "in sync" and the switch, and again before the producer ends. Before the switch that takes at
 least 15 s, by when Sidekiq has begun to poll for scheduled jobs.
@@ -150,15 +151,18 @@ class Application:
 
 
 @contextlib.contextmanager
-def running_application(name: str, port: int, *, is_restart: bool) -> Iterator[Application]:
+def running_application(name: str, port: int, phase: str) -> Iterator[Application]:
     """Starts a library's programs on the server at `port`. Their output is complete after the block."""
-    library, phase = LIBRARIES[name], "after" if is_restart else "before"
-    variables = {"REDIS_URL": f"redis://127.0.0.1:{port}/0", "JOB_SECONDS": str(0 if is_restart else JOB_SECONDS)}
+    library = LIBRARIES[name]
+    variables = {
+        "REDIS_URL": f"redis://127.0.0.1:{port}/0",
+        "JOB_SECONDS": str(0 if phase == PHASES[-1] else JOB_SECONDS),
+    }
     with (
         running_program(library.producer, variables, OUTPUT / name / f"producer-{phase}.log") as producer,
         running_program(library.worker, variables, OUTPUT / name / f"worker-{phase}.log") as worker,
     ):
-        application = Application(producer=producer, worker=worker, first_job=1_000_001 if is_restart else 1)
+        application = Application(producer=producer, worker=worker, first_job=1 + 1_000_000 * PHASES.index(phase))
         try:
             yield application
         finally:
@@ -172,85 +176,106 @@ def count_stored_jobs(name: str, port: int) -> int:
         return sum(sizes[client.type(key)](key) for key in LIBRARIES[name].keys)
 
 
-@dataclass(frozen=True, kw_only=True)
-class Outcome:
-    """What became of one library's jobs, and how long its switch took."""
+@dataclass(kw_only=True)
+class Switch:
+    """One change of the server. Times are on the monotonic clock."""
 
-    acknowledged: int
+    command: str
     waiting: int
-    """The jobs in Valkey at the switch."""
+    """The jobs in the old server at the switch."""
     delayed: int
     """The waiting jobs that were not yet due."""
+    signalled: float
+    stopped: float
+    """When the programs had exited, and the follower got Ctrl-C."""
+    copied: float
+    resumed: float = 0
+    """When the restarted producer and worker had both had a success."""
+
+    def __str__(self) -> str:
+        return (
+            f"{self.command}: {self.waiting:,} jobs were waiting, of which {self.delayed} were not yet due; the programs "
+            f"were stopped for {self.resumed - self.signalled:.1f} s, of which their shutdown took "
+            f"{self.stopped - self.signalled:.1f} s and the follower {self.copied - self.stopped:.1f} s"
+        )
+
+
+@dataclass(frozen=True, kw_only=True)
+class Outcome:
+    """What became of one library's jobs, and how long its switches took."""
+
+    acknowledged: int
     never_ran: list[str]
     ran_twice: list[str]
     left_over: int
     """The jobs that are still stored in the end. They could run again later, as Celery's do after an hour."""
-    shutdown_seconds: float
-    follower_seconds: float
-    """From Ctrl-C to the follower's exit."""
-    first_enqueue_seconds: float
-    """From the stop signal to the first success of the restarted producer. The next field is that of the worker."""
-    first_job_seconds: float
+    switches: list[Switch]
 
     def __str__(self) -> str:
-        return (
-            f"{self.acknowledged:,} jobs acknowledged, {len(self.never_ran)} never ran, {len(self.ran_twice)} ran twice\n"
-            f"    {self.waiting:,} were waiting at the switch, of which {self.delayed} were not yet due\n"
-            f"    first enqueue {self.first_enqueue_seconds:.1f} s and first job {self.first_job_seconds:.1f} s after the "
-            f"stop signal; the shutdown took {self.shutdown_seconds:.1f} s and the follower {self.follower_seconds:.1f} s"
+        jobs = (
+            f"{self.acknowledged:,} jobs acknowledged, {len(self.never_ran)} never ran, {len(self.ran_twice)} ran twice"
         )
+        return "\n    ".join([jobs, *map(str, self.switches)])
 
     def problems(self) -> Iterator[str]:
-        if self.waiting < WAITING_JOBS_MIN or not self.delayed:
-            yield f"the switch proves nothing without {WAITING_JOBS_MIN:,} waiting jobs, some of them delayed"
+        if any(each.waiting < WAITING_JOBS_MIN or not each.delayed for each in self.switches):
+            yield f"a switch proves nothing without {WAITING_JOBS_MIN:,} waiting jobs, some of them delayed"
         if self.never_ran:
             yield f"jobs never ran, such as {' '.join(self.never_ran[:10])}"
         if self.ran_twice:
             yield f"jobs ran twice, such as {' '.join(self.ran_twice[:10])}"
         if self.left_over:
             yield f"{self.left_over} jobs are still stored"
-        if max(self.first_enqueue_seconds, self.first_job_seconds) >= STOPPED_SECONDS_MAX:
+        if any(each.resumed - each.signalled >= STOPPED_SECONDS_MAX for each in self.switches):
             yield f"the writers were stopped for {STOPPED_SECONDS_MAX} s or more"
 
 
+def leave(name: str, application: Application, port: int, command: str, url: str, endpoints: str) -> Switch:
+    """Copies the server at `port` while `application` runs there, and then stops that and the follower."""
+    with following(url, endpoints, "--yes", command=command) as follower:
+        follower.wait_in_sync()
+        application.wait_for_more_jobs(STEP_JOBS)
+        follower.wait_in_sync()
+        signalled = time.monotonic()
+        application.stop()
+        stopped = time.monotonic()
+        follower.finish()
+        copied = time.monotonic()
+        (OUTPUT / name / f"{command}.log").write_text(follower.output)
+    waiting, delayed = count_stored_jobs(name, port), sum(due > copied for due in application.due.values())
+    return Switch(
+        command=command, waiting=waiting, delayed=delayed, signalled=signalled, stopped=stopped, copied=copied
+    )
+
+
 def switch(name: str, *, stays_on_valkey: bool) -> Outcome:
-    """Takes one library from a fresh Valkey to a fresh cluster, and lets it finish all jobs there."""
+    """Takes one library from a fresh Valkey to a fresh cluster and back, and lets it finish all jobs there."""
     with serving_redis(OUTPUT / name) as cluster, running_source(name=SOURCE) as valkey:
         port = valkey.port if stays_on_valkey else port_of(cluster)
-        with running_application(name, valkey.port, is_restart=False) as before:
-            before.start_load(BACKLOG_JOBS)
-            with following(valkey.url, cluster.endpoints) as follower:
-                follower.wait_in_sync()
-                before.wait_for_more_jobs(STEP_JOBS)
-                follower.wait_in_sync()
-                signalled = time.monotonic()
-                before.stop()
-                stopped = time.monotonic()
-                follower.finish()
-                copied = time.monotonic()
-                (OUTPUT / name / "follower.log").write_text(follower.output)
-        waiting = count_stored_jobs(name, valkey.port)
-        with running_application(name, port, is_restart=True) as after:
-            after.start_load(0)
-            after.wait_for_more_jobs(STEP_JOBS)
-            after.stop_load()
-            after.producer.process.wait(GIVE_UP_SECONDS)
-            after.wait_for_jobs({*before.producer.enqueued, *after.producer.enqueued} - {*before.worker.finished})
-            after.stop()
-        left_over = count_stored_jobs(name, port)
-    jobs = before.producer.enqueued + after.producer.enqueued
-    runs = Counter(before.worker.finished + after.worker.finished)
+        with running_application(name, valkey.port, "valkey") as first:
+            first.start_load(BACKLOG_JOBS)
+            there = leave(name, first, valkey.port, "import", valkey.url, cluster.endpoints)
+        with running_application(name, port, "raftcache") as second:
+            second.start_load(0)
+            back = leave(name, second, port, "import" if stays_on_valkey else "export", valkey.url, cluster.endpoints)
+        with running_application(name, valkey.port, "back") as last:
+            last.start_load(0)
+            last.wait_for_more_jobs(STEP_JOBS)
+            last.stop_load()
+            last.producer.process.wait(GIVE_UP_SECONDS)
+            jobs = [job for each in (first, second, last) for job in each.producer.enqueued]
+            last.wait_for_jobs({*jobs} - {*first.worker.finished, *second.worker.finished})
+            last.stop()
+        left_over = count_stored_jobs(name, valkey.port)
+    for each, restarted in ((there, second), (back, last)):
+        each.resumed = max(restarted.producer.successes[0], restarted.worker.successes[0])
+    runs = Counter(job for each in (first, second, last) for job in each.worker.finished)
     return Outcome(
         acknowledged=len(jobs),
-        waiting=waiting,
-        delayed=sum(due > copied for due in before.due.values()),
         never_ran=[job for job in jobs if not runs[job]],
         ran_twice=[job for job in jobs if runs[job] > 1],
         left_over=left_over,
-        shutdown_seconds=stopped - signalled,
-        follower_seconds=copied - stopped,
-        first_enqueue_seconds=after.producer.successes[0] - signalled,
-        first_job_seconds=after.worker.successes[0] - signalled,
+        switches=[there, back],
     )
 
 
