@@ -87,7 +87,7 @@ _HOMES = {
             "LeaseExpired",
         ),
         *("NotLeader", "Overloaded", "PermissionDenied", "RaftCacheError", "StorageFull", "Unauthenticated"),
-        *("NamespaceNotFound", "NamespaceChanged", "QuotaExceeded"),
+        *("NamespaceNotFound", "NamespaceChanged", "QuotaExceeded", "ReadOnly"),
         *("Unavailable", "UnsupportedVersion", "ValueTooLarge", "WrongType"),
     ),
 }

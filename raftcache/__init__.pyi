@@ -61,6 +61,7 @@ from raftcache.errors import Overloaded as Overloaded
 from raftcache.errors import PermissionDenied as PermissionDenied
 from raftcache.errors import QuotaExceeded as QuotaExceeded
 from raftcache.errors import RaftCacheError as RaftCacheError
+from raftcache.errors import ReadOnly as ReadOnly
 from raftcache.errors import StorageFull as StorageFull
 from raftcache.errors import Unauthenticated as Unauthenticated
 from raftcache.errors import Unavailable as Unavailable

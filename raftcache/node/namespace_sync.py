@@ -43,7 +43,6 @@ delegation of the client cache.
 SUSPENSION_NS_MAX: Final = ADOPTION_TIMEOUT_NS + 1_000 * NS_PER_MS
 REFILL_NS_MAX: Final = 600_000 * NS_PER_MS
 """How long a refill may exist. The scripts of the transaction that fills it may take three minutes."""
-SEAL_NS_MAX: Final = SEAL_SECONDS * NS_PER_SECOND
 ALLOCATOR_TIMEOUT_NS: Final = 2_000 * NS_PER_MS
 """How long a shard's leader waits for its share of a namespace's changed limit from the `QuotaAllocator`, before it
 computes the share itself. Waiting causes fewer evictions, because the allocator divides the limit by usage.
@@ -98,7 +97,7 @@ class NamespaceSync:
         self._waits: list[_AdoptionWait] = []
         self._suspended_since_ns: dict[tuple[int, int], int] = {}
         self._refills_since_ns: dict[str, int] = {}
-        self._seals_since_ns: dict[Seal, int] = {}
+        self._seal_ticks: dict[Seal, int] = {}
 
     def tick(self) -> None:
         """Proposes the list to the shards that still lack it. It also answers and resends `ADOPT_NAMESPACES` requests,
@@ -108,7 +107,7 @@ class NamespaceSync:
             self._update_leaders(self._registry.to_visit())
             self._end_overdue_suspensions()
             self._drop_overdue_refills()
-        if self._registry.metadata.seals:
+        if self._registry.metadata.seals or self._seal_ticks:
             self._end_lapsed_seals()
         self._respond()
         asked = Counter[tuple[frozenset[ShardId], bool]]()
@@ -209,18 +208,15 @@ class NamespaceSync:
                 self._metadata.update(partial(_without_namespace, name), ignore_response)
 
     def _end_lapsed_seals(self) -> None:
-        """Removes the seals that were not renewed while this node has led the catalog for `SEAL_NS_MAX`. So an outage of
-        the cluster, in which nobody can renew a seal, ends none.
+        """Removes the seals that were not renewed while this node has led the catalog for `SEAL_SECONDS`. So an outage of
+        the cluster, in which nobody can renew a seal, ends none. It counts ticks, because a paused process has none.
         """
-        now_ns, is_leader = (
-            self._env.clock.monotonic_ns(),
-            self._registry.known_leader(CATALOG_SHARD) == self._registry.node,
-        )
+        is_leader = self._registry.known_leader(CATALOG_SHARD) == self._registry.node
         seals = self._registry.metadata.seals.values() if is_leader else ()
-        self._seals_since_ns = {seal: self._seals_since_ns.get(seal, now_ns) for seal in seals}
-        for seal, since_ns in self._seals_since_ns.items():
-            if now_ns - since_ns >= SEAL_NS_MAX:
-                self._seals_since_ns[seal] = now_ns
+        self._seal_ticks = {seal: self._seal_ticks.get(seal, 0) + 1 for seal in seals}
+        for seal, ticks in self._seal_ticks.items():
+            if ticks * self._env.settings.raft.tick_ns >= SEAL_SECONDS * NS_PER_SECOND:
+                self._seal_ticks[seal] = 0
                 self._metadata.update(partial(_without_seal, seal), ignore_response)
 
     # --- At the node that has changed the list ------------------------------------------------------------------------

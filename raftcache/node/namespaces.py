@@ -59,11 +59,15 @@ class NamespaceUpdater:
         """Applies `change` to the list, then calls `done` with None or the error. This node's list is refreshed too;
         the shards learn of the change later. No change is made while a backup is being restored.
 
-        The change is queued as the first use of a database. A user's own changes go through `update_metadata`.
+        The change is queued as the first use of a database, which a mere read can be, and so no seal applies to it. A
+        user's own changes go through `update_metadata`.
         """
-        self.update_metadata(
-            lambda metadata: metadata.with_namespaces(change(metadata.namespaces)), done, author=_FIRST_USES
-        )
+
+        def apply(metadata: ClusterMetadata) -> ClusterMetadata:
+            listed = change(metadata.namespaces)
+            return metadata if listed is metadata.namespaces else replace(metadata, namespaces=listed)
+
+        self.update_metadata(apply, done, author=_FIRST_USES)
 
     def update_metadata(
         self,

@@ -375,6 +375,10 @@ class ReplicaReader:
         self._note_read()
         return entry is not None
 
+    def latest_revision(self) -> int:
+        """Returns the shard's revision now, which may be above `revision`."""
+        return self._machine.revision
+
     def new_collection_id(self) -> bytes:
         """Returns an id that is new in the cluster. Later ids sort higher, so that new pages are stored together."""
         return self.revision.to_bytes(8, "big") + self.random.randbytes(ID_BYTES - 8)

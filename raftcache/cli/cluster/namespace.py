@@ -292,6 +292,10 @@ def _overview_table(documents: list[dict[str, Any]]) -> str:
     notes = [f"{each['name']} evicts for lack of space: {', '.join(each['limited_by'])}" for each in limited]
     sampled = [each for each in documents if each["sampled_on"]]
     notes += [f"{each['name']} evicts by sampling on {', '.join(each['sampled_on'])}" for each in sampled]
+    if sealed := [each["name"] for each in documents if each["sealed"]]:
+        notes.append(
+            f"sealed, and so read-only until `raftcache import` or `export --follow` ends: {', '.join(sealed)}"
+        )
     return "\n".join([table(headings, rows, right=headings[6:]), *notes])
 
 

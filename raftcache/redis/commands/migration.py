@@ -10,6 +10,7 @@ from raftcache.statemachine.collections.bitmap import Bitmap
 from raftcache.statemachine.collections.collection import Collection
 from raftcache.statemachine.model.results import ValueType
 
+EXPECT: Final = "migration|expect"
 WHOLE_ELEMENTS_MAX: Final = 20_000
 WHOLE_BYTES_MAX: Final = 4 << 20
 """READ returns a collection whole up to these limits. A read of a key that keeps changing holds up its writers, here for
@@ -23,7 +24,8 @@ def run_expect(view: SlotView, key: bytes, value: bytes | None) -> object:
     """Rejects the whole transaction unless `key` has this `value`, or is absent for None. From here on, any error reply
     rejects it too. Raises: `PreconditionFailed`.
     """
-    if view.value(key) != value:
+    item = view.get(key)
+    if (item is None) != (value is None) or view.string_of(item) != value:
         raise PreconditionFailed(f"the key {text(key)!r} does not have the expected value; nothing was changed")
     view.rejects_errors = True
     return "OK"
@@ -38,7 +40,10 @@ def run_read(view: SlotView, key: bytes) -> object:
     """
     if view.limits.redis_call_bytes_max - view.meter.read_bytes_left() > CALL_BYTES:
         return None
-    revision, item = view.batch.reader.revision, view.get(key)
+    item = view.get(key)
+    revision = (
+        view.batch.reader.latest_revision()
+    )  # The call may have paused. It runs again if `key` has changed since.
     if item is None:
         return [revision, "none", 0, "", None]
     stored, expiry = view.stored_entry(key), item.expiry

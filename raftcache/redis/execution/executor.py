@@ -58,6 +58,7 @@ from raftcache.errors import (
     MemoryShort,
     NamespaceNotFound,
     NotCached,
+    PreconditionFailed,
     RaftCacheError,
     WrongShard,
 )
@@ -440,12 +441,12 @@ class CallExecutor:
         """Handles an error that concerns a whole batch. Its calls get the error, unless they run again one by one.
 
         A retried call may already have committed in an earlier attempt, and its sender would conclude from an invalid
-        request, a flushed database or a split shard that none has. So such a refusal goes through the Raft log. There the
-        session replaces it with the earlier attempt's result, if there is one.
+        request, a false precondition, a flushed database or a split shard that none has. So such a refusal goes through
+        the Raft log. There the session replaces it with the earlier attempt's result, if there is one.
         """
         batch.discard_run()
         if not self._reruns.maybe_rerun_alone(batch, error):
-            is_final = isinstance(error, (InvalidRequest, NamespaceNotFound, WrongShard))
+            is_final = isinstance(error, (InvalidRequest, PreconditionFailed, NamespaceNotFound, WrongShard))
             if is_final and batch.unfinished[0].call.is_retry and not batch.is_refusing:
                 self._scheduler.request(batch, batch.refusal_commit(error, self._env.limits))
                 return

@@ -6,7 +6,7 @@ from typing import Final
 
 from raftcache.errors import Contended, OutcomeUnknown, RaftCacheError
 from raftcache.redis.execution.read_ahead import ReadAhead
-from raftcache.redis.protocol.replies import CommandError, refusal
+from raftcache.redis.protocol.replies import is_error, refusal
 from raftcache.redis.runtime.batch_view import BatchView
 from raftcache.redis.runtime.env import ExecutionEnv
 from raftcache.redis.runtime.leader_call import SEVERAL_SENDERS, AbsenceTag, LeaderCall
@@ -140,9 +140,9 @@ class RunningCall:
 
     def add_reply(self, reply: object) -> None:
         """Encodes the next command's reply, and appends it to `replies`. Raises: `InvalidRequest`, `Overloaded`."""
-        if isinstance(reply, CommandError) and self.view is not None and self.view.rejects_errors:
-            raise refusal(str(reply))
         data = self.meter.encode(reply, self.call.protocol, kept=True)
+        if self.view is not None and self.view.rejects_errors and is_error(data):
+            raise refusal(data[1:-2].decode("utf-8", "surrogateescape"))
         position, expected = len(self.replies), self.call.watch_versions
         if position < len(expected):
             if AbsenceTag.matches(data) and AbsenceTag.matches(expected[position]):

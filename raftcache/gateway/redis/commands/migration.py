@@ -7,6 +7,9 @@ They are Redis commands, because an export reaches another cluster through its R
     RELEASE id                 ends it
     EXPECT key [value]         makes a transaction conditional, and all-or-nothing
     READ key                   returns all that a copy needs of a key, with the revision at which that was true
+
+After RELEASE, a connection is an ordinary client again. EXPECT guards one slot of one database, and not a transaction
+that flushes the database by a refill. Outside a transaction it only tests the key.
 """
 
 import re
@@ -23,8 +26,9 @@ from raftcache.gateway.redis.commands.database_changes import DatabaseChange
 from raftcache.gateway.redis.commands.definition import gateway_command
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.state.databases import DATABASE_NAMESPACES
-from raftcache.redis.commands.migration import run_expect, run_read
-from raftcache.redis.protocol.replies import CommandError, refusal, text
+from raftcache.redis.commands.migration import EXPECT, run_expect, run_read
+from raftcache.redis.commands.upgrades import needs_level
+from raftcache.redis.protocol.replies import CommandError, text
 from raftcache.redis.runtime.command_table import RedisCommand
 from raftcache.redis.runtime.pacing import DeferredReply, Done
 from raftcache.redis.runtime.syntax import INTEGER, KEY, OPTIONS, STRING, ArgumentReader, optional
@@ -89,18 +93,20 @@ def _release(client: RedisClient, seal_id: bytes) -> object:
 def _change(
     client: RedisClient, seal_id: bytes, generation: int, edit: Edit, *, awaits_fence: bool, audited_as: str = ""
 ) -> DeferredReply:
-    """Returns the reply, which says whether the seal exists afterwards. If so, the client writes as its `generation`."""
-    _check_level(client)
+    """Returns the reply, which says whether the seal exists afterwards. If so, the client writes as its `generation`. The
+    writes of a client whose seal has lapsed stay refused until it releases the seal.
+    """
     if not re.fullmatch(rb"[0-9A-Za-z]{1,64}", seal_id):
         raise CommandError("ERR the id of a seal must have 1 to 64 letters and digits")
 
     def on_changed(done: Done, outcome: object) -> None:
         if audited_as:
             client.access.record_change(f"redis.migration|{audited_as}", f"seal {text(seal_id)}", outcome)
-        if isinstance(outcome, Seal | None):
-            client.writer = "" if outcome is None else replace(outcome, generation=generation).writer
-            outcome = int(outcome is not None)
-        done(outcome)
+        if isinstance(outcome, Seal):
+            client.writer = replace(outcome, generation=generation).writer
+        elif outcome is None and audited_as == "release":
+            client.writer = ""
+        done(int(outcome is not None) if isinstance(outcome, Seal | None) else outcome)
 
     def start(done: Done) -> None:
         _SealChange(client, text(seal_id), edit, partial(on_changed, done), awaits_fence=awaits_fence).attempt()
@@ -108,19 +114,13 @@ def _change(
     return DeferredReply(start)
 
 
-def _check_level(client: RedisClient, *_: object) -> None:
-    if client.env.node.require_engine().feature_level < MIGRATIONS:
-        raise refusal(f"ERR MIGRATION needs feature level {MIGRATIONS}: run `raftcache cluster upgrade`")
-
-
 _FLAGS: Final = "admin noscript"
+_CHECK_LEVEL: Final = needs_level(MIGRATIONS, "MIGRATION").on_accepted
 
 COMMANDS: Final[list[RedisCommand]] = [
-    gateway_command("migration|seal", _FLAGS, STRING + OPTIONS, _seal),
-    gateway_command("migration|renew", _FLAGS, STRING + INTEGER, _renew),
-    gateway_command("migration|release", _FLAGS, STRING, _release),
-    gateway_command(
-        "migration|expect", "readonly noscript", KEY + optional(bytes), run=run_expect, on_accepted=_check_level
-    ),
-    gateway_command("migration|read", "readonly noscript", KEY, run=run_read, on_accepted=_check_level),
+    gateway_command("migration|seal", _FLAGS, STRING + OPTIONS, _seal, on_accepted=_CHECK_LEVEL),
+    gateway_command("migration|renew", _FLAGS, STRING + INTEGER, _renew, on_accepted=_CHECK_LEVEL),
+    gateway_command("migration|release", _FLAGS, STRING, _release, on_accepted=_CHECK_LEVEL),
+    gateway_command(EXPECT, "readonly noscript", KEY + optional(bytes), run=run_expect, on_accepted=_CHECK_LEVEL),
+    gateway_command("migration|read", "readonly noscript", KEY, run=run_read, on_accepted=_CHECK_LEVEL),
 ]

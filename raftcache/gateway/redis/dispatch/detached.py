@@ -88,8 +88,7 @@ def _checked_call(client: RedisClient, arguments: list[bytes], *, pinned: bool, 
     if command.run is None or command.needs is not RequiredRight.KEYS:
         if not (is_alone and command.handler.serve and command.name.startswith(_WITHOUT_KEYS)):
             raise InvalidRequest(f"'{command.name}' is available only on a Redis port")
-        return CommandCall(command, arguments, command.checked_keys(arguments, client.env.limits))
-    if not client.access.has_right_in(client.namespace):
+    elif not client.access.has_right_in(client.namespace):
         forbidden = f"read or write any key in namespace '{client.namespace}'"
         raise client.env.gateway.authorizer.deny(client.connection.login, "redis.exec", forbidden)
     if command.multi_slot is not None and len(arguments) > 2:

@@ -233,7 +233,7 @@ class Dispatcher(SenderContext):
             seals, writer = self.env.node.require_engine().metadata.seals, slot_request.client.writer
             if seals or writer:
                 check_writer(seals, slot_request.origin.database, writer)
-            if writer:
+            if writer and not isinstance(slot_request.sender, LeaderCallSender):
                 fall_back(slot_request)  # The router refuses all plain operations that write to a sealed namespace.
         slot = _slot_in_namespace(slot_request, namespace)
         slot_request.delivery = Delivery(namespace, namespaces_epoch, slot, self._owners[slot])

@@ -14,8 +14,9 @@ from raftcache.gateway.redis.dispatch.slot_request import SlotRequest
 from raftcache.gateway.redis.state.access import Origin
 from raftcache.gateway.redis.state.client_state import ClientState, PendingReply
 from raftcache.model.ids import Slot
+from raftcache.redis.commands.migration import EXPECT
 from raftcache.redis.execution.running_call import END_OF_TRIAL
-from raftcache.redis.protocol.replies import encode, is_error
+from raftcache.redis.protocol.replies import encode, is_error, refusal
 from raftcache.redis.runtime.command_table import CommandCall, CommandTable, MultiSlotRule, RedisCommand
 from raftcache.redis.runtime.limits import RedisReplyLimit, command_memory
 from raftcache.redis.runtime.pacing import Steps, run_at_once
@@ -99,7 +100,9 @@ class MultiSlotRequest:
         parts: dict[Slot, _SlotPart] = {}
         # A script without keys goes where the first key goes.
         anywhere = next((call.keys[0] for call in self._calls if call.keys), b"")
+        is_guarded = False
         for call in self._calls:
+            is_guarded = is_guarded or call.command.name == EXPECT
             rule, step = _rule_of(call), call.command.parser.key_positions[2]
             if rule is None:
                 if len(call.keys) <= AT_ONCE_MAX:
@@ -129,7 +132,10 @@ class MultiSlotRequest:
                 part.sender, part.merged_max, part.needs_leader = LeaderCallSender(watch_versions), 1, True
             elif self.held_messages is not None:
                 part.merged_max = 1
-            self._queues.add(part)
+            if is_guarded and len(parts) > 1:
+                self.on_part_failed(part, refusal("CROSSSLOT MIGRATION EXPECT cannot guard the keys of other slots"))
+            else:
+                self._queues.add(part)
             yield
         return None
 

@@ -107,7 +107,7 @@ def test_fields_have_the_names_and_the_order_of_redis(redis: socket.socket) -> N
     wire = RedisServers().connect()
     with Redis(*redis.getpeername(), socket_timeout=None) as real:
         assert list(real.client_info()) == re.findall(r"(\S+)=", wire.call("CLIENT INFO").decode())
-        ours = [name for name in info(wire) if name != "raftcache_version"]
+        ours = [name for name in info(wire) if not name.startswith("raftcache_")]
         assert ours == [name for name in real.info() if name in ours]
     assert b" laddr=127.0.0.1:7403 " in wire.call("CLIENT LIST")
     assert b" cmd=client|list " in wire.call("CLIENT LIST")
