@@ -3582,6 +3582,7 @@ class RunRedisCommandsRequest(_message.Message):
         """Between 1 and 512 commands that operate on keys, with up to 250,000 arguments in total. Scripts are not allowed,
         and blocking commands return immediately. Alternatively, you can send a single FUNCTION, MIGRATION, COMMAND, INFO
         or CONFIG GET command. To make the commands conditional on the value of a key, begin with MIGRATION EXPECT.
+        All keys must then be in one hash slot, and an error in any later command rejects the whole call.
         """
 
     def __init__(
@@ -3727,7 +3728,7 @@ Global___ListChangedKeysResponse: _TypeAlias = ListChangedKeysResponse  # noqa: 
 @_typing.final
 class NamespaceChanges(_message.Message):
     """The changed keys of one namespace. If `number` or `renamed_epoch` differs from the previous response, the namespace
-    was flushed or replaced, and any key may have changed.
+    was flushed, replaced, sealed or released, and any key may have changed.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -3743,12 +3744,12 @@ class NamespaceChanges(_message.Message):
     number: _builtins.int
     """The internal id of the namespace."""
     renamed_epoch: _builtins.int
-    """The `epoch` at which the namespace was last renamed, or 0."""
+    """The `epoch` at which the namespace was last renamed or its seal last changed, or 0."""
     written_key: _builtins.bytes
     """One of the keys that a client has changed. Empty if all changes are expirations or evictions."""
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """The key of each change."""
+        """The key of each change, so a key may appear several times. The renewal of a sliding TTL is not listed."""
 
     @_builtins.property
     def revisions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:

@@ -19,7 +19,7 @@ from raftcache.shard.watch.hub import WatchHub
 from raftcache.shard.watch.watcher import ALL_CHANGES, WatchEvents
 from raftcache.statemachine.tables.changes import Change
 
-CHANGE_BYTES: Final = 150
+CHANGE_BYTES: Final = 200
 """The memory of a collected change, without its key."""
 PAGE_BYTES: Final = 1 << 20
 """The size of the changes that one call returns, which is exceeded only to complete a page of the history."""
@@ -29,8 +29,10 @@ IDLE_SECONDS_MAX: Final = 10.0
 WAIT_SECONDS_MAX: Final = 1.0
 """How long a call waits for a shard that is slow, before it returns the changes of the others."""
 
-KeyChange = tuple[int, bytes, int, bool]
-"""The number of a namespace, a key, the revision at which the key has changed, and whether a client has changed it."""
+KeyChange = tuple[tuple[int, str], bytes, int, bool]
+"""The number and the name that a namespace had, a key, the revision at which the key has changed, and whether a client
+has changed it.
+"""
 
 
 @dataclass(slots=True)
@@ -70,12 +72,10 @@ class _Collector:
         with suppress(TimeoutError):
             async with asyncio.timeout(WAIT_SECONDS_MAX):
                 is_current = await self._catch_up()
-        taken, size = ChangedKeys(self._position), 0
-        while self._pages and size < PAGE_BYTES:
-            changes, page_bytes, self._position = self._pages.popleft()
-            taken.changes += changes
-            size += page_bytes
-        self._bytes -= size
+        taken = ChangedKeys(self._position)
+        if self._pages:
+            taken.changes, size, self._position = self._pages.popleft()
+            self._bytes -= size
         if not self._pages and self._is_created and not self._watcher.ended:
             self._position, taken.is_current = self._watcher.position(), is_current
         if self._error is not None and not self._pages and self._position == taken.position:
@@ -121,10 +121,16 @@ class _Collector:
     def changed(self, events: WatchEvents, position: str) -> None:
         size = sum([CHANGE_BYTES + len(each.key) for each in events.changes])
         changes: list[KeyChange] = [
-            (each.namespace, each.key, each.revision, self._is_by_client(each)) for each in events.changes
+            ((each.namespace, each.namespace_name), each.key, each.revision, self._is_by_client(each))
+            for each in events.changes
         ]
-        self._pages.append((changes, size, position))
         self._bytes += size
+        # A position grows with the number of shards, so only one is kept for each full page.
+        if self._pages and self._pages[-1][1] < PAGE_BYTES:
+            earlier, earlier_size, _ = self._pages.pop()
+            earlier += changes
+            changes, size = earlier, earlier_size + size
+        self._pages.append((changes, size, position))
         if self._bytes >= PAGE_BYTES:
             self._news.set()
 

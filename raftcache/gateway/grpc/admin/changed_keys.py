@@ -30,12 +30,13 @@ class ChangedKeysService:
         response = admin_pb2.ListChangedKeysResponse(
             position=changed.position, current=changed.is_current, gap=changed.has_gap, epoch=listed.epoch
         )
-        by_number: dict[int, list[KeyChange]] = defaultdict(list)
+        # Rights belong to names, so the changes under an earlier name are left out. A rename stands for them.
+        by_namespace: dict[tuple[int, str], list[KeyChange]] = defaultdict(list)
         for change in changed.changes:
-            by_number[change[0]].append(change)
+            by_namespace[change[0]].append(change)
         for each in listed.by_name.values():
             if each.name in request.namespaces:
-                changes = by_number[each.number]
+                changes = by_namespace[each.number, each.name]
                 response.namespaces.add(
                     name=each.name,
                     number=each.number,
