@@ -83,7 +83,9 @@ class Follower:
         self._verification = Verification(source, admin, target, mapping)
         self._destination = Destination(admin, target, mapping, self._on_commit)
         self._deadlines = DeadlineIndex(self._destination)
-        self._replayer = Replayer(self._destination, self._deadlines, self._between_transactions)
+        self._replayer = Replayer(self._destination, self._deadlines, self._between_transactions, self._on_omitted)
+        self._omitted: dict[str, str] = {}
+        """The features that raftcache lacks and the copy goes on without, each with a message that names one key."""
         self._maintained_ns = _now_ns()
         self._keys = 0
         """The number of the snapshot's keys that have been handled."""
@@ -107,12 +109,21 @@ class Follower:
             try:
                 self._destination.prepare()
                 self._load(snapshot)
-                return self._check_copy(self._follow())
+                keys = self._check_copy(self._follow())
             except (CliError, RaftCacheError, sqlite3.Error, KeyboardInterrupt) as error:
                 note_if_possible("raftcache does not have an exact copy of Redis, so do not switch to it")
                 if isinstance(error, sqlite3.Error):
                     raise CliError(f"cannot write to a temporary file: {error}", hint=SPACE_HINT) from error
                 raise
+        if self._omitted:
+            hint = "\n".join([*self._omitted.values(), "everything else is equal; switch only if you can do without this"])
+            raise CliError("raftcache lacks a feature that Redis uses", hint=hint)
+        return keys
+
+    def _on_omitted(self, key: bytes | None, feature: str) -> None:
+        if feature not in self._omitted:
+            self._omitted[feature] = f"left out{'' if key is None else f' of the key {printable(key[:80])}'}: {feature}"
+            note_if_possible(f"warning: {self._omitted[feature]}")
 
     def _lag(self) -> Lag | str:
         if (applied := self._applied) is None:
@@ -164,8 +175,13 @@ class Follower:
 
     def _followed_keys(self, snapshot: IO[bytes], on_library: Callable[[bytes], object]) -> Iterator[FileKey]:
         """Yields the keys of the followed databases. Raises: `CliError` for one that has no place in raftcache."""
-        mapping = self._destination.mapping
-        for saved in read_file(b"", snapshot, on_library):
+        mapping, checked = self._destination.mapping, dict[int, str]()
+
+        def on_omitted(saved: FileKey | None, feature: str) -> None:
+            if mapping.only is None or (saved is not None and mapping.includes(saved.database)):
+                self._on_omitted(None if saved is None else saved.key, feature)
+
+        for saved in read_file(b"", snapshot, on_library, on_omitted):
             if not mapping.includes(saved.database):
                 if self._destination.writers:
                     self._between_transactions()
@@ -175,8 +191,8 @@ class Follower:
                     f"the key {printable(saved.key[:80])} has the type {saved.content}, which raftcache lacks",
                     hint="delete such keys or leave out their database, and start again",
                 )
-            if saved.database > 15:
-                mapping.namespace(saved.database)
+            if saved.database not in checked:
+                checked[saved.database] = mapping.namespace(saved.database)
             yield saved
 
     # --- The stream ---------------------------------------------------------------------------------------------------

@@ -32,8 +32,14 @@ class Replayer:
     """
 
     def __init__(
-        self, destination: Destination, deadlines: DeadlineIndex, between_transactions: Callable[[], None]
+        self,
+        destination: Destination,
+        deadlines: DeadlineIndex,
+        between_transactions: Callable[[], None],
+        on_omitted: Callable[[bytes, str], None],
     ) -> None:
+        """`on_omitted` gets a key that is copied without some feature, and a description of that."""
+        self._on_omitted = on_omitted
         self.client_write: Command | None = None
         """The first words of the latest command that shows a running writer, unlike the deletion of an expired key. The
         caller resets it. It is complete after a flush of `destination`.
@@ -46,7 +52,6 @@ class Replayer:
         """The database of the current key or command."""
         self._is_in_multi = False
         self._transaction_length = 0
-        self._has_noted_idempotency = False
         self._across_databases: dict[bytes, Callable[[Command], bool]] = {
             b"SELECT": self._select,
             b"FLUSHDB": lambda _: self._flush([self._database]),
@@ -60,18 +65,12 @@ class Replayer:
         returns what `replay` does.
         """
 
-    def load(self, saved: FileKey) -> bool:
-        """Queues a key of the snapshot. Returns whether its database is followed."""
-        if is_followed := self._includes(saved.database):
-            if isinstance(saved.content, str):
-                raise CliError(
-                    f"the key {printable(saved.key[:80])} belongs to a module: its type is {saved.content}",
-                    hint="raftcache has no modules, so delete such keys or leave out their database, and start again",
-                )
-            self._database = saved.database
-            self._write(key_commands(saved.key, saved.content, saved.expire_at_ms))
+    def load(self, saved: FileKey) -> None:
+        """Queues a key of the snapshot, which must be in a followed database and have a type that raftcache has."""
+        assert not isinstance(saved.content, str), "the key has an unknown type"
+        self._database = saved.database
+        self._write(key_commands(saved.key, saved.content, saved.expire_at_ms))
         self._end_transaction()
-        return is_followed
 
     def replay(self, command: Command) -> bool:
         """Queues a command of the stream, whose name is in upper case. Returns whether it may change followed data."""
@@ -82,20 +81,13 @@ class Replayer:
             is_write = self._across_databases[name](standard_form(command))
         elif is_write := name not in _SKIPPED and (self._includes(self._database) or may_be_renamed_flush(command)):
             self._write(normalize(command))
-            self._note_idempotency(command)
+            if is_idempotent_add(command):
+                self._on_omitted(command[1], "the ids with which the IDMP option of XADD recognizes repeated entries")
         if is_write and name not in _DELETIONS:
             self.client_write = command[:3]
         if not self._is_in_multi:
             self._end_transaction()
         return is_write
-
-    def _note_idempotency(self, command: Command) -> None:
-        if not self._has_noted_idempotency and is_idempotent_add(command):
-            self._has_noted_idempotency = True
-            note_if_possible(
-                f"the stream {printable(command[1][:80])} gets entries with IDMP or IDMPAUTO; they are copied, but "
-                "raftcache's XADD lacks these options, so remove them from the application before you switch"
-            )
 
     def _select(self, command: Command) -> bool:
         self._database = int(command[1])

@@ -19,7 +19,7 @@ def replayed(stream: str, *, only: int | None = None, ttls: tuple[int, ...] = ()
     destination = FakeDestination(only)
     destination.replies = [ttls]
     with closing(destination.index) as index:
-        replayer = Replayer(destination, index, destination.end_transaction)
+        replayer = Replayer(destination, index, destination.end_transaction, lambda *_: None)
         for command in stream.split("; "):
             replayer.replay(command.encode().split())
         index.release_all()
@@ -92,7 +92,7 @@ def test_a_malformed_command_is_queued_or_named_but_never_a_traceback() -> None:
         {b"DUMP": None, b"PEXPIRETIME": -1}.get(each[0], [5] * (len(each) - 4)) for each in commands
     ]
     with closing(destination.index) as index:
-        replayer = Replayer(destination, index, destination.end_transaction)
+        replayer = Replayer(destination, index, destination.end_transaction, lambda *_: None)
         for name, count in product(_REWRITES, [0, *[1, 2, 3, 4, 5, 6] * 40]):
             command = [name, *draw.choices(words, k=count)]
             try:
