@@ -184,18 +184,22 @@ def describe(scratch: Path) -> Baseline:
 
 
 def _describe_migration(address: str) -> Baseline:
-    """Follows a real Redis into the cluster at `address`, and then compares the two after a further write."""
+    """Follows a real Redis into the cluster at `address` and back, and then compares the two after a further write."""
     for database in ("redis-0", "redis-3"):  # The old backup has left these sharded, and a follower needs pinned ones.
         Shell(Path.cwd())("namespace", "drop", database, "--yes", "--endpoints", address, "--timeout", "120s")
     with running_source() as source:
         source.call("SET", "copied", "v")
-        with following(source.url, address, "-o", "json") as follower:
-            follower.wait_for("in sync")
-            follower.finish()
+        printed = {}
+        for command in ("import", "export"):
+            with following(source.url, address, "--yes", "-o", "json", command=command) as follower:
+                follower.wait_for("in sync")
+                follower.finish()
+            (printed[f"{command} URL --follow"],) = [line for line in follower.lines if line.startswith("{")]
         source.call("SET", "missed", "v")
-        verified = CliRunner().invoke(main, ["import", source.url, "--verify", "--endpoints", address, "-o", "json"])
-    (followed,) = [line for line in follower.lines if line.startswith("{")]
-    printed = {"import URL --follow": followed, "import URL --verify": verified.stdout}
+        source.call("CONFIG", "SET", "notify-keyspace-events", "Ex")
+        for command, option in (("import", "--verify"), ("export", "--verify"), ("import", "--dry-run")):
+            words = [command, source.url, option, "--endpoints", address, "-o", "json"]
+            printed[f"{command} URL {option}"] = CliRunner().invoke(main, words).stdout
     return {line: shape_of(json.loads(text)) for line, text in printed.items()}
 
 

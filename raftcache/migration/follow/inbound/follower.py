@@ -116,7 +116,9 @@ class Follower:
                     raise CliError(f"cannot write to a temporary file: {error}", hint=SPACE_HINT) from error
                 raise
         if self._omitted:
-            hint = "\n".join([*self._omitted.values(), "everything else is equal; switch only if you can do without this"])
+            hint = "\n".join(
+                [*self._omitted.values(), "everything else is equal; switch only if you can do without this"]
+            )
             raise CliError("raftcache lacks a feature that Redis uses", hint=hint)
         return keys
 

@@ -15,8 +15,6 @@ from raftcache.migration.follow.inbound.normalization import (
 )
 from raftcache.migration.keys.namespace_commands import Command
 from raftcache.rdb.files import FileKey
-from raftcache.toolkit.exits import CliError
-from raftcache.toolkit.output import note_if_possible, printable
 
 _SKIPPED = frozenset({b"PING", b"REPLCONF", b"PUBLISH", b"SPUBLISH", b"PFCOUNT"})
 """Commands that change no data. PFCOUNT only caches its result."""

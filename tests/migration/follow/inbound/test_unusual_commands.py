@@ -2,6 +2,7 @@
 
 import pytest
 
+from raftcache.toolkit.exits import ExitCode
 from tests.framework.migration.follower import assert_same_data, following
 from tests.framework.migration.nodes import DestinationCluster
 from tests.framework.migration.sources import running_source
@@ -44,13 +45,18 @@ def test_long_commands_are_replayed(node: DestinationCluster) -> None:
 
 
 def test_a_repeated_idempotent_entry_is_added_once(node: DestinationCluster) -> None:
-    """Redis replicates the repetition too, with `*` as its id."""
+    """Redis replicates the repetition too, with `*` as its id. The ids that recognize it are lost, also from a snapshot,
+    and the exit code says so.
+    """
     with running_source(name="redis-8") as source, following(source.url, node.endpoints) as follower:
         follower.wait_in_sync()
         for option in [("IDMP", "producer", "first"), ("IDMPAUTO", "producer")] * 2:
             source.call("XADD", "s", *option, "*", "f", "v")
         source.call("XCFGSET", "s", "IDMP-MAXSIZE", 5)
-        follower.finish()
+        assert ExitCode.FAILURE == follower.interrupt()
         assert source.call("XRANGE", "s", "-", "+") == node.call("XRANGE", "s", "-", "+")
-    assert 2 == node.call("XLEN", "s")
-    assert "gets entries with IDMP" in follower.output
+        assert (2, True) == (node.call("XLEN", "s"), "left out of the key s: the ids" in follower.output)
+        with following(source.url, node.endpoints, "--yes") as again:
+            again.wait_in_sync()
+            assert ExitCode.FAILURE == again.interrupt()
+    assert (2, True) == (node.call("XLEN", "s"), "left out of the key s: " in again.output)
