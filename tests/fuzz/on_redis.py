@@ -66,13 +66,18 @@ def run_resp(data: bytes) -> None:
 
 
 def run_rdb(data: bytes) -> None:
-    """Reads the input as the body of a file, and as the data of a payload."""
+    """Reads the input as the body of a file, and as the data of a payload, both of Redis and of Valkey."""
+    _read_rdb(data, b"REDIS0017", 17)
+    _read_rdb(data, b"VALKEY080", VALKEY_VERSION)
+
+
+def _read_rdb(data: bytes, header: bytes, version: int) -> None:
     with suppress(RdbError):
-        for _ in read_file(b"VALKEY080", BytesIO(data), lambda code: None):
+        for _ in read_file(header, BytesIO(data), lambda code: None):
             pass
     charges: list[int] = []
     reader = RdbReader(data, charges.append)
-    reader.version = VALKEY_VERSION
+    reader.version = version
     try:
         stored = _stored(reader)
     except RdbError:

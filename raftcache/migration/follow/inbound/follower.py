@@ -119,7 +119,7 @@ class Follower:
             hint = "\n".join(
                 [*self._omitted.values(), "everything else is equal; switch only if you can do without this"]
             )
-            raise CliError("raftcache lacks a feature that Redis uses", hint=hint)
+            raise CliError("Redis uses a feature that cannot be copied", hint=hint)
         return keys
 
     def _on_omitted(self, key: bytes | None, feature: str) -> None:

@@ -1,6 +1,5 @@
 """What the commands of a replication stream do to the destination and to the index of deadlines."""
 
-import re
 from contextlib import closing
 from itertools import product
 from random import Random
@@ -16,14 +15,14 @@ from tests.framework.migration.fake_destination import FakeDestination
 
 def replayed(stream: str, *, only: int | None = None, ttls: tuple[int, ...] = ()) -> list[str]:
     """Returns what the destination gets for `stream` and for the release at the end. `ttls` is its reply to HPTTL."""
-    destination = FakeDestination(only)
+    destination, omitted = FakeDestination(only), []
     destination.replies = [ttls]
     with closing(destination.index) as index:
-        replayer = Replayer(destination, index, destination.end_transaction, lambda *_: None)
+        replayer = Replayer(destination, index, destination.end_transaction, lambda key, _: omitted.append(key))
         for command in stream.split("; "):
             replayer.replay(command.encode().split())
         index.release_all()
-    return destination.take()
+    return destination.take() + [f"omitted from {key.decode()}" for key in omitted]
 
 
 def test_a_batch_may_end_only_between_transactions() -> None:
@@ -75,11 +74,11 @@ def test_a_renamed_flush_is_named_in_any_database(command: str, only: int | None
     assert ["end"] == replayed("VADD k", only=3)
 
 
-def test_idempotent_entries_are_copied_and_noted_once(capsys: pytest.CaptureFixture[str]) -> None:
+def test_idempotent_entries_are_copied_and_reported() -> None:
     """The application would fail after the switch."""
     stream = "XADD a 1-1 IDMP v; XADD b IDMPAUTO p 1-1 f v; XADD c IDMP p i * f v"
-    assert ["0 XADD a 1-1 IDMP v", "end", "0 XADD b 1-1 f v", "end", "end"] == replayed(stream)
-    assert ["b"] == re.findall(r"the stream (\w+) gets entries with IDMP", capsys.readouterr().err)
+    copied = ["0 XADD a 1-1 IDMP v", "end", "0 XADD b 1-1 f v", "end", "end"]
+    assert [*copied, "omitted from b", "omitted from c"] == replayed(stream)
 
 
 @pytest.mark.slow

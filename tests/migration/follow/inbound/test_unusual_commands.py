@@ -53,10 +53,11 @@ def test_a_repeated_idempotent_entry_is_added_once(node: DestinationCluster) -> 
         for option in [("IDMP", "producer", "first"), ("IDMPAUTO", "producer")] * 2:
             source.call("XADD", "s", *option, "*", "f", "v")
         source.call("XCFGSET", "s", "IDMP-MAXSIZE", 5)
+        source.call("XADD", "s", "IDMP", "producer", "last", "*", "f", "v")
         assert ExitCode.FAILURE == follower.interrupt()
         assert source.call("XRANGE", "s", "-", "+") == node.call("XRANGE", "s", "-", "+")
-        assert (2, True) == (node.call("XLEN", "s"), "left out of the key s: the ids" in follower.output)
+        assert (3, True) == (node.call("XLEN", "s"), "left out of the key s: the ids" in follower.output)
         with following(source.url, node.endpoints, "--yes") as again:
             again.wait_in_sync()
             assert ExitCode.FAILURE == again.interrupt()
-    assert (2, True) == (node.call("XLEN", "s"), "left out of the key s: " in again.output)
+    assert (3, True) == (node.call("XLEN", "s"), "left out of the key s: " in again.output)
