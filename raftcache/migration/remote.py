@@ -47,10 +47,11 @@ _TLS_PARAMETERS = ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile")
 _PASSWORD_HINT = (
     "put Redis' password into REDISCLI_AUTH, or write redis://default@HOST to be prompted for it on a terminal"
 )
-_REMEDIES = {
+REMEDIES = {
     "OOM": "free some memory in Redis, or raise its maxmemory",
     "READONLY": "use the address of a master that accepts writes",
     "MISCONF": "Redis cannot write to its disk; its log says why",
+    "NOREPLICAS": "connect as many replicas as min-replicas-to-write demands",
     "LOADING": "try again when Redis has loaded its data",
 }
 """What to do about an error reply, by its code."""
@@ -386,7 +387,7 @@ def _to_cli_error(error: RedisError) -> CliError:
     """Returns an error of redis-py as a `CliError` with the fitting exit code."""
     if isinstance(error, InvalidResponse):
         return CliError("the source does not speak Redis' protocol")
-    remedy = _REMEDIES.get(error.status_code or str(error).partition(" ")[0], "")
+    remedy = REMEDIES.get(error.status_code or str(error).partition(" ")[0], "")
     if not isinstance(error, ResponseError | AuthenticationError):
         return CliError(f"Redis cannot be reached: {error}", code=ExitCode.UNAVAILABLE, hint=remedy)
     text = error_text(error)

@@ -4,5 +4,6 @@
 - `nodes`: real nodes to copy into.
 - `fake_destination`: records what a follower writes, without a cluster.
 - `follower`: the command as a process, and a comparison of two servers that shares no code with it.
+- `export`: starts `export --follow`.
 - `random_writes`: random forms of every write command, and threads that send writes.
 """

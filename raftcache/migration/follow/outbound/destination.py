@@ -6,6 +6,7 @@ after which it may lack keys that it has acknowledged.
 
 import threading
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from typing import Any, TypeVar
 
 from redis.exceptions import NoPermissionError, ReadOnlyError
@@ -18,7 +19,7 @@ from raftcache.migration.keys.collection_commands import creation_commands
 from raftcache.migration.keys.collection_writer import CollectionWriter, KeyTtl
 from raftcache.migration.keys.namespace_commands import Command
 from raftcache.migration.libraries import LIST_LIBRARIES, code_by_name
-from raftcache.migration.remote import RemoteRedis, error_text, without_arguments
+from raftcache.migration.remote import REMEDIES, RemoteRedis, error_text, without_arguments
 from raftcache.rdb.encoding import open_payload
 from raftcache.rdb.parts import CollectionPart
 from raftcache.rdb.values import read_value
@@ -28,17 +29,9 @@ from raftcache.toolkit.output import note_if_possible, plural
 
 Value = TypeVar("Value")
 
-_PASSING = ("TRYAGAIN", "UNCERTAIN", "BUSY ", "LOADING")
+_PASSING = ("TRYAGAIN", "UNCERTAIN", "BUSY", "LOADING")
 """The codes of the errors after which a command is worth repeating."""
-_HINTS = {
-    "OOM": "give the destination more memory or disk space, and start again",
-    "MISCONF": "the destination cannot save its data; repair that, and start again",
-    "NOREPLICAS": "the destination has too few replicas for `min-replicas-to-write`; repair that, and start again",
-    "READONLY": "the destination has failed over; start again with the address of the new primary",
-    "NOPERM": "the user needs the ACL rules ~* +@read +@write +@transaction +@connection +info +function; start again",
-    "NOAUTH": "the user's password has changed; start again",
-}
-"""What to do after an error that is not about one key, by its code."""
+_ACL_HINT = "the user needs the ACL rules ~* +@read +@write +@transaction +@connection +info +function"
 
 
 class DestinationLost(CliError):
@@ -58,6 +51,8 @@ class Destination:
         self.info = remote.info()
         self.writes = 0
         """The number of keys that have been written or deleted."""
+        self.is_empty = True
+        """Whether the server is certain to have got no key since `prepare`."""
         self._remote = remote
         self._only = only
         self._is_cluster = "raftcache_version" in self.info
@@ -85,19 +80,18 @@ class Destination:
             hint = "export to a single Redis, or to the port listen.redis of a raftcache cluster"
             raise CliError("cannot follow: this is a node of a Redis Cluster", code=ExitCode.PRECONDITION, hint=hint)
         if "run_id" not in self.info:
-            hint = "allow it with +info; without it, a restart of Redis would go unnoticed"
             raise CliError(
-                "cannot follow: this Redis does not let you call INFO", code=ExitCode.PRECONDITION, hint=hint
+                "cannot follow: this Redis does not let you call INFO", code=ExitCode.PERMISSION, hint=_ACL_HINT
             )
-        if self.info.get("role") != "master":
-            hint = f"use the address of its primary, {self.info.get('master_host')}:{self.info.get('master_port')}"
-            raise CliError("cannot follow: this Redis is a replica", code=ExitCode.PRECONDITION, hint=hint)
+        _reject_replica(self.info)
         for database in databases:
             remote.select(database)
         if self._is_cluster:
             names = [] if self._only is None else [f"redis-{self._only}"]
             self._seal = Seal(names, self._call_seal, self._call_seal_in_background)
             self._seal.check_allowed()
+        else:
+            self._check_allowed()
         sizes = remote.database_sizes(self.info) or {}
         warnings = [
             f"this deletes all keys of database {number} in {self.name}, which holds {plural(size, 'key')}"
@@ -107,6 +101,16 @@ class Destination:
         if self._only is None and (libraries := len(self._libraries())):
             warnings.append(f"this deletes the function libraries in {self.name} ({libraries:,})")
         confirm("\n".join(warnings), yes=yes)
+
+    def _check_allowed(self) -> None:
+        """Raises `CliError` if Redis denies a command that every copy needs. It only queues them."""
+        key = b"any key"
+        needed = [[b"SET", key, b""], [b"DEL", key], [b"RESTORE", key, b"0", b""], [b"SCAN", b"0"], [b"FLUSHDB"]]
+        _raise_if_general([opened := self._remote.try_call(b"MULTI")])
+        if isinstance(opened, Exception):
+            raise CliError(f"cannot follow: Redis has rejected MULTI: {opened}", code=ExitCode.PRECONDITION)
+        replies = self._remote.read([*needed, [b"DISCARD"]])
+        _raise_if_general([each for each in replies if isinstance(each, NoPermissionError)])
 
     def prepare(self) -> None:
         """Begins to keep other writers out, or to count their writes, and deletes the keys."""
@@ -118,14 +122,14 @@ class Destination:
         self._run_checked(self._only or 0, [b"FLUSHALL" if self._only is None else b"FLUSHDB", b"ASYNC"])
         self._evictions = int(self._info().get("evicted_keys", 0))
 
-    def check(self) -> None:
+    def check(self, *, after_lost_reply: bool = False) -> None:
         """Raises `CliError` if the server has evicted keys, and notices other writers. Call it every few seconds."""
         evictions = int(self._info().get("evicted_keys", 0))
         if evictions > self._evictions:
             raise CliError(f"{self.name} is full, and has evicted keys", hint="raise its maxmemory, and start again")
         self._evictions = evictions
         if self._counts is not None and not self._counts.doubt:
-            self._guarded(self._counts.check)
+            self._guarded(partial(self._counts.check, after_lost_reply=after_lost_reply))
             self._note_doubt()
 
     def has_had_no_other_writer(self) -> bool:
@@ -146,17 +150,12 @@ class Destination:
             self._seal.confirm(disowns_earlier_writes=True)
             return True
         info = self._info()
-        if info.get("role") != "master":
-            raise CliError("Redis has failed over, and this server is now a replica", hint=_HINTS["READONLY"])
         if info["run_id"] == self.info["run_id"]:
-            self.check()
+            self.check(after_lost_reply=True)
             return True
-        assert self._counts is not None, "only a copy that has begun reconnects"
-        doubt, counts = self._counts.doubt, self._guarded(lambda: WriteCounts(self._remote))
-        # All keys are copied again, so only later writes matter. But the user should know if others are overwritten.
-        if counts.has_seen_writes() and not doubt:
-            note_if_possible("warning: writes that other clients have made to this server are overwritten")
-        self.info, self._counts, self._evictions = info, counts, int(info.get("evicted_keys", 0))
+        # All keys are copied again, so only later writes matter.
+        self._counts = self._guarded(lambda: WriteCounts(self._remote))
+        self.info, self._evictions, self.is_empty = info, int(info.get("evicted_keys", 0)), False
         self._note_doubt()
         return False
 
@@ -266,7 +265,8 @@ class Destination:
 
     def _transaction(self, database: int, commands: list[Command]) -> list[Any]:
         """Runs `commands` atomically, and returns their replies. Raises: `InvalidRequest` if they are rejected together."""
-        *queued, replies = self._run(database, [[b"MULTI"], *commands, [b"EXEC"]], own_writes=commands)
+        self.is_empty = False
+        *queued, replies = self._run(database, [[b"MULTI"], *commands, [b"EXEC"]])
         if isinstance(replies, Exception):
             raise InvalidRequest(str(next((each for each in queued if isinstance(each, Exception)), replies)))
         _raise_if_general(replies)
@@ -278,14 +278,12 @@ class Destination:
             raise CliError(f"{self.name} has rejected {command[0].decode()}: {without_arguments(str(reply))}")
         return reply
 
-    def _run(self, database: int, commands: list[Command], own_writes: list[Command] | None = None) -> list[Any]:
-        """Returns the replies to a pipeline. Redis runs `own_writes`, by default all, unless the last reply is an error."""
+    def _run(self, database: int, commands: list[Command]) -> list[Any]:
+        """Returns the replies to `commands`, which are a single command or a transaction."""
         self._select(database)
-        if self._counts is not None:
-            self._counts.before_sending(commands if own_writes is None else own_writes)
         replies = self._guarded(lambda: self._remote.read(commands))
-        if self._counts is not None:
-            self._counts.on_replied(have_run=not isinstance(replies[-1], Exception))
+        if self._counts is not None and not isinstance(replies[-1], Exception):
+            self._counts.add_own(commands)
         if self._seal is not None and any(isinstance(each, ReadOnlyError) for each in replies):
             raise DestinationLost("it has not recognized the seal")  # `reconnect` tells whether that has lapsed.
         _raise_if_general(replies)
@@ -297,6 +295,7 @@ class Destination:
     def _info(self) -> dict[str, str]:
         if not (info := self._guarded(self._remote.info)):
             raise DestinationLost("it does not respond to INFO")
+        _reject_replica(info)
         return info
 
     def _call_seal(self, command: Command) -> Any:
@@ -314,17 +313,25 @@ class Destination:
         try:
             return call()
         except CliError as error:
-            if error.code is ExitCode.UNAVAILABLE or any(code in error.message for code in _PASSING):
+            if error.code is ExitCode.UNAVAILABLE or any(f" {code} " in error.message for code in _PASSING):
                 raise DestinationLost(error.message) from error
             raise
+
+
+def _reject_replica(info: dict[str, str]) -> None:
+    if info.get("role") != "master":
+        hint = f"start again with the address of its primary, {info.get('master_host')}:{info.get('master_port')}"
+        raise CliError("cannot follow: this Redis is a replica", code=ExitCode.PRECONDITION, hint=hint)
 
 
 def _raise_if_general(replies: list[Any]) -> None:
     """Raises `CliError` for the first error among `replies` that is not about one key."""
     for reply in (each for each in replies if isinstance(each, Exception)):
         text = error_text(reply).removeprefix("EXECABORT Transaction discarded because of: ")
-        if text.startswith(_PASSING):
+        code, message = text.partition(" ")[0], f"the destination says: {text}"
+        if code in _PASSING:
             raise DestinationLost(text)
-        if (hint := _HINTS.get(text.partition(" ")[0])) is not None:
-            code = ExitCode.PERMISSION if text.startswith(("NOPERM", "NOAUTH")) else ExitCode.FAILURE
-            raise CliError(f"the destination says: {text}", code=code, hint=hint)
+        if code == "NOPERM":
+            raise CliError(message, code=ExitCode.PERMISSION, hint=_ACL_HINT)
+        if code in REMEDIES:
+            raise CliError(message, hint=f"{REMEDIES[code]}; then start again")

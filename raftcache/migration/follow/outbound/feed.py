@@ -24,7 +24,8 @@ from raftcache.admin.v1 import admin_pb2
 from raftcache.clock import NS_PER_SECOND, SystemClock
 from raftcache.errors import RaftCacheError
 from raftcache.statemachine.model.slots import slot_in
-from raftcache.toolkit.exits import CliError
+from raftcache.toolkit.exits import CliError, ExitCode
+from raftcache.toolkit.output import note_if_possible
 
 IDLE_POLL_SECONDS = 0.25
 """While the follower is busy with a long copy, a thread polls this often, so that the cluster need not keep the names."""
@@ -32,8 +33,8 @@ PENDING_BYTES_MAX = 96 << 20
 """If the names take more memory, they are dropped, and all keys are copied again."""
 NAME_BYTES, REVISION_BYTES = 200, 40
 """The memory of a pending key without its name, and that of each of its changes."""
-REVISIONS_MAX = 64
-"""The most changes that are kept of one key. Only the first and the latest ones matter to a cut."""
+PAGES_MAX = 8
+"""The most calls of one poll, each of which returns a few thousand changes."""
 
 _now_ns = SystemClock().monotonic_ns
 
@@ -97,17 +98,28 @@ class ChangeFeed:
 
     def poll(self) -> int:
         """Fetches the next changes. Returns a local time up to which all changes are known now, or else 0."""
-        with self._lock:
-            asked_ns = _now_ns()
-            request = admin_pb2.ListChangedKeysRequest(namespaces=self._namespaces.values(), position=self._position)
-            response = self._call(request)
-            listed = {each.name: each for each in response.namespaces}
-            for number, name in self._namespaces.items():
-                self._receive(self._databases[number], listed.get(name))
-            if response.gap or self._bytes > PENDING_BYTES_MAX:
-                self.restart_all()
-            self._position, self.epoch, self._polled_ns = response.position, response.epoch, _now_ns()
-            return asked_ns if response.current else 0
+        for _ in range(PAGES_MAX):
+            with self._lock:
+                asked_ns = _now_ns()
+                if self._fetch_page():
+                    return asked_ns
+        return 0
+
+    def _fetch_page(self) -> bool:
+        """Makes one call, and returns whether that has reported the last of the changes before it."""
+        request = admin_pb2.ListChangedKeysRequest(namespaces=self._namespaces.values(), position=self._position)
+        response = self._call(request)
+        listed = {each.name: each for each in response.namespaces}
+        for number, name in self._namespaces.items():
+            self._receive(self._databases[number], listed.get(name))
+        self._position, self.epoch, self._polled_ns = response.position, response.epoch, _now_ns()
+        if response.gap:
+            self.restart_all("the cluster no longer knows which keys have changed")
+        elif self._bytes > PENDING_BYTES_MAX:
+            self.restart_all("too many changes are waiting")
+        elif not response.current and response.position == request.position:
+            raise CliError("a shard does not respond", code=ExitCode.UNAVAILABLE)
+        return response.current
 
     def _receive(self, database: _Database, changes: admin_pb2.NamespaceChanges | None) -> None:
         number, renamed_epoch = (None, 0) if changes is None else (changes.number, changes.renamed_epoch)
@@ -129,9 +141,6 @@ class ChangeFeed:
             self._bytes += NAME_BYTES + len(key)
             return
         revisions.append(revision)
-        if len(revisions) > REVISIONS_MAX:
-            del revisions[1]
-            self._count_settled(1)
 
     def _count_settled(self, changes: int) -> None:
         self.settled += changes
@@ -148,20 +157,19 @@ class ChangeFeed:
             on_tick()
             if _now_ns() - self._polled_ns > IDLE_POLL_SECONDS * NS_PER_SECOND:
                 with suppress(CliError, RaftCacheError):  # The follower's own next poll reports it.
-                    for _ in range(8):
-                        if self._closed.is_set() or self.poll():
-                            break
+                    self.poll()
 
     # --- What the follower has to do ----------------------------------------------------------------------------------
 
-    def restart_all(self) -> None:
-        """Makes the follower copy all keys again."""
+    def restart_all(self, reason: str) -> None:
+        """Makes the follower copy all keys again, and tells the user why."""
+        note_if_possible(f"{reason}; copying all keys again")
         with self._lock:
             for database in self._databases.values():
                 self._restart(database, Restart.RESCAN)
 
     def restarts(self) -> dict[int, Restart]:
-        """Returns the databases that need a restart. `take_restart` must precede it."""
+        """Returns the databases that need a restart, until `take_restart` is called for them."""
         with self._lock:
             return {number: each.restart for number, each in self._databases.items() if each.restart}
 

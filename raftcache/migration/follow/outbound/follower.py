@@ -30,6 +30,7 @@ from raftcache.migration.libraries import code_by_name
 from raftcache.migration.remote import RemoteRedis, reject_same_cluster
 from raftcache.migration.report import LOSSES_SHOWN, MigrationReport
 from raftcache.migration.verify import Verification
+from raftcache.rdb.parts import CollectionPart
 from raftcache.toolkit import signals
 from raftcache.toolkit.admin_client import AdminClient
 from raftcache.toolkit.exits import CliError, ExitCode
@@ -39,8 +40,8 @@ from raftcache.toolkit.output import note_if_possible, plural, printable, show
 
 ROUND_SECONDS = 0.15
 """A round begins at most this often. Longer rounds copy a busy key less often, and cost the cluster fewer calls."""
-SCANNED_KEYS = 4000
-"""A round adds this many names of a scan, or as many as there are changed keys."""
+SCANNED_KEYS_MIN, SCANNED_KEYS_MAX = 4000, 20_000
+"""Within these limits, a round adds as many names of a scan as there are changes waiting."""
 BATCH_KEYS_MAX, BATCH_BYTES_MAX = 5000, 16 << 20
 """A round with more is written in several batches, between which the destination is not consistent."""
 READS_MAX = 12
@@ -92,6 +93,7 @@ class Follower:
         self._awaited = ""
         self._checked_ns = _now_ns()
         self._libraries_epoch = -1
+        self._warnings = 0
         self._losses: dict[tuple[int | None, bytes], str] = {}
         """The keys, by database, and the libraries that the destination does not have as they are now, with the reasons."""
 
@@ -105,6 +107,7 @@ class Follower:
         self.destination.confirm_emptying([number for number, each in existing.items() if each.keys], yes=yes)
         with self._switchover.on_signals():
             self._feed.start(self._progress.maybe_show)
+            self._existing()  # An import may have begun while the prompt was waiting.
             self.destination.prepare()
             try:
                 self._follow()
@@ -154,8 +157,7 @@ class Follower:
             began_ns = _now_ns()
             try:
                 if is_lost and not self.destination.reconnect():
-                    note_if_possible(f"{self.destination.name} has restarted or failed over; copying all keys again")
-                    self._feed.restart_all()
+                    self._feed.restart_all(f"{self.destination.name} has restarted or failed over")
                     self._libraries_epoch = -1
                 is_lost = False
                 self._round()
@@ -186,7 +188,9 @@ class Follower:
         as_of_ns = self._feed.poll()
         self._restart_databases()
         if self._mapping.only is None and (epoch := self._feed.epoch) != self._libraries_epoch:
-            rejected = self.destination.set_libraries(code_by_name(list_libraries(self._admin)))
+            libraries = code_by_name(list_libraries(self._admin))
+            self._existing()  # An import may have deleted them.
+            rejected = self.destination.set_libraries(libraries)
             self._note_outcomes(None, [name for database, name in self._losses if database is None], rejected)
             self._libraries_epoch = epoch
         is_scanning = bool(self._scans)
@@ -214,16 +218,16 @@ class Follower:
                 names = iter(())
             elif restart is Restart.FLUSH:
                 self.destination.flush(database)
-                self._note_outcomes(database, [key for number, key in self._losses if number == database], {})
-            elif self.destination.writes:
+            elif not self.destination.is_empty:
                 names = chain(names, self.destination.keys(database))
+            self._note_outcomes(database, [key for number, key in self._losses if number == database], {})
             self._feed.take_restart(database, restart)
             self._scans[database] = names
             self._scan_total += existing[database].keys if database in existing else 0
 
     def _continue_scan(self) -> None:
         """Adds the next names of the scans to the changed keys."""
-        count = max(SCANNED_KEYS, self._feed.received - self._feed.settled)
+        count = min(max(SCANNED_KEYS_MIN, self._feed.received - self._feed.settled), SCANNED_KEYS_MAX)
         while self._scans and count:
             database = next(iter(self._scans))
             try:
@@ -246,9 +250,10 @@ class Follower:
                     batch.setdefault(database, {})[copy.key] = copy
                     count, size = count + (reads == 1), size + len(copy.key) + len(copy.content or b"")
                     if count >= BATCH_KEYS_MAX or size >= BATCH_BYTES_MAX:
+                        self._feed.poll()
                         self._write(batch)
                         batch, count, size, is_consistent = {}, 0, 0, False
-            if not (batch and is_consistent and self._feed.poll()):
+            if not (batch and self._feed.poll() and is_consistent):
                 break
             missing = {
                 database: self._feed.missing_keys(database, _revisions(each)) for database, each in batch.items()
@@ -259,8 +264,9 @@ class Follower:
         self._write(batch)
 
     def _write(self, batch: _Batch) -> None:
+        """Writes a batch. A poll must have followed its reads, because they may show a database that was just emptied."""
         for database, copies in batch.items():
-            if self._feed.restarts().get(database) is Restart.FLUSH:
+            if database in self._feed.restarts():
                 continue
             rejected = {key: _RESTRICTIONS[each.restriction] for key, each in copies.items() if each.restriction}
             kept = [
@@ -277,7 +283,7 @@ class Follower:
     def _write_large(self, database: int, copy: KeyCopy) -> dict[bytes, str]:
         temporary: set[bytes] = set()
         try:
-            return self.destination.write_large(database, copy, self._sources[database].parts(copy), temporary.add)
+            return self.destination.write_large(database, copy, self._parts(database, copy), temporary.add)
         except UnreadableKey as error:
             raise unreadable_error(copy.key, error) from error
         except NamespaceNotFound:
@@ -286,13 +292,23 @@ class Follower:
             self._feed.add_keys(database, temporary)  # The source has no such key, so the next round deletes it.
             raise
 
+    def _parts(self, database: int, copy: KeyCopy) -> Iterator[CollectionPart]:
+        """Yields a large collection. If its database was replaced meanwhile, the last part is missing, so none is written."""
+        for part in self._sources[database].parts(copy):
+            if not part.more:
+                self._feed.poll()
+            if database in self._feed.restarts():
+                return
+            yield part
+
     def _note_outcomes(self, database: int | None, names: Iterable[bytes], rejected: dict[bytes, str]) -> None:
         """Notes that these keys, or with None these libraries, have been copied, except the `rejected` ones."""
         for name in names if self._losses else ():
             if name not in rejected:
                 self._losses.pop((database, name), None)
         for name, reason in rejected.items():
-            if (database, name) not in self._losses and len(self._losses) < LOSSES_SHOWN:
+            if (database, name) not in self._losses and self._warnings < LOSSES_SHOWN:
+                self._warnings += 1
                 note_if_possible(f"warning: {_describe_loss(database, name, reason)}")
             self._losses[database, name] = reason
         if len(self._losses) > LOSSES_MAX:

@@ -1,11 +1,12 @@
 """Tells whether another client has written to a Redis, which cannot be sealed.
 
-Redis counts the calls of each command, also inside scripts and transactions. If the calls of all write commands add up
-to what the follower has sent, nobody else has written. Any doubt counts as another writer, which only costs a full
+Redis counts the calls of each command, also inside scripts and transactions. If the count of each write command is
+what the follower has sent, nobody else has written. Any doubt counts as another writer, which only costs a full
 comparison at the end.
 """
 
 import re
+from collections import Counter
 from collections.abc import Iterable
 from typing import Any
 
@@ -22,40 +23,31 @@ class WriteCounts:
     def __init__(self, remote: RemoteRedis) -> None:
         self._remote = remote
         self._reads = _names_without_write_flag(remote.try_call(b"COMMAND")).difference(_ALSO_WRITES)
-        self._expected = self._count()
-        self._in_doubt = 0
-        """The number of own writes whose outcome is unknown."""
-        self.doubt = "" if self._reads and self._expected is not None else "it does not allow COMMAND and INFO"
+        counted = self._count()
+        self._expected = counted or Counter[str]()
+        self.doubt = "" if self._reads and counted is not None else "it does not allow COMMAND and INFO"
         """Why the counts cannot prove that nobody else has written, or ""."""
 
-    def before_sending(self, commands: Iterable[Command]) -> None:
-        """Notes that the follower sends `commands`, which Redis will run either all or not at all."""
-        self._in_doubt = sum(_name_of(command) not in self._reads for command in commands)
+    def add_own(self, commands: Iterable[Command]) -> None:
+        """Notes that Redis has run these commands for the follower."""
+        self._expected.update(name for name in map(_name_of, commands) if name not in self._reads)
 
-    def on_replied(self, *, have_run: bool) -> None:
-        if have_run and self._expected is not None:
-            self._expected += self._in_doubt
-        self._in_doubt = 0
+    def check(self, *, after_lost_reply: bool = False) -> None:
+        """Sets `doubt` unless all writes so far were the follower's. It must have no command in flight.
 
-    def check(self) -> None:
-        """Sets `doubt` unless all writes so far were the follower's. It must have no command in flight."""
-        if self.doubt or self._expected is None:
-            return
-        if (count := self._count()) not in (self._expected, self._expected + self._in_doubt):
-            self.doubt = "another client has written to it"
-        self._expected, self._in_doubt = count, 0
+        A write whose reply was lost cannot be told from that of another client, so it causes doubt if it has run.
+        """
+        if not self.doubt and self._count() != self._expected:
+            lost = "the reply to a write was lost, or " if after_lost_reply else ""
+            self.doubt = f"{lost}another client has written to it"
 
-    def has_seen_writes(self) -> bool:
-        """Returns whether the server had run any write command before this object was created."""
-        return bool(self._expected)
-
-    def _count(self) -> int | None:
+    def _count(self) -> Counter[str] | None:
         calls = {
             name.removeprefix("cmdstat_"): int(found[1])
             for name, line in self._remote.info(b"commandstats").items()
             if (found := re.match(r"calls=(\d+)", line))
         }
-        return sum(count for name, count in calls.items() if name not in self._reads) if calls else None
+        return Counter({name: count for name, count in calls.items() if name not in self._reads}) if calls else None
 
 
 def _names_without_write_flag(described: Any) -> set[str]:

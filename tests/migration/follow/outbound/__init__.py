@@ -1,0 +1,1 @@
+"""Tests of `raftcache.migration.follow.outbound`."""
