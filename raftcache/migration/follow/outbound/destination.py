@@ -7,6 +7,7 @@ after which it may lack keys that it has acknowledged.
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
+from itertools import chain
 from typing import Any, TypeVar
 
 from redis.exceptions import NoPermissionError, ReadOnlyError
@@ -15,12 +16,13 @@ from raftcache.errors import InvalidRequest
 from raftcache.migration.follow.outbound.source import KeyCopy
 from raftcache.migration.follow.outbound.write_counts import WriteCounts
 from raftcache.migration.follow.seal import Seal
-from raftcache.migration.keys.collection_commands import creation_commands
+from raftcache.migration.keys.collection_commands import creation_commands, stream_commands
 from raftcache.migration.keys.collection_writer import CollectionWriter, KeyTtl
 from raftcache.migration.keys.namespace_commands import Command
 from raftcache.migration.libraries import LIST_LIBRARIES, code_by_name
 from raftcache.migration.remote import REMEDIES, RemoteRedis, error_text, without_arguments
 from raftcache.rdb.encoding import open_payload
+from raftcache.rdb.packed import DISPUTED_STRING_BYTES
 from raftcache.rdb.parts import CollectionPart
 from raftcache.rdb.values import read_value
 from raftcache.toolkit.exits import CliError, ExitCode
@@ -31,6 +33,8 @@ Value = TypeVar("Value")
 
 _PASSING = ("TRYAGAIN", "UNCERTAIN", "BUSY", "LOADING")
 """The codes of the errors after which a command is worth repeating."""
+_DISPUTED_HEADS = [b"\xf0" + length.to_bytes(4, "little") for length in DISPUTED_STRING_BYTES]
+"""How those strings begin in the payload of a stream that some servers encode differently."""
 _ACL_HINT = "the user needs the ACL rules ~* +@read +@write +@transaction +@connection +info +function"
 
 
@@ -233,16 +237,12 @@ class Destination:
         persist = [[b"PERSIST", key]] if self._is_cluster and not copy.expire_at_ms else []
         if copy.type == "string":
             return [[b"SET", key, content, *([b"PXAT", at_ms] if copy.expire_at_ms else [])], *persist]
-        if content[0] not in self._unreadable_types:
+        # A server accepts such a payload without looking into it, and crashes when the entry is read.
+        is_disputed = copy.type == "stream" and not self._is_cluster and any(map(content.__contains__, _DISPUTED_HEADS))
+        if not is_disputed and content[0] not in self._unreadable_types:
             return [[b"RESTORE", key, at_ms, content, b"REPLACE", b"ABSTTL"], *persist]
-        reader = open_payload(content)
-        parts = read_value(reader, reader.byte(), key)
-        assert not isinstance(parts, bytes), "the payload of a collection holds a string"
-        return [
-            [b"DEL", key],
-            *creation_commands(parts),
-            *([[b"PEXPIREAT", key, at_ms]] if copy.expire_at_ms else persist),
-        ]
+        expire = [[b"PEXPIREAT", key, at_ms]] if copy.expire_at_ms else persist
+        return [[b"DEL", key], *_ordinary_commands(key, content), *expire]
 
     def set_libraries(self, wanted: dict[bytes, bytes]) -> dict[bytes, str]:
         """Gives the server exactly the `wanted` code for each library. Returns the rejected ones, with the reasons."""
@@ -316,6 +316,17 @@ class Destination:
             if error.code is ExitCode.UNAVAILABLE or any(f" {code} " in error.message for code in _PASSING):
                 raise DestinationLost(error.message) from error
             raise
+
+
+def _ordinary_commands(key: bytes, payload: bytes) -> Iterator[Command]:
+    """Yields the commands that create a collection without passing its elements to RESTORE."""
+    reader = open_payload(payload)
+    value = read_value(reader, reader.byte(), key)
+    assert not isinstance(value, bytes), "the payload of a collection holds a string"
+    parts = list(value)
+    if parts[0].type == "stream":
+        return stream_commands(key, chain.from_iterable(each.elements for each in parts), parts[-1].stream)
+    return creation_commands(parts)
 
 
 def _reject_replica(info: dict[str, str]) -> None:

@@ -22,7 +22,6 @@ from enum import IntEnum
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.clock import NS_PER_SECOND, SystemClock
-from raftcache.errors import RaftCacheError
 from raftcache.statemachine.model.slots import slot_in
 from raftcache.toolkit.exits import CliError, ExitCode
 from raftcache.toolkit.output import note_if_possible
@@ -124,7 +123,7 @@ class ChangeFeed:
     def _receive(self, database: _Database, changes: admin_pb2.NamespaceChanges | None) -> None:
         number, renamed_epoch = (None, 0) if changes is None else (changes.number, changes.renamed_epoch)
         if (number, renamed_epoch) != (database.number, database.renamed_epoch):
-            self._restart(database, Restart.RESCAN if database.number in (None, number) else Restart.FLUSH)
+            self._drop_changes(database, Restart.RESCAN if database.number in (None, number) else Restart.FLUSH)
             database.number, database.renamed_epoch = number, renamed_epoch
         if changes is None:
             return
@@ -146,7 +145,7 @@ class ChangeFeed:
         self.settled += changes
         self._bytes -= REVISION_BYTES * changes
 
-    def _restart(self, database: _Database, restart: Restart) -> None:
+    def _drop_changes(self, database: _Database, restart: Restart) -> None:
         database.restart = max(database.restart, restart)
         self._bytes -= sum(NAME_BYTES + len(key) for key in database.pending)
         self._count_settled(sum(map(len, database.pending.values())))
@@ -156,7 +155,8 @@ class ChangeFeed:
         while not self._closed.wait(IDLE_POLL_SECONDS):
             on_tick()
             if _now_ns() - self._polled_ns > IDLE_POLL_SECONDS * NS_PER_SECOND:
-                with suppress(CliError, RaftCacheError):  # The follower's own next poll reports it.
+                # The follower's own next poll reports a failure. After `close`, the transport may raise anything.
+                with suppress(Exception):
                     self.poll()
 
     # --- What the follower has to do ----------------------------------------------------------------------------------
@@ -166,7 +166,12 @@ class ChangeFeed:
         note_if_possible(f"{reason}; copying all keys again")
         with self._lock:
             for database in self._databases.values():
-                self._restart(database, Restart.RESCAN)
+                self._drop_changes(database, Restart.RESCAN)
+
+    def restart(self, database: int) -> None:
+        """Makes the follower copy all keys of one database again."""
+        with self._lock:
+            self._drop_changes(self._databases[database], Restart.RESCAN)
 
     def restarts(self) -> dict[int, Restart]:
         """Returns the databases that need a restart, until `take_restart` is called for them."""

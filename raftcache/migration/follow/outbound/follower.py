@@ -20,7 +20,7 @@ from raftcache.migration.databases import DatabaseMapping
 from raftcache.migration.exporter import list_databases, list_libraries
 from raftcache.migration.follow.outbound.destination import Destination, DestinationLost
 from raftcache.migration.follow.outbound.feed import ChangeFeed, Restart
-from raftcache.migration.follow.outbound.source import KeyCopy, Source, unreadable_error
+from raftcache.migration.follow.outbound.source import READ_KEYS_MAX, KeyCopy, Source, unreadable_error
 from raftcache.migration.follow.progress import FollowProgress, Lag
 from raftcache.migration.follow.server_time import check_clocks, read_clock
 from raftcache.migration.follow.switchover import OUTAGE_NS_MAX, Switchover
@@ -44,8 +44,10 @@ SCANNED_KEYS_MIN, SCANNED_KEYS_MAX = 4000, 20_000
 """Within these limits, a round adds as many names of a scan as there are changes waiting."""
 BATCH_KEYS_MAX, BATCH_BYTES_MAX = 5000, 16 << 20
 """A round with more is written in several batches, between which the destination is not consistent."""
-READS_MAX = 12
-"""How often a batch is extended to make it consistent, before it is written as it is."""
+EXTEND_NS_MAX = NS_PER_SECOND
+"""For how long a batch is extended to make it consistent, before it is written as it is. This bounds the lag."""
+BUSY_KEY_BYTES_MAX = 4096
+"""A larger key is never read merely because it may have changed."""
 CHECK_EVERY_NS = 2 * NS_PER_SECOND
 RETRY_SECONDS = 0.5
 LOSSES_MAX = 100_000
@@ -88,6 +90,8 @@ class Follower:
         self._scans: dict[int, Iterator[bytes]] = {}
         """The names that remain to be copied, of each database that is being copied as a whole."""
         self._scanned = self._scan_total = 0
+        self._recent: dict[int, list[bytes]] = {}
+        """Some small keys of each database's latest batch."""
         self._as_of_ns = 0
         """See `Lag.as_of_ns`. It stands still during a scan."""
         self._awaited = ""
@@ -214,12 +218,11 @@ class Follower:
             self._scanned = self._scan_total = 0
         for database, restart in restarts.items():
             names: Iterator[bytes] = self._sources[database].keys()
-            if database not in existing and not self.destination.has_database(database):
-                names = iter(())
-            elif restart is Restart.FLUSH:
-                self.destination.flush(database)
-            elif not self.destination.is_empty:
-                names = chain(names, self.destination.keys(database))
+            if not self.destination.is_empty:
+                if database in existing and restart is Restart.RESCAN:
+                    names = chain(names, self.destination.keys(database))
+                elif self.destination.has_database(database):
+                    self.destination.flush(database)
             self._note_outcomes(database, [key for number, key in self._losses if number == database], {})
             self._feed.take_restart(database, restart)
             self._scans[database] = names
@@ -233,7 +236,7 @@ class Follower:
             try:
                 names = list(islice(self._scans[database], count))
             except (CliError, RaftCacheError):
-                self._scans[database] = chain(self._sources[database].keys(), self.destination.keys(database))
+                self._feed.restart(database)
                 raise
             self._feed.add_keys(database, names)
             self._scanned, count = self._scanned + len(names), count - len(names)
@@ -243,25 +246,32 @@ class Follower:
     def _copy(self, wanted: dict[int, list[bytes]], *, is_consistent: bool) -> None:
         """Copies the `wanted` keys. With `is_consistent`, it adds those that make the batch consistent, if it can."""
         batch: _Batch = {}
-        count = size = 0
-        for reads in range(1, READS_MAX + 1):
+        size, give_up_ns = 0, _now_ns() + EXTEND_NS_MAX
+        while wanted:
             for database, keys in wanted.items():
                 for copy in self._sources[database].copies(keys):
                     batch.setdefault(database, {})[copy.key] = copy
-                    count, size = count + (reads == 1), size + len(copy.key) + len(copy.content or b"")
-                    if count >= BATCH_KEYS_MAX or size >= BATCH_BYTES_MAX:
+                    size += copy.size
+                    if sum(map(len, batch.values())) >= BATCH_KEYS_MAX or size >= BATCH_BYTES_MAX:
                         self._feed.poll()
                         self._write(batch)
-                        batch, count, size, is_consistent = {}, 0, 0, False
-            if not (batch and self._feed.poll() and is_consistent):
+                        batch, size, is_consistent = {}, 0, False
+            if not (self._feed.poll() and is_consistent and _now_ns() < give_up_ns):
                 break
-            missing = {
-                database: self._feed.missing_keys(database, _revisions(each)) for database, each in batch.items()
-            }
-            wanted = {database: keys for database, keys in missing.items() if keys}
-            if not wanted:
-                break
+            wanted = {database: keys for database, each in batch.items() if (keys := self._extension(database, each))}
         self._write(batch)
+
+    def _extension(self, database: int, copies: dict[bytes, KeyCopy]) -> list[bytes]:
+        """Returns the keys to read next, so that a batch becomes consistent, or [] if it is.
+
+        Keys that keep changing would overtake each other for ever. So if one must be read again, all are read in one
+        call, at one revision, together with those that are likely to change meanwhile.
+        """
+        missing = self._feed.missing_keys(database, _revisions(copies))
+        changed = self._feed.changed_keys().get(database, [])
+        if copies.keys().isdisjoint(missing) or len(changed) > READ_KEYS_MAX:
+            return missing
+        return list(dict.fromkeys(changed + self._recent.get(database, [])))[:READ_KEYS_MAX]
 
     def _write(self, batch: _Batch) -> None:
         """Writes a batch. A poll must have followed its reads, because they may show a database that was just emptied."""
@@ -279,6 +289,9 @@ class Follower:
                 rejected |= self.destination.write(database, small)
             self._note_outcomes(database, copies, rejected)
             self._feed.settle(database, _revisions(copies))
+            self._recent[database] = [
+                each.key for each in small[:READ_KEYS_MAX] if each.size <= BUSY_KEY_BYTES_MAX and not each.restriction
+            ]
 
     def _write_large(self, database: int, copy: KeyCopy) -> dict[bytes, str]:
         temporary: set[bytes] = set()

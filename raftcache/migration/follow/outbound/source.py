@@ -36,6 +36,10 @@ class KeyCopy:
     """A string's value, or a collection's payload. It is None for a collection that must be read in parts."""
 
     @property
+    def size(self) -> int:
+        return len(self.key) + len(self.content or b"")
+
+    @property
     def is_large(self) -> bool:
         return self.content is None and self.type != "none"
 

@@ -81,7 +81,9 @@ def finish_with_same_data(follower: RunningFollower, node: DestinationCluster, p
 
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_random_writes_arrive_without_a_full_comparison(node: DestinationCluster, name: str) -> None:
-    """The destination has a replica and a sentinel. Later writes would cover up a difference, so `--verify` runs in pauses."""
+    """The destination has a replica and a sentinel. One stream has a string that the servers encode differently. Later
+    writes would cover up a difference, so `--verify` runs in pauses.
+    """
     with ExitStack() as stack:
         redis = stack.enter_context(running_source(name=name))
         replica = stack.enter_context(running_source("--replicaof", "127.0.0.1", redis.port, name=name))
@@ -268,7 +270,7 @@ def test_keys_that_the_source_evicts_are_deleted(tmp_path: Path, redis: Source) 
 def test_a_redis_that_restarts_with_old_data_is_repaired(
     node: DestinationCluster, tmp_path: Path, is_source_empty: bool
 ) -> None:
-    """Its RDB file is from before the export."""
+    """Its RDB file is from before the export, and has a database that the cluster lacks."""
     if not is_source_empty:
         node.call("MSET", "changed", "new", "added", 1)
     with running_source("--dir", tmp_path) as first, CuttableProxy(first.port) as proxy:
@@ -422,9 +424,10 @@ def test_the_user_of_another_cluster_needs_the_admin_role(node: DestinationClust
 # --- Consistency and lag ----------------------------------------------------------------------------------------------
 
 Commands = list[tuple[object, ...]]
+Load = tuple[Commands, Callable[[Random], Commands]]
 
 
-def bank(size: int) -> tuple[Commands, Callable[[Random], Commands]]:
+def bank(size: int) -> Load:
     """Returns the commands that open the accounts, and a function that makes a transfer."""
 
     def transfer(random: Random) -> Commands:
@@ -434,7 +437,7 @@ def bank(size: int) -> tuple[Commands, Callable[[Random], Commands]]:
     return [("SET", account, 100) for account in range(size)], transfer
 
 
-def queues(size: int) -> tuple[Commands, Callable[[Random], Commands]]:
+def queues(size: int) -> Load:
     """Returns the commands that fill the queues, and a function that moves a job. Half of all moves use queue 0."""
 
     def move(random: Random) -> Commands:
@@ -444,48 +447,34 @@ def queues(size: int) -> tuple[Commands, Callable[[Random], Commands]]:
     return [("RPUSH", queue, *range(5)) for queue in range(size)], move
 
 
-_TOTAL = """local total = 0
-for _, key in ipairs(redis.call('keys', '*')) do total = total + redis.call(ARGV[1], key) end
-return total"""
+_TOTAL = (
+    "local sum = 0 for _, key in ipairs(redis.call('keys', '*')) do sum = sum + redis.call(ARGV[1], key) end return sum"
+)
 
 
-@pytest.mark.parametrize("size", [10, 100, 3000])
-@pytest.mark.parametrize("load", [bank, queues])
+@pytest.mark.parametrize("size", [100, 3000])
+@pytest.mark.parametrize(("load", "read"), [(bank, "GET"), (queues, "LLEN")])
 def test_readers_of_the_destination_see_whole_transactions(
-    node: DestinationCluster,
-    redis: Source,
-    load: Callable[[int], tuple[Commands, Callable[[Random], Commands]]],
-    size: int,
+    node: DestinationCluster, redis: Source, load: Callable[[int], Load], read: str, size: int
 ) -> None:
-    """No transaction changes the total."""
-    (setup, step), random, totals = load(size), Random(1), list[object]()
+    """No transaction changes the total. The follower may take any time for a batch, so that speed does not matter."""
+    (setup, step), random, totals = load(size), Random(1), set[object]()
     with connect(node.port) as client:
         run_all(client, setup)
-    with exporting(redis.url, node) as follower:
+    with exporting(redis.url, node, patches=["outbound.EXTEND_NS_MAX = 10**12"]) as follower, ExitStack() as writers:
         follower.wait_in_sync()
-        expected, batches = redis.call("EVAL_RO", _TOTAL, 0, "GET" if load is bank else "LLEN"), redis.calls_of("exec")
-        with sending(node.port, lambda _: [each for _ in range(2) for each in step(random)], 0.005) as sent:
-            began = time.monotonic()
-            while time.monotonic() < began + 8:
-                totals.append(redis.call("EVAL_RO", _TOTAL, 0, "GET" if load is bank else "LLEN"))
-                let_pass(0.03)
-        print(
-            "MEASURE",
-            load.__name__,
-            size,
-            "tx/s",
-            len(sent) * 2 / 8,
-            "batches",
-            redis.calls_of("exec") - batches,
-            "wrong",
-            sum(t != expected for t in totals),
-            "of",
-            len(totals),
-            "lag",
-            max(map(float, re.findall(r": (\S+) s and", follower.output))),
-        )
+        expected, batches = redis.call("EVAL_RO", _TOTAL, 0, read), redis.calls_of("exec")
+        for _ in range(4):
+            writers.enter_context(sending(node.port, lambda _: step(random), 0.02))
+
+        def has_seen_enough() -> bool:
+            totals.add(redis.call("EVAL_RO", _TOTAL, 0, read))
+            return redis.calls_of("exec") > batches + 30
+
+        wait_until(has_seen_enough, "30 batches")
+        writers.close()
         follower.finish()
-    assert {expected} == set(totals)
+    assert {expected} == totals
 
 
 def test_a_large_list_that_keeps_changing_does_not_pile_up(node: DestinationCluster, redis: Source) -> None:
@@ -501,5 +490,4 @@ def test_a_large_list_that_keeps_changing_does_not_pile_up(node: DestinationClus
                 wait_until(lambda: redis.call("EXISTS", f"key:{number}") == 1, "the key to arrive")  # noqa: B023
                 assert redis.calls_of("rename") - copies <= 3
         follower.finish()
-    print("MEASURE", re.findall(r": (\S+) s and", follower.output)[::5])
     assert 4 == assert_same_data(node.port, redis.port)

@@ -125,16 +125,15 @@ def test_expiry_does_not_count_as_a_write(node: DestinationCluster, redis: Sourc
 
 
 def test_leased_and_sliding_keys_are_named(node: DestinationCluster, redis: Source) -> None:
-    """A sliding key that only the follower reads, again and again, expires, and is then no longer a loss."""
+    """The follower reads the idle key late enough to renew it. It must expire nevertheless, and is then no longer a loss."""
     node.call("SET", "plain", 1)
-    reread = "feed.ChangeFeed.changed_keys = lambda _: {0: [b'plain', b'leased', b'sliding', b'idle']}"
     with Client(node.endpoints, namespace="redis-0") as client, client.lease("leased") as lease:
         client.put("leased", b"1", lease=lease)
         client.put("sliding", b"1", ttl=3600, sliding=True)
-        with exporting(redis.url, node, patches=[reread]) as follower:
+        with exporting(redis.url, node, patches=["outbound.ROUND_SECONDS = 0.4"]) as follower:
             follower.wait_in_sync()
             client.put("idle", b"1", ttl=1, sliding=True)
-            wait_until(lambda: b"idle" not in node.call("KEYS", "*"), "the sliding key to expire", 30)
+            wait_until(lambda: b"idle" not in node.call("KEYS", "*"), "the sliding key to expire", 10)
             assert ExitCode.FAILURE == follower.interrupt()
     _, _, ending = follower.output.partition("2 items could not be copied completely")
     assert "leased cannot be copied: it has a lease" in ending
