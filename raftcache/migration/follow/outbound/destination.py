@@ -176,17 +176,14 @@ class Destination:
             cursor, keys = self._run_checked(database, [b"SCAN", cursor or b"0", b"COUNT", b"1000"])
             yield from keys
 
-    def has_database(self, database: int) -> bool:
-        """Returns whether the server has so many databases."""
+    def flush(self, database: int) -> None:
+        """Deletes the keys of `database`, if the server has so many databases."""
         try:
             self._select(database)
         except DestinationLost:
             raise
         except CliError:
-            return False
-        return True
-
-    def flush(self, database: int) -> None:
+            return
         self._run_checked(database, [b"FLUSHDB", b"ASYNC"])
 
     def write(self, database: int, copies: list[KeyCopy]) -> dict[bytes, str]:

@@ -178,11 +178,16 @@ class ChangeFeed:
         with self._lock:
             return {number: each.restart for number, each in self._databases.items() if each.restart}
 
-    def take_restart(self, database: int, restart: Restart) -> None:
-        """Notes that the follower has done, or will next do, `restart` for `database`."""
+    def take_restart(self, database: int, restart: Restart) -> bool:
+        """Notes that the follower will next do `restart` for `database`, which covers all changes so far. Returns whether
+        its namespace exists.
+        """
         with self._lock:
-            if self._databases[database].restart <= restart:
-                self._databases[database].restart = Restart.NONE
+            known = self._databases[database]
+            self._drop_changes(known, restart)
+            if known.restart == restart:
+                known.restart = Restart.NONE
+            return known.number is not None
 
     def add_keys(self, database: int, keys: Iterable[bytes]) -> None:
         """Makes the follower copy these keys, although they may not have changed."""

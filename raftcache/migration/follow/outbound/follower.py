@@ -8,7 +8,7 @@ that nobody else has written. Without that proof, all keys are compared.
 """
 
 from collections.abc import Iterable, Iterator
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
 from functools import partial
 from itertools import chain, islice
@@ -166,7 +166,8 @@ class Follower:
                 is_lost = False
                 self._round()
             except (CliError, RaftCacheError) as error:
-                if not is_outage(error):
+                # A namespace may be gone before the feed has reported that, or be too new for one node.
+                if not (is_outage(error) or isinstance(error, NamespaceNotFound)):
                     raise
                 is_lost = is_lost or isinstance(error, DestinationLost)
                 self._wait(
@@ -217,14 +218,14 @@ class Follower:
         if not self._scans:
             self._scanned = self._scan_total = 0
         for database, restart in restarts.items():
-            names: Iterator[bytes] = self._sources[database].keys()
-            if not self.destination.is_empty:
-                if database in existing and restart is Restart.RESCAN:
-                    names = chain(names, self.destination.keys(database))
-                elif self.destination.has_database(database):
+            exists = self._feed.take_restart(database, restart)
+            names = self._sources[database].keys() if exists else iter(())
+            if exists and restart is Restart.RESCAN and not self.destination.is_empty:
+                names = chain(names, self.destination.keys(database))
+            elif not self.destination.is_empty:
+                with self._restarting_on_failure(database):
                     self.destination.flush(database)
             self._note_outcomes(database, [key for number, key in self._losses if number == database], {})
-            self._feed.take_restart(database, restart)
             self._scans[database] = names
             self._scan_total += existing[database].keys if database in existing else 0
 
@@ -233,15 +234,20 @@ class Follower:
         count = min(max(SCANNED_KEYS_MIN, self._feed.received - self._feed.settled), SCANNED_KEYS_MAX)
         while self._scans and count:
             database = next(iter(self._scans))
-            try:
+            with self._restarting_on_failure(database):
                 names = list(islice(self._scans[database], count))
-            except (CliError, RaftCacheError):
-                self._feed.restart(database)
-                raise
             self._feed.add_keys(database, names)
             self._scanned, count = self._scanned + len(names), count - len(names)
             if count:
                 del self._scans[database]
+
+    @contextmanager
+    def _restarting_on_failure(self, database: int) -> Iterator[None]:
+        try:
+            yield
+        except (CliError, RaftCacheError):
+            self._feed.restart(database)
+            raise
 
     def _copy(self, wanted: dict[int, list[bytes]], *, is_consistent: bool) -> None:
         """Copies the `wanted` keys. With `is_consistent`, it adds those that make the batch consistent, if it can."""
@@ -299,8 +305,6 @@ class Follower:
             return self.destination.write_large(database, copy, self._parts(database, copy), temporary.add)
         except UnreadableKey as error:
             raise unreadable_error(copy.key, error) from error
-        except NamespaceNotFound:
-            return {}
         except (CliError, RaftCacheError):
             self._feed.add_keys(database, temporary)  # The source has no such key, so the next round deletes it.
             raise

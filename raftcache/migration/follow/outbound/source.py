@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from typing import Any
 
-from raftcache.errors import InvalidRequest, NamespaceNotFound
+from raftcache.errors import InvalidRequest
 from raftcache.migration.keys.collection_reader import read_parts
 from raftcache.migration.keys.namespace_commands import Command, ErrorReply, NamespaceCommands
 from raftcache.rdb.parts import CollectionPart
@@ -45,10 +45,7 @@ class KeyCopy:
 
 
 class Source:
-    """One namespace of the cluster. Its methods raise `CliError` and `RaftCacheError`.
-
-    If the namespace is dropped meanwhile, they return less than was asked for. The feed then reports the drop.
-    """
+    """One namespace of the cluster. Its methods raise `CliError` and `RaftCacheError`, such as `NamespaceNotFound`."""
 
     def __init__(self, admin: AdminClient, target: Target, namespace: str) -> None:
         self._target = replace(target, namespace=namespace, timeout=max(target.timeout, SCAN_TIMEOUT_SECONDS))
@@ -57,10 +54,7 @@ class Source:
     def keys(self) -> Iterator[bytes]:
         """Yields the names of all keys."""
         with open_client(self._target) as client:
-            try:
-                yield from (entry.key for entry in client.scan(keys_only=True))
-            except NamespaceNotFound:
-                return
+            yield from (entry.key for entry in client.scan(keys_only=True))
 
     def copies(self, keys: list[bytes]) -> Iterator[KeyCopy]:
         """Yields a copy of each key. A few hundred small keys of one slot are read at the same revision."""
@@ -70,8 +64,6 @@ class Source:
             asked = asked[: max(1, len(asked) * READ_NAME_BYTES_MAX // sum(map(len, asked), 1))]
             try:
                 replies = self._commands.read([[b"MIGRATION", b"READ", key] for key in asked])
-            except NamespaceNotFound:
-                return
             except InvalidRequest as error:
                 replies = [ErrorReply(error.message)] * len(asked)
             # Nil postpones a key. An error may be about the size of all replies, or about one slot of several.

@@ -43,7 +43,7 @@ def test_every_type_and_every_change_of_a_ttl_arrives(node: DestinationCluster, 
 
 def test_changes_of_whole_databases_and_of_libraries_arrive(node: DestinationCluster, redis: Source) -> None:
     """The feed has no names of keys for them."""
-    for database in range(3):
+    for database in range(4):
         node.call("MSET", f"only:{database}", 1, "shared", database, database=database)
     for name in ("deleted", "changed"):
         node.call("FUNCTION", "LOAD", LIBRARY % (name, name))
@@ -51,12 +51,38 @@ def test_changes_of_whole_databases_and_of_libraries_arrive(node: DestinationClu
         follower.wait_in_sync()
         node.call("FLUSHDB", database=2)
         node.call("SWAPDB", 0, 1)
+        node.run("namespace", "drop", "redis-3", "--yes")
         node.call("SET", "new", 1, database=12)
         node.call("FUNCTION", "DELETE", "deleted")
         node.call("FUNCTION", "LOAD", "REPLACE", LIBRARY % ("changed", "other"))
         follower.finish()
-    assert 5 == assert_same_data(node.port, redis.port, (0, 1, 2, 12))
+    assert 5 == assert_same_data(node.port, redis.port, (0, 1, 2, 3, 12))
     assert FULL_COMPARISON not in follower.output
+
+
+def test_a_namespace_that_a_node_does_not_know_yet_is_not_taken_for_empty(
+    node: DestinationCluster, redis: Source
+) -> None:
+    """The first scan and the first read fail. No sample could make up for that."""
+    node.call("SET", "key", 1)
+    fail_once = """
+from raftcache.errors import NamespaceNotFound
+def fail_once(owner, name, applies):
+    real = getattr(owner, name)
+    def failing(*arguments, **options):
+        if not applies(arguments):
+            return real(*arguments, **options)
+        setattr(owner, name, real)
+        raise NamespaceNotFound("not yet")
+    setattr(owner, name, failing)
+from raftcache.client.sync_client import Client
+fail_once(Client, "scan", bool)
+fail_once(outbound.NamespaceCommands, "read", lambda arguments: b"key" in arguments[1][0])
+"""
+    with exporting(redis.url, node, patches=[NO_SAMPLE, fail_once]) as follower:
+        follower.wait_in_sync()
+        follower.finish()
+    assert 1 == assert_same_data(node.port, redis.port)
 
 
 def test_keys_in_the_destination_are_deleted_only_with_yes(node: DestinationCluster, redis: Source) -> None:
