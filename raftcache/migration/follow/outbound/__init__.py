@@ -4,8 +4,8 @@ The cluster's log holds effects and not commands, so there is no stream to repla
 keys that have changed, and copies those keys again. That is safe to repeat, so neither side's failover needs more than a
 retry, and a key that changes often is copied only once in each round.
 
-    cluster ──► ChangeFeed ──► names ──► Source ──► KeyCopy ──► Destination ──► Redis
-                (polls in a thread)         a round of the `Follower`
+    cluster ──► ChangeFeed ──► names ──► Source ──► KeyCopy ──► RemoteDestination ──► Redis
+                (polls in a thread)       a round of the `ExportFollower`
 
 - `follower`: the command, its rounds, and the checks before it exits with 0.
 - `destination`: writes the copies, and notices what would make the destination differ.

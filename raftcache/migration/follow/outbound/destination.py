@@ -6,6 +6,7 @@ after which it may lack keys that it has acknowledged.
 
 import threading
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from functools import partial
 from itertools import chain
 from typing import Any, TypeVar
@@ -45,7 +46,13 @@ class DestinationLost(CliError):
         super().__init__(str(reason), code=ExitCode.UNAVAILABLE)
 
 
-class Destination:
+class _NoSuchDatabase(CliError):
+    def __init__(self, database: int, reply: Exception) -> None:
+        hint = "raise its setting `databases`, and start again"
+        super().__init__(f"the destination has no database {database}: {reply}", hint=hint)
+
+
+class RemoteDestination:
     """Writes to `remote`. `only` is the one database that the export takes, or None for all and the libraries.
 
     The methods raise `DestinationLost`, after which the caller must `reconnect`, and any other `CliError`.
@@ -178,13 +185,8 @@ class Destination:
 
     def flush(self, database: int) -> None:
         """Deletes the keys of `database`, if the server has so many databases."""
-        try:
-            self._select(database)
-        except DestinationLost:
-            raise
-        except CliError:
-            return
-        self._run_checked(database, [b"FLUSHDB", b"ASYNC"])
+        with suppress(_NoSuchDatabase):
+            self._run_checked(database, [b"FLUSHDB", b"ASYNC"])
 
     def write(self, database: int, copies: list[KeyCopy]) -> dict[bytes, str]:
         """Writes keys that are not large, in one transaction if the server accepts that. Returns those that it has
@@ -287,7 +289,17 @@ class Destination:
         return replies
 
     def _select(self, database: int) -> None:
-        self._guarded(lambda: self._remote.select(database))
+        try:
+            self._guarded(lambda: self._remote.select(database))
+        except DestinationLost:
+            raise
+        except CliError as error:
+            # Only the reply itself tells whether the server lacks the database, or is busy with a script.
+            reply = self._guarded(lambda: self._remote.try_call(b"SELECT", b"%d" % database))
+            _raise_if_general([reply])
+            if isinstance(reply, Exception):
+                raise _NoSuchDatabase(database, reply) from error
+            raise DestinationLost("it was busy") from error
 
     def _info(self) -> dict[str, str]:
         if not (info := self._guarded(self._remote.info)):
@@ -310,7 +322,7 @@ class Destination:
         try:
             return call()
         except CliError as error:
-            if error.code is ExitCode.UNAVAILABLE or any(f" {code} " in error.message for code in _PASSING):
+            if error.code is ExitCode.UNAVAILABLE:
                 raise DestinationLost(error.message) from error
             raise
 

@@ -38,7 +38,7 @@ PAGES_MAX = 8
 _now_ns = SystemClock().monotonic_ns
 
 
-class Restart(IntEnum):
+class CopyRestart(IntEnum):
     """What must be done about a database, because its changes cannot be listed key by key."""
 
     NONE = 0
@@ -55,7 +55,7 @@ class _Database:
     number: int | None = None
     """The number of its namespace, or None while that does not exist."""
     renamed_epoch: int = 0
-    restart: Restart = Restart.NONE
+    restart: CopyRestart = CopyRestart.NONE
     pending: dict[bytes, list[int]] = field(default_factory=dict)
     """The revisions at which each key has changed, in order."""
 
@@ -123,7 +123,7 @@ class ChangeFeed:
     def _receive(self, database: _Database, changes: admin_pb2.NamespaceChanges | None) -> None:
         number, renamed_epoch = (None, 0) if changes is None else (changes.number, changes.renamed_epoch)
         if (number, renamed_epoch) != (database.number, database.renamed_epoch):
-            self._drop_changes(database, Restart.RESCAN if database.number in (None, number) else Restart.FLUSH)
+            self._drop_changes(database, CopyRestart.RESCAN if database.number in (None, number) else CopyRestart.FLUSH)
             database.number, database.renamed_epoch = number, renamed_epoch
         if changes is None:
             return
@@ -145,7 +145,7 @@ class ChangeFeed:
         self.settled += changes
         self._bytes -= REVISION_BYTES * changes
 
-    def _drop_changes(self, database: _Database, restart: Restart) -> None:
+    def _drop_changes(self, database: _Database, restart: CopyRestart) -> None:
         database.restart = max(database.restart, restart)
         self._bytes -= sum(NAME_BYTES + len(key) for key in database.pending)
         self._count_settled(sum(map(len, database.pending.values())))
@@ -166,19 +166,19 @@ class ChangeFeed:
         note_if_possible(f"{reason}; copying all keys again")
         with self._lock:
             for database in self._databases.values():
-                self._drop_changes(database, Restart.RESCAN)
+                self._drop_changes(database, CopyRestart.RESCAN)
 
     def restart(self, database: int) -> None:
         """Makes the follower copy all keys of one database again."""
         with self._lock:
-            self._drop_changes(self._databases[database], Restart.RESCAN)
+            self._drop_changes(self._databases[database], CopyRestart.RESCAN)
 
-    def restarts(self) -> dict[int, Restart]:
+    def restarts(self) -> dict[int, CopyRestart]:
         """Returns the databases that need a restart, until `take_restart` is called for them."""
         with self._lock:
             return {number: each.restart for number, each in self._databases.items() if each.restart}
 
-    def take_restart(self, database: int, restart: Restart) -> bool:
+    def take_restart(self, database: int, restart: CopyRestart) -> bool:
         """Notes that the follower will next do `restart` for `database`, which covers all changes so far. Returns whether
         its namespace exists.
         """
@@ -186,7 +186,7 @@ class ChangeFeed:
             known = self._databases[database]
             self._drop_changes(known, restart)
             if known.restart == restart:
-                known.restart = Restart.NONE
+                known.restart = CopyRestart.NONE
             return known.number is not None
 
     def add_keys(self, database: int, keys: Iterable[bytes]) -> None:

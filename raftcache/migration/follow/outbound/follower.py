@@ -18,8 +18,8 @@ from raftcache.clock import NS_PER_SECOND, SystemClock
 from raftcache.errors import InvalidRequest, NamespaceNotFound, RaftCacheError
 from raftcache.migration.databases import DatabaseMapping
 from raftcache.migration.exporter import list_databases, list_libraries
-from raftcache.migration.follow.outbound.destination import Destination, DestinationLost
-from raftcache.migration.follow.outbound.feed import ChangeFeed, Restart
+from raftcache.migration.follow.outbound.destination import DestinationLost, RemoteDestination
+from raftcache.migration.follow.outbound.feed import ChangeFeed, CopyRestart
 from raftcache.migration.follow.outbound.source import READ_KEYS_MAX, KeyCopy, Source, unreadable_error
 from raftcache.migration.follow.progress import FollowProgress, Lag
 from raftcache.migration.follow.server_time import check_clocks, read_clock
@@ -66,20 +66,20 @@ def follow_cluster(remote: RemoteRedis, target: Target, output: str, *, yes: boo
     with ExitStack() as stack:
         stack.enter_context(translate_errors(writes=False))
         admin, feed_admin = (stack.enter_context(AdminClient(target)) for _ in range(2))
-        follower = stack.enter_context(closing(Follower(remote, admin, feed_admin, target)))
+        follower = stack.enter_context(closing(ExportFollower(remote, admin, feed_admin, target)))
         keys = follower.run(yes=yes)
     name = follower.destination.name
     text = f"{name} has the same data as raftcache: {plural(keys, 'key')}; you can now point the writers at it"
     show(output, "export-follow", {"keys": str(keys), "writes": str(follower.destination.writes)}, text)
 
 
-class Follower:
+class ExportFollower:
     """One run of `raftcache export --follow`. `feed_admin` is for the feed, which has a thread of its own."""
 
     def __init__(self, remote: RemoteRedis, admin: AdminClient, feed_admin: AdminClient, target: Target) -> None:
         self._mapping = mapping = DatabaseMapping.of(target, remote.database)
         namespaces = {each: mapping.namespace(each) for each in (range(16) if mapping.only is None else [mapping.only])}
-        self.destination = Destination(remote, mapping.only)
+        self.destination = RemoteDestination(remote, mapping.only)
         self._remote = remote
         self._admin = admin
         self._target = target
@@ -220,7 +220,7 @@ class Follower:
         for database, restart in restarts.items():
             exists = self._feed.take_restart(database, restart)
             names = self._sources[database].keys() if exists else iter(())
-            if exists and restart is Restart.RESCAN and not self.destination.is_empty:
+            if exists and restart is CopyRestart.RESCAN and not self.destination.is_empty:
                 names = chain(names, self.destination.keys(database))
             elif not self.destination.is_empty:
                 with self._restarting_on_failure(database):

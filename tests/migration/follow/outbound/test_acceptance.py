@@ -338,6 +338,25 @@ def test_a_full_cluster_ends_the_run(node: DestinationCluster, tmp_path: Path, p
         assert b"OK" == other.call("SET", "unsealed", 1)
 
 
+def test_a_busy_redis_is_awaited_and_a_missing_database_is_named(tmp_path: Path) -> None:
+    """Both make SELECT fail."""
+    options = ("--databases", 2, "--busy-reply-threshold", 1)
+    with running_destination(tmp_path) as node, running_source(*options) as redis, connect(redis.port) as scripts:
+        with exporting(redis.url, node, patches=["outbound.CHECK_EVERY_NS = 10**12"]) as follower:
+            follower.wait_in_sync()
+            connection = scripts.connection_pool.get_connection()
+            connection.send_command("EVAL", "for _ = 1, 1e10 do end", 0)
+            wait_until(lambda: "BUSY" in str(redis.client.pipeline(False).ping().execute(False)[0]), "the script")
+            node.call("SET", "key", 1, database=1)
+            follower.wait_for("waiting for Redis: BUSY")
+            redis.call("SCRIPT", "KILL")
+            follower.wait_in_sync()
+            assert 1 == assert_same_data(node.port, redis.port, (0, 1))
+            node.call("SET", "key", 1, database=2)
+            assert ExitCode.FAILURE == follower.wait()
+    assert "has no database 2" in follower.output
+
+
 def test_a_worker_that_was_already_blocked_in_redis_is_noticed(node: DestinationCluster, redis: Source) -> None:
     """It sends no command during the export, but takes a job."""
     with connect(redis.port) as worker:

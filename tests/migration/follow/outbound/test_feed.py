@@ -7,7 +7,7 @@ import pytest
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.migration.follow.outbound import feed as feed_module
-from raftcache.migration.follow.outbound.feed import PAGES_MAX, ChangeFeed, Restart
+from raftcache.migration.follow.outbound.feed import PAGES_MAX, ChangeFeed, CopyRestart
 from raftcache.statemachine.model.slots import PINNED
 from raftcache.toolkit.exits import CliError, ExitCode
 
@@ -25,7 +25,7 @@ class FakeCluster:
         self.written: list[bytes] = []
         self.feed = ChangeFeed({0: "redis-0"}, self._list, lambda _, key: self.written.append(key))
         self.feed.poll()
-        self.feed.take_restart(0, Restart.RESCAN)
+        self.feed.take_restart(0, CopyRestart.RESCAN)
 
     @property
     def revision(self) -> int:
@@ -123,11 +123,11 @@ def test_a_gap_restarts_the_copy() -> None:
     cluster.play("key")
     cluster.has_gap = True
     cluster.feed.poll()
-    assert ({0: Restart.RESCAN}, {}) == (cluster.feed.restarts(), cluster.feed.changed_keys())
+    assert ({0: CopyRestart.RESCAN}, {}) == (cluster.feed.restarts(), cluster.feed.changed_keys())
 
 
-@pytest.mark.parametrize(("field", "restart"), [("number", Restart.FLUSH), ("renamed_epoch", Restart.RESCAN)])
-def test_a_replaced_namespace_restarts_its_copy(field: str, restart: Restart) -> None:
+@pytest.mark.parametrize(("field", "restart"), [("number", CopyRestart.FLUSH), ("renamed_epoch", CopyRestart.RESCAN)])
+def test_a_replaced_namespace_restarts_its_copy(field: str, restart: CopyRestart) -> None:
     """One that was swapped and swapped back has kept its number."""
     cluster = FakeCluster()
     setattr(cluster.listed, field, 7)
@@ -141,8 +141,8 @@ def test_a_flush_is_not_forgotten_because_a_rescan_has_begun() -> None:
     cluster.listed.name = "dropped"
     cluster.feed.poll()
     cluster.feed.restart_all("a gap")
-    cluster.feed.take_restart(0, Restart.RESCAN)
-    assert {0: Restart.FLUSH} == cluster.feed.restarts()
+    cluster.feed.take_restart(0, CopyRestart.RESCAN)
+    assert {0: CopyRestart.FLUSH} == cluster.feed.restarts()
 
 
 @pytest.mark.parametrize("keys", ["a, b, c, d, e", "a, " * 30], ids=["many keys", "many changes"])
@@ -156,8 +156,8 @@ def test_the_memory_limit_restarts_the_copy(monkeypatch: pytest.MonkeyPatch, key
             cluster.feed.settle(0, {b"settled": cluster.revision})
         assert {} == cluster.feed.restarts()
         cluster.play(keys)
-        assert ({0: Restart.RESCAN}, {}) == (cluster.feed.restarts(), cluster.feed.changed_keys())
-        cluster.feed.take_restart(0, Restart.RESCAN)
+        assert ({0: CopyRestart.RESCAN}, {}) == (cluster.feed.restarts(), cluster.feed.changed_keys())
+        cluster.feed.take_restart(0, CopyRestart.RESCAN)
 
 
 def first_inconsistent_seed(seeds: Iterable[int]) -> int | None:

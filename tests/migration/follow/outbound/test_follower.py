@@ -193,14 +193,14 @@ def test_an_import_during_an_export_ends_that(node: DestinationCluster, redis: S
     node.call("FUNCTION", "LOAD", LIBRARY % ("library", "function"))
     stop_before_read = """
 import os
-copy = outbound.Follower._copy
+copy = outbound.ExportFollower._copy
 def stop_and_copy(self, wanted, is_consistent):
     if b"stop" in wanted.get(0, ()):
         self._feed.close()
         print("stopping", flush=True)
         os.kill(os.getpid(), signal.SIGSTOP)
     copy(self, {0: [b"key"]}, is_consistent=False)
-outbound.Follower._copy = stop_and_copy
+outbound.ExportFollower._copy = stop_and_copy
 """
     never_load = "import time; follower.Follower._load = lambda *_: time.sleep(900)"
     with exporting(redis.url, node, patches=[stop_before_read]) as outbound:
