@@ -129,9 +129,9 @@ def import_keys(
     continues. The exit code is 0 only if nothing was left out or evicted.
 
     With --follow, applications can keep writing to Redis during the copy. The command connects to Redis as a replica,
-    empties the destination after asking for confirmation, makes it read-only for other clients, and prints its lag. To switch to raftcache, wait for "in
-    sync", stop the writers, and press Ctrl-C. With --follow or --verify, the exit code is 0 only if both sides have the
-    same data, including TTLs.
+    empties the destination after asking for confirmation, makes it read-only for other clients, and prints its lag. To
+    switch to raftcache, wait for "in sync", stop the writers, and press Ctrl-C. With --follow or --verify, the exit code
+    is 0 only if both sides have the same data, including TTLs.
 
     \b
     raftcache import keys.jsonl --namespace redis-0
@@ -184,17 +184,16 @@ def _import_from_url(
     url: str, resume: str, target: Target, output: str, *, follow: bool, dry_run: bool, yes: bool
 ) -> None:
     """Checks and copies a running Redis through one login, so that its password is prompted for only once."""
-    from raftcache.migration.follow.inbound.follower import follow_redis
-    from raftcache.migration.follow.inbound.replication import check_source
+    from raftcache.migration.follow.inbound.follower import check_following, follow_redis
     from raftcache.migration.preflight.check import note_check, show_check
     from raftcache.migration.redis_import import import_redis
     from raftcache.migration.remote import open_remote
 
     with open_remote(url, target.timeout) as source:
         if dry_run:
-            if follow:
-                check_source(source)
             show_check(source, target, output, follow=follow)
+            if follow:
+                check_following(source, target)
             return
         if not resume:
             note_check(source, target, follow=follow)

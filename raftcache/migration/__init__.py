@@ -9,11 +9,11 @@ others are copied.
 - `redis_import`: scans a running Redis.
 - `preflight`: lists what will not come along from a Redis, before an import.
 - `redis_export`: writes into a running Redis.
-- `file_import`: recognizes the kind of a file, and imports JSON lines.
+- `file_import`: recognizes the kind of a file.
+- `line_import`: writes JSON lines into a namespace.
 - `line_export`: prints JSON lines.
 - `rdb_import`: reads an RDB file.
 - `rdb_export`: writes one.
-- `importer`: writes JSON lines into a namespace.
 - `loader`: writes keys into namespaces, for every plain import.
 - `exporter`: reads the keys of namespaces as lines, for every plain export.
 - `markers`: what a running follower keeps in the cluster.

@@ -18,10 +18,10 @@ def is_database(namespace: str) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class DatabaseMapping:
-    """Which of Redis' databases an import takes, and into which namespaces."""
+    """Which of Redis' databases a migration takes, and which namespaces hold them."""
 
     only: int | None
-    """The one database that is imported, or None for all and the function libraries."""
+    """The one database that is copied, or None for all and the function libraries."""
     chosen_namespace: str
     """The namespace that the user has named for that database, or ""."""
 

@@ -27,7 +27,7 @@ from raftcache.migration.keys.collection_reader import (
 from raftcache.migration.keys.namespace_commands import Command, ErrorReply, NamespaceCommands
 from raftcache.migration.libraries import LIST_LIBRARIES
 from raftcache.migration.lines import KeyLine
-from raftcache.migration.markers import MARKER_PREFIX
+from raftcache.migration.markers import MARKER_MEANING, MARKER_PREFIX
 from raftcache.migration.report import MigrationReport
 from raftcache.rdb.parts import COLLECTION_TYPES, CollectionPart, bitmap_parts
 from raftcache.toolkit.admin_client import AdminClient
@@ -155,9 +155,8 @@ class Exporter:
             self._report.lose("lease", f"left out the key {printable(entry.key[:80])}: it has a lease", hint)
             return False
         if entry.key.startswith(MARKER_PREFIX):
-            text = "an import with --follow is running here or was killed, so keys may be missing or have wrong TTLs"
             hint = f"export again after the import has finished; if it was killed, delete {printable(entry.key[:80])}"
-            self._report.lose("follower", text, hint)
+            self._report.lose("follower", MARKER_MEANING, hint)
             return False
         return True
 
@@ -212,11 +211,7 @@ class Exporter:
         return value if isinstance(value, bytes) else None
 
     def read(self, commands: list[Command]) -> list[Any]:
-        """Runs read-only commands. If they exceed a limit together, every reply is an `ErrorReply`."""
-        try:
-            return self._commands.read(commands)
-        except InvalidRequest as error:
-            return [ErrorReply(error.message)] * len(commands)
+        return self._commands.try_read(commands)
 
     def watch(self, key: bytes) -> Callable[[], bool]:
 

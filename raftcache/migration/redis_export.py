@@ -13,6 +13,7 @@ from raftcache.migration.libraries import copy_libraries
 from raftcache.migration.remote import open_remote, reject_same_database
 from raftcache.migration.report import MigrationReport
 from raftcache.toolkit.admin_client import AdminClient
+from raftcache.toolkit.connect import open_client
 from raftcache.toolkit.exits import CliError, ExitCode
 from raftcache.toolkit.failures import translate_errors
 from raftcache.toolkit.losses import may_hold_keys
@@ -35,14 +36,15 @@ def export_to_redis(url: str, prefix: bytes | None, target: Target) -> None:
             chosen = list_databases(admin, report)
         else:
             chosen = {remote.database or 0: admin.namespaces(target.namespace or f"redis-{remote.database}")[0]}
-        if sum(map(may_hold_keys, chosen.values())) > 1 and remote.ignores_select():
-            hint = "export each database to a server of its own, with /0 in the URL and --namespace"
-            raise CliError("this server has only one database", code=ExitCode.PRECONDITION, hint=hint)
+        if sum(map(may_hold_keys, chosen.values())) > 1:
+            remote.check_has_databases()
         total = sum(each.keys for each in chosen.values())
         report.position = lambda: f", of about {plural(total, 'key')}" if total and prefix is None else ""
         writer = CollectionWriter(report.with_progress(remote.write), report.refuse)
         sizes = remote.database_sizes(info) or {}
         for number, each in chosen.items():
+            if takes_all and not _has_keys(target, each.name):
+                continue  # The server may have fewer databases.
             remote.select(number)
             reject_same_database(info, remote.write, NamespaceCommands(admin, each.name).read)
             if size := sizes.get(number):
@@ -69,6 +71,12 @@ def export_to_redis(url: str, prefix: bytes | None, target: Target) -> None:
                 "Redis is full, and has evicted keys during the export", hint="raise its maxmemory, and export again"
             )
         report.raise_if_lost()
+
+
+def _has_keys(target: Target, namespace: str) -> bool:
+    """Looks for a key, because the statistics may miss the latest writes."""
+    with open_client(replace(target, namespace=namespace)) as client:
+        return any(True for _ in client.scan(limit=1, keys_only=True))
 
 
 def _copy_namespace(

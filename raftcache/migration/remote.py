@@ -192,6 +192,12 @@ class RemoteRedis:
         reply, _ = self.read([[b"SELECT", b"%d" % _NO_SUCH_DATABASE], [b"SELECT", b"%d" % self._selected]])
         return not isinstance(reply, ResponseError)
 
+    def check_has_databases(self) -> None:
+        """Raises `CliError` if the server would merge the databases that an export writes to it."""
+        if self.ignores_select():
+            hint = "export each database to a server of its own, with /0 in the URL and --namespace"
+            raise CliError("this server has only one database", code=ExitCode.PRECONDITION, hint=hint)
+
     def other_clients(self) -> list[str]:
         """Returns the addresses of all other clients except replicas and sentinels, or [] if Redis does not tell."""
         own, listed = self.try_call(b"CLIENT", b"ID"), self.try_call(b"CLIENT", b"LIST")
@@ -386,7 +392,7 @@ def _parse_url(url: str) -> SplitResult:
 def _to_cli_error(error: RedisError) -> CliError:
     """Returns an error of redis-py as a `CliError` with the fitting exit code."""
     if isinstance(error, InvalidResponse):
-        return CliError("the source does not speak Redis' protocol")
+        return CliError("the server does not speak Redis' protocol")
     remedy = REMEDIES.get(error.status_code or str(error).partition(" ")[0], "")
     if not isinstance(error, ResponseError | AuthenticationError):
         return CliError(f"Redis cannot be reached: {error}", code=ExitCode.UNAVAILABLE, hint=remedy)

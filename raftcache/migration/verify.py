@@ -87,22 +87,22 @@ class Difference:
         return f"{subject} {printable(self.name[:200])} {self.reason}"
 
 
-def verify_redis(source: RemoteRedis, target: Target, output: str, *, command: str) -> None:
-    """Compares `source` with the cluster `target`, and prints the result. `command` is `import` or `export`.
+def verify_redis(remote: RemoteRedis, target: Target, output: str, *, command: str) -> None:
+    """Compares `remote` with the cluster `target`, and prints the result. `command` is `import` or `export`.
 
     Raises: `CliError` unless they are equal.
     """
     with translate_errors(writes=False), AdminClient(target) as admin:
-        info = source.info()
+        info = remote.info()
         if command == "import":
             reject_raftcache(info)
         elif "raftcache_version" in info:
             reject_same_cluster(info, NamespaceCommands(admin, "").info())
-        if source.is_cluster_node(info):
+        if remote.is_cluster_node(info):
             raise CliError(
                 "this is a node of a Redis Cluster, which --verify cannot compare", code=ExitCode.PRECONDITION
             )
-        run = Verification(source, admin, target, DatabaseMapping.of(target, source.database))
+        run = Verification(remote, admin, target, DatabaseMapping.of(target, remote.database))
         run.run()
     differing, changing = run.differing, run.changing
     lines = [*map(str, differing + changing), f"compared {plural(run.keys, 'key')}"]
@@ -214,7 +214,7 @@ def _add_stream_state(fingerprint: KeyFingerprint, state: StreamMetadata) -> Non
 class Verification:
     """One comparison of a Redis with the cluster. Its methods raise `CliError` and `RaftCacheError`."""
 
-    def __init__(self, source: RemoteRedis, admin: AdminClient, target: Target, mapping: DatabaseMapping) -> None:
+    def __init__(self, remote: RemoteRedis, admin: AdminClient, target: Target, mapping: DatabaseMapping) -> None:
         self.keys = 0
         """The number of Redis' keys that have been compared."""
         self.differing: list[Difference] = []
@@ -225,23 +225,23 @@ class Verification:
         self.other_name = "Redis"
         self._is_followed = False
         """Whether a follower is writing to the current database of the cluster."""
-        self._source = source
+        self._remote = remote
         self._admin = admin
         self._target = target
         self._mapping = mapping
-        self._source_lead_ms = 0
+        self._remote_lead_ms = 0
         """How far Redis' clock is ahead of this machine's."""
         self._is_sample = False
         self._shown_ns = _clock.monotonic_ns()
 
     def run(self, *, is_sample: bool = False) -> None:
         """Compares the libraries, and all keys or a sample. A sample takes about as long for any amount of data."""
-        info, self._is_sample = self._source.info(), is_sample
+        info, self._is_sample = self._remote.info(), is_sample
         if "raftcache_version" in info:
             self.other_name = "the other cluster"
         if "server_time_usec" in info:
-            self._source_lead_ms = int(info["server_time_usec"]) // 1000 - _clock.wall_ms()
-        sizes = self._source.database_sizes(info)
+            self._remote_lead_ms = int(info["server_time_usec"]) // 1000 - _clock.wall_ms()
+        sizes = self._remote.database_sizes(info)
         if sizes is None and self._mapping.only is None:
             raise CliError("cannot list Redis' databases", hint="allow INFO, or specify a database in the URL")
         existing = self._mapping.existing(self._admin)
@@ -260,7 +260,7 @@ class Verification:
             raise CliError("the copy differs from its source", hint=hint)
 
     def _compare_libraries(self) -> None:
-        theirs = code_by_name(self._source.try_call(*LIST_LIBRARIES))
+        theirs = code_by_name(self._remote.try_call(*LIST_LIBRARIES))
         ours = code_by_name(*NamespaceCommands(self._admin, "").read([LIST_LIBRARIES]))
         for name in sorted(theirs.keys() | ours.keys()):
             if theirs.get(name) != ours.get(name):
@@ -272,8 +272,8 @@ class Verification:
         Redis has listed no keys in it, perhaps because it has fewer databases.
         """
         try:
-            self._source.select(database)
-            read_redis: RunCommands = self._source.read
+            self._remote.select(database)
+            read_redis: RunCommands = self._remote.read
         except CliError as error:
             if not is_empty or error.code is ExitCode.UNAVAILABLE:
                 raise
@@ -283,7 +283,8 @@ class Verification:
         theirs, ours = reader(read_redis), reader(commands.read if client else _read_empty_database)
         pages_max = SAMPLE_PAGES if self._is_sample else None
         suspects: list[bytes] = []
-        for keys in chain(islice(self._their_pages(theirs), pages_max), islice(_own_pages(theirs, client), pages_max)):
+        pages = self._their_pages(theirs), self._own_pages(theirs, client)
+        for keys in chain.from_iterable(islice(each, pages_max) for each in pages):
             expected, found = theirs.fingerprints(keys), ours.fingerprints(keys)
             suspects += [key for key in keys if self._difference(expected[key], found[key])]
             if len(suspects) >= DIFFERENCES_MAX:
@@ -305,6 +306,14 @@ class Verification:
             self.keys += len(keys)
             if keys:
                 yield keys
+
+    def _own_pages(self, theirs: _DatabaseReader, client: Client | None) -> Iterator[list[bytes]]:
+        """Yields, for each page of the cluster's keys, those that Redis lacks, except a running follower's marker."""
+        own_keys = (entry.key for entry in client.scan(keys_only=True)) if client else iter(())
+        while keys := list(islice(own_keys, PAGE_KEYS)):
+            exists = theirs.read([[b"EXISTS", key] for key in keys])
+            absent = [key for key, count in zip(keys, exists, strict=True) if count != 1]
+            yield [key for key in absent if not (self._is_followed and key.startswith(MARKER_PREFIX))]
 
     def _recheck(
         self,
@@ -353,7 +362,7 @@ class Verification:
 
     def _have_same_fields(self, expected: dict[int, int], found: dict[int, int]) -> bool:
         """Compares two `KeyFingerprint.expiring_fields`. A field that has expired by now may be missing on one side."""
-        expired_ms = _clock.wall_ms() + self._source_lead_ms + TOLERANCE_MS
+        expired_ms = _clock.wall_ms() + self._remote_lead_ms + TOLERANCE_MS
         for name in expected.keys() | found.keys():
             theirs, ours = expected.get(name), found.get(name)
             if theirs and ours:
@@ -380,15 +389,6 @@ class Verification:
 
 
 _MISSING, _EXTRA = "is missing in raftcache", "exists only in raftcache"
-
-
-def _own_pages(theirs: _DatabaseReader, client: Client | None) -> Iterator[list[bytes]]:
-    """Yields, for each page of the cluster's keys, those that Redis lacks."""
-    own_keys = (entry.key for entry in client.scan(keys_only=True)) if client else iter(())
-    while keys := list(islice(own_keys, PAGE_KEYS)):
-        exists = theirs.read([[b"EXISTS", key] for key in keys])
-        absent = [key for key, count in zip(keys, exists, strict=True) if count != 1]
-        yield [key for key in absent if not key.startswith(MARKER_PREFIX)]
 
 
 def _read_empty_database(commands: list[Command]) -> list[Any]:

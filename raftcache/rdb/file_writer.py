@@ -26,7 +26,7 @@ from raftcache.rdb.encoding import (
     encode_time,
 )
 from raftcache.rdb.files import END, EXPIRY_MS, HEADER_BYTES, SELECT
-from raftcache.rdb.packed import DISPUTED_STRING_BYTES
+from raftcache.rdb.packed import has_disputed_string
 from raftcache.rdb.parts import CollectionPart, Element, StreamMetadata, split_id
 from raftcache.rdb.values import LAYOUTS, OLDEST_VERSION, REDIS_TIMED_HASH, STRING_TYPE, VALKEY_TIMED_HASH
 
@@ -156,7 +156,7 @@ class RdbFileWriter:
         length, top_id = 0, b"0-0"
         for part in parts:
             length, top_id = length + len(part.elements), part.elements[-1][0] if part.elements else top_id
-            if not DISPUTED_STRING_BYTES.isdisjoint(map(len, chain.from_iterable(part.elements))):
+            if has_disputed_string(part.elements):
                 self.has_disputed_string = True
             if not part.more:
                 state = part.stream or StreamMetadata(top_id)

@@ -9,7 +9,7 @@ Each reader takes the string from `outer`, and yields its items, integers as tex
 item to `outer`. If the string is malformed, it calls `outer.reject` and stops.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Final, TypeVar
 
 from raftcache.rdb.encoding import RdbError, RdbReader
@@ -23,6 +23,10 @@ DISPUTED_STRING_BYTES: Final = frozenset((1 << bits) - 6 for bits in (14, 21, 28
 """The lengths of a string for which Redis writes the size of a listpack's item with one byte more than is needed.
 Valkey 9 and Redis 8.8 to 8.10 do not, and neither kind of server can read the item of the other.
 """
+
+
+def has_disputed_string(elements: Iterable[Iterable[bytes]]) -> bool:
+    return not DISPUTED_STRING_BYTES.isdisjoint(len(word) for element in elements for word in element)
 
 
 def read_listpack(outer: RdbReader) -> Iterator[bytes]:

@@ -12,7 +12,7 @@ from raftcache.client.model.options import Tls
 from raftcache.client.transport.http2.tls import client_context
 from raftcache.config.load import load
 from raftcache.errors import ConfigError
-from raftcache.migration.file_import import _parse_lines
+from raftcache.migration.line_import import _parse_lines
 from raftcache.net.tls import TlsFiles, load_client_port_tls, load_peer_tls
 from raftcache.server.system.dev_ca import create_authority, issue_node
 from raftcache.server.system.node_secrets import read_bootstrap_token

@@ -80,11 +80,14 @@ def test_a_fresh_redis_takes_one_line_and_a_dry_run_changes_nothing(node: Destin
 def test_a_dry_run_fails_if_it_cannot_check_or_the_import_cannot_start(
     node: DestinationCluster, source: Source
 ) -> None:
-    """That is so for a file, a comparison, a cluster that is down, and a source that cannot be followed."""
+    """That is so for a file, a comparison, a cluster that is down, and either side of a follower."""
     assert "--dry-run is for an import from a URL" in node.run("import", "dump.rdb", "--dry-run", code=ExitCode.USAGE)
     assert "cannot be combined" in node.run("import", source.url, "--dry-run", "--verify", code=ExitCode.USAGE)
     down = CliRunner().invoke(main, ["import", source.url, "--dry-run", "--endpoints", f"127.0.0.1:{free_port()}"])
     assert ExitCode.UNAVAILABLE == down.exit_code
+    node.run("namespace", "create", "redis-9", "--sharded")
+    assert "is sharded" in node.run("import", source.url, "--dry-run", "--follow", code=ExitCode.PRECONDITION)
+    node.run("namespace", "drop", "redis-9", "--yes")
     source.call("REPLICAOF", "127.0.0.1", free_port())
     assert "is a replica" in node.run("import", source.url, "--dry-run", "--follow", code=ExitCode.PRECONDITION)
 
@@ -107,7 +110,8 @@ def test_the_printed_commands_set_up_limits_and_events(node: DestinationCluster,
         )
     node.call("CONFIG", "SET", "notify-keyspace-events", "")
     source.call("CONFIG", "SET", "notify-keyspace-events", "")
-    assert "set redis-7 --evict none" in about(check(node, source.url, "--follow"), "maxmemory")
+    said = node.run("import", source.url, "--dry-run", "--follow", code=ExitCode.PRECONDITION)
+    assert "before you start it, run\n    raftcache namespace set redis-7 --evict none" in said
     source.call("CONFIG", "SET", "maxmemory", "0")
     run_commands(result := check(node, source.url))
     assert "allkeys-lfu has no effect in Redis" in about(result, "maxmemory")

@@ -9,7 +9,7 @@ from raftcache.migration.remote import RemoteRedis
 from raftcache.toolkit.admin_client import AdminClient
 from tests.framework.gateway.redis_data import content
 from tests.framework.migration.nodes import DestinationCluster
-from tests.framework.migration.sources import Source
+from tests.framework.migration.sources import Source, running_source
 
 STREAMS = 120
 
@@ -63,3 +63,15 @@ def test_a_stream_without_groups_needs_no_restore(node: DestinationCluster, sour
     source.call("ACL", "SETUSER", "default", "-restore")
     node.run("export", source.url)
     assert content(node.call) == content(source.call)
+
+
+@pytest.mark.long
+def test_a_string_that_servers_pack_differently_does_not_travel_in_a_payload(node: DestinationCluster) -> None:
+    """Valkey would accept the payload, and crash when the entry is read. The empty database 5 needs no counterpart."""
+    node.call("XADD", "stream", 1, "field", "v" * 16_378)
+    node.call("XADD", "stream", 2, "field", "v")
+    node.call("SET", "gone", 1, database=5)
+    node.call("DEL", "gone", database=5)
+    with running_source("--databases", 1, name="valkey-9") as valkey:
+        node.run("export", valkey.url)
+        assert node.call("XREVRANGE", "stream", "+", "-") == valkey.call("XREVRANGE", "stream", "+", "-")

@@ -63,7 +63,8 @@ def test_kvrocks_is_imported_or_named(node: DestinationCluster, kvrocks: Source,
         assert kvrocks.call(*command.split()) == node.call(*command.split())
     assert [290, b"0-1", b"289-1", [[b"c", b"290"]]] == node.call("XPENDING", "x", "g")
     node.call("SET", "k", 1, database=1)
-    assert "only one database" in node.run("export", kvrocks.url, code=ExitCode.PRECONDITION)
+    for options in ([], ["--follow", "--yes"]):
+        assert "only one database" in node.run("export", kvrocks.url, *options, code=ExitCode.PRECONDITION)
 
 
 @pytest.mark.slow

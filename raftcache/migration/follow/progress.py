@@ -77,9 +77,7 @@ class FollowProgress:
             old_ns, old = self._samples.popleft()
             if lag.written - lag.applied > old.written - old.applied:
                 rates = self._rates((old_ns, old), (now_ns, lag))
-                note_if_possible(
-                    f"raftcache is too slow for this load, because the lag has grown for a minute: {rates}"
-                )
+                note_if_possible(f"the copy is too slow for this load, because the lag has grown for a minute: {rates}")
                 note_if_possible("the copy continues, and catches up if the load drops")
                 self._samples.clear()
         self._samples.append((now_ns, lag))

@@ -22,7 +22,7 @@ Call = Callable[[Command], Any]
 """Runs one command in the cluster, and returns its reply, which may be an exception."""
 
 
-class Seal:
+class SealHolder:
     """A seal on `namespaces`, or without any on all Redis databases and the function libraries.
 
     A thread renews it through `call_in_background`, which must have a connection of its own. The methods raise

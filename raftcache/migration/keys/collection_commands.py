@@ -14,6 +14,7 @@ from tempfile import SpooledTemporaryFile
 from typing import IO
 
 from raftcache.migration.keys.namespace_commands import Command
+from raftcache.rdb.packed import has_disputed_string
 from raftcache.rdb.parts import (
     PART_ELEMENTS_MAX,
     CollectionPart,
@@ -52,8 +53,10 @@ def creation_commands(parts: Iterable[CollectionPart]) -> Iterator[Command]:
 
 
 def small_stream_payload(part: CollectionPart) -> bytes | None:
-    """Returns the payload for RESTORE if `part` is a whole, small stream with well-formed ids."""
+    """Returns the payload for RESTORE if `part` is a whole, small stream with well-formed ids that all servers encode alike."""
     if part.type != "stream" or part.number or part.more or (part.elements and not fits_one_part(part.elements)):
+        return None
+    if has_disputed_string(part.elements):
         return None
     state = part.stream or StreamMetadata(part.elements[-1][0])
     if sum(1 + len(group.consumers) + len(group.pending) for group in state.groups) > PART_ELEMENTS_MAX:

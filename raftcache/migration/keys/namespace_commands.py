@@ -7,7 +7,7 @@ from io import BytesIO
 from typing import Any
 
 from raftcache.admin.v1 import admin_pb2
-from raftcache.errors import DeadlineExpired, RaftCacheError
+from raftcache.errors import DeadlineExpired, InvalidRequest, RaftCacheError
 from raftcache.redis.protocol.packing import pack
 from raftcache.toolkit.admin_client import AdminClient
 from raftcache.toolkit.exits import CliError, ExitCode
@@ -41,6 +41,13 @@ class NamespaceCommands:
     def read(self, commands: list[Command]) -> list[Any]:
         """Runs commands that change nothing, and returns their replies."""
         return self.run_with_retries(commands)
+
+    def try_read(self, commands: list[Command]) -> list[Any]:
+        """Is `read`, but if the commands fail together, as when they exceed a limit, every reply is an `ErrorReply`."""
+        try:
+            return self.read(commands)
+        except InvalidRequest as error:
+            return [ErrorReply(error.message)] * len(commands)
 
     def run_with_retries(self, commands: list[Command]) -> list[Any]:
         """Runs commands that are safe to repeat, and returns their replies. It retries while no node responds."""

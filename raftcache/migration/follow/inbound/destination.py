@@ -19,10 +19,10 @@ from raftcache.migration.databases import DatabaseMapping
 from raftcache.migration.follow import switchover
 from raftcache.migration.follow.inbound.batches import BatchWriter, rejection_error
 from raftcache.migration.follow.inbound.replication import POLL_SECONDS
-from raftcache.migration.follow.seal import Seal
+from raftcache.migration.follow.seal import SealHolder
 from raftcache.migration.follow.server_time import ServerTime
 from raftcache.migration.keys.namespace_commands import Command, NamespaceCommands, RunCommands, is_outage
-from raftcache.migration.libraries import LIST_LIBRARIES
+from raftcache.migration.libraries import LIST_LIBRARIES, code_by_name
 from raftcache.model.ids import REPLACED_MARK
 from raftcache.toolkit import losses, signals
 from raftcache.toolkit.admin_client import AdminClient
@@ -57,7 +57,7 @@ class Destination:
         """A client for each thread that makes calls, by the thread's purpose."""
         self._seal_lock = threading.Lock()
         names = [] if mapping.only is None else [mapping.namespace(mapping.only)]
-        self._seal = Seal(names, lambda command: self._retry(partial(self._call_seal, command)), self._call_seal)
+        self._seal = SealHolder(names, lambda command: self._retry(partial(self._call_seal, command)), self._call_seal)
         self._confirmed: set[int | None] = set()
         """The databases that the user has allowed to be emptied. None stands for the function libraries."""
 
@@ -67,14 +67,16 @@ class Destination:
 
     # --- Before and after the copy ------------------------------------------------------------------------------------
 
-    def confirm_emptying(self, *, yes: bool) -> bool:
-        """Checks that the user may seal the cluster, and that its namespaces can hold an exact copy. Then it asks before
-        anything in them is deleted. Returns whether there is something to delete.
-        """
+    def check(self) -> None:
+        """Checks that the user may seal the cluster, and that its namespaces can hold an exact copy."""
         existing = self.mapping.existing(self._admin)
         self._seal.check_allowed()
         for namespace in existing.values():
             _check_settings(namespace)
+
+    def confirm_emptying(self, *, yes: bool) -> bool:
+        """Asks before anything is deleted. Returns whether there is something to delete."""
+        existing = self.mapping.existing(self._admin)
         warnings: dict[int | None, str] = {
             number: losses.of_emptying(each) for number, each in existing.items() if losses.may_hold_keys(each)
         }
@@ -197,8 +199,7 @@ class Destination:
 
     def _count_libraries(self) -> int:
         """Returns the number of function libraries, or 0 if the import leaves them alone."""
-        (listed,) = self._runner("")([LIST_LIBRARIES]) if self.mapping.only is None else [None]
-        return len(listed) if isinstance(listed, list) else 0
+        return len(code_by_name(*self._runner("")([LIST_LIBRARIES]))) if self.mapping.only is None else 0
 
     def _own_admin(self, purpose: str) -> AdminClient:
         """Returns a client for one thread, because each makes one call at a time."""

@@ -10,7 +10,7 @@ import sqlite3
 import tempfile
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import closing, contextmanager
 from typing import IO
 
 from raftcache.clock import NS_PER_SECOND, SystemClock
@@ -54,12 +54,7 @@ def follow_redis(source: RemoteRedis, target: Target, output: str, *, yes: bool)
 
     Raises: `CliError` unless the copy is equal to Redis at the end.
     """
-    with ExitStack() as stack:
-        stack.enter_context(translate_errors(writes=False))
-        admin = stack.enter_context(AdminClient(target))
-        check_source(source)
-        mapping = DatabaseMapping.of(target, source.database)
-        follower = stack.enter_context(closing(Follower(source, admin, target, mapping)))
+    with _checked_follower(source, target) as follower:
         keys = follower.run(yes=yes)
         if clients := source.other_clients():
             note_if_possible(
@@ -67,6 +62,21 @@ def follow_redis(source: RemoteRedis, target: Target, output: str, *, yes: bool)
             )
     text = f"raftcache has the same data as Redis: {plural(keys, 'key')}; you can now point the writers at raftcache"
     show(output, "import-follow", {"keys": str(keys), "writes": str(follower.writes)}, text)
+
+
+def check_following(source: RemoteRedis, target: Target) -> None:
+    """Raises the `CliError` with which `follow_redis` would refuse to start, if any. It changes nothing."""
+    with _checked_follower(source, target):
+        pass
+
+
+@contextmanager
+def _checked_follower(source: RemoteRedis, target: Target) -> Iterator["Follower"]:
+    with translate_errors(writes=False), AdminClient(target) as admin:
+        check_source(source)
+        with closing(Follower(source, admin, target, DatabaseMapping.of(target, source.database))) as follower:
+            follower.check()
+            yield follower
 
 
 class Follower:
@@ -98,10 +108,14 @@ class Follower:
         self._destination.close()
         self._deadlines.close()
 
+    def check(self) -> None:
+        """Raises `CliError` if the cluster cannot be the destination."""
+        self._destination.check()
+        self._check_clocks()
+
     def run(self, *, yes: bool) -> int:
         """Copies and follows Redis, and returns the number of keys in the end. Raises: `CliError`, `RaftCacheError`."""
         deletes_data = self._destination.confirm_emptying(yes=yes)
-        self._check_clocks()
         note_if_possible("waiting for Redis' snapshot; the destination is not changed until it has arrived")
         with tempfile.TemporaryFile() as snapshot, self._switchover.on_signals():
             self._link.start(snapshot)

@@ -16,7 +16,7 @@ from redis.exceptions import NoPermissionError, ReadOnlyError
 from raftcache.errors import InvalidRequest
 from raftcache.migration.follow.outbound.source import KeyCopy
 from raftcache.migration.follow.outbound.write_counts import WriteCounts
-from raftcache.migration.follow.seal import Seal
+from raftcache.migration.follow.seal import SealHolder
 from raftcache.migration.keys.collection_commands import creation_commands, stream_commands
 from raftcache.migration.keys.collection_writer import CollectionWriter, KeyTtl
 from raftcache.migration.keys.namespace_commands import Command
@@ -69,7 +69,7 @@ class RemoteDestination:
         self._is_cluster = "raftcache_version" in self.info
         self.name = "the other cluster" if self._is_cluster else "Redis"
         self._counts: WriteCounts | None = None
-        self._seal: Seal | None = None
+        self._seal: SealHolder | None = None
         self._seal_remote: RemoteRedis | None = None
         self._seal_lock = threading.Lock()
         self._evictions = 0
@@ -90,16 +90,21 @@ class RemoteDestination:
         if remote.is_cluster_node(self.info):
             hint = "export to a single Redis, or to the port listen.redis of a raftcache cluster"
             raise CliError("cannot follow: this is a node of a Redis Cluster", code=ExitCode.PRECONDITION, hint=hint)
-        if "run_id" not in self.info:
+        if self._only is None:
+            remote.check_has_databases()
+        if not self.info:
             raise CliError(
                 "cannot follow: this Redis does not let you call INFO", code=ExitCode.PERMISSION, hint=_ACL_HINT
             )
+        if "run_id" not in self.info:
+            message = "cannot follow: this server reports no run_id, so its restart would go unnoticed"
+            raise CliError(message, code=ExitCode.PRECONDITION, hint="stop the writers, and export without --follow")
         _reject_replica(self.info)
         for database in databases:
             remote.select(database)
         if self._is_cluster:
             names = [] if self._only is None else [f"redis-{self._only}"]
-            self._seal = Seal(names, self._call_seal, self._call_seal_in_background)
+            self._seal = SealHolder(names, self._call_seal, self._call_seal_in_background)
             self._seal.check_allowed()
         else:
             self._check_allowed()

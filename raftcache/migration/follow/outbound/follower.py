@@ -27,6 +27,7 @@ from raftcache.migration.follow.switchover import OUTAGE_NS_MAX, Switchover
 from raftcache.migration.keys.collection_reader import UnreadableKey
 from raftcache.migration.keys.namespace_commands import NamespaceCommands, is_outage
 from raftcache.migration.libraries import code_by_name
+from raftcache.migration.markers import MARKER_MEANING, MARKER_PREFIX
 from raftcache.migration.remote import RemoteRedis, reject_same_cluster
 from raftcache.migration.report import LOSSES_SHOWN, MigrationReport
 from raftcache.migration.verify import Verification
@@ -256,8 +257,9 @@ class ExportFollower:
         while wanted:
             for database, keys in wanted.items():
                 for copy in self._sources[database].copies(keys):
-                    batch.setdefault(database, {})[copy.key] = copy
-                    size += copy.size
+                    copies = batch.setdefault(database, {})
+                    size += copy.size - (copies[copy.key].size if copy.key in copies else 0)
+                    copies[copy.key] = copy
                     if sum(map(len, batch.values())) >= BATCH_KEYS_MAX or size >= BATCH_BYTES_MAX:
                         self._feed.poll()
                         self._write(batch)
@@ -284,7 +286,7 @@ class ExportFollower:
         for database, copies in batch.items():
             if database in self._feed.restarts():
                 continue
-            rejected = {key: _RESTRICTIONS[each.restriction] for key, each in copies.items() if each.restriction}
+            rejected = {key: reason for key, each in copies.items() if (reason := _reason_for_loss(each))}
             kept = [
                 replace(each, type="none", content=None) if each.restriction == "lease" else each
                 for each in copies.values()
@@ -361,6 +363,12 @@ class ExportFollower:
 
 def _revisions(copies: dict[bytes, KeyCopy]) -> dict[bytes, int]:
     return {key: each.revision for key, each in copies.items()}
+
+
+def _reason_for_loss(copy: KeyCopy) -> str:
+    if copy.key.startswith(MARKER_PREFIX) and copy.type != "none":
+        return MARKER_MEANING
+    return _RESTRICTIONS[copy.restriction] if copy.restriction else ""
 
 
 def _describe_loss(database: int | None, name: bytes, reason: str) -> str:

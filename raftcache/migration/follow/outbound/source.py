@@ -4,9 +4,8 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from typing import Any
 
-from raftcache.errors import InvalidRequest
 from raftcache.migration.keys.collection_reader import read_parts
-from raftcache.migration.keys.namespace_commands import Command, ErrorReply, NamespaceCommands
+from raftcache.migration.keys.namespace_commands import Command, NamespaceCommands
 from raftcache.rdb.parts import CollectionPart
 from raftcache.toolkit.admin_client import AdminClient
 from raftcache.toolkit.connect import open_client
@@ -62,10 +61,7 @@ class Source:
         while at < len(keys):
             asked = keys[at : at + count]
             asked = asked[: max(1, len(asked) * READ_NAME_BYTES_MAX // sum(map(len, asked), 1))]
-            try:
-                replies = self._commands.read([[b"MIGRATION", b"READ", key] for key in asked])
-            except InvalidRequest as error:
-                replies = [ErrorReply(error.message)] * len(asked)
+            replies = self.read([[b"MIGRATION", b"READ", key] for key in asked])
             # Nil postpones a key. An error may be about the size of all replies, or about one slot of several.
             postponed = []
             for key, reply in zip(asked, replies, strict=True):
@@ -90,10 +86,7 @@ class Source:
     # --- See `CollectionSource` ---------------------------------------------------------------------------------------
 
     def read(self, commands: list[Command]) -> list[Any]:
-        try:
-            return self._commands.read(commands)
-        except InvalidRequest as error:
-            return [ErrorReply(error.message)] * len(commands)
+        return self._commands.try_read(commands)
 
     def watch(self, key: bytes) -> Callable[[], bool]:
         return lambda: False

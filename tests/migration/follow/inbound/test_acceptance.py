@@ -194,7 +194,7 @@ def test_a_source_that_writes_too_fast_is_reported(node: DestinationCluster, sou
     """The backlog grows on disk, and not in memory. A second Ctrl-C ends the wait for it."""
     burst = "for i = 1, 3000 do redis.call('set', 'key:' .. math.random(200000), string.rep('x', 100), 'ex', 3600) end"
     with following(source.url, node.endpoints) as follower, sending(source.port, lambda _: [("EVAL", burst, 0)], 0.05):
-        follower.wait_for("raftcache is too slow for this load")
+        follower.wait_for("the copy is too slow for this load")
         peak = re.search(r"VmHWM:\s+(\d+) kB", Path(f"/proc/{follower.process.pid}/status").read_text())
         assert int(peak[1]) < 200_000
         assert sum("catching up" in line for line in follower.lines) < 45, "that took over 90 s"

@@ -6,6 +6,7 @@ import signal
 import pytest
 
 from raftcache.client.sync_client import Client
+from raftcache.migration.markers import MARKER_PREFIX
 from raftcache.toolkit.exits import ExitCode
 from tests.framework.gateway.redis_data import FAR_MS, connect, fill
 from tests.framework.migration.export import FULL_COMPARISON, exporting
@@ -99,6 +100,19 @@ def test_keys_in_the_destination_are_deleted_only_with_yes(node: DestinationClus
             follower.wait_in_sync()
             follower.finish()
         assert ([b"new"], [b"kept"]) == (third.execute_command("KEYS", "*"), redis.call("KEYS", "*"))
+
+
+def test_the_remains_of_a_killed_import_are_not_an_exact_copy(
+    node: DestinationCluster, redis: Source, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its marker is the only sign that keys may be missing."""
+    monkeypatch.setattr("raftcache.migration.verify.RECHECK_PAUSES_SECONDS", (0, 0))
+    node.call("SET", MARKER_PREFIX + b"1", 1)
+    assert "exists only in raftcache" in node.run("export", redis.url, "--verify", code=ExitCode.FAILURE)
+    with exporting(redis.url, node) as follower:
+        follower.wait_in_sync()
+        assert ExitCode.FAILURE == follower.interrupt()
+    assert "was killed" in follower.output
 
 
 def test_a_denied_command_is_found_before_anything_is_deleted(node: DestinationCluster, redis: Source) -> None:

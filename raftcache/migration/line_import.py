@@ -1,21 +1,60 @@
-"""Writes the lines of an export into a namespace."""
+"""Imports JSON lines in the format of `lines` into a namespace."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from functools import cache
 
 from raftcache.client.sync_client import Client
 from raftcache.config.settings import VALUE_BYTES_CEILING
-from raftcache.errors import RaftCacheError
+from raftcache.errors import ConfigError, RaftCacheError
+from raftcache.formats.text import decode_text
+from raftcache.migration.databases import check_no_evictions, has_databases, is_database, prepare_namespace
 from raftcache.migration.keys.collection_writer import KeyTtl
 from raftcache.migration.keys.namespace_commands import NamespaceCommands
 from raftcache.migration.keys.value_writer import BATCH_KEYS_MAX
-from raftcache.migration.lines import KeyLine
+from raftcache.migration.lines import KeyLine, parse_line
 from raftcache.migration.loader import NamespaceLoader
 from raftcache.migration.report import MigrationReport
 from raftcache.rdb.parts import CollectionPart
+from raftcache.toolkit.admin_client import AdminClient
+from raftcache.toolkit.connect import open_client
 from raftcache.toolkit.exits import CliError, ExitCode
-from raftcache.toolkit.failures import TOO_LARGE, TOO_LARGE_HINT, to_cli_error
-from raftcache.toolkit.output import printable
+from raftcache.toolkit.failures import TOO_LARGE, TOO_LARGE_HINT, to_cli_error, translate_errors
+from raftcache.toolkit.options import Target
+from raftcache.toolkit.output import note, plural, printable, show
+
+
+def import_lines(lines: Iterable[bytes], source: str, target: Target, output: str, *, yes: bool) -> None:
+    """Runs an `Importer` on the file `source`, and prints its counts. Raises: `CliError`, also if a line or key was left out."""
+    report = MigrationReport(shows_progress=False)
+    namespace = target.namespace or "default"
+    with translate_errors(writes=True), open_client(target) as client, AdminClient(target) as admin:
+        evicted_before = prepare_namespace(admin, target, yes=yes)
+        importer = Importer(client, NamespaceCommands(admin, target.namespace), report)
+        importer.run(_parse_lines(lines, source))
+        if not is_database(namespace) and (report.elements or (not target.namespace and has_databases(admin))):
+            note("Redis clients see only the namespaces redis-N: for database 0, import with --namespace redis-0")
+    imported, expired = importer.loader.written, report.expired
+    skipped = f"; skipped {plural(expired, 'expired key')}" if expired else ""
+    document = {"imported": str(imported), "expired": str(expired), "namespace": namespace}
+    show(output, "import", document, f"imported {plural(imported, 'key')} into namespace {namespace}{skipped}")
+    check_no_evictions(target, evicted_before)
+    report.raise_if_lost()
+
+
+def _parse_lines(lines: Iterable[bytes], source: str) -> Iterator[KeyLine | Exception | None]:
+    """Yields the input of `Importer.run`. Raises: `CliError` if the first line shows that the file is of another kind."""
+    for number, line in enumerate(lines, 1):
+        try:
+            text = decode_text(line, source, first_line=number)
+            if number == 1 and text.lstrip().startswith("["):
+                hint = "nothing was imported; convert it with: jq -c '.[]' FILE | raftcache import"
+                raise CliError(f"{source} is a JSON array, but the import needs one object per line", hint=hint)
+            yield parse_line(text) if text.strip() else None
+        except (ConfigError, ValueError, RecursionError) as error:
+            if number == 1 and b'"key"' not in line:
+                hint = "nothing was imported; FILE must be uncompressed JSON lines, or an RDB file"
+                raise CliError(f"line 1: {error}", hint=hint) from error
+            yield error
 
 
 class Importer:
