@@ -17,8 +17,8 @@ from raftcache.migration.libraries import copy_library
 from raftcache.migration.loader import DatabaseImport, NamespaceLoader
 from raftcache.migration.report import MigrationReport
 from raftcache.migration.temporary_files import append_checked
-from raftcache.rdb.encoding import RdbError, TruncatedRdb
-from raftcache.rdb.files import FileKey, InvalidRdbValue, check_file, read_file
+from raftcache.rdb.encoding import InvalidRdbValue, RdbError, TruncatedRdb
+from raftcache.rdb.files import FileKey, check_file, read_file
 from raftcache.toolkit.admin_client import AdminClient
 from raftcache.toolkit.exits import CliError
 from raftcache.toolkit.failures import translate_errors

@@ -32,6 +32,8 @@ _crc64: Final[Callable[[bytes | memoryview, int], int]] = Model("CRC64-REDIS").c
 
 Charge = Callable[[int], None]
 """Is called with the size of each string or item that is read or written. It may pause, or raise an error."""
+BYTES: Final = [bytes([number]) for number in range(256)]
+"""Each string of one byte. Looking it up is several times faster than creating it."""
 
 
 class RdbError(Exception):
@@ -44,6 +46,10 @@ class TruncatedRdb(RdbError):
 
 class UnsupportedRdb(RdbError):
     """Raised for RDB data that may be valid, but holds something that raftcache lacks. The text names that."""
+
+
+class InvalidRdbValue(RdbError):
+    """Raised for a value in a file that is malformed or that raftcache cannot hold. The keys after it can still be read."""
 
 
 class RdbReader:
@@ -195,7 +201,7 @@ def seal_payload(data: bytes, version: int) -> bytes:
 def encode_length(number: int) -> bytes:
     """Encodes a length, or another unsigned number of up to 64 bits."""
     if number < 1 << 14:
-        return number.to_bytes(1, "big") if number < 1 << 6 else (0x4000 | number).to_bytes(2, "big")
+        return BYTES[number] if 0 <= number < 1 << 6 else (0x4000 | number).to_bytes(2, "big")
     return b"\x80" + number.to_bytes(4, "big") if number < 1 << 32 else b"\x81" + number.to_bytes(8, "big")
 
 

@@ -14,6 +14,7 @@ from raftcache.rdb import foreign, templates
 from raftcache.rdb.encoding import (
     LIBRARY_OPCODE,
     VALKEY_VERSION,
+    InvalidRdbValue,
     RdbError,
     RdbReader,
     checksum_of,
@@ -42,10 +43,6 @@ _END_MARK: Final = re.compile(rb"[0-9a-f]{%d}" % _END_MARK_BYTES)
 
 OnOmitted = Callable[["FileKey | None", str], object]
 """Is told of a feature that raftcache lacks, after the key that has it has been read. None stands for the whole file."""
-
-
-class InvalidRdbValue(RdbError):
-    """Raised by `FileKey.content` for a value that is malformed or that raftcache cannot hold. The keys after it can still be read."""
 
 
 @dataclass(slots=True)

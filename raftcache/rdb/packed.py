@@ -10,9 +10,11 @@ item to `outer`. If the string is malformed, it calls `outer.reject` and stops.
 """
 
 from collections.abc import Callable, Iterable, Iterator
+from itertools import chain
+from struct import Struct
 from typing import Final, TypeVar
 
-from raftcache.rdb.encoding import RdbError, RdbReader
+from raftcache.rdb.encoding import BYTES, RdbError, RdbReader
 
 _T = TypeVar("_T")
 
@@ -23,10 +25,13 @@ DISPUTED_STRING_BYTES: Final = frozenset((1 << bits) - 6 for bits in (14, 21, 28
 """The lengths of a string for which Redis writes the size of a listpack's item with one byte more than is needed.
 Valkey 9 and Redis 8.8 to 8.10 do not, and neither kind of server can read the item of the other.
 """
+_SMALL_ITEMS: Final = [bytes([number, 1]) for number in range(0x80)]
+_SHORT_ITEM: Final = Struct("<BhB")
+_LONG_ITEM: Final = Struct("<BqB")
 
 
 def has_disputed_string(elements: Iterable[Iterable[bytes]]) -> bool:
-    return not DISPUTED_STRING_BYTES.isdisjoint(len(word) for element in elements for word in element)
+    return not DISPUTED_STRING_BYTES.isdisjoint(map(len, chain.from_iterable(elements)))
 
 
 def read_listpack(outer: RdbReader) -> Iterator[bytes]:
@@ -127,18 +132,18 @@ def _unsigned(reader: RdbReader, size: int) -> int:
 def encode_listpack_item(item: bytes | int, for_valkey: bool = False) -> bytes:
     """Encodes a string, or a signed integer of 64 bits, for `encode_listpack`. See `DISPUTED_STRING_BYTES`."""
     if isinstance(item, int):
-        kind = 0xF1 if abs(item) < 1 << 15 else 0xF4
-        number = item.to_bytes(LISTPACK_INTEGER_BYTES[kind], "little", signed=True)
-        data = bytes([item]) if 0 <= item < 0x80 else bytes([kind]) + number
-    elif len(item) < 1 << 12:
-        data = (bytes([0x80 | len(item)]) if len(item) < 1 << 6 else (0xE000 | len(item)).to_bytes(2, "big")) + item
+        if 0 <= item < 0x80:
+            return _SMALL_ITEMS[item]
+        return _SHORT_ITEM.pack(0xF1, item, 3) if abs(item) < 1 << 15 else _LONG_ITEM.pack(0xF4, item, 9)
+    if len(item) < 1 << 12:
+        data = (BYTES[0x80 | len(item)] if len(item) < 1 << 6 else (0xE000 | len(item)).to_bytes(2, "big")) + item
     else:
         data = b"\xf0" + len(item).to_bytes(4, "little") + item
     size = len(data)
     if size < 0x80:
-        return data + bytes([size])
+        return data + BYTES[size]
     shift = ((size if for_valkey else size + 1).bit_length() - 1) // 7 * 7
-    return data + bytes([size >> shift, *(size >> at & 0x7F | 0x80 for at in range(shift - 7, -1, -7))])
+    return data + bytes([size >> shift, *[size >> at & 0x7F | 0x80 for at in range(shift - 7, -1, -7)]])
 
 
 def encode_listpack(items: bytes, count: int) -> bytes:

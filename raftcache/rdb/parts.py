@@ -119,8 +119,9 @@ def bitmap_parts(key: bytes, length: int, ranges: Iterable[tuple[int, bytes]]) -
 
 def split_id(entry_id: bytes) -> tuple[int, int]:
     """Returns the two numbers of a stream id such as `5-1`. Raises: `ValueError`."""
-    time_ms, sequence = map(int, entry_id.split(b"-"))
-    if max(time_ms, sequence) >> 64:
+    first, second = entry_id.split(b"-")
+    time_ms, sequence = int(first), int(second)
+    if (time_ms | sequence) >> 64:
         raise ValueError("a number in a stream id has over 64 bits")
     return time_ms, sequence
 
@@ -141,7 +142,9 @@ def batch_elements(elements: Iterable[Element]) -> Iterator[list[Element]]:
     part: list[Element] = []
     size = 0
     for element in elements:
-        own = STRING_OVERHEAD_BYTES * len(element) + sum(map(len, element))
+        own = 0
+        for string in element:
+            own += STRING_OVERHEAD_BYTES + len(string)
         if part and (len(part) == PART_ELEMENTS_MAX or size + own > PART_BYTES_MAX):
             yield part
             part, size = [], 0

@@ -2,6 +2,8 @@
 
 from collections.abc import Iterable, Iterator
 from functools import partial
+from itertools import chain
+from operator import attrgetter
 
 from raftcache.config.settings import LimitsSection
 from raftcache.rdb.encoding import Charge, RdbError
@@ -76,7 +78,7 @@ def fill(collection: Collection, parts: Iterable[CollectionPart], limits: Limits
 
 def fill_hash(fields: Hash, parts: Iterable[CollectionPart], limits: LimitsSection, now_ms: int) -> None:
     """Like `fill`, but for a hash. It leaves out the fields that have expired by the Unix time `now_ms`."""
-    for name, value, *expiry in (element for part in parts for element in part.elements):
+    for name, value, *expiry in chain.from_iterable(map(attrgetter("elements"), parts)):
         check_value(max(name, value, key=len), limits)
         if expiry and int(expiry[0]) <= now_ms:
             continue

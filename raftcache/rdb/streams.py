@@ -13,7 +13,6 @@ producers, and rejects a stream with released entries, which are pending without
 """
 
 from collections.abc import Iterable, Iterator
-from io import BytesIO
 from itertools import chain
 from struct import Struct
 from typing import IO, Final
@@ -48,6 +47,8 @@ VERSIONS: Final = {PLAIN: 9, WITH_COUNTERS: 10, WITH_ACTIVITY: 11, WITH_PRODUCER
 
 _DELETED: Final = 1
 _SHARES_FIELDS: Final = 2
+_ENTRY_HEAD_BYTES: Final = 10
+"""The usual size of the numbers that come with an entry."""
 _WRAP: Final = 1 << 64
 _NODE_ENTRIES_MAX: Final = 100
 _NODE_BYTES_MAX: Final = 4096
@@ -212,26 +213,37 @@ def write_stream(
 
 def _write_node(data: IO[bytes], entries: list[Element], charge: Charge, for_valkey: bool) -> int:
     """Writes as many of the first `entries` as fit one node, and returns their number."""
-    node_id, shared = split_id(entries[0][0]), entries[0][1::2]
-    body, item_count, count = BytesIO(), 2, 0
-
-    def write(items: list[bytes | int]) -> int:
-        for item in items:
-            charge(body.write(encode_listpack_item(item, for_valkey)))
-        return len(items)
-
-    item_count += write([len(shared), *shared, 0])
-    for entry_id, *fields in entries:
-        distances = [_signed((own - base) % _WRAP) for own, base in zip(split_id(entry_id), node_id, strict=True)]
-        items: list[bytes | int] = [0, *distances, len(fields) // 2, *fields]
-        if fields[::2] == shared:
-            items = [_SHARES_FIELDS, *distances, *fields[1::2]]
-        item_count, count = item_count + write([*items, len(items)]), count + 1
-        if body.tell() >= _NODE_BYTES_MAX:
+    (node_ms, node_sequence), shared = split_id(entries[0][0]), entries[0][1::2]
+    items = [encode_listpack_item(len(shared))]
+    size, count = _add_strings(items, shared, charge, for_valkey), 0
+    items.append(encode_listpack_item(0))
+    for entry in entries:
+        time_ms, sequence = split_id(entry[0])
+        shares_fields, first = entry[1::2] == shared, len(items)
+        items.append(encode_listpack_item(_SHARES_FIELDS if shares_fields else 0))
+        items.append(encode_listpack_item(_signed(time_ms - node_ms)))
+        items.append(encode_listpack_item(_signed(sequence - node_sequence)))
+        if not shares_fields:
+            items.append(encode_listpack_item(len(entry) // 2))
+        size += _add_strings(items, entry[2::2] if shares_fields else entry[1:], charge, for_valkey)
+        items.append(encode_listpack_item(len(items) - first))
+        charge(_ENTRY_HEAD_BYTES)
+        size, count = size + _ENTRY_HEAD_BYTES, count + 1
+        if size >= _NODE_BYTES_MAX:
             break
-    listpack = encode_listpack(encode_listpack_item(count) + encode_listpack_item(0) + body.getvalue(), item_count)
-    data.writelines([encode_string(_ID.pack(*node_id)), encode_string(listpack)])
+    listpack = encode_listpack(b"".join([encode_listpack_item(count), encode_listpack_item(0), *items]), len(items) + 2)
+    data.writelines([encode_string(_ID.pack(node_ms, node_sequence)), encode_string(listpack)])
     return count
+
+
+def _add_strings(items: list[bytes], strings: list[bytes], charge: Charge, for_valkey: bool) -> int:
+    """Appends `strings` to the encoded `items` of a listpack, and returns their size."""
+    size = 0
+    for string in strings:
+        items.append(item := encode_listpack_item(string, for_valkey))
+        charge(len(item))
+        size += len(item)
+    return size
 
 
 def _write_group(data: IO[bytes], group: GroupState, rdb_type: int, charge: Charge) -> None:
@@ -255,5 +267,5 @@ def pack_id(entry_id: bytes) -> bytes:
 
 
 def _signed(number: int) -> int:
-    """Returns the signed number with the same 64 bits."""
-    return number - _WRAP if number >> 63 else number
+    """Returns the signed number of 64 bits that is equal to `number` with wraparound."""
+    return number if abs(number) < 1 << 32 else (number + _WRAP // 2) % _WRAP - _WRAP // 2

@@ -10,12 +10,14 @@ Valkey encode the TTLs of hash fields differently, and refuse each other's encod
 import math
 import struct
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from io import BytesIO
 from itertools import zip_longest
 from typing import Final, NamedTuple
 
 from raftcache.rdb import foreign, streams, templates
 from raftcache.rdb.encoding import (
+    BYTES,
     VALKEY_VERSION,
     Charge,
     RdbError,
@@ -107,7 +109,13 @@ def _checked_score(text: bytes) -> bytes:
 
 def _counted(*read_items: Callable[[RdbReader], bytes]) -> Callable[[RdbReader], Iterator[bytes]]:
     """Returns the reader of a count and so many elements, each of which has one item for each of `read_items`."""
-    return lambda reader: (read(reader) for _ in range(reader.length()) for read in read_items)
+    return partial(_read_counted, read_items)
+
+
+def _read_counted(read_items: tuple[Callable[[RdbReader], bytes], ...], reader: RdbReader) -> Iterator[bytes]:
+    for _ in range(reader.length()):
+        for read in read_items:
+            yield read(reader)
 
 
 def _text_score(reader: RdbReader) -> bytes:
@@ -213,11 +221,16 @@ def dump_collection(
         layout = REDIS_TIMED_HASH if has_ttls else LAYOUTS[type_name]
         for part in parts:
             count += len(part.elements)
-            for element in part.elements:
-                charge(data.write(layout.encode(element)))
+            encoded = list(map(layout.encode, part.elements))
+            for element in encoded:
+                charge(len(element))
+            data.writelines(encoded)
     return seal_payload(
         b"".join([bytes([layout.rdb_type]), layout.head, encode_length(count), data.getbuffer()]), layout.version
     )
+
+
+_INFINITE_SCORES: Final = {b"inf": b"\xfe", b"-inf": b"\xff"}
 
 
 def _encode_member(element: Element) -> bytes:
@@ -230,7 +243,7 @@ def _encode_field(element: Element) -> bytes:
 
 def _encode_scored_member(element: Element) -> bytes:
     member, score = element
-    return encode_string(member) + ({b"inf": b"\xfe", b"-inf": b"\xff"}.get(score) or bytes([len(score)]) + score)
+    return encode_string(member) + (_INFINITE_SCORES.get(score) or BYTES[len(score)] + score)
 
 
 def _encode_redis_timed_field(element: Element) -> bytes:

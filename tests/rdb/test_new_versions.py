@@ -8,6 +8,7 @@ import pytest
 
 from raftcache.rdb import templates
 from raftcache.rdb.encoding import (
+    InvalidRdbValue,
     RdbError,
     UnsupportedRdb,
     encode_length,
@@ -16,7 +17,7 @@ from raftcache.rdb.encoding import (
     open_payload,
     seal_payload,
 )
-from raftcache.rdb.files import FileKey, InvalidRdbValue, read_file
+from raftcache.rdb.files import FileKey, read_file
 from raftcache.rdb.item_count import count_items
 from raftcache.rdb.values import read_value
 from tests.framework.gateway.payloads import listpack, roaring_bitmap

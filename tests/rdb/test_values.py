@@ -7,8 +7,8 @@ from io import BytesIO
 
 import pytest
 
-from raftcache.rdb.encoding import RdbError, RdbReader, encode_length, encode_string
-from raftcache.rdb.files import InvalidRdbValue, read_file
+from raftcache.rdb.encoding import InvalidRdbValue, RdbError, RdbReader, encode_length, encode_string
+from raftcache.rdb.files import read_file
 from raftcache.rdb.item_count import count_items
 from raftcache.rdb.parts import CollectionPart
 from raftcache.rdb.values import read_value

@@ -32,7 +32,7 @@ def run_dump(view: SlotView, key: bytes) -> object:
         return None
     if item.value_type is ValueType.HASH:
         view.hash(key).length()  # This makes the expiry of its fields final.
-    charge, left = partial(_charge, view.meter, 0), view.meter.read_bytes_left()
+    charge, left = partial(_charge_output, view.meter), view.meter.read_bytes_left()
     has_ttls = item.collection.field_times is not None
     parts = parts_of(key, item.collection, view.day_offset_ms() if has_ttls else None, charge)
     payload = dump_collection(item.value_type.name.lower(), parts, charge, has_ttls=has_ttls)
@@ -134,16 +134,17 @@ def _string_of(meter: CostMeter, bitmap: Iterable[CollectionPart]) -> bytes:
     return bytes(string)
 
 
-def _charge(meter: CostMeter, overhead_bytes: int, size: int) -> None:
-    meter.count_read(overhead_bytes + size)
-    meter.count_scan(4 * ELEMENT_WORK_BYTES + size)
+def _charge_output(meter: CostMeter, size: int) -> None:
+    meter.count_read(size)
+    meter.count_scan(ELEMENT_WORK_BYTES + size)
 
 
 def _charge_input(meter: CostMeter, size: int) -> None:
     """Counts a string of a payload like an argument, so that compression admits nothing that a command could not."""
     if size > ARGUMENT_BYTES_MAX:
         raise ValueTooLarge(f"the payload holds a string of {size} bytes, which exceeds limits.value_bytes_max")
-    _charge(meter, ARGUMENT_OVERHEAD_BYTES, size)
+    meter.count_read(ARGUMENT_OVERHEAD_BYTES + size)
+    meter.count_scan(4 * ELEMENT_WORK_BYTES + size)
 
 
 COMMANDS: Final[list[RedisCommand]] = [
