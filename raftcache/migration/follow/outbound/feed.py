@@ -197,6 +197,10 @@ class ChangeFeed:
                 if key not in known.pending:
                     self._add(known, key, 0)
 
+    def is_crowded(self) -> bool:
+        """Returns whether the changed keys must be copied soon, because they are filling their memory."""
+        return self._bytes > PENDING_BYTES_MAX // 4
+
     def changed_keys(self) -> dict[int, list[bytes]]:
         """Returns the keys that must be copied, by database."""
         with self._lock:

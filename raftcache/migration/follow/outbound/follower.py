@@ -1,7 +1,8 @@
 """The run of an export's follower: it copies in rounds until Ctrl-C, and checks the copy.
 
-A round copies all keys that have changed before it began. The first copy is no different: each round adds the next names
-of a scan to the changed ones. So does the recovery from a gap in the feed, or from a restart of the destination.
+A round copies all keys that have changed before it began. During the first copy, it takes the next names of a scan instead,
+and the changed keys wait, so that a busy key is not copied again and again. The recovery from a gap in the feed, or from a
+restart of the destination, works like the first copy.
 
 Exit code 0 means that the copy is equal. The feed proves that no change was missed, and the seal or Redis' counters prove
 that nobody else has written. Without that proof, all keys are compared.
@@ -41,12 +42,16 @@ from raftcache.toolkit.output import note_if_possible, plural, printable, show
 
 ROUND_SECONDS = 0.15
 """A round begins at most this often. Longer rounds copy a busy key less often, and cost the cluster fewer calls."""
-SCANNED_KEYS_MIN, SCANNED_KEYS_MAX = 4000, 20_000
-"""Within these limits, a round adds as many names of a scan as there are changes waiting."""
+PAUSE_SECONDS_MAX = 0.4
+"""After a round, the follower pauses for as long as that has taken, up to this limit, to leave the leaders to the clients."""
+SCANNED_KEYS = 4000
+"""How many names of a scan a round takes."""
 BATCH_KEYS_MAX, BATCH_BYTES_MAX = 5000, 16 << 20
 """A round with more is written in several batches, between which the destination is not consistent."""
 EXTEND_NS_MAX = NS_PER_SECOND
 """For how long a batch is extended to make it consistent, before it is written as it is. This bounds the lag."""
+EXTEND_BYTES_MAX = 256 << 10
+"""A batch is not extended if that would read so much again, because its keys would change again meanwhile."""
 BUSY_KEY_BYTES_MAX = 4096
 """A larger key is never read merely because it may have changed."""
 CHECK_EVERY_NS = 2 * NS_PER_SECOND
@@ -178,7 +183,8 @@ class ExportFollower:
             worked_ns, self._awaited = _now_ns(), ""
             self._progress.maybe_show()
             if not self._scans:
-                signals.sleep(ROUND_SECONDS - (worked_ns - began_ns) / NS_PER_SECOND)
+                seconds = (worked_ns - began_ns) / NS_PER_SECOND
+                signals.sleep(max(ROUND_SECONDS - seconds, min(seconds, PAUSE_SECONDS_MAX)))
 
     def _wait(self, error: CliError | RaftCacheError, side: str, worked_ns: int) -> None:
         if self._awaited != side:
@@ -200,9 +206,9 @@ class ExportFollower:
             self._note_outcomes(None, [name for database, name in self._losses if database is None], rejected)
             self._libraries_epoch = epoch
         is_scanning = bool(self._scans)
-        if is_scanning:
-            self._continue_scan()
-        self._copy(self._feed.changed_keys(), is_consistent=not is_scanning)
+        scanned = self._continue_scan()
+        changes_wait = self._scans and not self._feed.is_crowded()
+        self._copy(scanned if changes_wait else self._feed.changed_keys(), is_consistent=not is_scanning)
         if _now_ns() - self._checked_ns > CHECK_EVERY_NS:
             self.destination.check()
             self._checked_ns = _now_ns()
@@ -230,17 +236,18 @@ class ExportFollower:
             self._scans[database] = names
             self._scan_total += existing[database].keys if database in existing else 0
 
-    def _continue_scan(self) -> None:
-        """Adds the next names of the scans to the changed keys."""
-        count = min(max(SCANNED_KEYS_MIN, self._feed.received - self._feed.settled), SCANNED_KEYS_MAX)
+    def _continue_scan(self) -> dict[int, list[bytes]]:
+        """Adds the next names of the scans to the changed keys, and returns them by database."""
+        count, scanned = SCANNED_KEYS, dict[int, list[bytes]]()
         while self._scans and count:
             database = next(iter(self._scans))
             with self._restarting_on_failure(database):
-                names = list(islice(self._scans[database], count))
+                names = scanned[database] = list(islice(self._scans[database], count))
             self._feed.add_keys(database, names)
             self._scanned, count = self._scanned + len(names), count - len(names)
             if count:
                 del self._scans[database]
+        return scanned
 
     @contextmanager
     def _restarting_on_failure(self, database: int) -> Iterator[None]:
@@ -270,16 +277,16 @@ class ExportFollower:
         self._write(batch)
 
     def _extension(self, database: int, copies: dict[bytes, KeyCopy]) -> list[bytes]:
-        """Returns the keys to read next, so that a batch becomes consistent, or [] if it is.
+        """Returns the keys to read next, so that a batch becomes consistent, or [] if it is, or if that costs too much.
 
         Keys that keep changing would overtake each other for ever. So if one must be read again, all are read in one
         call, at one revision, together with those that are likely to change meanwhile.
         """
         missing = self._feed.missing_keys(database, _revisions(copies))
         changed = self._feed.changed_keys().get(database, [])
-        if copies.keys().isdisjoint(missing) or len(changed) > READ_KEYS_MAX:
-            return missing
-        return list(dict.fromkeys(changed + self._recent.get(database, [])))[:READ_KEYS_MAX]
+        if not copies.keys().isdisjoint(missing) and len(changed) <= READ_KEYS_MAX:
+            missing = list(dict.fromkeys(changed + self._recent.get(database, [])))[:READ_KEYS_MAX]
+        return missing if sum(copies[key].size for key in missing if key in copies) <= EXTEND_BYTES_MAX else []
 
     def _write(self, batch: _Batch) -> None:
         """Writes a batch. A poll must have followed its reads, because they may show a database that was just emptied."""

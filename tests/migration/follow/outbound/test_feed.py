@@ -154,7 +154,9 @@ def test_the_memory_limit_restarts_the_copy(monkeypatch: pytest.MonkeyPatch, key
         for _ in range(30):
             cluster.play("settled")
             cluster.feed.settle(0, {b"settled": cluster.revision})
-        assert {} == cluster.feed.restarts()
+        assert ({}, False) == (cluster.feed.restarts(), cluster.feed.is_crowded())
+        cluster.play("one, two")
+        assert ({}, True) == (cluster.feed.restarts(), cluster.feed.is_crowded())
         cluster.play(keys)
         assert ({0: CopyRestart.RESCAN}, {}) == (cluster.feed.restarts(), cluster.feed.changed_keys())
         cluster.feed.take_restart(0, CopyRestart.RESCAN)

@@ -1,6 +1,7 @@
 """`raftcache export --follow` from a real node into a real Redis: what it copies, and when it ends with 0."""
 
 import json
+import re
 import signal
 
 import pytest
@@ -84,6 +85,31 @@ fail_once(outbound.NamespaceCommands, "read", lambda arguments: b"key" in argume
         follower.wait_in_sync()
         follower.finish()
     assert 1 == assert_same_data(node.port, redis.port)
+
+
+@pytest.mark.parametrize("is_crowded", [False, True], ids=["roomy", "crowded"])
+def test_a_busy_key_waits_for_the_first_copy_unless_memory_is_short(
+    node: DestinationCluster, redis: Source, is_crowded: bool
+) -> None:
+    """The hash changes before each of the eleven rounds."""
+    node.call("MSET", *[word for number in range(10, 30) for word in (number, 1)])
+    node.call("HSET", "busy", "field", 0)
+    change_in_each_round = f"""
+import redis
+scan = outbound.ExportFollower._continue_scan
+def continue_scan(self):
+    if self._scans:
+        redis.Redis(port={node.port}).hincrby("busy", "field")
+        self._feed.poll()
+    return scan(self)
+outbound.ExportFollower._continue_scan = continue_scan
+outbound.ChangeFeed.is_crowded = lambda self: {is_crowded}
+"""
+    with exporting(redis.url, node, patches=["outbound.SCANNED_KEYS = 2", change_in_each_round]) as follower:
+        follower.wait_in_sync()
+        follower.finish()
+    assert 21 == assert_same_data(node.port, redis.port)
+    assert is_crowded == (int(re.search(rb"restore:calls=(\d+)", redis.call("INFO", "commandstats"))[1]) > 5)
 
 
 def test_keys_in_the_destination_are_deleted_only_with_yes(node: DestinationCluster, redis: Source) -> None:
