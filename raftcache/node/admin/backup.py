@@ -32,6 +32,7 @@ from raftcache.catalog.jobs import OPERATOR, JobOrigin, JobState
 from raftcache.catalog.libraries import Library, restored_libraries
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.catalog.restore import RESTORE_AWAITED, RestoreSpec, RestoreStage
+from raftcache.catalog.seals import sealed_error
 from raftcache.catalog.shard_change import NewShard
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import (
@@ -211,8 +212,8 @@ class BackupAdmin:
         `users_and_libraries`.
 
         Raises: `PreconditionFailed` if the cluster holds keys or leases, has begun to restore another backup, has
-        completed a restore, or has users or roles that conflict with the backup's; `Unavailable` if a node does not
-        respond, and the call must be repeated.
+        completed a restore, or has users or roles that conflict with the backup's; `ReadOnly` if it has a seal;
+        `Unavailable` if a node does not respond, and the call must be repeated.
         """
         _check_backup(backup)
         metadata = await self._peers.read_metadata()
@@ -224,6 +225,8 @@ class BackupAdmin:
         notes: list[str] = []
 
         def begin(metadata: ClusterMetadata) -> ClusterMetadata:
+            if metadata.seals:  # The restore would close the cluster, and then be unable to write its keys.
+                raise sealed_error("this cluster")
             if metadata.restore_job is None or metadata.restore_job.spec == RESTORE_AWAITED:
                 saved = auth if metadata.feature_level >= PASSWORD_BOUND_TOKENS else auth.without_password_ids()
                 merged, notes[:] = merge_saved_table(metadata.auth, saved, always_enabled=always_enabled)

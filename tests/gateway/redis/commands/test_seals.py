@@ -7,6 +7,7 @@ import pytest
 from click.testing import CliRunner
 
 from raftcache.auth.login import Login
+from raftcache.auth.table import AuthTable
 from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.catalog.seals import SEAL_SECONDS
 from raftcache.cli.cluster.namespace import namespace
@@ -171,6 +172,18 @@ def test_administrators_cannot_take_a_sealed_namespace_away() -> None:
         with pytest.raises(ReadOnly):
             administer(servers.nodes, call())
     assert b"1" == other.call("GET k")
+
+
+@pytest.mark.slow
+def test_no_restore_of_the_whole_cluster_begins() -> None:
+    """Even an empty destination stays open, so its holder can go on."""
+    servers = RedisServers(1)
+    holder, _ = sealed(servers, "redis-0")
+    holder.call("DEL k")
+    backups = servers.nodes[1].administration.backups
+    with pytest.raises(ReadOnly):
+        administer(servers.nodes, backups.begin_restore(1, revision=1, saved_ms=0, auth=AuthTable()))
+    assert b"OK" == holder.call("SET k 2")
 
 
 # --- Stale nodes and late writes --------------------------------------------------------------------------------------
