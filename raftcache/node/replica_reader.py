@@ -160,9 +160,10 @@ class ReplicaReader:
         self._metadata = metadata
         return metadata
 
-    def get(self, key: bytes, namespace: int, slot: Slot) -> KeyEntry | None:
-        """Returns the entry of a key of any type, or None if it is absent or due to expire. It counts for eviction."""
-        result = self._read(Get(key, namespace, any_type=True), slot, self.shard_time_ms)
+    def get(self, key: bytes, namespace: int, slot: Slot, *, counts_for_eviction: bool = True) -> KeyEntry | None:
+        """Returns the entry of a key of any type, or None if it is absent or due to expire."""
+        operation = Get(key, namespace, any_type=True, counts_as_use=counts_for_eviction)
+        result = self._read(operation, slot, self.shard_time_ms)
         assert isinstance(result, GetResult), f"a get returned {type(result).__name__}"
         self._note_read()
         if self._needs_log_entry(result.entry, counts_as_use=True):

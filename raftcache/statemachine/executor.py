@@ -209,7 +209,7 @@ class OperationExecutor:
                     make_plain(self._keys, entry, operation.namespace, with_value=True)
                 if entry.root:
                     return _not_plain_failure(entry)
-            if self._keys.indexes.eviction_policies:
+            if self._keys.indexes.eviction_policies and operation.counts_as_use:
                 self._keys.count_use(entry, operation.namespace, in_log=False)
         return GetResult(self._keys.revision, entry)
 

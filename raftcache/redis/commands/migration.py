@@ -3,7 +3,7 @@
 from typing import Final
 
 from raftcache.errors import PreconditionFailed
-from raftcache.redis.commands.collections.dump import run_dump
+from raftcache.redis.commands.collections.dump import payload_of
 from raftcache.redis.protocol.replies import text
 from raftcache.redis.runtime.slot_view import SlotView
 from raftcache.statemachine.collections.bitmap import Bitmap
@@ -40,10 +40,10 @@ def run_read(view: SlotView, key: bytes) -> object:
     """
     if view.limits.redis_call_bytes_max - view.meter.read_bytes_left() > CALL_BYTES:
         return None
-    item = view.get(key)
-    revision = (
-        view.batch.reader.latest_revision()
-    )  # The call may have paused. It runs again if `key` has changed since.
+    # An export reads each key that is written. If that counted as a use, every key of a cache would seem to be reused.
+    item = view.inspect(key)
+    # The call may have paused. It runs again if `key` has changed since.
+    revision = view.batch.reader.latest_revision()
     if item is None:
         return [revision, "none", 0, "", None]
     stored, expiry = view.stored_entry(key), item.expiry
@@ -55,7 +55,7 @@ def run_read(view: SlotView, key: bytes) -> object:
         if (content := view.string_of(item)) is not None:
             value_type = ValueType.STRING
         else:
-            content = run_dump(view, key)
+            content = payload_of(view, key, item)
     return [revision, value_type.name.lower(), at_ms, restriction, content]
 
 

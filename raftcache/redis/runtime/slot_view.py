@@ -151,6 +151,7 @@ class SlotView:
         """The keys whose first change was a write, in order. They include all that the commands have created."""
         self._key_count: int | None = None
         """The result of `key_count`, which is kept up to date once a command has asked for it."""
+        self._counts_for_eviction = True
         self.last_scan: object = None
         """What the last SCAN has found out for the next one."""
 
@@ -211,6 +212,14 @@ class SlotView:
             item = (self.keys.changed if key in self.keys.changed else self._before)[key] = self._own_entry(key, item)
         return item
 
+    def inspect(self, key: bytes) -> ViewEntry | None:
+        """Like `get`, but the read does not protect the key from eviction."""
+        self._counts_for_eviction = False
+        try:
+            return self.get(key)
+        finally:
+            self._counts_for_eviction = True
+
     def find(self, key: bytes, *, counted: bool = False) -> ViewEntry | None:
         """Like `get`, for a command that needs only the key's type and expiry. No limit counts the size of its content.
         With `counted`, it counts a keyspace hit or miss.
@@ -243,10 +252,10 @@ class SlotView:
         Raises: `CollectionChanged` if the content was left out, and the key has changed since.
         """
         if item.lacks_content:
-            stored, batch = self.stored_entry(key), self.batch
+            stored = self.stored_entry(key)
             assert stored is not None, "an absent key lacks its content"
             if not stored.key:
-                again = batch.reader.get(key, batch.namespace, batch.slot)
+                again = self._read_from_shard(key)
                 if again is None or again.mod_revision != stored.mod_revision:
                     raise CollectionChanged("another client has changed a key that the command reads")
                 stored.key, stored.value, stored.root = again.key, again.value, again.root
@@ -287,7 +296,7 @@ class SlotView:
         if key in self.keys.stored:
             return self.keys.stored[key]
         batch.check_not_in_flight(key)
-        entry = batch.peeked.pop(key) if key in batch.peeked else batch.reader.get(key, batch.namespace, batch.slot)
+        entry = batch.peeked.pop(key) if key in batch.peeked else self._read_from_shard(key)
         size = 0 if entry is None else len(entry.value) + len(entry.root)
         if entry is not None and not (needs_content or self.meter.is_small_with(size)):
             entry.key = entry.value = entry.root = b""
@@ -295,6 +304,10 @@ class SlotView:
         batch.stored_bytes += size
         self.meter.pace(RECORD_WORK_BYTES + len(key) + size)
         return entry
+
+    def _read_from_shard(self, key: bytes) -> KeyEntry | None:
+        batch = self.batch
+        return batch.reader.get(key, batch.namespace, batch.slot, counts_for_eviction=self._counts_for_eviction)
 
     def peek(self, key: bytes, kept_bytes_max: int) -> ViewEntry | None:
         """Like `get`, but the commit does not check that the key is unchanged, so no reply may depend on the result.
@@ -309,7 +322,7 @@ class SlotView:
             return _view_entry_of(self.stored_entry(key))
         if key in batch.peeked:
             return _view_entry_of(batch.peeked[key])
-        entry = batch.reader.get(key, batch.namespace, batch.slot)
+        entry = self._read_from_shard(key)
         if len(batch.peeked) < PEEKED_KEYS_MAX and (entry is None or len(entry.value) <= kept_bytes_max):
             batch.peeked[key] = entry
         return _view_entry_of(entry)

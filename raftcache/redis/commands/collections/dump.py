@@ -15,16 +15,19 @@ from raftcache.redis.protocol.parser import ARGUMENT_BYTES_MAX, ARGUMENT_OVERHEA
 from raftcache.redis.protocol.replies import SYNTAX_ERROR, CommandError
 from raftcache.redis.runtime.command_table import RedisCommand
 from raftcache.redis.runtime.limits import ELEMENT_WORK_BYTES, CostMeter
-from raftcache.redis.runtime.read_write_set import DEFAULT_EXPIRY, expiry_at, expiry_in
+from raftcache.redis.runtime.read_write_set import DEFAULT_EXPIRY, ViewEntry, expiry_at, expiry_in
 from raftcache.redis.runtime.slot_view import SlotView
 from raftcache.redis.runtime.syntax import KEY, OPTIONS, STRING, ArgumentReader, parse_integer
 from raftcache.statemachine.collections.collection import Collection
 from raftcache.statemachine.model.results import ValueType
 
 
-def run_dump(view: SlotView, key: bytes) -> object:
-    """Runs DUMP. Returns the key's value as a payload, without its TTL, or nil if the key is absent."""
-    item = view.look_up(key)
+def _dump(view: SlotView, key: bytes) -> object:
+    return payload_of(view, key, view.look_up(key))
+
+
+def payload_of(view: SlotView, key: bytes, item: ViewEntry | None) -> bytes | None:
+    """Returns the value `item` of `key` as the payload of DUMP, which has no TTL, or None if the key is absent."""
     if (value := view.string_of(item)) is not None:
         view.meter.count_scan(len(value))
         return dump_string(value)
@@ -148,7 +151,7 @@ def _charge_input(meter: CostMeter, size: int) -> None:
 
 
 COMMANDS: Final[list[RedisCommand]] = [
-    RedisCommand("dump", "readonly", KEY, run_dump),
+    RedisCommand("dump", "readonly", KEY, _dump),
     RedisCommand("restore", "write denyoom", KEY + STRING + STRING + OPTIONS, _restore),
     # A node of a Redis Cluster sends this one for MIGRATE.
     RedisCommand("restore-asking", "write denyoom asking", KEY + STRING + STRING + OPTIONS, _restore),

@@ -5,6 +5,7 @@ from itertools import count
 import pytest
 
 from raftcache.auth.login import Login
+from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.errors import InvalidRequest, PreconditionFailed
 from raftcache.flow_control.time_budget import TimeBudget
 from raftcache.gateway.redis.rpcs import LEADER_CALL
@@ -12,6 +13,7 @@ from raftcache.redis.commands import migration
 from raftcache.redis.protocol.packing import pack
 from raftcache.statemachine.model.ttl import TtlKind
 from raftcache.statemachine.operations import GrantLease, Put
+from raftcache.statemachine.tables.namespaces import Eviction
 from tests.framework.gateway.redis_servers import RedisServers, Wire, Words
 from tests.framework.nodes.cluster import administer
 
@@ -112,6 +114,23 @@ def test_read_names_what_redis_cannot_hold(wire: Wire) -> None:
     nodes.ask(nodes[1], Put(b"leased", b"v", lease=lease, namespace=number))
     nodes.ask(nodes[1], Put(b"sliding", b"v", ttl_ms=9000, ttl_kind=TtlKind.SLIDING, namespace=number))
     assert [b"lease", b"sliding"] == [wire.call(f"MIGRATION READ {key}")[3] for key in ("leased", "sliding")]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("write", ["SET %s v", "SET %s v EX 3600", "HSET %s f v"])
+def test_read_does_not_protect_a_key_from_eviction(wire: Wire, write: str) -> None:
+    """The oldest key is evicted first although it was copied, and the copy is no hit."""
+    servers = wire.servers
+    settings = NamespaceChange(keys_max=3, eviction=Eviction.LRU)
+    administer(servers.nodes, servers.nodes[1].administration.namespaces.change("redis-0", settings))
+    servers.nodes.tick(30)
+    for key in "abc":
+        wire.call(write % key)
+    wire.call("MIGRATION READ a")
+    assert b"keyspace_hits:0" in wire.call("INFO stats")
+    wire.call(write % "d")
+    servers.until(lambda: 3 == wire.call("DBSIZE"))
+    assert [b"b", b"c", b"d"] == sorted(wire.call("KEYS *"))
 
 
 @pytest.mark.slow
