@@ -14,6 +14,7 @@ from functools import partial
 
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.catalog.namespaces import NamespaceChange, NamespaceList
+from raftcache.catalog.seals import check_writer
 from raftcache.errors import DeadlineExpired, OutcomeUnknown, PreconditionFailed, RaftCacheError, Unavailable
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.dispatch.dispatcher import RETRY_DELAY_SECONDS
@@ -177,6 +178,9 @@ class SuspendingChange(DatabaseChange):
         return author if self._parts is None else ChangeAuthor(f"swaps of {author.name}")
 
     def changed(self, metadata: ClusterMetadata) -> ClusterMetadata:
+        # `with_namespaces` may refuse only the last step, after the others have suspended databases and reported a flush.
+        for name in self._names:
+            check_writer(metadata.seals, name, self._client.writer)
         return metadata.with_namespaces(self._next_list(metadata.namespaces), self._client.writer)
 
     def _next_list(self, listed: NamespaceList) -> NamespaceList:

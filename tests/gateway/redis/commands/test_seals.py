@@ -114,6 +114,21 @@ def test_a_database_that_is_created_later_is_sealed(bytes_max: int) -> None:
     assert [b"OK", b"OK"] == holder.pipeline("SELECT 2", "SET k 2")
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("commands", [("SELECT 0", "FLUSHDB"), ("FLUSHALL",), REFILL])
+def test_a_refused_flush_leaves_no_trace(commands: tuple[str, ...]) -> None:
+    """It is not reported as a flush, and suspends no database that has no seal."""
+    servers = SecuredServers()
+    node, admin = servers.nodes[1], servers.nodes[1].administration.namespaces
+    wire = servers.signed_in("ada", "admin")
+    administer(servers.nodes, admin.create("sharded", NamespaceChange()))
+    administer(servers.nodes, admin.replace("redis-0", replacement="sharded", old_name="old"))
+    assert 1 == servers.signed_in("holder", "admin").call("MIGRATION SEAL id redis-0")
+    wire.pipeline("SELECT 1", "SET k 1")
+    assert is_refused(wire, *commands)
+    assert ([], set()) == (node.observer.of("namespace_flushed"), node.engine.metadata.namespaces.suspensions())
+
+
 def test_a_quota_may_change_unless_that_evicts_keys() -> None:
     """An operator can give a full destination more space."""
     servers = RedisServers(1)
