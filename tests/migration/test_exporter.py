@@ -63,16 +63,20 @@ def test_an_export_does_not_renew_a_sliding_string(node: DestinationCluster, cli
 
 
 @pytest.mark.slow
-def test_redis_gets_a_fixed_ttl_and_no_leased_key(node: DestinationCluster, client: Client, source: Source) -> None:
+def test_redis_gets_a_fixed_ttl_and_no_leased_key(
+    node: DestinationCluster, client: Client, source: Source, tmp_path: Path
+) -> None:
     """Both are named, and fail the export. So does the marker of a follower, which is not copied."""
     client.put("session", b"", ttl=9000, sliding=True)
     client.put(MARKER_PREFIX + b"1", b"")
     with client.lease("held", ttl=600) as lease:
         client.put("held", b"", lease=lease)
         said = node.run("export", source.url, code=ExitCode.FAILURE)
+        said_of_file = node.run("export", tmp_path / "dump.rdb", code=ExitCode.FAILURE)
         lines = node.run("export", "--namespace", "redis-0", "--prefix", "h", code=ExitCode.FAILURE)
     for text in ("session gets a fixed TTL", "left out the key held: it has a lease", "--follow is running", "3 items"):
         assert text in said
+        assert text in said_of_file
     assert "left out the key held" in lines
     assert (2, 9000) == (source.call("DBSIZE"), round(source.client.ttl("session"), -3))
 

@@ -186,6 +186,14 @@ def test_what_a_newer_file_loses_is_named(node: Node) -> None:
     assert "imported 1 key" in node.run("import", "--database", 1, stdin=data)
 
 
+@pytest.mark.slow
+def test_what_belongs_to_no_key_is_a_loss_only_if_the_whole_file_is_imported(node: Node) -> None:
+    """This file of Valkey has an unfinished import of slots, which is named in both cases."""
+    data, named = b"VALKEY081\xf3\1j\0\0\1k\1v\xff" + bytes(8), "left out: an unfinished import of slots"
+    assert named in node.run("import", stdin=data, code=ExitCode.FAILURE)
+    assert named in node.run("import", "--database", 0, stdin=data)
+
+
 @pytest.mark.parametrize("size", [pytest.param(5, marks=pytest.mark.slow), pytest.param(1100, marks=pytest.mark.long)])
 @pytest.mark.parametrize("program", PROGRAMS)
 def test_an_exported_file_is_loaded_by_a_real_server(

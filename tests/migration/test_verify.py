@@ -2,12 +2,13 @@
 
 import json
 import time
+from unittest.mock import Mock
 
 import pytest
 
 from raftcache.migration import verify
 from raftcache.migration.markers import HELD_DEADLINE_MS
-from raftcache.toolkit.exits import ExitCode
+from raftcache.toolkit.exits import CliError, ExitCode
 from tests.framework.gateway.redis_data import FAR_MS, connect, fill
 from tests.framework.migration.follower import run_all
 from tests.framework.migration.nodes import DestinationCluster
@@ -110,6 +111,15 @@ def test_a_key_is_read_again_before_it_counts_as_different(
     monkeypatch.setattr(verify.signals, "sleep", write_meanwhile)
     said = node.run("import", source.url, "--verify", code=ExitCode.FAILURE)
     assert ("the key hot kept changing" in said, "late" in said, "difference" in said) == (True, False, False)
+
+
+def test_a_key_that_kept_changing_fails_the_last_check_of_a_follower() -> None:
+    """It was never seen to be equal."""
+    run = verify.Verification(Mock(), Mock(), Mock(), Mock())
+    run.changing.append(verify.Difference(0, b"hot", "kept changing"))
+    with pytest.raises(CliError, match="differs from its source") as raised:
+        run.raise_if_different()
+    assert "the key hot kept changing" in raised.value.hint
 
 
 def test_fields_that_expire_between_the_reads_are_no_difference(node: DestinationCluster, source: Source) -> None:

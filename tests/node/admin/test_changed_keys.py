@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from unittest.mock import Mock
 
 import pytest
 
@@ -96,6 +97,23 @@ def test_only_a_write_of_a_client_is_the_written_key() -> None:
         wire.call("GET sliding")
         (changes,) = (await feed.poll()).namespaces
         assert ({b"text", b"hash", b"gone"}, b"") == (set(changes.keys), changes.written_key)
+
+    follow(servers, script)
+
+
+@pytest.mark.slow
+def test_an_eviction_is_listed_but_is_no_write_of_a_client() -> None:
+    """A full cache may go on evicting after the writers have stopped."""
+    servers = RedisServers(1)
+    wire = servers.connect(servers.nodes[1])
+    wire.call([b"SET", b"k", bytes(2000)])
+
+    async def script(feed: Feed) -> None:
+        assert b"OK" == wire.call("CONFIG SET maxmemory 1000b maxmemory-policy allkeys-lru")
+        for _ in range(30):
+            servers.tick()
+        (changes,) = (await feed.poll()).namespaces
+        assert ([b"k"], b"") == (changes.keys, changes.written_key)
 
     follow(servers, script)
 
@@ -251,6 +269,30 @@ def test_a_slow_shard_keeps_the_list_from_being_current() -> None:
         assert ([b"bar"], False) == (response.namespaces[0].keys, response.current)
 
     follow(servers, script)
+
+
+@pytest.mark.parametrize(("has_passed", "expected"), [(True, [False, True]), (False, [False, False])])
+async def test_only_the_last_page_before_a_passed_barrier_is_current(
+    monkeypatch: pytest.MonkeyPatch, has_passed: bool, expected: list[bool]
+) -> None:
+    """Two pages arrive together with the outcome of the barrier, which fails if a shard is split or cannot be read."""
+    monkeypatch.setattr(changed_keys, "PAGE_BYTES", 2 * changed_keys.CHANGE_BYTES)
+    monkeypatch.setattr(changed_keys, "WAIT_SECONDS_MAX", 600)
+    change = Mock(key=b"k")
+    pages = [([change, change], "1"), ([change], "2")]
+
+    def deliver(done: Callable[[bool], None]) -> None:
+        while pages:
+            changes, position = pages.pop(0)
+            collector.changed(Mock(changes=changes), position)
+        done(has_passed)
+
+    hub = Mock(start_barrier=lambda _, done: asyncio.get_running_loop().call_soon(deliver, done))
+    hub.open.return_value = Mock(ended=False, position=lambda: "2")
+    collector = changed_keys._Collector(hub, "0", bool)
+    collector.created("0")
+    taken = [await collector.take() for _ in range(2)]
+    assert (["1", "2"], expected) == ([each.position for each in taken], [each.is_current for each in taken])
 
 
 def test_the_caller_must_be_able_to_read_all_keys_of_its_namespaces() -> None:

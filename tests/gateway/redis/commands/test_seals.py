@@ -133,9 +133,13 @@ def test_a_quota_may_change_unless_that_evicts_keys() -> None:
     """An operator can give a full destination more space."""
     servers = RedisServers(1)
     servers.connect(servers.nodes[1]).pipeline("SELECT 1", "CONFIG SET maxmemory 2mb maxmemory-policy allkeys-lru")
+    admin = servers.nodes[1].administration.namespaces
+    administer(servers.nodes, admin.change("redis-1", NamespaceChange(keys_max=2)))
     _, other = sealed(servers)
     assert [b"OK"] * 3 == other.pipeline("CONFIG SET maxmemory 1mb", "SELECT 1", "CONFIG SET maxmemory 3mb")
     assert is_refused(other, "CONFIG SET maxmemory 1mb")
+    with pytest.raises(ReadOnly):
+        administer(servers.nodes, admin.change("redis-1", NamespaceChange(keys_max=1)))
 
 
 def test_every_operation_that_changes_a_namespace_is_refused() -> None:
@@ -242,6 +246,15 @@ def test_a_late_write_of_the_holder_has_no_effect(change: str) -> None:
     assert str(earlier.replies(1)[0]).startswith("READONLY")
     assert is_refused(earlier, "FLUSHDB")
     assert [b"1", b"OK"] == later.pipeline("GET k", "SET k 2")
+
+
+@pytest.mark.slow
+def test_a_renewal_in_the_background_does_not_lower_the_generation() -> None:
+    """That would let the disowned writes in again, and shut out the current ones."""
+    earlier, later = sealed(RedisServers(1))
+    assert [1, 1] == [later.call("MIGRATION RENEW id 1"), earlier.call("MIGRATION RENEW id 0")]
+    assert is_refused(earlier, "SET k 2")
+    assert b"OK" == later.call("SET k 3")
 
 
 @pytest.mark.slow

@@ -128,3 +128,17 @@ def test_a_flush_by_somebody_else_ends_the_writing(node: DestinationCluster, wri
     with pytest.raises(CliError, match="no longer has what this import has written"):
         flush(writer)
     assert [] == node.call("KEYS", "*")
+
+
+def test_the_marker_of_an_earlier_batch_ends_the_writing(node: DestinationCluster, writer: BatchWriter) -> None:
+    """A database that has gone back in time is not mistaken for a lost response."""
+    writer.send(even_if_empty=True)
+    writer.wait()
+    (marker,) = set(node.call("KEYS", "*")) - {b"n"}
+    earlier = node.call("GET", marker)
+    writer.write(INCR)
+    flush(writer)
+    node.call("MSET", marker, earlier, "n", 0)
+    writer.write(INCR)
+    with pytest.raises(CliError, match="no longer has what this import has written"):
+        flush(writer)

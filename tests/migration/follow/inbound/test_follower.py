@@ -3,15 +3,27 @@
 import json
 import signal
 import time
+from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
+from typing import IO
+from unittest.mock import Mock
 
 import pytest
 from redis.exceptions import ReadOnlyError
 
+from raftcache.migration.databases import DatabaseMapping
 from raftcache.migration.follow.inbound.deadlines import HOLD_MS
+from raftcache.migration.follow.inbound.destination import Destination
+from raftcache.migration.follow.inbound.follower import Follower
+from raftcache.migration.follow.inbound.replication import ReplicationLink, SourcePosition
+from raftcache.migration.follow.server_time import ServerTime
+from raftcache.migration.follow.switchover import Switchover
 from raftcache.migration.markers import HELD_DEADLINE_MS
 from raftcache.server.system.dev_ca import create_authority, issue_node
-from raftcache.toolkit.exits import ExitCode
+from raftcache.toolkit.admin_client import AdminClient
+from raftcache.toolkit.exits import CliError, ExitCode
+from raftcache.toolkit.options import Target
 from tests.framework.gateway.redis_data import FAR_MS, connect, fill
 from tests.framework.migration.follower import RunningFollower, assert_same_data, following, run_all
 from tests.framework.migration.nodes import DestinationCluster, running_destination
@@ -32,6 +44,32 @@ def wait_for_commit(source: Source, follower: RunningFollower) -> None:
         return source.call("WAIT", 1, 1000) == 1
 
     wait_until(is_committed, "the follower to acknowledge the writes")
+
+
+@pytest.fixture
+def destination(node: DestinationCluster) -> Iterator[Destination]:
+    """The node as a follower in this process sees it, after that has found nothing to delete."""
+    target = Target((node.endpoints,), "the test", 120.0)
+    with (
+        AdminClient(target) as admin,
+        closing(Destination(admin, target, DatabaseMapping(None, ""), lambda: None)) as opened,
+    ):
+        opened.confirm_emptying(yes=True)
+        yield opened
+
+
+def replace_snapshot(monkeypatch: pytest.MonkeyPatch, data: bytes) -> None:
+    """Makes a follower in this process receive `data` as the snapshot, and end as soon as it has caught up."""
+    download = ReplicationLink._download
+
+    def download_and_replace(link: ReplicationLink, file: IO[bytes]) -> None:
+        download(link, file)
+        file.write(data)
+        file.truncate()
+        file.seek(0)
+
+    monkeypatch.setattr(ReplicationLink, "_download", download_and_replace)
+    monkeypatch.setattr(Switchover, "is_due", lambda *_: True)
 
 
 @pytest.mark.parametrize("diskless", ["yes", "no"])
@@ -298,6 +336,46 @@ def test_keys_that_come_after_the_confirmation_are_not_deleted(node: Destination
     assert ("no longer empty: it has the key late" in follower.output, 2) == (True, node.call("INCR", "late"))
 
 
+def test_a_library_that_comes_after_the_confirmation_is_not_deleted(
+    node: DestinationCluster, destination: Destination
+) -> None:
+    """The user was not asked about it."""
+    node.call("FUNCTION", "LOAD", LIBRARY % ("late", "late"))
+    with pytest.raises(CliError, match="no longer empty: it has a function library"):
+        destination.prepare()
+    assert 1 == len(node.call("FUNCTION", "LIST"))
+
+
+def test_a_seal_that_ends_after_the_last_write_fails_the_run(
+    node: DestinationCluster, destination: Destination
+) -> None:
+    """Other clients may have written during the last check."""
+    destination.prepare()
+    node.call("MIGRATION", "RELEASE", destination._seal.writer.partition(":")[0])
+    with pytest.raises(CliError, match="has accepted other writes"):
+        destination.release()
+
+
+def test_a_damaged_snapshot_writes_no_key(
+    node: DestinationCluster, source: Source, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its checksum is checked first, even if the destination has nothing to lose."""
+    replace_snapshot(monkeypatch, b"REDIS0012\0\1k\1v\xffchecksum")
+    assert "the checksum is wrong" in node.run("import", source.url, "--follow", "--yes", code=ExitCode.FAILURE)
+    assert [] == node.call("KEYS", "*")
+
+
+def test_a_feature_that_is_left_out_prevents_exit_code_0(
+    node: DestinationCluster, source: Source, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A protected key arrives without its protection, which no comparison shows."""
+    source.call("SET", "k", "v")
+    replace_snapshot(monkeypatch, b"REDIS0017\xf1\0\1k\1v\xff" + bytes(8))
+    said = node.run("import", source.url, "--follow", "--yes", code=ExitCode.FAILURE)
+    assert "left out of the key k: the protection" in said.partition("uses a feature that cannot be copied")[2]
+    assert b"v" == node.call("GET", "k")
+
+
 def test_the_past_of_an_empty_destination_does_not_matter(node: DestinationCluster) -> None:
     """It has evicted keys, and has a database that Redis lacks."""
     node.run("namespace", "create", "redis-9")
@@ -392,6 +470,18 @@ def test_wait_counts_the_follower_only_for_committed_writes(node: DestinationClu
             node.cluster.nodes[0].resume()
         wait_for_commit(source, follower)
         assert b"1" == node.call("GET", "n")
+
+
+def test_the_follower_acknowledges_what_it_has_applied_and_not_what_redis_has_reported() -> None:
+    """Redis goes on taking writes while a batch is committed."""
+    ping = b"*1\r\n$4\r\nPING\r\n"
+    with closing(Follower(Mock(), Mock(), Mock(), DatabaseMapping(None, ""))) as follower:
+        link = follower._link
+        link._spool.append(ping)
+        link._positions.put(SourcePosition(len(ping), ServerTime(0, 0, 0), {}))
+        link.source_offset = 1000
+        follower._advance()
+    assert len(ping) == link.committed_offset
 
 
 def test_the_stream_that_is_waiting_shares_its_commits(node: DestinationCluster, source: Source) -> None:

@@ -1,10 +1,12 @@
-"""The servers that cannot be followed because of their version."""
+"""The servers that cannot be followed because of their version, and what the link acknowledges."""
 
+from contextlib import closing
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
-from raftcache.migration.follow.inbound.replication import check_source
+from raftcache.migration.follow.inbound.replication import ReplicationLink, check_source
 from raftcache.toolkit.exits import CliError
 
 
@@ -29,3 +31,14 @@ def test_a_redis_that_replicates_without_the_ttls_of_fields_is_rejected(faulty: 
     check(faulty, **command, db0="keys=1,expires=1,subexpiry=0")
     with pytest.raises(CliError, match="HINCRBYFLOAT"):
         check(faulty, **fields, **command)
+
+
+def test_the_writes_in_a_snapshot_are_acknowledged_only_once_it_is_committed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise WAIT would count the follower for them while it is still loading."""
+    sent: list[bytes] = []
+    with closing(ReplicationLink(Mock())) as link:
+        monkeypatch.setattr(link, "_send", lambda *words: sent.append(b" ".join(words)))
+        link.source_offset = link._start_offset = link._received_offset = 500
+        for link.committed_offset in (None, 500):
+            link._acknowledge()
+    assert [b"REPLCONF ACK 0", b"REPLCONF ACK 501"] == sent
