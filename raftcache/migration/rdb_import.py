@@ -68,7 +68,7 @@ def _copy_file(file: IO[bytes], size: int, database: int | None, target: Target,
     with translate_errors(writes=True), AdminClient(target) as admin:
         run, sizes, libraries = DatabaseImport(admin, target, database, yes=yes), Counter[int](), list[bytes]()
         run.report.position = lambda: f", {file.tell() / size:.0%} of the file"
-        saved_keys = read_file(b"", file, libraries.append, partial(_report_omitted, run))
+        saved_keys = read_file(file, libraries.append, partial(_report_omitted, run))
         try:
             for number, keys in groupby(saved_keys, lambda each: each.database):
                 if not run.takes(number):

@@ -69,7 +69,7 @@ def check_file(file: IO[bytes]) -> None:
         version = _read_version(RdbReader(file.read(HEADER_BYTES)))
         if not (_has_right_checksum(file, version) and version in _FAMILIAR_VERSIONS):
             file.seek(0)
-            for _ in read_file(b"", file, lambda code: None, lambda key, feature: None):
+            for _ in read_file(file, lambda code: None, lambda key, feature: None):
                 pass
     finally:
         file.seek(0)
@@ -91,14 +91,14 @@ def _has_right_checksum(file: IO[bytes], version: int) -> bool:
 
 
 def read_file(
-    head: bytes, file: IO[bytes], on_library: Callable[[bytes], object], on_omitted: OnOmitted | None = None
+    file: IO[bytes], on_library: Callable[[bytes], object], on_omitted: OnOmitted | None = None
 ) -> Iterator[FileKey]:
-    """Yields the keys, and calls `on_library` with the code of each function library. `head` has been read from `file`.
+    """Yields the keys, and calls `on_library` with the code of each function library.
     Without `on_omitted`, nothing is left out: a key that would lose something is rejected, and so is a file.
 
     Raises: `RdbError`. A wrong checksum is found only at the end, so call `check_file` first.
     """
-    reader = RdbReader(head, file=file)
+    reader = RdbReader(b"", file=file)
     reader.version, reader.omitted = _read_version(reader), None if on_omitted is None else []
     database, expire_at_ms, attributes, read_template = 0, None, dict[int, str](), templates.TemplateLoader(reader).read
     while (opcode := reader.byte()) != END:

@@ -73,7 +73,7 @@ def run_rdb(data: bytes) -> None:
 
 def _read_rdb(data: bytes, header: bytes, version: int) -> None:
     with suppress(RdbError):
-        for _ in read_file(header, BytesIO(data), lambda code: None):
+        for _ in read_file(BytesIO(header + data), lambda code: None):
             pass
     charges: list[int] = []
     reader = RdbReader(data, charges.append)

@@ -74,7 +74,7 @@ def written(parts: list[CollectionPart], *, for_valkey: bool = False) -> tuple[b
     writer.add_string(b"next", b"v", None)
     writer.finish()
     check_file(file)
-    keys = read_file(b"", file, print)
+    keys = read_file(file, print)
     saved = next(keys)
     content = saved.content if isinstance(saved.content, bytes) else list(saved.content)
     assert (5, [b"next"]) == (saved.expire_at_ms, [each.key for each in keys])

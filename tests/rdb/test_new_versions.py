@@ -36,7 +36,7 @@ def read(header: bytes, body: bytes, omitted: list[tuple[bytes | None, str]] | N
         omitted.append((saved and saved.key, feature))
 
     found: dict[bytes, object] = {}
-    for saved in read_file(header, BytesIO(body + b"\xff" + bytes(8)), print, None if omitted is None else on_omitted):
+    for saved in read_file(BytesIO(header + body + b"\xff" + bytes(8)), print, None if omitted is None else on_omitted):
         try:
             is_whole = isinstance(saved.content, bytes | str)
             found[saved.key] = saved.content if is_whole else [x for part in saved.content for x in part.elements]

@@ -103,7 +103,7 @@ def test_a_file_is_read_past_malformed_values() -> None:
     }
     unknown = values.pop("Valkey's type in data of Redis")
     data = b"".join(each[:1] + b"\x03bad" + each[1:] + b"\x00\x01k\x01v" for each in [*values.values(), unknown])
-    keys = read_file(b"REDIS0012", BytesIO(data), print)
+    keys = read_file(BytesIO(b"REDIS0012" + data), print)
     for name in values:
         with pytest.raises(InvalidRdbValue):
             next(next(keys).content)
@@ -122,11 +122,11 @@ def test_a_file_is_read_past_modules_and_hints() -> None:
     )
     data += b"\xfd\x02\0\0\0\xf8\x05\xf9\x05\x07\x01m" + module + b"\x02\x01s\x01\x01a\x00\x01k\x01v\xff" + bytes(8)
     libraries: list[bytes] = []
-    found = list(read_file(data[:20], BytesIO(data[20:]), libraries.append))
+    found = list(read_file(BytesIO(data), libraries.append))
     assert [(3, b"m", 2000), (3, b"s", None), (3, b"k", None)] == [(x.database, x.key, x.expire_at_ms) for x in found]
     assert ("ReJSON-RL", b"v", [b"code"]) == (found[0].content, found[2].content, libraries)
     end_mark = b"0f" * 20  # As `redis-cli --rdb -` prints it.
-    assert 3 == len(list(read_file(data + end_mark, BytesIO(), libraries.append)))
+    assert 3 == len(list(read_file(BytesIO(data + end_mark), libraries.append)))
     for damaged in (
         data[:-1] + b"\1",
         data + b"*1\r\n",
@@ -135,7 +135,7 @@ def test_a_file_is_read_past_modules_and_hints() -> None:
         b"REDIS00x9\xff" + bytes(8),
     ):
         with pytest.raises(RdbError):
-            list(read_file(damaged, BytesIO(), libraries.append))
+            list(read_file(BytesIO(damaged), libraries.append))
 
 
 @pytest.mark.parametrize(

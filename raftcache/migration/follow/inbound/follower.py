@@ -197,7 +197,7 @@ class Follower:
             if mapping.only is None or (saved is not None and mapping.includes(saved.database)):
                 self._on_omitted(None if saved is None else saved.key, feature)
 
-        for saved in read_file(b"", snapshot, on_library, on_omitted):
+        for saved in read_file(snapshot, on_library, on_omitted):
             if not mapping.includes(saved.database):
                 if self._destination.writers:
                     self._between_transactions()
