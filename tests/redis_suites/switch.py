@@ -42,6 +42,8 @@ STEP_JOBS = 1200
 """How many jobs run between "in sync" and the switch, and again before the producer ends. Before the switch that takes at
 least 15 s, by when Sidekiq has begun to poll for scheduled jobs.
 """
+STEP_SECONDS_MAX = 600
+"""How long those jobs may take. On a busy machine, BullMQ runs only about six per second during an export."""
 DELAYED_EVERY, DELAY_SECONDS_MAX = 10, 30
 """Every tenth job is delayed by 1 to 30 s, so that some become due before, during and after the switch."""
 GIVE_UP_SECONDS = 90
@@ -122,7 +124,7 @@ class Application:
         def is_reached() -> bool:
             return self.producer.has_started() and self.worker.has_started() and len(self.worker.finished) >= total
 
-        wait_until(is_reached, f"{count} jobs to finish; see {self.worker.log}")
+        wait_until(is_reached, f"{count} jobs to finish; see {self.worker.log}", STEP_SECONDS_MAX)
 
     def wait_for_jobs(self, jobs: set[str]) -> None:
         """Waits until the worker has finished these jobs, or has been idle for `GIVE_UP_SECONDS`."""
@@ -233,15 +235,17 @@ class Outcome:
 def leave(name: str, application: Application, port: int, command: str, url: str, endpoints: str) -> Switch:
     """Copies the server at `port` while `application` runs there, and then stops that and the follower."""
     with following(url, endpoints, "--yes", command=command) as follower:
-        follower.wait_in_sync()
-        application.wait_for_more_jobs(STEP_JOBS)
-        follower.wait_in_sync()
-        signalled = time.monotonic()
-        application.stop()
-        stopped = time.monotonic()
-        follower.finish()
-        copied = time.monotonic()
-        (OUTPUT / name / f"{command}.log").write_text(follower.output)
+        try:
+            follower.wait_in_sync()
+            application.wait_for_more_jobs(STEP_JOBS)
+            follower.wait_in_sync()
+            signalled = time.monotonic()
+            application.stop()
+            stopped = time.monotonic()
+            follower.finish()
+            copied = time.monotonic()
+        finally:
+            (OUTPUT / name / f"{command}.log").write_text(follower.output)
     waiting, delayed = count_stored_jobs(name, port), sum(due > copied for due in application.due.values())
     return Switch(
         command=command, waiting=waiting, delayed=delayed, signalled=signalled, stopped=stopped, copied=copied
@@ -296,7 +300,12 @@ def main() -> None:
     for name in options.libraries or LIBRARIES:
         shutil.rmtree(OUTPUT / name, ignore_errors=True)
         (OUTPUT / name).mkdir(parents=True)
-        outcome = switch(name, stays_on_valkey=options.stay)
+        try:
+            outcome = switch(name, stays_on_valkey=options.stay)
+        except TimeoutError as error:
+            print(f"{name}: FAILED: {error}", flush=True)
+            failed.append(name)
+            continue
         problems = [f"    FAILED: {problem}" for problem in outcome.problems()]
         print(f"{name}: {outcome}", *problems, sep="\n", flush=True)
         failed += [name] if problems else []
