@@ -312,7 +312,9 @@ class CallExecutor:
         if reply is not steps:
             run.steps = None
             run.add_reply(reply)
-        elif not view.is_suspended:
+        elif view.is_suspended:
+            view.on_resumed = partial(self._continue_steps, batch, run, view)
+        else:
             self._pause(batch)
         return reply is not steps
 
@@ -340,16 +342,17 @@ class CallExecutor:
         """Pauses the running command until its pages are loaded. Raises: `NotCached` between commands; `Unavailable`."""
         run.read_ahead.request(self._table, view.batch.reader, len(run.replies), self._budget.time)
         view.is_suspended = True
-        self._env.node.env.prefetcher.wait(partial(self._resume, batch, run, view), self._env.next_deadline_ns())
+        self._env.node.env.prefetcher.wait(partial(self._resume, view), self._env.next_deadline_ns())
         if not pause():
             raise NotCached("the command needs a page that is being read from the disk")
 
-    def _resume(self, batch: CallBatch, run: RunningCall, view: SlotView) -> None:
-        view.is_suspended = False
+    def _resume(self, view: SlotView) -> None:
+        view.resume()
+        self._env.schedule()
+
+    def _continue_steps(self, batch: CallBatch, run: RunningCall, view: SlotView) -> None:
         if run.view is view and run.steps is not None:
             self._scheduler.make_due(batch)
-        else:
-            self._env.schedule()  # The Lua interpreter runs the commands of a script.
 
     # --- 3. Committing ------------------------------------------------------------------------------------------------
 

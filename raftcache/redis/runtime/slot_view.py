@@ -48,7 +48,7 @@ The stored value of `n` is 5. Two clients send `MULTI; INCR n; GET n; EXEC`, and
 3. The batch proposes one change: set `n` to 7, provided that it still has the version that the first INCR has read.
 """
 
-from collections.abc import KeysView
+from collections.abc import Callable, KeysView
 from typing import Final
 
 from raftcache.catalog.metadata import ClusterMetadata
@@ -131,6 +131,8 @@ class SlotView:
         """Whether a script has called it, which a full Redis would let add data."""
         self.is_suspended = False
         """Whether it waits for the disk or for other nodes, so that its next step would achieve nothing."""
+        self.on_resumed: Callable[[], None] | None = None
+        """Continues the suspended command. That of a script needs none, because the Lua interpreter polls it."""
 
         # Shared with the executor:
         self.filled_keys: list[bytes] = []
@@ -163,6 +165,12 @@ class SlotView:
     def now_ms(self) -> int:
         """The Unix time, which stands still while the commands run. Raises: `Unavailable` at a follower."""
         return self.batch.reader.time_of_day_ms()
+
+    def resume(self) -> None:
+        """Ends the suspension of the running command. The caller must schedule a turn."""
+        on_resumed, self.on_resumed, self.is_suspended = self.on_resumed, None, False
+        if on_resumed is not None:
+            on_resumed()
 
     def day_offset_ms(self) -> int:
         """Returns `now_ms` minus the shard time, and raises as `now_ms` does."""

@@ -174,13 +174,15 @@ class PublishCommands:
         ]
 
     def _publish_after_commit(self, view: SlotView, channel: bytes, message: bytes, kind: bytes) -> object:
-        """Runs the command in a script. The message waits for the commit, so the reply counts the present receivers."""
+        """Runs the command in a script, or before one in a transaction. The message waits for the commit, so the reply
+        counts the present receivers.
+        """
         view.publish(pack([kind, channel, message]))
         count = 0 if view.is_one_way else view.batch.receivers.get((kind, channel))
         return self._count_receivers(view, kind, channel) if count is None else count
 
     def _count_receivers(self, view: SlotView, kind: bytes, channel: bytes) -> Steps:
-        """Suspends the script until the nodes with subscribers have responded. Raises: `Unavailable`."""
+        """Suspends the command until the nodes with subscribers have responded. Raises: `Unavailable`."""
         outcomes: list[object] = []
         on_counted = partial(self._on_counted, view, outcomes)
         view.meter.count_scan(COUNT_WORK_UNITS * WORK_UNIT_BYTES)
@@ -197,7 +199,7 @@ class PublishCommands:
 
     def _on_counted(self, view: SlotView, outcomes: list[object], outcome: object) -> None:
         outcomes.append(outcome)
-        view.is_suspended = False
+        view.resume()
         self._services.env.schedule()
 
 

@@ -76,6 +76,16 @@ def test_the_messages_of_merged_scripts_keep_their_places(kind: str, level: int,
     assert_nothing_is_held(servers)
 
 
+@BOTH_KINDS
+def test_a_publish_before_a_script_in_a_transaction_counts_remote_receivers(kind: str) -> None:
+    """It runs at the leader, whose slot continues once the other nodes have responded."""
+    servers = RedisServers(kind=kind)
+    subscriber = servers.connect(next(node for node in servers.nodes if node is not servers.nodes.lead()))
+    subscriber.call("SUBSCRIBE c")
+    assert [1, 1] == servers.connect().pipeline("MULTI", "PUBLISH c 0", script(COUNT, "k"), "EXEC")[-1]
+    assert [0] == texts_at(subscriber, 1)
+
+
 @pytest.mark.parametrize(("level", "asks"), [(BASE, False), (NEWEST, True)])
 def test_a_call_asks_for_positions_only_if_all_nodes_understand_that(level: int, asks: bool) -> None:
     """A leader of release 0.5.0 could not decode the call."""
