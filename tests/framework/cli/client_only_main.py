@@ -14,10 +14,11 @@ from click.testing import CliRunner
 from packaging.requirements import Requirement
 
 
-def hide_other_packages() -> None:
-    """Makes every package unimportable that neither the client nor the extra `cli` depends on."""
+def hide_other_packages(*extras: str) -> None:
+    """Makes every package unimportable that neither the client nor one of the `extras` depends on."""
     project = tomllib.loads((Path(__file__).parents[3] / "pyproject.toml").read_text())["project"]
-    required, installed = [*project["dependencies"], *project["optional-dependencies"]["cli"]], {"raftcache"}
+    required = project["dependencies"] + [each for extra in extras for each in project["optional-dependencies"][extra]]
+    installed = {"raftcache"}
     for requirement in map(Requirement, required):
         if requirement.marker is None or requirement.marker.evaluate({"extra": ""}):
             distribution = metadata.distribution(requirement.name)
@@ -29,7 +30,7 @@ def hide_other_packages() -> None:
 
 
 if __name__ == "__main__":
-    hide_other_packages()
+    hide_other_packages("cli")
     from raftcache.cli import main
     from raftcache.toolkit import endpoints
 
