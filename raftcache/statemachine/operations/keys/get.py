@@ -1,6 +1,6 @@
 """`Get`: read one key."""
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from raftcache.formats.struct_format import U32, Local
 from raftcache.statemachine.model.collection_records import require_plain
@@ -24,7 +24,7 @@ class Get(KeyOperation):
     """
     any_type: Local[bool] = False
     """Whether a collection gives a result instead of a `Failure`. It affects only a local read."""
-    counts_as_use: Local[bool] = field(default=True, repr=False)
+    counts_as_use: Local[bool] = True
     """Whether the eviction policy learns of the read. It affects only a local read too."""
 
     @staticmethod
