@@ -24,8 +24,8 @@ from raftcache.migration.keys.collection_reader import (
     read_parts,
     read_small,
 )
-from raftcache.migration.keys.namespace_commands import Command, ErrorReply, NamespaceCommands
-from raftcache.migration.libraries import LIST_LIBRARIES
+from raftcache.migration.keys.namespace_commands import Command, ErrorReply, NamespaceCommands, RunCommands
+from raftcache.migration.libraries import HIDDEN_UNKNOWN, LIST_LIBRARIES, copy_libraries, hidden_libraries
 from raftcache.migration.lines import KeyLine
 from raftcache.migration.markers import MARKER_MEANING, MARKER_PREFIX
 from raftcache.migration.report import MigrationReport
@@ -74,6 +74,16 @@ def list_libraries(admin: AdminClient) -> Any:
         return NamespaceCommands(admin, "").read([LIST_LIBRARIES])[0]
     except (InvalidRequest, PermissionDenied) as error:
         return error
+
+
+def export_libraries(admin: AdminClient, run: RunCommands, report: MigrationReport) -> None:
+    """Loads the cluster's function libraries through `run`, and reports those that it cannot read."""
+    copy_libraries(list_libraries(admin), run, report)
+    if (hidden := hidden_libraries(admin)) is None:
+        note(HIDDEN_UNKNOWN)
+    for name, reason in (hidden or {}).items():
+        hint = "let the application load it again with FUNCTION LOAD"
+        report.lose("library", f"left out the function library {printable(name)}, which {reason}", hint)
 
 
 def export_namespace(

@@ -2,14 +2,17 @@
 
 from typing import Any
 
+from raftcache.admin.v1 import auth_pb2
 from raftcache.errors import InvalidRequest, PermissionDenied
 from raftcache.migration.keys.collection_reader import by_name, is_unknown_command
 from raftcache.migration.keys.namespace_commands import RunCommands
 from raftcache.migration.report import MigrationReport
+from raftcache.toolkit.admin_client import AdminClient
 from raftcache.toolkit.exits import CliError
 from raftcache.toolkit.output import printable
 
 LIST_LIBRARIES = [b"FUNCTION", b"LIST", b"WITHCODE"]
+HIDDEN_UNKNOWN = "other users' private function libraries are left out, if there are any; only an admin can list them"
 
 
 def code_by_name(listed: Any) -> dict[bytes, bytes]:
@@ -21,6 +24,19 @@ def code_by_name(listed: Any) -> dict[bytes, bytes]:
         each[b"library_name"]: each[b"library_code"]
         for each in map(by_name, listed if isinstance(listed, list) else ())
     }
+
+
+def hidden_libraries(admin: AdminClient) -> dict[bytes, str] | None:
+    """Returns the cluster's libraries that `LIST_LIBRARIES` omits because they are private to another user, each with a
+    phrase that says so. It returns None if the caller may not list the users.
+    """
+    caller = admin.call_with_retries(auth_pb2.WhoAmIRequest()).user
+    try:
+        users = admin.read_all(auth_pb2.ListUsersRequest(), "users")
+    except PermissionDenied:
+        return None
+    others = [user for user in users if user.name != caller]
+    return {each.name.encode(): f"is private to the user {user.name}" for user in others for each in user.libraries}
 
 
 def copy_library(code: bytes, run: RunCommands, report: MigrationReport) -> None:

@@ -18,9 +18,8 @@ import click
 
 from raftcache.admin.v1.admin_pb2 import Namespace
 from raftcache.migration.databases import is_database
-from raftcache.migration.exporter import export_namespace, list_databases, list_libraries
+from raftcache.migration.exporter import export_libraries, export_namespace, list_databases
 from raftcache.migration.keys.namespace_commands import Command
-from raftcache.migration.libraries import copy_libraries
 from raftcache.migration.lines import KeyLine
 from raftcache.migration.report import MigrationReport
 from raftcache.rdb.encoding import VALKEY_VERSION
@@ -90,7 +89,7 @@ def _write_libraries(admin: AdminClient, writer: RdbFileWriter, report: Migratio
             writer.add_library(code)
         return [b"OK"] * len(commands)
 
-    copy_libraries(list_libraries(admin), load, report)
+    export_libraries(admin, load, report)
 
 
 def _write_keys(lines: Iterable[KeyLine], writer: RdbFileWriter, report: MigrationReport) -> None:

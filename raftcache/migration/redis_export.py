@@ -6,10 +6,9 @@ import click
 
 from raftcache.clock import SystemClock
 from raftcache.errors import RaftCacheError
-from raftcache.migration.exporter import export_namespace, list_databases, list_libraries
+from raftcache.migration.exporter import export_libraries, export_namespace, list_databases
 from raftcache.migration.keys.collection_writer import CollectionWriter, KeyTtl
 from raftcache.migration.keys.namespace_commands import NamespaceCommands
-from raftcache.migration.libraries import copy_libraries
 from raftcache.migration.remote import open_remote, reject_same_database
 from raftcache.migration.report import MigrationReport
 from raftcache.toolkit.admin_client import AdminClient
@@ -62,7 +61,7 @@ def export_to_redis(url: str, prefix: bytes | None, target: Target) -> None:
                 note(f"stopped after {plural(writer.written, 'key')}; it is safe to repeat the export")
                 raise
         if takes_all:
-            copy_libraries(list_libraries(admin), remote.write, report)
+            export_libraries(admin, remote.write, report)
         click.echo(f"exported {report.summary(writer.written)}; skipped {plural(report.expired, 'expired key')}")
         if not info:
             note("Redis may have evicted keys unnoticed: this user may not call INFO")

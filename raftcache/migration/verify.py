@@ -23,7 +23,7 @@ from raftcache.migration.keys.collection_reader import (
     read_small,
 )
 from raftcache.migration.keys.namespace_commands import Command, ErrorReply, NamespaceCommands, RunCommands
-from raftcache.migration.libraries import LIST_LIBRARIES, code_by_name
+from raftcache.migration.libraries import LIST_LIBRARIES, code_by_name, hidden_libraries
 from raftcache.migration.markers import HELD_DEADLINE_MS, MARKER_PREFIX
 from raftcache.migration.remote import RemoteRedis, reject_raftcache, reject_same_cluster
 from raftcache.migration.report import LOSSES_SHOWN, PROGRESS_EVERY_NS
@@ -266,6 +266,7 @@ class Verification:
             if theirs.get(name) != ours.get(name):
                 reason = _MISSING if name not in ours else _EXTRA if name not in theirs else "has different code"
                 self.differing.append(Difference(None, name, reason))
+        self.differing += [Difference(None, *each) for each in (hidden_libraries(self._admin) or {}).items()]
 
     def _compare_database(self, database: int, client: Client | None, *, is_empty: bool) -> None:
         """Compares one database. `client` belongs to its namespace, and is None if that does not exist. `is_empty` says that

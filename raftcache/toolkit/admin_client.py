@@ -15,7 +15,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from typing import Protocol, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
@@ -214,6 +214,14 @@ class AdminClient:
         """
         self.restart_deadline()
         return self._read(request)
+
+    def read_all(self, request: Any, field: str) -> list[Any]:
+        """Is `read` for a list request. Returns the entries of the repeated `field` from all pages."""
+        entries = list(getattr(page := self.read(request), field))
+        while page.next:
+            request.after = page.next
+            entries += getattr(page := self.read(request), field)
+        return entries
 
     def choose_endpoint(self) -> None:
         """Makes later calls go first to the endpoint that sees most of the cluster. If the user may not read the

@@ -40,14 +40,8 @@ def without_unknown_credentials(target: Target) -> Target:
 
 def fetch_all(target: Target, request: Any, field: str) -> list[Any]:
     """Returns the entries of the repeated field `field` from all pages of a list request. Raises: `CliError`."""
-    entries: list[Any] = []
     with translate_errors(writes=False), AdminClient(target) as admin:
-        while True:
-            page = admin.read(request)
-            entries += getattr(page, field)
-            if not page.next:
-                return entries
-            request.after = page.next
+        return admin.read_all(request, field)
 
 
 def send_change(target: Target, request: AdminRequest[Response]) -> Response:

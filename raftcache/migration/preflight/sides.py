@@ -62,11 +62,8 @@ class ClusterSide:
 
     def list_all(self, request: Any, field: str) -> list[Any]:
         """Returns the entries of the repeated `field` from all pages of a list request."""
-        entries = list(getattr(page := self.ask(request), field))
-        while page.next:
-            request.after = page.next
-            entries += getattr(page := self.ask(request), field)
-        return entries
+        with _or_not_checked():
+            return self._admin.read_all(request, field)
 
     def run(self, *words: bytes) -> Any:
         """Returns the reply to a Redis command without keys."""

@@ -22,7 +22,7 @@ from raftcache.migration.follow.inbound.replication import POLL_SECONDS
 from raftcache.migration.follow.seal import SealHolder
 from raftcache.migration.follow.server_time import ServerTime
 from raftcache.migration.keys.namespace_commands import Command, NamespaceCommands, RunCommands, is_outage
-from raftcache.migration.libraries import LIST_LIBRARIES, code_by_name
+from raftcache.migration.libraries import LIST_LIBRARIES, code_by_name, hidden_libraries
 from raftcache.model.ids import REPLACED_MARK
 from raftcache.toolkit import losses, signals
 from raftcache.toolkit.admin_client import AdminClient
@@ -73,6 +73,13 @@ class Destination:
         self._seal.check_allowed()
         for namespace in existing.values():
             _check_settings(namespace)
+        if self.mapping.only is None and (hidden := hidden_libraries(self._admin)):
+            name, reason = min(hidden.items())
+            raise CliError(
+                f"cannot follow: the function library {printable(name)} {reason}, and would outlast the copy",
+                code=ExitCode.PRECONDITION,
+                hint="delete it with `raftcache auth user unload USER`",
+            )
 
     def confirm_emptying(self, *, yes: bool) -> bool:
         """Asks before anything is deleted. Returns whether there is something to delete."""
@@ -275,6 +282,7 @@ def _check_settings(namespace: admin_pb2.Namespace) -> None:
     if not namespace.HasField("pinned_slot"):
         problem = "is sharded, so it rejects commands whose keys are in different slots"
         hint = f"run `raftcache namespace convert {name} --pinned`; you can convert it back after the switch"
+        hint = "omit --namespace, because Redis clients cannot use this one" if name == "default" else hint
     elif settings.eviction not in (admin_pb2.EVICTION_NONE, admin_pb2.EVICTION_UNSPECIFIED):
         problem = "has an eviction policy, so it may lose keys that Redis has"
         hint = f"run `raftcache namespace set {name} --evict none`, and set the policy after the switch"

@@ -27,7 +27,7 @@ from raftcache.migration.follow.server_time import check_clocks, read_clock
 from raftcache.migration.follow.switchover import OUTAGE_NS_MAX, Switchover
 from raftcache.migration.keys.collection_reader import UnreadableKey
 from raftcache.migration.keys.namespace_commands import NamespaceCommands, is_outage
-from raftcache.migration.libraries import code_by_name
+from raftcache.migration.libraries import HIDDEN_UNKNOWN, code_by_name, hidden_libraries
 from raftcache.migration.markers import MARKER_MEANING, MARKER_PREFIX
 from raftcache.migration.remote import RemoteRedis, reject_same_cluster
 from raftcache.migration.report import LOSSES_SHOWN, MigrationReport
@@ -131,6 +131,8 @@ class ExportFollower:
         if self._mapping.only is None:
             list_databases(self._admin, report := MigrationReport())
             report.raise_if_lost()
+            if hidden_libraries(self._admin) is None:
+                note_if_possible(HIDDEN_UNKNOWN)
         else:
             self._admin.namespaces(self._mapping.namespace(self._mapping.only))
         existing = self._existing()
@@ -202,7 +204,8 @@ class ExportFollower:
         if self._mapping.only is None and (epoch := self._feed.epoch) != self._libraries_epoch:
             libraries = code_by_name(list_libraries(self._admin))
             self._existing()  # An import may have deleted them.
-            rejected = self.destination.set_libraries(libraries)
+            rejected = {name: f"it {reason}" for name, reason in (hidden_libraries(self._admin) or {}).items()}
+            rejected |= self.destination.set_libraries(libraries)
             self._note_outcomes(None, [name for database, name in self._losses if database is None], rejected)
             self._libraries_epoch = epoch
         is_scanning = bool(self._scans)

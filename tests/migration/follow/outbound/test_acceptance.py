@@ -423,6 +423,27 @@ def test_the_user_of_the_source_must_be_allowed_to_read_all_keys(tmp_path: Path,
                 assert [b"other", b"shop:1"] == sorted(redis.call("KEYS", "*"))
 
 
+def test_a_private_library_of_another_user_is_named(
+    tmp_path: Path, redis: Source, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """FUNCTION LIST does not show it to an administrator, and it would hide an imported library from its owner."""
+    with running_destination(tmp_path) as node:
+        node.call("SET", "key", 1)
+        add_user(node, tmp_path, "app", "--read", "--namespace", "redis-*", "--scripts")
+        node.cluster.enable_access_control(b"long-enough")
+        with Redis("127.0.0.1", node.port, username="app", password="long-enough") as app:
+            app.function_load("#!lua name=own\nredis.register_function('own', function() return 1 end)")
+        monkeypatch.setenv("RAFTCACHE_PASSWORD", "long-enough")
+        for words in ([redis.url], [tmp_path / "copy.rdb"], [redis.url, "--verify"]):
+            assert "is private to the user app" in node.run("export", *words, "--user", "root", code=ExitCode.FAILURE)
+        assert "unload" in node.run("import", redis.url, "--follow", "--user", "root", code=ExitCode.PRECONDITION)
+        with exporting(redis.url, node, "--yes", "--user", "root") as follower:
+            follower.wait_for("warning: the function library own cannot be copied")
+            follower.wait_in_sync()
+            assert ExitCode.FAILURE == follower.interrupt()
+        assert "1 function library" in node.run("export", redis.url, "--user", "app")
+
+
 def test_the_user_of_another_cluster_needs_the_admin_role(node: DestinationCluster, tmp_path: Path) -> None:
     """A user who could empty it, but not seal it, deletes nothing."""
     with running_destination(tmp_path) as other:
