@@ -16,11 +16,11 @@ others are copied.
 - `rdb_export`: writes one.
 - `loader`: writes keys into namespaces, for every plain import.
 - `exporter`: reads the keys of namespaces as lines, for every plain export.
-- `markers`: what a running follower keeps in the cluster.
 - `lines`: the format of the lines.
 - `member_ttls`: finds the TTLs of members, which raftcache cannot hold.
 - `libraries`: copies the function libraries.
 - `databases`: finds and creates the namespaces of Redis databases.
+- `markers`: what a running follower keeps in the cluster.
 - `remote`: the connection to a Redis.
 - `report`: shows the progress, and names what is left out.
 - `temporary_files`: writes them without filling the disk.

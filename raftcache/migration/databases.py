@@ -1,12 +1,15 @@
 """Finds and creates the namespaces that Redis clients know as their databases, and notices evictions by an import."""
 
 import re
+from contextlib import suppress
 from dataclasses import dataclass
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.errors import NamespaceNotFound, PermissionDenied, RaftCacheError
+from raftcache.migration.markers import MARKER_PREFIX
 from raftcache.toolkit import losses
 from raftcache.toolkit.admin_client import AdminClient
+from raftcache.toolkit.connect import open_client
 from raftcache.toolkit.exits import CliError, ExitCode
 from raftcache.toolkit.options import Target, confirm
 from raftcache.toolkit.output import note
@@ -67,6 +70,7 @@ def prepare_namespace(admin: AdminClient, target: Target, *, yes: bool) -> int:
     """
     name = target.namespace or "default"
     _create_missing_database(admin, name)
+    _reject_failed_copy(target, name)
     confirm(losses.of_import(admin.namespaces(name)[0]), yes=yes)
     admin.restart_deadline()
     # The namespace is fetched again, because evictions while the prompt was waiting are not caused by the import.
@@ -92,6 +96,17 @@ def _create_missing_database(admin: AdminClient, name: str) -> None:
                 hint=f"have an operator run `raftcache namespace create {name}`, or write a first key to it with a Redis client",
             ) from error
         note(f"created namespace {name} without a limit; for a cache: raftcache namespace set {name} --evict s3fifo")
+
+
+def _reject_failed_copy(target: Target, name: str) -> None:
+    """Raises `CliError` if a follower has left its keys in the namespace, because an import would keep the stale ones."""
+    with open_client(target) as client, suppress(PermissionDenied):
+        if any(True for _ in client.scan(prefix=MARKER_PREFIX, limit=1, keys_only=True)):
+            raise CliError(
+                f"{name} has the unfinished copy of an import with --follow, whose keys and TTLs may be wrong",
+                code=ExitCode.PRECONDITION,
+                hint=f"if that import is no longer running, empty {name} with FLUSHDB, and import again",
+            )
 
 
 def _eviction_count(target: Target) -> int:

@@ -30,6 +30,10 @@ class Lag:
     """The number of writes that the destination has got."""
     awaited: str = ""
     """The name of the side that cannot be reached, if any."""
+    unavoidable_ns: int = 0
+    """How much of the lag would remain however long the user waited. It does not prevent being in sync."""
+    cause: str = ""
+    """What causes that part."""
 
 
 class FollowProgress:
@@ -64,13 +68,14 @@ class FollowProgress:
                 self._show_lag(now_ns, lag)
 
     def _show_lag(self, now_ns: int, lag: Lag) -> None:
-        is_in_sync = not lag.awaited and now_ns - lag.as_of_ns < IN_SYNC_NS
+        is_in_sync = not lag.awaited and now_ns - lag.as_of_ns < IN_SYNC_NS + lag.unavoidable_ns
         state = "in sync" if is_in_sync else f"waiting for {lag.awaited}" if lag.awaited else "catching up"
         behind = (
             f"{(now_ns - lag.as_of_ns) / NS_PER_SECOND:.1f} s and {self._format(max(0, lag.written - lag.applied))}"
         )
         rates = f"; {self._rates(self._samples[-1], (now_ns, lag))}" if self._samples else ""
-        note_if_possible(f"{state}: {behind} behind{rates}")
+        cause = f"; {lag.cause}" if lag.cause and now_ns - lag.as_of_ns >= IN_SYNC_NS else ""
+        note_if_possible(f"{state}: {behind} behind{rates}{cause}")
         if is_in_sync or lag.awaited:
             self._samples.clear()
         elif self._samples and now_ns - self._samples[0][0] >= TOO_SLOW_NS:

@@ -17,7 +17,7 @@ def lines(monkeypatch: pytest.MonkeyPatch) -> Lines:
     up to which the stream is applied then.
     """
 
-    def play(applied_second: Callable[[int], float], *, is_connected: bool = True) -> list[str]:
+    def play(applied_second: Callable[[int], float], *, is_connected: bool = True, **more: object) -> list[str]:
         printed, now = list[str](), [0]
         monkeypatch.setattr(progress, "note_if_possible", printed.append)
         monkeypatch.setattr(progress, "_now_ns", lambda: now[0] * NS_PER_SECOND)
@@ -25,7 +25,12 @@ def lines(monkeypatch: pytest.MonkeyPatch) -> Lines:
         def measure() -> progress.Lag:
             applied, awaited = applied_second(now[0]), "" if is_connected else "Redis"
             return progress.Lag(
-                round(applied * NS_PER_SECOND), 1024 * now[0], round(1024 * applied), round(10 * applied), awaited
+                round(applied * NS_PER_SECOND),
+                1024 * now[0],
+                round(1024 * applied),
+                round(10 * applied),
+                awaited,
+                **more,
             )
 
         shown = progress.FollowProgress("Redis", "raftcache", format_bytes, measure)
@@ -52,3 +57,10 @@ def test_a_lag_that_grows_for_a_minute_is_called_too_slow(lines: Lines) -> None:
 def test_a_lost_connection_is_never_in_sync(lines: Lines) -> None:
     """Nor is it the cluster's fault that the lag grows meanwhile."""
     assert {"waiting for Redis"} == {line.partition(":")[0] for line in lines(lambda _: 0, is_connected=False)}
+
+
+@pytest.mark.parametrize(("seconds", "state"), [(5, "in sync"), (7, "catching up")])
+def test_a_lag_that_waiting_cannot_remove_counts_as_in_sync(lines: Lines, seconds: int, state: str) -> None:
+    """The line names its cause."""
+    line = lines(lambda second: second - seconds, unavoidable_ns=5 * NS_PER_SECOND, cause="a large key")[-1]
+    assert (True, True) == (line.startswith(f"{state}: {seconds}.0 s"), line.endswith("; a large key"))

@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 
 from redis.exceptions import NoPermissionError, ReadOnlyError
 
+from raftcache.clock import NS_PER_SECOND, SystemClock
 from raftcache.errors import InvalidRequest
 from raftcache.migration.follow.outbound.source import KeyCopy
 from raftcache.migration.follow.outbound.write_counts import WriteCounts
@@ -32,11 +33,15 @@ from raftcache.toolkit.output import note_if_possible, plural
 
 Value = TypeVar("Value")
 
+PING_EVERY_NS = NS_PER_SECOND // 4
+"""A large key is written only after it has been read. Meanwhile, Redis' `timeout` must not close the connection."""
 _PASSING = ("TRYAGAIN", "UNCERTAIN", "BUSY", "LOADING")
 """The codes of the errors after which a command is worth repeating."""
 _DISPUTED_HEADS = [b"\xf0" + length.to_bytes(4, "little") for length in DISPUTED_STRING_BYTES]
 """How those strings begin in the payload of a stream that some servers encode differently."""
 _ACL_HINT = "the user needs the ACL rules ~* +@read +@write +@transaction +@connection +info +function"
+
+_now_ns = SystemClock().monotonic_ns
 
 
 class DestinationLost(CliError):
@@ -227,7 +232,11 @@ class RemoteDestination:
             return self._transaction(database, commands)
 
         writer = CollectionWriter(run, lambda key, error: rejected.__setitem__(key, error.message))
+        pinged_ns = _now_ns()
         for part in parts:
+            if _now_ns() - pinged_ns > PING_EVERY_NS:
+                self._run(database, [[b"PING"]])
+                pinged_ns = _now_ns()
             writer.write(part, KeyTtl(at_ms=copy.expire_at_ms or None))
         writer.flush()
         self.writes += 1

@@ -100,6 +100,10 @@ class ExportFollower:
         """Some small keys of each database's latest batch."""
         self._as_of_ns = 0
         """See `Lag.as_of_ns`. It stands still during a scan."""
+        self._plain_round_ns = 0
+        """How long the latest round has taken, or 0 if it had a backlog of keys."""
+        self._largest: KeyCopy | None = None
+        """The largest key of the latest batch."""
         self._awaited = ""
         self._checked_ns = _now_ns()
         self._libraries_epoch = -1
@@ -131,6 +135,7 @@ class ExportFollower:
         if self._mapping.only is None:
             list_databases(self._admin, report := MigrationReport())
             report.raise_if_lost()
+            code_by_name(list_libraries(self._admin))
             if hidden_libraries(self._admin) is None:
                 note_if_possible(HIDDEN_UNKNOWN)
         else:
@@ -211,7 +216,10 @@ class ExportFollower:
         is_scanning = bool(self._scans)
         scanned = self._continue_scan()
         changes_wait = self._scans and not self._feed.is_crowded()
-        self._copy(scanned if changes_wait else self._feed.changed_keys(), is_consistent=not is_scanning)
+        wanted, began_ns = scanned if changes_wait else self._feed.changed_keys(), _now_ns()
+        self._copy(wanted, is_consistent=not is_scanning)
+        has_backlog = is_scanning or sum(map(len, wanted.values())) > BATCH_KEYS_MAX
+        self._plain_round_ns = 0 if has_backlog else _now_ns() - began_ns
         if _now_ns() - self._checked_ns > CHECK_EVERY_NS:
             self.destination.check()
             self._checked_ns = _now_ns()
@@ -293,6 +301,8 @@ class ExportFollower:
 
     def _write(self, batch: _Batch) -> None:
         """Writes a batch. A poll must have followed its reads, because they may show a database that was just emptied."""
+        everything = chain.from_iterable(each.values() for each in batch.values())
+        self._largest = max(everything, key=lambda each: (each.is_large, each.size), default=None)
         for database, copies in batch.items():
             if database in self._feed.restarts():
                 continue
@@ -349,7 +359,12 @@ class ExportFollower:
     def _lag(self) -> Lag | str:
         if self._scans or not self._as_of_ns:
             return f"copied {plural(self._scanned, 'key')}, of about {self._scan_total:,}"
-        return Lag(self._as_of_ns, self._feed.received, self._feed.settled, self.destination.writes, self._awaited)
+        lag = Lag(self._as_of_ns, self._feed.received, self._feed.settled, self.destination.writes, self._awaited)
+        # A change waits for the current round, and is copied by the next.
+        lag = replace(lag, unavoidable_ns=2 * self._plain_round_ns)
+        if (largest := self._largest) is not None and (largest.is_large or largest.size > BUSY_KEY_BYTES_MAX):
+            return replace(lag, cause=f"each change copies a whole key, such as {printable(largest.key[:80])}")
+        return lag
 
     # --- The end ------------------------------------------------------------------------------------------------------
 

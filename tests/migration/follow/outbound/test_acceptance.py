@@ -407,6 +407,7 @@ def test_the_user_of_the_source_must_be_allowed_to_read_all_keys(tmp_path: Path,
         node.call("MSET", "shop:1", 1, "other", 1)
         add_user(node, tmp_path, "shop", "--read", "--db", 0, "--prefix", "shop:")
         add_user(node, tmp_path, "one", "--read", "--db", 0)
+        add_user(node, tmp_path, "keys", "--read", "--namespace", "redis-*")
         add_user(node, tmp_path, "all", "--read", "--namespace", "redis-*", "--scripts")
         node.cluster.enable_access_control(b"long-enough")
 
@@ -414,7 +415,7 @@ def test_the_user_of_the_source_must_be_allowed_to_read_all_keys(tmp_path: Path,
             return stack.enter_context(exporting(url, node, "--yes", "--user", user, RAFTCACHE_PASSWORD="long-enough"))
 
         with ExitStack() as stack:
-            for user, url in (("shop", f"{redis.url}/0"), ("one", redis.url)):
+            for user, url in (("shop", f"{redis.url}/0"), ("one", redis.url), ("keys", redis.url)):
                 assert 0 != run(user, url).wait()
                 assert [b"old"] == redis.call("KEYS", "*")
             for user, url in (("one", f"{redis.url}/0"), ("all", redis.url)):

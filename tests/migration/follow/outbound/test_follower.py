@@ -112,6 +112,29 @@ outbound.ChangeFeed.is_crowded = lambda self: {is_crowded}
     assert is_crowded == (int(re.search(rb"restore:calls=(\d+)", redis.call("INFO", "commandstats"))[1]) > 5)
 
 
+@pytest.mark.long
+def test_a_large_key_that_keeps_changing_is_named_and_allows_a_switch(node: DestinationCluster, redis: Source) -> None:
+    """Each copy of it takes longer than the usual limit of the lag, and than Redis waits for an idle client."""
+    node.call("RPUSH", "queue", *["j" * 200_000] * 24)
+    redis.call("CONFIG", "SET", "timeout", 1)
+    change_and_read_slowly = f"""
+import redis, time
+parts, changes = outbound.Source.parts, iter(range(2))
+def slow_parts(self, copy):
+    is_slow = next(changes, None) is not None and redis.Redis(port={node.port}).lset("queue", 0, b"k" * 200_000)
+    for part in parts(self, copy):
+        time.sleep(0.1 * is_slow)
+        yield part
+outbound.Source.parts = slow_parts
+"""
+    with exporting(redis.url, node, patches=[change_and_read_slowly]) as follower:
+        follower.wait_in_sync()
+        follower.finish()
+    assert re.search(r"in sync: .* such as queue", follower.output)
+    assert "waiting for Redis" not in follower.output
+    assert 1 == assert_same_data(node.port, redis.port)
+
+
 def test_keys_in_the_destination_are_deleted_only_with_yes(node: DestinationCluster, redis: Source) -> None:
     """With a database in the URL, the others are left alone."""
     node.call("SET", "new", 1, database=1)
@@ -139,6 +162,7 @@ def test_the_remains_of_a_killed_import_are_not_an_exact_copy(
         follower.wait_in_sync()
         assert ExitCode.FAILURE == follower.interrupt()
     assert "was killed" in follower.output
+    assert "empty redis-0" in node.run("import", redis.url, code=ExitCode.PRECONDITION)
 
 
 def test_a_denied_command_is_found_before_anything_is_deleted(node: DestinationCluster, redis: Source) -> None:
