@@ -18,7 +18,8 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 
 from benchmarks.measure.usage import cpu_seconds
@@ -181,25 +182,27 @@ def peak_memory_mib(follower: RunningFollower) -> int:
 
 
 def measure_live(command: str, valkey: Source, cluster: DestinationCluster, seconds: float) -> None:
-    """Follows a steady load, which begins before the first copy. Then it times the switch, from the last write to exit
-    code 0.
+    """Follows a steady load from one client per database, which begins before the first copy. Then it times the switch,
+    from the last write to exit code 0.
     """
 
-    def batch(number: int) -> list[tuple[object, ...]]:
-        writes = [each for at in range(2 * number, 2 * number + 2) for each in mixed_writes(at)]
-        return [("SELECT", number % LIVE_DATABASES), *writes]
+    def batch(database: int, number: int) -> list[tuple[object, ...]]:
+        first = 2 * (number * LIVE_DATABASES + database)
+        return [("SELECT", database), *mixed_writes(first), *mixed_writes(first + 1)]
 
     ports = (valkey.port, cluster.port) if command == "import" else (cluster.port, valkey.port)
-    began = time.monotonic()
+    began, interval = time.monotonic(), 20 * LIVE_DATABASES / LIVE_WRITES_PER_SECOND
     with following(valkey.url, cluster.endpoints, "--yes", command=command) as follower:
-        with sending(ports[0], batch, 20 / LIVE_WRITES_PER_SECOND) as sizes:
+        with ExitStack() as writers:
+            sent = [
+                writers.enter_context(sending(ports[0], partial(batch, database), interval))
+                for database in range(LIVE_DATABASES)
+            ]
             follower.wait_in_sync()
-            in_sync, batches, cpu = time.monotonic(), len(sizes), cpu_seconds(follower.process.pid)
+            in_sync, batches, cpu = time.monotonic(), sum(map(len, sent)), cpu_seconds(follower.process.pid)
             lags = measure_lags(*ports, seconds)
-            cpu, rate = (
-                cpu_seconds(follower.process.pid) - cpu,
-                20 * (len(sizes) - batches) / (time.monotonic() - in_sync),
-            )
+            cpu = cpu_seconds(follower.process.pid) - cpu
+            rate = 20 * (sum(map(len, sent)) - batches) / (time.monotonic() - in_sync)
         stopped, memory = time.monotonic(), peak_memory_mib(follower)
         follower.finish()
     print(
