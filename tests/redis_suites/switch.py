@@ -3,6 +3,9 @@
 A producer and a worker run with a backlog of over 10,000 jobs while the follower copies their server. Then they are stopped
 gracefully, the follower gets Ctrl-C, and they start again with the other address. A library passes if every acknowledged
 job runs exactly once, and each switch stops its programs for less than ten seconds.
+
+Celery may put a job back that finishes during its shutdown. Such a job may run again, so the numbers of waiting jobs in both
+servers are compared too, which would reveal an acknowledgement that the copy has missed.
 """
 
 import argparse
@@ -185,8 +188,11 @@ class Switch:
     command: str
     waiting: int
     """The jobs in the old server at the switch."""
+    arrived: int
+    """The jobs in the new server."""
     delayed: int
     """The waiting jobs that were not yet due."""
+    finished_in_shutdown: list[str]
     signalled: float
     stopped: float
     """When the programs had exited, and the follower got Ctrl-C."""
@@ -222,6 +228,8 @@ class Outcome:
     def problems(self) -> Iterator[str]:
         if any(each.waiting < WAITING_JOBS_MIN or not each.delayed for each in self.switches):
             yield f"a switch proves nothing without {WAITING_JOBS_MIN:,} waiting jobs, some of them delayed"
+        if any(each.waiting != each.arrived for each in self.switches):
+            yield "the two servers had different numbers of jobs at a switch"
         if self.never_ran:
             yield f"jobs never ran, such as {' '.join(self.never_ran[:10])}"
         if self.ran_twice:
@@ -232,23 +240,31 @@ class Outcome:
             yield f"the writers were stopped for {STOPPED_SECONDS_MAX} s or more"
 
 
-def leave(name: str, application: Application, port: int, command: str, url: str, endpoints: str) -> Switch:
-    """Copies the server at `port` while `application` runs there, and then stops that and the follower."""
+def leave(
+    name: str, application: Application, ports: tuple[int, int], command: str, url: str, endpoints: str
+) -> Switch:
+    """Copies the first of the `ports` to the second while `application` runs, and then stops that and the follower."""
     with following(url, endpoints, "--yes", command=command) as follower:
         try:
             follower.wait_in_sync()
             application.wait_for_more_jobs(STEP_JOBS)
             follower.wait_in_sync()
-            signalled = time.monotonic()
+            signalled, finished = time.monotonic(), len(application.worker.finished)
             application.stop()
             stopped = time.monotonic()
             follower.finish()
             copied = time.monotonic()
         finally:
             (OUTPUT / name / f"{command}.log").write_text(follower.output)
-    waiting, delayed = count_stored_jobs(name, port), sum(due > copied for due in application.due.values())
     return Switch(
-        command=command, waiting=waiting, delayed=delayed, signalled=signalled, stopped=stopped, copied=copied
+        command=command,
+        waiting=count_stored_jobs(name, ports[0]),
+        arrived=count_stored_jobs(name, ports[1]),
+        delayed=sum(due > copied for due in application.due.values()),
+        finished_in_shutdown=application.worker.finished[finished:],
+        signalled=signalled,
+        stopped=stopped,
+        copied=copied,
     )
 
 
@@ -258,10 +274,11 @@ def switch(name: str, *, stays_on_valkey: bool) -> Outcome:
         port = valkey.port if stays_on_valkey else port_of(cluster)
         with running_application(name, valkey.port, "valkey") as first:
             first.start_load(BACKLOG_JOBS)
-            there = leave(name, first, valkey.port, "import", valkey.url, cluster.endpoints)
+            there = leave(name, first, (valkey.port, port_of(cluster)), "import", valkey.url, cluster.endpoints)
         with running_application(name, port, "raftcache") as second:
             second.start_load(0)
-            back = leave(name, second, port, "import" if stays_on_valkey else "export", valkey.url, cluster.endpoints)
+            command = "import" if stays_on_valkey else "export"
+            back = leave(name, second, (port, valkey.port), command, valkey.url, cluster.endpoints)
         with running_application(name, valkey.port, "back") as last:
             last.start_load(0)
             last.wait_for_more_jobs(STEP_JOBS)
@@ -277,7 +294,9 @@ def switch(name: str, *, stays_on_valkey: bool) -> Outcome:
     return Outcome(
         acknowledged=len(jobs),
         never_ran=[job for job in jobs if not runs[job]],
-        ran_twice=[job for job in jobs if runs[job] > 1],
+        ran_twice=[
+            job for job in jobs if runs[job] > 1 + (job in there.finished_in_shutdown + back.finished_in_shutdown)
+        ],
         left_over=left_over,
         switches=[there, back],
     )
