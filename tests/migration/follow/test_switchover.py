@@ -28,11 +28,12 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
 
 @pytest.fixture
 def switchover(clock: Clock) -> Iterator[Switchover]:
-    """A switchover that has its first copy, and receives signals."""
-    switchover = Switchover("Redis")
+    """A switchover that has its first copy, and receives signals, even if the tests run under nohup."""
+    switchover, previous = Switchover("Redis"), signal.signal(signal.SIGHUP, signal.SIG_DFL)
     switchover.has_copy = True
     with switchover.on_signals():
         yield switchover
+    signal.signal(signal.SIGHUP, previous)
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
