@@ -279,6 +279,9 @@ class ReplicationLink:
                         return "Redis is shutting down"
                 with suppress(TimeoutError):
                     data = self._receive_bytes(RECEIVE_BYTES)
+                    if self._received_offset == self._start_offset:
+                        # Redis may send one more empty line if a FLUSHALL kills the process that has sent the snapshot.
+                        data = data.lstrip(b"\n")
                     self._spool.append(data)
                     self._received_offset, heard_ns = self._received_offset + len(data), _now_ns()
                 if (

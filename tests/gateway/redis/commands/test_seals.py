@@ -157,7 +157,7 @@ def test_every_operation_that_changes_a_namespace_is_refused() -> None:
         ops.PutCollection(b"k", b"", []),
         ops.PutMany([b"k"], [b"v"], 0, 0),
         ops.DeleteMany([b"k"], 1, 0),
-        ops.Transaction([], [], [put]),
+        ops.Transaction((), (), (put,)),
         ops.GrantLease(b"k", 1000),
         ops.Lock(b"k", 1000),
         ops.LoadKeys(0, 1, [], [], 0),

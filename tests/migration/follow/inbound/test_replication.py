@@ -42,3 +42,12 @@ def test_the_writes_in_a_snapshot_are_acknowledged_only_once_it_is_committed(mon
         for link.committed_offset in (None, 500):
             link._acknowledge()
     assert [b"REPLCONF ACK 0", b"REPLCONF ACK 501"] == sent
+
+
+def test_an_empty_line_behind_the_snapshot_is_not_part_of_the_stream(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Redis' offsets do not count it. Later, the same byte belongs to a command."""
+    with closing(ReplicationLink(Mock())) as link:
+        link._socket = Mock(recv=Mock(side_effect=[b"\n", b"*1\r", b"\n$4\r\nPING\r\n", b""]))
+        monkeypatch.setattr(link, "_ask_position", lambda: None)
+        link._receive_until_broken()
+        assert ([b"PING"], 14) == (link._read_command(), link._received_offset)
