@@ -141,9 +141,8 @@ def record(release: Path, scratch: Path) -> None:
         _cause_rare_outcomes(node)
         _flush_and_rename(node)
         _split(node)
-        with Client(node.address, timeout=120) as client:
+        with Client(node.address, timeout=120) as client, client.lock("held", ttl=LASTING):
             client.put("leased", b"v", lease=client.grant_lease("leased", ttl=LASTING))
-            client.lock("held", ttl=LASTING).__enter__()
             assert 0 == node.stop(), node.tail()  # It takes checkpoints.
             node.start()
             sample_data.write(cluster, node, "late")
@@ -155,7 +154,7 @@ def record(release: Path, scratch: Path) -> None:
             assert not (missing := missing_operations(node.data)), f"_cause_rare_operations must cause {missing}"
             _pack(node.data, release / ARCHIVE)
             baselines.save(release, "replay", replay(node.data))
-            node.start()  # The client releases its lock when it closes.
+            node.start()  # The client releases its lock when the block ends.
 
 
 def _cause_rare_operations(node: Node) -> None:
