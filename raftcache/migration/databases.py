@@ -9,7 +9,7 @@ from raftcache.errors import NamespaceNotFound, PermissionDenied, RaftCacheError
 from raftcache.migration.markers import MARKER_PREFIX
 from raftcache.toolkit import losses
 from raftcache.toolkit.admin_client import AdminClient
-from raftcache.toolkit.connect import open_client
+from raftcache.toolkit.connect import first_key
 from raftcache.toolkit.exits import CliError, ExitCode
 from raftcache.toolkit.options import Target, confirm
 from raftcache.toolkit.output import note
@@ -100,8 +100,8 @@ def _create_missing_database(admin: AdminClient, name: str) -> None:
 
 def _reject_failed_copy(target: Target, name: str) -> None:
     """Raises `CliError` if a follower has left its keys in the namespace, because an import would keep the stale ones."""
-    with open_client(target) as client, suppress(PermissionDenied):
-        if any(True for _ in client.scan(prefix=MARKER_PREFIX, limit=1, keys_only=True)):
+    with suppress(PermissionDenied):
+        if first_key(target, target.namespace, MARKER_PREFIX) is not None:
             raise CliError(
                 f"{name} has the unfinished copy of an import with --follow, whose keys and TTLs may be wrong",
                 code=ExitCode.PRECONDITION,

@@ -35,7 +35,7 @@ from raftcache.toolkit.connect import open_client
 from raftcache.toolkit.exits import CliError
 from raftcache.toolkit.losses import may_hold_keys
 from raftcache.toolkit.options import Target
-from raftcache.toolkit.output import join_names, note, printable
+from raftcache.toolkit.output import join_names, note, plural, printable
 
 GROUP_KEYS = 64
 """The most keys that an export handles as one group. A single call reads the first elements of all collections in the
@@ -66,6 +66,12 @@ def list_databases(admin: AdminClient, report: MigrationReport) -> dict[int, adm
             hint = "export one database at a time, or as a user who may read the namespaces redis-*"
             report.lose("permission", "other databases may have keys, which this user may not see", hint)
     return dict(sorted(databases.items()))
+
+
+def show_total(namespaces: Iterable[admin_pb2.Namespace], prefix: bytes | None, report: MigrationReport) -> None:
+    """Adds the number of keys in `namespaces` to the lines of progress, unless a `prefix` selects only some of them."""
+    total = sum(each.keys for each in namespaces)
+    report.position = lambda: f", of about {plural(total, 'key')}" if total and prefix is None else ""
 
 
 def list_libraries(admin: AdminClient) -> Any:

@@ -18,7 +18,7 @@ import click
 
 from raftcache.admin.v1.admin_pb2 import Namespace
 from raftcache.migration.databases import is_database
-from raftcache.migration.exporter import export_libraries, export_namespace, list_databases
+from raftcache.migration.exporter import export_libraries, export_namespace, list_databases, show_total
 from raftcache.migration.keys.namespace_commands import Command
 from raftcache.migration.lines import KeyLine
 from raftcache.migration.report import MigrationReport
@@ -30,7 +30,7 @@ from raftcache.toolkit.admin_client import AdminClient
 from raftcache.toolkit.exits import CliError, ExitCode
 from raftcache.toolkit.failures import translate_errors
 from raftcache.toolkit.options import Target
-from raftcache.toolkit.output import note, plural, printable
+from raftcache.toolkit.output import note, printable
 
 _BUFFER_BYTES = 256 << 10
 _REQUIREMENTS = {
@@ -59,8 +59,7 @@ def export_rdb(path: str, prefix: bytes | None, target: Target, *, for_valkey: b
     with translate_errors(writes=False), _replacing(path) as file, AdminClient(target) as admin:
         writer = RdbFileWriter(file, report_altered, for_valkey=for_valkey)
         chosen = _choose_namespaces(admin, target, report)
-        total = sum(each.keys for each in chosen.values())
-        report.position = lambda: f", of about {plural(total, 'key')}" if total and prefix is None else ""
+        show_total(chosen.values(), prefix, report)
         if not target.namespace:
             _write_libraries(admin, writer, report)
         for number, each in chosen.items():

@@ -4,15 +4,16 @@ from dataclasses import replace
 
 import click
 
+from raftcache.admin.v1.admin_pb2 import Namespace
 from raftcache.clock import SystemClock
 from raftcache.errors import RaftCacheError
-from raftcache.migration.exporter import export_libraries, export_namespace, list_databases
+from raftcache.migration.exporter import export_libraries, export_namespace, list_databases, show_total
 from raftcache.migration.keys.collection_writer import CollectionWriter, KeyTtl
 from raftcache.migration.keys.namespace_commands import NamespaceCommands
-from raftcache.migration.remote import open_remote, reject_same_database
+from raftcache.migration.remote import RemoteRedis, open_remote, reject_same_database
 from raftcache.migration.report import MigrationReport
 from raftcache.toolkit.admin_client import AdminClient
-from raftcache.toolkit.connect import open_client
+from raftcache.toolkit.connect import first_key
 from raftcache.toolkit.exits import CliError, ExitCode
 from raftcache.toolkit.failures import translate_errors
 from raftcache.toolkit.losses import may_hold_keys
@@ -30,20 +31,11 @@ def export_to_redis(url: str, prefix: bytes | None, target: Target) -> None:
         if remote.is_cluster_node(info):
             hint = "export to a standalone Redis, and move the keys from there with `redis-cli --cluster import`"
             raise CliError("this is a node of a Redis Cluster", code=ExitCode.USAGE, hint=hint)
-        takes_all = remote.database is None and not target.namespace
-        if takes_all:
-            chosen = list_databases(admin, report)
-        else:
-            chosen = {remote.database or 0: admin.namespaces(target.namespace or f"redis-{remote.database}")[0]}
-        if sum(map(may_hold_keys, chosen.values())) > 1:
-            remote.check_has_databases()
-        total = sum(each.keys for each in chosen.values())
-        report.position = lambda: f", of about {plural(total, 'key')}" if total and prefix is None else ""
+        chosen = _choose_namespaces(remote, admin, target, report)
+        show_total(chosen.values(), prefix, report)
         writer = CollectionWriter(report.with_progress(remote.write), report.refuse)
         sizes = remote.database_sizes(info) or {}
         for number, each in chosen.items():
-            if takes_all and not _has_keys(target, each.name):
-                continue  # The server may have fewer databases.
             remote.select(number)
             reject_same_database(info, remote.write, NamespaceCommands(admin, each.name).read)
             if size := sizes.get(number):
@@ -60,22 +52,35 @@ def export_to_redis(url: str, prefix: bytes | None, target: Target) -> None:
             except (CliError, RaftCacheError):
                 note(f"stopped after {plural(writer.written, 'key')}; it is safe to repeat the export")
                 raise
-        if takes_all:
+        if remote.database is None and not target.namespace:
             export_libraries(admin, remote.write, report)
         click.echo(f"exported {report.summary(writer.written)}; skipped {plural(report.expired, 'expired key')}")
-        if not info:
-            note("Redis may have evicted keys unnoticed: this user may not call INFO")
-        if info.get("evicted_keys") != remote.info().get("evicted_keys"):
-            raise CliError(
-                "Redis is full, and has evicted keys during the export", hint="raise its maxmemory, and export again"
-            )
+        _check_no_evictions(info, remote.info())
         report.raise_if_lost()
 
 
-def _has_keys(target: Target, namespace: str) -> bool:
-    """Looks for a key, because the statistics may miss the latest writes."""
-    with open_client(replace(target, namespace=namespace)) as client:
-        return any(True for _ in client.scan(limit=1, keys_only=True))
+def _choose_namespaces(
+    remote: RemoteRedis, admin: AdminClient, target: Target, report: MigrationReport
+) -> dict[int, Namespace]:
+    """Returns the namespaces to export, by their database in Redis. An export of all databases leaves out the empty ones,
+    because the server may have fewer.
+    """
+    if remote.database is not None or target.namespace:
+        return {remote.database or 0: admin.namespaces(target.namespace or f"redis-{remote.database}")[0]}
+    listed = list_databases(admin, report)
+    if sum(map(may_hold_keys, listed.values())) > 1:
+        remote.check_has_databases()
+    return {number: each for number, each in listed.items() if first_key(target, each.name) is not None}
+
+
+def _check_no_evictions(before: dict[str, str], after: dict[str, str]) -> None:
+    """Raises `CliError` if Redis' INFO from before and after the export shows an eviction."""
+    if not before:
+        note("Redis may have evicted keys unnoticed: this user may not call INFO")
+    if before.get("evicted_keys") != after.get("evicted_keys"):
+        raise CliError(
+            "Redis is full, and has evicted keys during the export", hint="raise its maxmemory, and export again"
+        )
 
 
 def _copy_namespace(

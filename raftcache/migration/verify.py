@@ -152,7 +152,8 @@ class _DatabaseReader:
             found |= self._page_fingerprints(keys[at : at + PAGE_KEYS])
         return found
 
-    def _page_fingerprints(self, keys: list[bytes]) -> dict[bytes, KeyFingerprint]:
+    def _types_and_deadlines(self, keys: list[bytes]) -> tuple[dict[bytes, KeyFingerprint], list[bytes]]:
+        """Returns the fingerprints of `keys` without their digests, and the strings that are short enough for GET."""
         asked_ms = _clock.wall_ms()
         replies = self.read([[name, key] for key in keys for name in (b"TYPE", b"PTTL", b"STRLEN")])
         answered_ms, found, short_strings = _clock.wall_ms(), dict[bytes, KeyFingerprint](), list[bytes]()
@@ -165,6 +166,10 @@ class _DatabaseReader:
             )
             if kind == b"string" and isinstance(length, int) and length <= SHORT_STRING_BYTES_MAX:
                 short_strings.append(key)
+        return found, short_strings
+
+    def _page_fingerprints(self, keys: list[bytes]) -> dict[bytes, KeyFingerprint]:
+        found, short_strings = self._types_and_deadlines(keys)
         values = dict(zip(short_strings, self.read([[b"GET", key] for key in short_strings]), strict=True))
         small = read_small(self, {key: each.type for key, each in found.items() if each.type in COLLECTION_TYPES})
         for key, fingerprint in found.items():

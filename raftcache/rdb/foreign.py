@@ -111,7 +111,9 @@ def skip_module_data(reader: RdbReader) -> None:
 
 
 def _skip_items(reader: RdbReader) -> bool:
-    """Skips a module's items, each of which names its encoding. Returns whether any is other than zero or empty."""
+    """Skips the items that a module has saved, each of which begins with its kind. Returns whether any of them holds
+    data, that is, more than a zero or an empty string.
+    """
     readers = [reader.length, reader.length, lambda: reader.integer(4), lambda: reader.integer(8), reader.string]
     has_content = False
     while kind := reader.length():

@@ -66,6 +66,14 @@ def open_client(target: Target, consistency: Consistency = "linearizable") -> Ab
     return nullcontext(client)
 
 
+def first_key(target: Target, namespace: str, prefix: bytes | None = None) -> bytes | None:
+    """Returns the first key of `namespace` that begins with `prefix`, or None. Unlike the statistics, this cannot miss the
+    latest writes. Raises: `CliError`, `RaftCacheError`.
+    """
+    with open_client(replace(target, namespace=namespace)) as client:
+        return next((entry.key for entry in client.scan(prefix=prefix, limit=1, keys_only=True)), None)
+
+
 def redis_hint(target: Target) -> str:
     """Returns a hint to try `--namespace redis-0`, for a command that has found no key in the default namespace.
 

@@ -14,7 +14,7 @@ Rules of this file:
 import secrets
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from hashlib import sha256
 from itertools import filterfalse
@@ -34,7 +34,7 @@ from raftcache.statemachine.tables.namespaces import Namespace
 from raftcache.storage.backup.archive import BackupArchive
 from raftcache.toolkit import losses
 from raftcache.toolkit.admin_client import AdminClient
-from raftcache.toolkit.connect import open_client
+from raftcache.toolkit.connect import first_key
 from raftcache.toolkit.exits import CliError, EndpointsFailed, ExitCode
 from raftcache.toolkit.options import Target, confirm
 from raftcache.toolkit.output import as_document, note, plural
@@ -234,10 +234,8 @@ class NamespaceRestorer:
         )
         admin.call_with_retries(request)
         try:
-            # Unlike the statistics, a scan cannot miss the last writes.
-            with open_client(replace(self._target, namespace=old_name)) as client:
-                if list(client.scan(limit=1, keys_only=True)):
-                    return old_name
+            if first_key(self._target, old_name) is not None:
+                return old_name
             admin.call_with_retries(admin_pb2.DropNamespaceRequest(name=old_name))
         except (CliError, RaftCacheError) as error:
             # The restore has succeeded all the same.

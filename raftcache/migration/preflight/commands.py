@@ -30,7 +30,7 @@ def compare_commands(redis: RedisSide, cluster: ClusterSide) -> Iterator[SetupFi
 
 
 def compare_modules(redis: RedisSide, cluster: ClusterSide) -> Iterator[SetupFinding]:
-    """Lists the loaded modules, and stresses those whose commands were used."""
+    """Reports the loaded modules. Each module whose commands have been called gets a finding of its own."""
     modules = sorted(set(re.findall(rb"(?m)^module:name=([^,\r]+)", _section(redis, b"modules"))) - _ENGINES)
     others = []
     for module in modules:

@@ -9,7 +9,7 @@ class SetupFinding:
 
     text: str
     caveats: list[str] = field(default_factory=list)
-    """What will still differ after the remedy."""
+    """What will still differ after the user has applied `commands` and `node_settings`."""
     commands: list[list[str]] = field(default_factory=list)
     """The arguments of the `raftcache` commands that remove the difference, in order."""
     node_settings: dict[str, str] = field(default_factory=dict)

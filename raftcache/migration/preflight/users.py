@@ -36,11 +36,7 @@ def compare_users(redis: RedisSide, cluster: ClusterSide) -> Iterator[SetupFindi
     except NotChecked:
         yield from _compare_requirepass(redis, cluster)
         raise
-    users = [parse_user(each) for each in lines if each.startswith(b"user ")]
-    if redis.info.get("redis_version", "").startswith("6.0."):  # It has no rules on channels yet.
-        for user in users:
-            user.selectors[0].channels = [b"*"]
-    users = [each for each in users if each.is_on and (each.has_password or each.is_open)]
+    users = _users_who_can_log_in(lines, redis.info.get("redis_version", ""))
     is_open = any(each.name == _DEFAULT and each.is_open and each.selectors == _UNRESTRICTED for each in users)
     if is_open and not cluster.requires_login:
         users = [each for each in users if each.name != _DEFAULT]
@@ -57,6 +53,15 @@ def compare_users(redis: RedisSide, cluster: ClusterSide) -> Iterator[SetupFindi
         yield from accounts.compare(user, translation.role, translation.caveats, translation.may_administer)
     if not is_open and not cluster.requires_login:
         yield accounts.enabling()
+
+
+def _users_who_can_log_in(lines: list[bytes], version: str) -> list[AclUser]:
+    """Parses the reply to ACL LIST of a Redis with this `version`."""
+    users = [parse_user(each) for each in lines if each.startswith(b"user ")]
+    if version.startswith("6.0."):  # It has no rules on channels yet.
+        for user in users:
+            user.selectors[0].channels = [b"*"]
+    return [each for each in users if each.is_on and (each.has_password or each.is_open)]
 
 
 def _compare_requirepass(redis: RedisSide, cluster: ClusterSide) -> Iterator[SetupFinding]:

@@ -8,7 +8,6 @@ import secrets
 import threading
 from collections.abc import Callable
 from contextlib import ExitStack
-from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar
 
@@ -26,7 +25,7 @@ from raftcache.migration.libraries import LIST_LIBRARIES, code_by_name, hidden_l
 from raftcache.model.ids import REPLACED_MARK
 from raftcache.toolkit import losses, signals
 from raftcache.toolkit.admin_client import AdminClient
-from raftcache.toolkit.connect import open_client
+from raftcache.toolkit.connect import first_key
 from raftcache.toolkit.exits import CliError, EndpointsFailed, ExitCode
 from raftcache.toolkit.options import Target, confirm
 from raftcache.toolkit.output import note_if_possible, printable
@@ -102,9 +101,8 @@ class Destination:
         for namespace in existing.values():
             _check_settings(namespace)
         for number in existing.keys() - self._confirmed:
-            with open_client(replace(self._target, namespace=existing[number].name)) as client:
-                if found := list(client.scan(limit=1, keys_only=True)):
-                    raise _no_longer_empty_error(f"the key {printable(found[0].key[:80])}")
+            if (key := first_key(self._target, existing[number].name)) is not None:
+                raise _no_longer_empty_error(f"the key {printable(key[:80])}")
         if self._count_libraries():
             if None not in self._confirmed:
                 raise _no_longer_empty_error("a function library")

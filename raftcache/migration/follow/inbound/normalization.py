@@ -171,7 +171,9 @@ def _is_short(command: Command) -> bool:
 
 
 def _pieces(head: Command, elements: Iterable[list[bytes]], label: bytes = b"") -> Iterator[Command]:
-    """Yields `head` with one part of the `elements` after the other. A `label` precedes the number of those in a part."""
+    """Divides `elements` among short commands that each begin with `head`. With a `label` such as FIELDS, each command
+    continues with the label and the number of its elements.
+    """
     for part in batch_elements(elements):
         yield [*head, *([label, b"%d" % len(part)] if label else []), *chain.from_iterable(part)]
 
