@@ -2,7 +2,8 @@
 
 Exit code 0 means that the copy is equal to Redis. The seal proves that nobody else has written, and the markers that each
 write was applied once and without an error. Against a command that the two servers run differently, the follower also
-compares the numbers of keys and a sample. The writers are stopped meanwhile, which is why it does not compare all keys.
+compares the numbers of keys and a sample. The writers are stopped meanwhile, so it compares all keys only after a command
+that Redis is known to replicate inexactly.
 """
 
 import os
@@ -282,7 +283,7 @@ class Follower:
                     f"database {wrong[0]} has a different number of keys in raftcache than in Redis", hint=hint
                 )
             signals.sleep(POLL_SECONDS)
-        self._verification.run(is_sample=True)
+        self._verification.run(is_sample=not self._replayer.may_differ)
         self._verification.raise_if_different()
         self._destination.release()
         return sum(counts.values())

@@ -44,6 +44,7 @@ _Rewrite = Callable[[ArgumentReader], Iterable[Command]]
 _ADD_OPTIONS = (b"NX", b"XX", b"GT", b"LT", b"CH", b"INCR")
 _EXPIRE_CONDITIONS = (b"NX", b"XX", b"GT", b"LT")
 _SET_CONDITIONS = (b"NX", b"XX", b"FNX", b"FXX", b"MNX", b"MXX", b"GET")
+_BY_REFERENCES = frozenset({b"DELREF", b"ACKED"})
 _STREAM_OPTIONS = {
     **dict.fromkeys([b"NOMKSTREAM", b"KEEPREF", b"DELREF", b"ACKED"], 0),
     **dict.fromkeys([b"MAXLEN", b"MINID", b"LIMIT", b"IDMPAUTO"], 1),
@@ -94,6 +95,13 @@ def may_be_renamed_flush(command: Command) -> bool:
 def is_idempotent_add(command: Command) -> bool:
     """Returns whether `command`, which `normalize` has accepted, is an XADD with IDMP or IDMPAUTO."""
     return command[0] == b"XADD" and _has_producer(_stream_options(_reader(command, 2)))
+
+
+def deletes_by_references(command: Command) -> bool:
+    """Returns whether `command`, which `normalize` has accepted, deletes entries of a stream with DELREF or ACKED."""
+    if command[0] in (b"XADD", b"XTRIM"):
+        return not _BY_REFERENCES.isdisjoint(_stream_options(_reader(command, 2)))
+    return command[0] in (b"XDELEX", b"XACKDEL") and not _BY_REFERENCES.isdisjoint(map(keyword, command[2:]))
 
 
 def key_commands(key: bytes, content: bytes | Iterable[CollectionPart], at_ms: int | None) -> Iterator[Command]:

@@ -7,6 +7,7 @@ from raftcache.migration.follow.inbound.batches import BATCH_WEIGHT_MAX, rejecti
 from raftcache.migration.follow.inbound.deadlines import DeadlineIndex
 from raftcache.migration.follow.inbound.destination import Destination
 from raftcache.migration.follow.inbound.normalization import (
+    deletes_by_references,
     is_idempotent_add,
     key_commands,
     may_be_renamed_flush,
@@ -15,6 +16,7 @@ from raftcache.migration.follow.inbound.normalization import (
 )
 from raftcache.migration.keys.namespace_commands import Command
 from raftcache.rdb.files import FileKey
+from raftcache.toolkit.output import note_if_possible
 
 _SKIPPED = frozenset({b"PING", b"REPLCONF", b"PUBLISH", b"SPUBLISH", b"PFCOUNT"})
 """Commands that change no data. PFCOUNT only caches its result."""
@@ -42,6 +44,8 @@ class Replayer:
         """The first words of the latest command that shows a running writer, unlike the deletion of an expired key. The
         caller resets it. It is complete after a flush of `destination`.
         """
+        self.may_differ = False
+        """Whether a command was replayed that may have had another effect in Redis, even compared with its own replicas."""
         self._destination = destination
         self._includes = destination.mapping.includes
         self._deadlines = deadlines
@@ -79,6 +83,9 @@ class Replayer:
             is_write = self._across_databases[name](standard_form(command))
         elif is_write := name not in _SKIPPED and (self._includes(self._database) or may_be_renamed_flush(command)):
             self._write(normalize(command))
+            if not self.may_differ and deletes_by_references(command):
+                self.may_differ = True
+                note_if_possible("warning: the switchover will compare all keys, because Redis uses DELREF or ACKED")
             if is_idempotent_add(command):
                 self._on_omitted(command[1], "the ids with which the IDMP option of XADD recognizes repeated entries")
         if is_write and name not in _DELETIONS:

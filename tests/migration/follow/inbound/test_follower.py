@@ -120,6 +120,21 @@ def test_commands_across_databases_and_long_commands_are_replayed(node: Destinat
     assert "replaced" not in node.run("namespace", "list")
 
 
+def test_a_doubtful_replay_is_followed_by_a_full_comparison(node: DestinationCluster, source: Source) -> None:
+    """The cluster gets another value than Redis has, and there is no sample that could reveal it."""
+    alter = """
+from raftcache.migration import verify
+from raftcache.migration.follow.inbound import replayer
+verify.SAMPLE_PAGES, verify.RECHECK_PAUSES_SECONDS = 0, (0, 0)
+replayer.normalize, replayer.deletes_by_references = lambda command: [[*command[:2], b"other"]], bool
+"""
+    with following(source.url, node.endpoints, patches=[alter]) as follower:
+        follower.wait_in_sync()
+        source.call("SET", "key", 1)
+        assert ExitCode.FAILURE == follower.interrupt()
+    assert "the key key has a different value" in follower.output
+
+
 def test_a_key_that_redis_renews_outlives_any_lag(node: DestinationCluster, source: Source) -> None:
     """The follower stands still until the first deadlines have passed. A key that does expire is gone at the end."""
     source.call("DEBUG", "SET-ACTIVE-EXPIRE", 0)

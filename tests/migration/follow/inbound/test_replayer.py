@@ -100,3 +100,22 @@ def test_a_malformed_command_is_queued_or_named_but_never_a_traceback() -> None:
                 assert f"cannot apply `{name.decode()}" in error.message, command
                 errors += 1
     assert errors > 1000
+
+
+@pytest.mark.parametrize(
+    ("line", "may_differ"),
+    [
+        ("XTRIM s MAXLEN 1 acked", True),
+        ("XADD s DELREF MAXLEN 1 1-1 f v", True),
+        ("XDELEX s IDS 1 1-1 ACKED", True),
+        ("XADD ACKED MAXLEN 1 1-1 ACKED DELREF", False),
+        ("XACKDEL s g KEEPREF IDS 1 1-1", False),
+    ],
+)
+def test_deleting_by_references_requires_a_full_comparison(line: str, may_differ: bool) -> None:
+    """A key or a field with the name of such an option does not."""
+    destination = FakeDestination(None)
+    with closing(destination.index) as index:
+        replayer = Replayer(destination, index, destination.end_transaction, lambda *_: None)
+        replayer.replay(line.encode().split())
+    assert may_differ == replayer.may_differ
