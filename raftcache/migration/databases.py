@@ -70,8 +70,8 @@ def prepare_namespace(admin: AdminClient, target: Target, *, yes: bool) -> int:
     """
     name = target.namespace or "default"
     _create_missing_database(admin, name)
-    _reject_failed_copy(target, name)
     confirm(losses.of_import(admin.namespaces(name)[0]), yes=yes)
+    _reject_failed_copy(target, name)
     admin.restart_deadline()
     # The namespace is fetched again, because evictions while the prompt was waiting are not caused by the import.
     return _eviction_count(target)
