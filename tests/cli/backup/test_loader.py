@@ -3,7 +3,6 @@
 import re
 import sqlite3
 from collections.abc import Callable
-from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -49,7 +48,7 @@ def small_requests(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(loader, "BATCH_RECORDS_MAX", 4)
     monkeypatch.setattr(loader, "THREADS", 1)
     monkeypatch.setattr(restore_space, "POLL_SECONDS", 0)
-    monkeypatch.setattr(namespace_restore, "open_client", lambda _: nullcontext(Mock(scan=lambda **_: [])))
+    monkeypatch.setattr(namespace_restore, "first_key", lambda *_: None)
 
 
 def machines(servers: RedisServers) -> list[StateMachine]:
