@@ -65,7 +65,7 @@ def test_a_script_runs_once_however_many_keys_it_has_not_declared(
     source = "local n = 0 for i = 1, 100 do n = n + redis.call('exists', KEYS[1] .. i) end return n"
     wire, get, found = servers.connect(), ReplicaReader.get, []
     wire.call("MSET {q} 1 {q}7 1 {q}99 1")
-    monkeypatch.setattr(ReplicaReader, "get", lambda *arguments: found.append(get(*arguments)) or found[-1])
+    monkeypatch.setattr(ReplicaReader, "get", lambda *args, **kwargs: found.append(get(*args, **kwargs)) or found[-1])
     assert (2, 98) == (wire.call(script(source, "{q}")), found.count(None))
 
 
