@@ -4,7 +4,7 @@ and the switch.
     python -m benchmarks.features.migration [--only copy|limit|live] [--old OTHER_CHECKOUT] [--scale 0.1]
 
 Each measurement gets three fresh nodes with default settings. The peer is a Valkey replica that syncs every write. Times
-include the start of the command. `--old` also runs the plain imports with the command line of another checkout.
+include the command's start and end. `--old` also runs the plain imports with the command line of another checkout.
 """
 
 import argparse
@@ -111,6 +111,7 @@ def measure_copy(source: Source, keys: int, old: Path | None) -> None:
             following(source.url, destination.endpoints) as follower,
         ):
             follower.wait_in_sync()
+            follower.finish()
         with measuring("--verify", keys, destination, peer_rate):
             run_command(Path.cwd(), destination, "import", source.url, "--verify")
         with running_source(name="valkey-9") as back:
@@ -119,6 +120,7 @@ def measure_copy(source: Source, keys: int, old: Path | None) -> None:
                 following(back.url, destination.endpoints, command="export") as follower,
             ):
                 follower.wait_in_sync()
+                follower.finish()
             back.call("FLUSHALL")
             with measuring("export", keys, destination, peer_rate):
                 run_command(Path.cwd(), destination, "export", back.url)
