@@ -6,6 +6,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
+from raftcache.catalog.seals import SEAL_SECONDS
 from raftcache.clock import NS_PER_SECOND, SystemClock
 from raftcache.errors import PermissionDenied, RaftCacheError
 from raftcache.formats.feature_level import MIGRATIONS
@@ -15,8 +16,8 @@ from raftcache.toolkit.exits import CliError, ExitCode
 from raftcache.toolkit.output import note_if_possible
 
 RENEW_SECONDS = 4.0
-LAPSE_WAIT_NS = 40 * NS_PER_SECOND
-"""How long to wait for another seal to end. That of a killed follower lapses after 30 s."""
+LAPSE_WAIT_NS = 4 * SEAL_SECONDS * NS_PER_SECOND
+"""How long to wait for the seal of a killed follower to lapse. Each new leader of the catalog counts its time afresh."""
 
 Call = Callable[[Command], Any]
 """Runs one command in the cluster, and returns its reply, which may be an exception."""
@@ -68,7 +69,7 @@ class SealHolder:
                 raise CliError("another follower is writing to the destination", code=ExitCode.PRECONDITION, hint=hint)
             if not has_waited:
                 note_if_possible(
-                    "the destination belongs to another follower; if that was killed, this takes up to 30 s"
+                    "the destination belongs to another follower; if that was killed, this usually takes 30 s"
                 )
             has_waited = True
             signals.sleep(1)

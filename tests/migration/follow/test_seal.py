@@ -2,9 +2,12 @@
 
 from contextlib import closing
 from queue import SimpleQueue
+from unittest.mock import Mock
 
 import pytest
 
+from raftcache.catalog.seals import SEAL_SECONDS
+from raftcache.clock import NS_PER_SECOND
 from raftcache.errors import Unavailable
 from raftcache.migration.follow import seal
 from raftcache.migration.keys.namespace_commands import Command
@@ -23,3 +26,12 @@ def test_the_seal_is_renewed_in_the_background_even_after_a_failure(monkeypatch:
         holder.take()
         renewal = [b"MIGRATION", b"RENEW", holder.writer.partition(":")[0].encode(), b"0"]
         assert [renewal] * 2 == [sent.get(timeout=60) for _ in range(2)]
+
+
+def test_a_new_follower_outwaits_a_seal_that_two_changes_of_leader_have_prolonged(monkeypatch):
+    slept = []
+    monkeypatch.setattr(seal.signals, "sleep", slept.append)
+    monkeypatch.setattr(seal, "SystemClock", lambda: Mock(monotonic_ns=lambda: sum(slept) * NS_PER_SECOND))
+    with closing(seal.SealHolder([], lambda _: int(sum(slept) >= 3 * SEAL_SECONDS), lambda _: 1)) as holder:
+        holder.take()
+    assert 3 * SEAL_SECONDS == sum(slept)

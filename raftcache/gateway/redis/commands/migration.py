@@ -100,7 +100,8 @@ def _change(
         raise CommandError("ERR the id of a seal must have 1 to 64 letters and digits")
 
     def on_changed(done: Done, outcome: object) -> None:
-        if audited_as:
+        is_refused = audited_as == "seal" and outcome is None
+        if audited_as and not is_refused:
             client.access.record_change(f"redis.migration|{audited_as}", f"seal {text(seal_id)}", outcome)
         if isinstance(outcome, Seal):
             client.writer = replace(outcome, generation=generation).writer

@@ -368,20 +368,19 @@ def test_bad_arguments_seal_nothing() -> None:
 
 
 def test_only_an_administrator_can_seal_by_an_admin_call() -> None:
-    """The token of the seal then lets an admin call write, and both the seal and its release are audited."""
+    """The token of the seal then lets an admin call write, and the seal and its release are audited, unlike a refusal."""
     servers = SecuredServers()
     writer, admin = servers.auth.add_user("writer", "readwrite"), servers.auth.add_user("ada", "admin")
     run = partial(run_detached, servers)
     with pytest.raises(PermissionDenied):
         run(writer, "MIGRATION SEAL id")
-    assert [b":1\r\n"] == run(admin, "MIGRATION SEAL id")
+    assert [b":1\r\n", b":0\r\n"] == run(admin, "MIGRATION SEAL id") + run(admin, "MIGRATION SEAL refused")
     for token in ("", "id:1", "other:0"):
         with pytest.raises(ReadOnly):
             run(admin, "SET k 1", token)
     assert [b"+OK\r\n", b":0\r\n"] == run(admin, "SET k 1", "id:0") + run(admin, "MIGRATION RELEASE id")
-    assert [("ada", f"redis.migration|{action}", "ok") for action in ("seal", "release")] == servers.audited("change")[
-        -2:
-    ]
+    audited = [each for each in servers.audited("change") if each[1].startswith("redis.migration") and each[0] == "ada"]
+    assert [("ada", f"redis.migration|{action}", "ok") for action in ("seal", "release")] == audited
 
 
 @pytest.mark.slow
