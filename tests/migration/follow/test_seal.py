@@ -29,6 +29,7 @@ def test_the_seal_is_renewed_in_the_background_even_after_a_failure(monkeypatch:
 
 
 def test_a_new_follower_outwaits_a_seal_that_two_changes_of_leader_have_prolonged(monkeypatch):
+    """Each new leader of the catalog counts the time of a seal afresh, and the balancer may move it at any moment."""
     slept = []
     monkeypatch.setattr(seal.signals, "sleep", slept.append)
     monkeypatch.setattr(seal, "SystemClock", lambda: Mock(monotonic_ns=lambda: sum(slept) * NS_PER_SECOND))
