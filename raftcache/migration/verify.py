@@ -153,7 +153,7 @@ class _DatabaseReader:
         return found
 
     def _types_and_deadlines(self, keys: list[bytes]) -> tuple[dict[bytes, KeyFingerprint], list[bytes]]:
-        """Returns the fingerprints of `keys` without their digests, and the strings that are short enough for GET."""
+        """Returns a fingerprint with only the type and deadline of each key, and the keys whose string one GET can read."""
         asked_ms = _clock.wall_ms()
         replies = self.read([[name, key] for key in keys for name in (b"TYPE", b"PTTL", b"STRLEN")])
         answered_ms, found, short_strings = _clock.wall_ms(), dict[bytes, KeyFingerprint](), list[bytes]()

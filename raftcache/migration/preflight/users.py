@@ -56,7 +56,7 @@ def compare_users(redis: RedisSide, cluster: ClusterSide) -> Iterator[SetupFindi
 
 
 def _users_who_can_log_in(lines: list[bytes], version: str) -> list[AclUser]:
-    """Parses the reply to ACL LIST of a Redis with this `version`."""
+    """Returns the users who can log in, given the `lines` of ACL LIST and the `version` of Redis."""
     users = [parse_user(each) for each in lines if each.startswith(b"user ")]
     if version.startswith("6.0."):  # It has no rules on channels yet.
         for user in users:

@@ -54,7 +54,7 @@ class _Collector:
         self._hub = hub
         self._is_by_client = is_by_client
         self._pages = deque[tuple[list[KeyChange], int, str]]()
-        """The pages that wait to be taken. Each has its changes, their memory, and the position after the last of them."""
+        """The pages that no call has fetched yet. Each is a list of changes, its size in bytes, and the position after it."""
         self._bytes = 0
         self._position = position
         """The position before the first of `_pages`."""

@@ -45,7 +45,7 @@ class Replayer:
         caller resets it. It is complete after a flush of `destination`.
         """
         self.may_differ = False
-        """Whether a command was replayed that may have had another effect in Redis, even compared with its own replicas."""
+        """Whether the stream has had a command that Redis replicates inexactly. If so, all keys must be compared at the end."""
         self._destination = destination
         self._includes = destination.mapping.includes
         self._deadlines = deadlines
