@@ -166,7 +166,7 @@ class LeaderResult:
 
 @dataclass(slots=True)
 class CallForPositions:
-    """A call that asks for `LeaderResult.message_positions`. It needs the feature level `MESSAGE_POSITIONS`."""
+    """A call that asks for `LeaderResult.message_positions`."""
 
     call: LeaderCall
 
