@@ -14,6 +14,8 @@ The subpackages are internal. They are listed here from the top layer down, and 
 
 - `cli`: the `raftcache` command.
 - `migration`: imports and exports, with files and with Redis.
+- `backup`: saves and restores backups, and converts namespaces.
+- `recovery`: checks the data directories of stopped nodes, and rescues their data.
 - `toolkit`: what the commands share, such as options, connections and output.
 - `server`: the server process, which assembles and runs a node.
 - `gateway`: the gRPC and Redis protocol servers that clients connect to.

@@ -14,7 +14,7 @@
 - `top`: `raftcache cluster top`, the live rates of a cluster.
 - `auth`: commands that manage access control: `auth` with its `user`, `role` and `token`.
 - `upgrade`: rolling restarts and upgrades.
-- `backup`: backups, the conversion of a namespace, and recovery from the loss of a majority.
+- `backup`: commands for backups, and for recovery from the loss of a majority.
 - `doctor`: health checks and support bundles.
 - `server`: commands that run or inspect one node, such as `serve` and `debug verify`.
 - `dev`: a development cluster on this machine.

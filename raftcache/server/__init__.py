@@ -2,6 +2,7 @@
 
 - `process`: the composition root, which builds, starts and stops everything.
 - `settings`: derives each component's limits from the configuration.
+- `start_checks`: checks the settings and the formats of the data directory, before a node starts.
 - `listeners`: the client ports (gRPC and Redis) and the gateway behind them.
 - `access_control`: the authorizer, the thread that hashes passwords, and the audit log.
 - `peer_handler`: connects the peer network to the node.
@@ -17,7 +18,6 @@
 - `supervisor`: runs several nodes on one host, one in each process.
 - `http`: the admin port, with probes, metrics and the web console.
 - `system`: memory, file descriptors, certificates, audit files and systemd.
-- `offline`: tools that read the data directories of stopped nodes.
 
 With `serve --processes`, the supervisor starts one ordinary node per process and takes no part in the cluster. Each
 node derives its name, data directory, ports and share of memory from the host's settings and its number. The cluster

@@ -15,6 +15,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any, Protocol, TypeVar
 
 from google.protobuf.message import Message
@@ -24,10 +25,18 @@ from raftcache.admin.v1 import admin_pb2, auth_pb2
 from raftcache.client.flows.authorization import AuthorizationHeader
 from raftcache.client.flows.failure import CallFailure
 from raftcache.client.flows.steps import ClientCall
+from raftcache.client.model.credentials import Credentials
 from raftcache.client.model.ops import UnaryMethod
 from raftcache.client.model.options import ClientOptions
 from raftcache.clock import NS_PER_SECOND, SystemClock
-from raftcache.errors import DeadlineExpired, OutcomeUnknown, PermissionDenied, Unauthenticated, Unavailable
+from raftcache.errors import (
+    DeadlineExpired,
+    OutcomeUnknown,
+    PermissionDenied,
+    RaftCacheError,
+    Unauthenticated,
+    Unavailable,
+)
 from raftcache.toolkit.connect import require_cluster
 from raftcache.toolkit.exits import CliError, EndpointsFailed, ExitCode
 from raftcache.toolkit.options import Target
@@ -311,6 +320,23 @@ class AdminClient:
             causes,
             hint=f"the addresses come from {self._target.origin}; check that they are client addresses, and check the TLS options",
         )
+
+
+def without_unknown_credentials(target: Target) -> Target:
+    """Returns `target` without its credentials if the cluster rejects them but needs none. It is for the commands that
+    fill a new cluster, whose credentials may be meant for an earlier or a later step.
+    """
+    if target.credentials:
+        for candidate in (target, replace(target, credentials=Credentials())):
+            try:
+                with AdminClient(candidate) as admin:
+                    me = admin.read(auth_pb2.WhoAmIRequest())
+            except Unauthenticated:
+                continue
+            except (CliError, RaftCacheError):
+                break
+            return target if me.enabled else candidate
+    return target
 
 
 def _view_rank(view: admin_pb2.GetClusterResponse) -> tuple[bool, int, int]:

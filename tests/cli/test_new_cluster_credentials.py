@@ -7,7 +7,7 @@ import pytest
 
 from raftcache.admin.v1 import admin_pb2, auth_pb2
 from raftcache.auth.table import AuthTable
-from raftcache.cli.backup import loader
+from raftcache.backup import loader
 from raftcache.errors import NotInCluster, Unauthenticated
 from raftcache.storage.backup.archive import BackupArchive
 from raftcache.toolkit.admin_client import AdminClient

@@ -15,7 +15,7 @@ import pytest
 from raftcache import Cache, Client, Fenced, Guard, LeaseExpired, QuotaExceeded, ops, when
 from raftcache.admin.v1 import admin_pb2
 from raftcache.raft.messages import EntryKind, LogEntry
-from raftcache.server.offline.verify import survey_log
+from raftcache.recovery.verify import survey_log
 from raftcache.statemachine.codec import PutRun, decode_batch
 from raftcache.statemachine.model.result_codec import encode_cached_result
 from raftcache.statemachine.model.results import Failure

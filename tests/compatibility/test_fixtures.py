@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from raftcache import Client
-from raftcache.server.offline.verify import DataDirectoryCheck
+from raftcache.recovery.verify import DataDirectoryCheck
 from raftcache.statemachine.model import layout
 from raftcache.statemachine.model.collection_records import PAGES
 from raftcache.statemachine.model.lease_records import FENCES, LEASES, LOCKS, MEMBERS

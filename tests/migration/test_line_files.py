@@ -19,8 +19,8 @@ import pytest
 from click.testing import CliRunner
 
 from raftcache import Client, ConditionFailed, WrongType, cached, ops, when
+from raftcache.backup import convert
 from raftcache.cli import main
-from raftcache.cli.backup import convert
 from raftcache.errors import (
     BatchTooLarge,
     CrossSlot,

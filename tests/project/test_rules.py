@@ -192,7 +192,7 @@ def _program_may(module: Module, call: str) -> bool:
     measures = call.startswith("time.") and call != "time.time"
     if any(module.path.is_relative_to(PACKAGE / name) for name in ("cli", "migration", "toolkit")):
         return call == "print" or measures
-    return module.path.is_relative_to(PACKAGE / "client") and measures
+    return measures and any(module.path.is_relative_to(PACKAGE / name) for name in ("backup", "client"))
 
 
 def undeclared_arguments(module: Module) -> list[str]:

@@ -21,7 +21,7 @@ from raftcache.model.ids import CATALOG_SHARD, ClusterId, NodeId
 from raftcache.node.admin.peer_client import PeerClient
 from raftcache.server.access_control import NodeSecrets
 from raftcache.server.node_files import DiskNodeFiles
-from raftcache.server.offline.start_checks import check_auth_settings
+from raftcache.server.start_checks import check_auth_settings
 from raftcache.server.system.node_secrets import DIGEST_VARIABLE, write_admin_token
 from raftcache.storage.data_directory import DataDirectory
 from raftcache.storage.fs.disk import OsDisk, exit_process

@@ -30,12 +30,12 @@ from zlib import crc32
 
 import msgspec
 
+from raftcache.backup import save
 from raftcache.catalog.changes import job_steps, job_submit, membership, replica_count
 from raftcache.catalog.changes.split import with_split_finished
 from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, ShardMetadata
 from raftcache.catalog.placement import Locality
 from raftcache.catalog.shard_change import Split
-from raftcache.cli.backup import save
 from raftcache.client.local_cache.protocol import CacheProtocol
 from raftcache.client.local_cache.store import CopyStore, HeldDelegation
 from raftcache.clock import NS_PER_MS

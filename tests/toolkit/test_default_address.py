@@ -13,8 +13,8 @@ from pathlib import Path
 import click
 import pytest
 
+from raftcache.backup.schedule import BackupScheduler
 from raftcache.cli import main
-from raftcache.cli.backup.schedule import BackupScheduler
 from raftcache.toolkit import endpoints
 from raftcache.toolkit.exits import ExitCode
 from tests.framework.cli import client_only_main

@@ -1,15 +1,11 @@
 """Sends the calls of the commands that manage access control, and prints the outcome of a change."""
 
-from dataclasses import replace
 from typing import Any
 
 import click
 
 from raftcache.admin.v1 import auth_pb2
-from raftcache.client.model.credentials import Credentials
-from raftcache.errors import RaftCacheError, Unauthenticated
 from raftcache.toolkit.admin_client import AdminClient, AdminRequest, Response
-from raftcache.toolkit.exits import CliError
 from raftcache.toolkit.failures import translate_errors
 from raftcache.toolkit.options import Target
 from raftcache.toolkit.output import JSON, Document, as_document, note, write_json
@@ -19,23 +15,6 @@ def fetch(target: Target, request: AdminRequest[Response]) -> Response:
     """Returns the response to a request of `AuthService` that changes nothing. Raises: `CliError`."""
     with translate_errors(writes=False), AdminClient(target) as admin:
         return admin.read(request)
-
-
-def without_unknown_credentials(target: Target) -> Target:
-    """Returns `target` without its credentials if the cluster rejects them but needs none. It is for the commands that
-    fill a new cluster, whose credentials may be meant for an earlier or a later step.
-    """
-    if target.credentials:
-        for candidate in (target, replace(target, credentials=Credentials())):
-            try:
-                with AdminClient(candidate) as admin:
-                    me = admin.read(auth_pb2.WhoAmIRequest())
-            except Unauthenticated:
-                continue
-            except (CliError, RaftCacheError):
-                break
-            return target if me.enabled else candidate
-    return target
 
 
 def fetch_all(target: Target, request: Any, field: str) -> list[Any]:

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from raftcache.backup.interval import report_interval
 from raftcache.catalog.backup_status import INTERVAL_MS_MIN
 from raftcache.catalog.settings import MINUTE_MS, YEAR_MS
-from raftcache.cli.backup.interval import report_interval
 from raftcache.cli.backup.keys import PLAIN_BACKUP_HINT, WRONG_KEY_HINT, key_file_options, keygen
 from raftcache.cli.terminal import table
 from raftcache.clock import SystemClock
@@ -27,8 +27,8 @@ from raftcache.toolkit.output import JSON, Document, format_timestamp, note, out
 from raftcache.toolkit.signals import interrupt_on_termination
 
 if TYPE_CHECKING:
-    from raftcache.cli.backup.namespace_restore import RestoredNamespace
-    from raftcache.cli.backup.retention import RetentionPolicy
+    from raftcache.backup.namespace_restore import RestoredNamespace
+    from raftcache.backup.retention import RetentionPolicy
     from raftcache.storage.backup.archive import BackupArchive
     from raftcache.storage.backup.keys import BackupKeyFile
     from raftcache.storage.backup.manifest import BackupManifest
@@ -104,7 +104,7 @@ def _retention_options(function: Callable[..., None]) -> Callable[..., None]:
 
     @wraps(function)
     def run(**options: Any) -> None:
-        from raftcache.cli.backup.retention import RetentionPolicy
+        from raftcache.backup.retention import RetentionPolicy
 
         policy = RetentionPolicy(*(options.pop(name[2:].replace("-", "_")) or 0 for name in _KEEP_OPTIONS))
         function(retention=policy if any(policy) else None, **options)
@@ -153,10 +153,10 @@ def save(
     raftcache backup save ./backups --key-file backup.key
     raftcache backup save ./backups --resume
     """
-    from raftcache.cli.backup.retention import BackupSeries, delete_old
-    from raftcache.cli.backup.save import report_success, report_undeleted, save_backup
-    from raftcache.cli.backup.schedule import NAME_PREFIX
-    from raftcache.cli.backup.selection import BackupSelector
+    from raftcache.backup.retention import BackupSeries, delete_old
+    from raftcache.backup.save import report_success, report_undeleted, save_backup
+    from raftcache.backup.schedule import NAME_PREFIX
+    from raftcache.backup.selection import BackupSelector
     from raftcache.storage.backup.archive import ArchiveError, BackupArchive
 
     if name is not None and not _NAME.fullmatch(name):
@@ -250,8 +250,8 @@ def schedule(
     raftcache backup schedule s3://bucket/cache --every 24h --at 03:00 --keep 7
     raftcache backup schedule ./backups --every 1h --keep-hourly 24 --keep-daily 7 --keep-weekly 4
     """
-    from raftcache.cli.backup.retention import DEFAULT_RETENTION
-    from raftcache.cli.backup.schedule import BackupSchedule, BackupScheduler
+    from raftcache.backup.retention import DEFAULT_RETENTION
+    from raftcache.backup.schedule import BackupSchedule, BackupScheduler
 
     offset_ms = (at.hour * 60 + at.minute) * 60_000
     plan = BackupSchedule(
@@ -359,8 +359,8 @@ def verify(location: str, name: str | None, key_file: "BackupKeyFile | None", ou
     \b
     raftcache backup verify ./backups
     """
-    from raftcache.cli.backup.restore import verify_backup
-    from raftcache.cli.backup.selection import BackupSelector
+    from raftcache.backup.restore import verify_backup
+    from raftcache.backup.selection import BackupSelector
 
     with _translate_archive_errors():
         archive = BackupSelector(location, name, key_file).select()
@@ -433,9 +433,9 @@ def restore(
     raftcache init --for-restore --endpoint 10.0.1.1:7400 --peers 10.0.1.1:7401,10.0.1.2:7401,10.0.1.3:7401
     raftcache backup restore ./backups --endpoints 10.0.1.1:7400
     """
-    from raftcache.cli.backup.namespace_restore import NamespaceRestorer, matches
-    from raftcache.cli.backup.restore import verify_files
-    from raftcache.cli.backup.selection import BackupSelector
+    from raftcache.backup.namespace_restore import NamespaceRestorer, matches
+    from raftcache.backup.restore import verify_files
+    from raftcache.backup.selection import BackupSelector
 
     if name is not None and before is not None:
         raise click.UsageError("give either NAME or --before")
@@ -478,7 +478,7 @@ def _require_keys(archive: "BackupArchive", *, allow_empty: bool) -> None:
 def _restore_cluster(
     archive: "BackupArchive", target: Target, output: str, *, with_users: bool, check_space: bool, rate: int
 ) -> None:
-    from raftcache.cli.backup.restore import restore_backup
+    from raftcache.backup.restore import restore_backup
 
     cluster, begun = restore_backup(
         archive, target, with_users=with_users, check_space=check_space, bytes_per_second=rate

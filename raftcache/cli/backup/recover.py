@@ -27,7 +27,7 @@ from raftcache.toolkit.output import (
 
 if TYPE_CHECKING:
     from raftcache.auth.table import AuthTable
-    from raftcache.server.offline.unsafe_recovery import RecoveredShard, UnsafeRecovery
+    from raftcache.recovery.unsafe_recovery import RecoveredShard, UnsafeRecovery
     from raftcache.storage.backup.keys import BackupKeyFile
 
 SHOWN_MAX = 20
@@ -66,7 +66,7 @@ def recover(
     raftcache debug recover ./n1 ./n4 --to ./rescued
     raftcache backup restore ./rescued --endpoints 10.0.1.1:7400
     """
-    from raftcache.server.offline.unsafe_recovery import UnsafeRecovery
+    from raftcache.recovery.unsafe_recovery import UnsafeRecovery
     from raftcache.server.system import open_files
     from raftcache.server.system.process_count import node_directories
 
@@ -143,7 +143,7 @@ def _report_text(recovery: "UnsafeRecovery", findings: list["RecoveredShard"]) -
 
 def _loss_text(recovery: "UnsafeRecovery", finding: "RecoveredShard") -> str:
     """Returns a paragraph that names the keys lost to damage in a shard's state, or "" if there are none."""
-    from raftcache.server.offline.split_lineage import format_slots, ranges_of
+    from raftcache.recovery.split_lineage import format_slots, ranges_of
 
     lost, lines = finding.lost, []
 
@@ -192,7 +192,7 @@ def _namespace_and_key(recovery: "UnsafeRecovery", key: bytes | None) -> tuple[s
 
 def _shard_document(recovery: "UnsafeRecovery", finding: "RecoveredShard") -> Document:
     """Returns what can be rescued of one shard, from which data directories, and what is lost, as a JSON document."""
-    from raftcache.server.offline.split_lineage import ranges_of
+    from raftcache.recovery.split_lineage import ranges_of
 
     def name(key: bytes | None) -> Document | None:
         found = _namespace_and_key(recovery, key)

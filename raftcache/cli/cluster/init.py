@@ -9,7 +9,6 @@ import click
 from raftcache.admin.v1 import admin_pb2, auth_pb2
 from raftcache.auth.roles import check_name
 from raftcache.catalog.settings import parse_replica_count
-from raftcache.cli.auth.calls import without_unknown_credentials
 from raftcache.cli.cluster.status_view import serving_shards
 from raftcache.client.model.credentials import Credentials
 from raftcache.errors import (
@@ -21,7 +20,7 @@ from raftcache.errors import (
     Unavailable,
 )
 from raftcache.model.ids import SHARDS_MAX
-from raftcache.toolkit.admin_client import AdminClient
+from raftcache.toolkit.admin_client import AdminClient, without_unknown_credentials
 from raftcache.toolkit.endpoints import check_address
 from raftcache.toolkit.exits import CliError, EndpointsFailed, ExitCode
 from raftcache.toolkit.failures import translate_errors

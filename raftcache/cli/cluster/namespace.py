@@ -202,7 +202,7 @@ def convert(name: str, pinned: bool | None, ignore_retries: bool, force: bool, t
     \b
     raftcache namespace convert redis-0 --sharded
     """
-    from raftcache.cli.backup.convert import convert_namespace
+    from raftcache.backup.convert import convert_namespace
 
     if pinned is None:
         raise click.UsageError("specify --pinned or --sharded")

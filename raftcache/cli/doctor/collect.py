@@ -153,7 +153,7 @@ def _check_ports_reachable(node: admin_pb2.Node) -> list[CheckResult]:
 def check_machine(path: Path | None, assignments: tuple[str, ...]) -> list[CheckResult]:
     """Checks whether a node would start and run well on this machine, with this settings file and `--set` values."""
     # Only a machine that runs nodes has the server's libraries.
-    from raftcache.server.offline.start_checks import check_auth_settings
+    from raftcache.server.start_checks import check_auth_settings
     from raftcache.server.system.memory import MemoryMonitor
     from raftcache.server.system.process_count import plan_host, require_all_members, usable_cores
     from raftcache.server.system.tls_reload import CertificateReloader

@@ -86,7 +86,7 @@ def check_auth(settings: Config) -> None:
     """
     if settings.auth.required or settings.auth.bootstrap_token_file:
         # This too needs the server extra.
-        from raftcache.server.offline.start_checks import check_auth_settings
+        from raftcache.server.start_checks import check_auth_settings
 
         check_auth_settings(settings)
 

@@ -168,7 +168,7 @@ def _supervise(host: "Config", ready_file: Path | None) -> None:
     """Keeps one child process running for each node of the host. Raises: `CliError` if nodes have failed."""
     import asyncio
 
-    from raftcache.server.offline.start_checks import check_data_formats
+    from raftcache.server.start_checks import check_data_formats
     from raftcache.server.supervisor import Supervisor
 
     check_data_formats(host.node.data_dir)

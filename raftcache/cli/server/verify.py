@@ -10,7 +10,7 @@ from raftcache.toolkit.exits import ExitCode
 from raftcache.toolkit.output import Document, output_option, show
 
 if TYPE_CHECKING:
-    from raftcache.server.offline.verify import DataDirectoryCheck
+    from raftcache.recovery.verify import DataDirectoryCheck
 
 _LAST_RESORT = "If the other nodes have lost the same data, `raftcache debug recover DIR... --dry-run` shows what can be recovered."
 ADVICE = {
@@ -45,7 +45,7 @@ def verify(ctx: click.Context, directory: str, output: str) -> None:
     raftcache debug verify /var/lib/raftcache
     raftcache debug verify ./copy-of-n2 -o json
     """
-    from raftcache.server.offline.verify import DataDirectoryCheck
+    from raftcache.recovery.verify import DataDirectoryCheck
     from raftcache.server.system.process_count import node_directories
 
     nodes = {path: DataDirectoryCheck(path) for path in node_directories(directory.rstrip("/")).values()}

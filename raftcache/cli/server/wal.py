@@ -52,7 +52,7 @@ def log(
     raftcache debug log ./copy-of-n2 | grep greeting
     raftcache debug log ./copy-of-n2 --shard 1 --from 100 --to 120 --values -o json
     """
-    from raftcache.server.offline.verify import is_in_use, require_data_directory, survey_log
+    from raftcache.recovery.verify import is_in_use, require_data_directory, survey_log
 
     require_data_directory(directory)
     if is_in_use(directory):

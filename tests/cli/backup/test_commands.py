@@ -8,8 +8,8 @@ import pytest
 
 from raftcache.auth.hashing import new_token
 from raftcache.auth.table import AuthTable
-from raftcache.cli.backup.loader import load_requests
-from raftcache.cli.backup.restore import records_of
+from raftcache.backup.loader import load_requests
+from raftcache.backup.restore import records_of
 from raftcache.client.model.credentials import Credentials
 from raftcache.client.model.options import Tls
 from raftcache.statemachine.loading import BATCH_RECORDS_MAX

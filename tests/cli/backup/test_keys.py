@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from raftcache.auth.table import AuthTable
+from raftcache.backup.retention import BackupSeries, RetentionPolicy, delete_old
 from raftcache.cli.backup.keys import KEY_FILE_VARIABLE
-from raftcache.cli.backup.retention import BackupSeries, RetentionPolicy, delete_old
 from raftcache.statemachine.operations import Put
 from raftcache.storage.backup.archive import BackupArchive
 from raftcache.storage.backup.keys import BackupKey, BackupKeyFile, generate_key

@@ -10,8 +10,8 @@ from raftcache.admin.v1 import admin_pb2
 from raftcache.auth.authorizer import standalone_authorizer
 from raftcache.auth.login import Login
 from raftcache.auth.table import AuthTable
+from raftcache.backup.loader import RecordLoader
 from raftcache.catalog.restore import RestoreSpec, RestoreStage
-from raftcache.cli.backup.loader import RecordLoader
 from raftcache.cli.cluster import job_view
 from raftcache.client.flows.failure import CallFailure
 from raftcache.errors import DeadlineExpired

@@ -1,7 +1,7 @@
 """Shows what a restore of a backup would send to the cluster."""
 
-from raftcache.cli.backup.loader import load_requests
-from raftcache.cli.backup.restore import records_of
+from raftcache.backup.loader import load_requests
+from raftcache.backup.restore import records_of
 from raftcache.statemachine.model.layout import data_prefix, decode_record
 from raftcache.statemachine.model.results import KeyEntry
 from raftcache.storage.backup.archive import BackupArchive

@@ -249,7 +249,7 @@ def test_every_kind_of_save_encrypts(old: Cluster, tmp_path: Path, monkeypatch: 
     """The environment variable is enough for a named, an unnamed and a scheduled backup."""
     command(None, "backup", "keygen", tmp_path / "key")
     monkeypatch.setenv("RAFTCACHE_BACKUP_KEY_FILE", str(tmp_path / "key"))
-    monkeypatch.setattr("raftcache.cli.backup.schedule.sleep", Mock(side_effect=KeyboardInterrupt))
+    monkeypatch.setattr("raftcache.backup.schedule.sleep", Mock(side_effect=KeyboardInterrupt))
     for verb, *words in (("save", "named"), ("save", "--keep", "1"), ("schedule", "--every", "365d")):
         command(old, "backup", verb, tmp_path / "b", *words, "--rate", "0")
     command(old, "backup", "expect", "never")

@@ -13,12 +13,12 @@ from click.testing import CliRunner, Result
 import raftcache
 from raftcache.admin.v1 import auth_pb2, auth_pb2_grpc
 from raftcache.auth.table import AuthTable
+from raftcache.backup.restore import verify_backup
 from raftcache.cli.backup.recover import _loss_text
-from raftcache.cli.backup.restore import verify_backup
 from raftcache.cli.main import main
+from raftcache.recovery.salvage import KeyLoss
+from raftcache.recovery.verify import DataDirectoryCheck
 from raftcache.server.node_files import METADATA_FILE
-from raftcache.server.offline.salvage import KeyLoss
-from raftcache.server.offline.verify import DataDirectoryCheck
 from raftcache.statemachine.model.layout import DEFAULT_PREFIX
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.storage.backup.archive import BackupArchive
@@ -174,7 +174,7 @@ def test_only_state_is_damaged_and_the_lost_key_is_named(disks: list[Path]) -> N
 
 def test_progress_goes_to_standard_error(disks: list[Path], monkeypatch: pytest.MonkeyPatch) -> None:
     """A large shard takes minutes, so the command says which file it reads, and how far it has got."""
-    monkeypatch.setattr("raftcache.server.offline.salvage.REPORT_EVERY_RECORDS", EARLY // 2)
+    monkeypatch.setattr("raftcache.recovery.salvage.REPORT_EVERY_RECORDS", EARLY // 2)
     damage(disks[2], "replicas/*/state-*/data.mdb", VALUES[2])
     progress = run(disks[2], "--dry-run").stderr
     for line in (f"shard 1: reading {disks[2]}/replicas/", "50% of its records", "searching for the missing keys"):

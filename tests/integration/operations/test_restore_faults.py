@@ -15,8 +15,8 @@ from redis import Redis
 
 from raftcache import Client, ops
 from raftcache.admin.v1 import admin_pb2
+from raftcache.backup import loader
 from raftcache.cli import main
-from raftcache.cli.backup import loader
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.toolkit.admin_client import AdminClient
 from tests.framework.processes.cluster import Cluster, running, wait_until

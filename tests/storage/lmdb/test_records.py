@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import Corruption
 from raftcache.model.ids import Index, ShardId, Slot, Term
-from raftcache.server.offline.unsafe_recovery import SCRATCH
+from raftcache.recovery.unsafe_recovery import SCRATCH
 from raftcache.statemachine.codec import encode_batch
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT

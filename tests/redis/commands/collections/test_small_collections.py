@@ -6,7 +6,7 @@ import struct
 
 import pytest
 
-from raftcache.server.offline.collection_check import check_collections
+from raftcache.recovery.collection_check import check_collections
 from raftcache.statemachine.collections.collection import new_collection
 from raftcache.statemachine.collections.field_map import FieldMap
 from raftcache.statemachine.model.results import ValueType

@@ -19,7 +19,7 @@ from unittest.mock import patch
 from google.protobuf.message import Message
 
 from raftcache.admin.v1 import admin_pb2
-from raftcache.cli.backup import save
+from raftcache.backup import save
 from raftcache.errors import DeadlineExpired
 from raftcache.gateway.grpc.admin.backup import BackupService
 from raftcache.gateway.grpc.admin.cluster import cluster_message
@@ -53,11 +53,11 @@ class SimulatedSave:
         self._outcomes: SimpleQueue[object] = SimpleQueue()
         progress = SimpleNamespace(run=_run_in_turn, pause=self._sleep, advance=_ignore, expect_more=_ignore)
         for name, replacement in {
-            "cli.backup.save.AdminClient": lambda *_: nullcontext(self),
-            "cli.backup.save.TransferProgress": lambda *_, **__: progress,
-            "cli.backup.save.SystemClock": lambda: SimulatedClock(self._world, 0, 100),
-            "cli.backup.save.time": SimpleNamespace(sleep=self._sleep),
-            "cli.backup.save.note": _ignore,
+            "backup.save.AdminClient": lambda *_: nullcontext(self),
+            "backup.save.TransferProgress": lambda *_, **__: progress,
+            "backup.save.SystemClock": lambda: SimulatedClock(self._world, 0, 100),
+            "backup.save.time": SimpleNamespace(sleep=self._sleep),
+            "backup.save.note": _ignore,
             "storage.backup.archive.secrets": SimpleNamespace(randbits=workload.random.getrandbits),
         }.items():
             self._world.cleanup.enter_context(patch(f"raftcache.{name}", replacement))

@@ -12,8 +12,8 @@ from functools import partial
 from tempfile import TemporaryFile
 
 from raftcache.admin.v1 import admin_pb2
-from raftcache.cli.backup.loader import THREADS, ShardRecords
-from raftcache.cli.backup.save import cluster_after_splits, read_backup_copy
+from raftcache.backup.loader import THREADS, ShardRecords
+from raftcache.backup.save import cluster_after_splits, read_backup_copy
 from raftcache.errors import RaftCacheError, ShardWasSplit
 from raftcache.statemachine.model.collection_records import PAGE_NAMESPACES
 from raftcache.statemachine.model.layout import data_prefix, lease_of, namespace_of

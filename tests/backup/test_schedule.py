@@ -16,10 +16,10 @@ from fsspec.implementations.local import LocalFileSystem
 from fsspec.implementations.memory import MemoryFileSystem
 
 from raftcache.auth.table import AuthTable
-from raftcache.cli.backup import schedule
-from raftcache.cli.backup.retention import DEFAULT_RETENTION, BackupSeries, RetentionPolicy, delete_old
-from raftcache.cli.backup.save import finish_verified
-from raftcache.cli.backup.schedule import BackupSchedule, BackupScheduler
+from raftcache.backup import schedule
+from raftcache.backup.retention import DEFAULT_RETENTION, BackupSeries, RetentionPolicy, delete_old
+from raftcache.backup.save import finish_verified
+from raftcache.backup.schedule import BackupSchedule, BackupScheduler
 from raftcache.errors import Corruption, Unavailable
 from raftcache.statemachine.operations import Put
 from raftcache.storage.backup import archive as archive_module

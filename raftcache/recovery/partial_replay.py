@@ -29,9 +29,9 @@ from raftcache.config.settings import LimitsSection
 from raftcache.errors import RaftCacheError, SessionExpired, SessionWindow
 from raftcache.model.ids import Index, Term
 from raftcache.raft.messages import EntryKind, LogEntry
-from raftcache.server.offline.collection_check import check_collections
-from raftcache.server.offline.salvage import SalvagedState, is_leased
-from raftcache.server.offline.verified_replay import apply_entry
+from raftcache.recovery.collection_check import check_collections
+from raftcache.recovery.salvage import SalvagedState, is_leased
+from raftcache.recovery.verified_replay import apply_entry
 from raftcache.statemachine.codec import PutRun, decode_batch, encode_batch, namespaces_epoch_of, time_of_day_of
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.collection_records import PAGE_NAMESPACES

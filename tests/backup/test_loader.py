@@ -11,9 +11,9 @@ import pytest
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.auth.table import AuthTable
-from raftcache.cli.backup import loader, namespace_restore, restore_space
-from raftcache.cli.backup.namespace_restore import COUNT_POLLS_MAX
-from raftcache.cli.backup.restore import records_of
+from raftcache.backup import loader, namespace_restore, restore_space
+from raftcache.backup.namespace_restore import COUNT_POLLS_MAX
+from raftcache.backup.restore import records_of
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import PreconditionFailed, Unavailable, UnsupportedVersion
 from raftcache.formats.feature_level import BASE

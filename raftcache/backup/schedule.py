@@ -12,9 +12,9 @@ Rules of this file:
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from raftcache.cli.backup.interval import report_interval
-from raftcache.cli.backup.retention import BackupSeries, RetentionPolicy, delete_old, try_delete
-from raftcache.cli.backup.save import report_success, report_undeleted, save_backup
+from raftcache.backup.interval import report_interval
+from raftcache.backup.retention import BackupSeries, RetentionPolicy, delete_old, try_delete
+from raftcache.backup.save import report_success, report_undeleted, save_backup
 from raftcache.clock import SystemClock
 from raftcache.config.quantities import format_duration
 from raftcache.errors import RaftCacheError

@@ -32,11 +32,11 @@ from raftcache.raft.configuration import decode_configuration
 from raftcache.raft.log_repair import OPEN_END
 from raftcache.raft.messages import EntryKind, LogEntry
 from raftcache.raft.quorum import VoteResult, joint_vote
-from raftcache.server.offline.partial_replay import replay
-from raftcache.server.offline.salvage import KeyLoss, salvage
-from raftcache.server.offline.split_lineage import SlotClaims, format_slots, listed_slots
-from raftcache.server.offline.stopped_node import DISK, StateFile, StoppedNode, SurvivingReplica
-from raftcache.server.offline.stored_metadata import newest_metadata
+from raftcache.recovery.partial_replay import replay
+from raftcache.recovery.salvage import KeyLoss, salvage
+from raftcache.recovery.split_lineage import SlotClaims, format_slots, listed_slots
+from raftcache.recovery.stopped_node import DISK, StateFile, StoppedNode, SurvivingReplica
+from raftcache.recovery.stored_metadata import newest_metadata
 from raftcache.statemachine.codec import time_of_day_of
 from raftcache.statemachine.model.collection_records import PAGE_NAMESPACES
 from raftcache.statemachine.model.layout import TABLE_DATA, namespace_of, slot_of_record, table_end

@@ -5,8 +5,8 @@ from itertools import chain, repeat
 import pytest
 
 from raftcache.admin.v1 import admin_pb2
-from raftcache.cli.backup import restore_space
-from raftcache.cli.backup.restore_space import RestoreDestination, check_room
+from raftcache.backup import restore_space
+from raftcache.backup.restore_space import RestoreDestination, check_room
 from raftcache.toolkit.exits import CliError
 
 

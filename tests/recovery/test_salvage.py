@@ -15,10 +15,10 @@ from raftcache.catalog.metadata import ClusterMetadata, ShardMetadata
 from raftcache.config.settings import LimitsSection
 from raftcache.model.ids import ClusterId, Index, ShardId
 from raftcache.raft.messages import EntryKind, LogEntry
-from raftcache.server.offline import verified_replay
-from raftcache.server.offline.partial_replay import replay
-from raftcache.server.offline.salvage import KeyLoss, salvage
-from raftcache.server.offline.stopped_node import StateFile, search_states
+from raftcache.recovery import verified_replay
+from raftcache.recovery.partial_replay import replay
+from raftcache.recovery.salvage import KeyLoss, salvage
+from raftcache.recovery.stopped_node import StateFile, search_states
 from raftcache.statemachine.codec import encode_batch, encode_operation
 from raftcache.statemachine.collections.collection import new_collection
 from raftcache.statemachine.collections.field_map import FieldMap

@@ -17,8 +17,8 @@ from click.testing import CliRunner, Result
 
 from raftcache import Client, ops
 from raftcache.admin.v1 import admin_pb2
+from raftcache.backup import loader, namespace_restore
 from raftcache.cli import main
-from raftcache.cli.backup import loader, namespace_restore
 from raftcache.client.flows.failure import CallFailure, response_lost
 from raftcache.errors import Corruption, InvalidRequest, StorageFull
 from raftcache.storage.backup.archive import BackupArchive

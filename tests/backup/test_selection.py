@@ -8,9 +8,10 @@ from unittest.mock import MagicMock, Mock
 import pytest
 
 from raftcache.auth.table import AuthTable
-from raftcache.cli.backup import commands, namespace_restore
-from raftcache.cli.backup.namespace_restore import matches
-from raftcache.cli.backup.selection import BackupSelector
+from raftcache.backup import namespace_restore
+from raftcache.backup.namespace_restore import matches
+from raftcache.backup.selection import BackupSelector
+from raftcache.cli.backup import commands
 from raftcache.errors import Corruption
 from raftcache.statemachine.operations import GrantLease, Put
 from raftcache.storage.backup import archive

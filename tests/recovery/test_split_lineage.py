@@ -8,9 +8,9 @@ import pytest
 
 from raftcache.catalog.metadata import ClusterMetadata, ShardMetadata
 from raftcache.catalog.shard_change import ClosedShard
-from raftcache.server.offline import unsafe_recovery
-from raftcache.server.offline.split_lineage import SlotClaims, infer_ownership
-from raftcache.server.offline.unsafe_recovery import RecoveredShard, UnsafeRecovery
+from raftcache.recovery import unsafe_recovery
+from raftcache.recovery.split_lineage import SlotClaims, infer_ownership
+from raftcache.recovery.unsafe_recovery import RecoveredShard, UnsafeRecovery
 from raftcache.statemachine.tables.meta import ShardPhase, SlotOwnership
 from tests.framework.statemachine.shard import Shard
 

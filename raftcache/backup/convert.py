@@ -17,9 +17,9 @@ import time
 from contextlib import closing
 
 from raftcache.admin.v1 import admin_pb2
-from raftcache.cli.backup.live_copy import LiveCopy
-from raftcache.cli.backup.loader import RecordLoader, check_may_load
-from raftcache.cli.backup.restore_space import RestoreDestination, require_room
+from raftcache.backup.live_copy import LiveCopy
+from raftcache.backup.loader import RecordLoader, check_may_load
+from raftcache.backup.restore_space import RestoreDestination, require_room
 from raftcache.clock import NS_PER_MS, SystemClock
 from raftcache.errors import RaftCacheError, RetriesPending
 from raftcache.model.ids import CONVERTING_MARK, OLD_SUFFIX

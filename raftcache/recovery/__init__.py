@@ -1,6 +1,5 @@
-"""Tools that read the data directories of stopped nodes. They never write to them.
+"""Checks the data directories of stopped nodes, and rescues their data. Nothing here writes to those directories.
 
-- `start_checks`: checks the settings of access control against the data directory, before a node starts.
 - `verify`: checks one data directory for damage, for `raftcache debug verify`.
 - `unsafe_recovery`: rebuilds each shard from the surviving data directories, for `raftcache debug recover`.
 - `split_lineage`: chooses for each slot between a shard that was split and its children.

@@ -5,8 +5,8 @@ from unittest.mock import Mock
 
 import pytest
 
+from raftcache.backup.restore import _restore_settings, _warn_of_few_shards
 from raftcache.catalog.settings import ClusterSettings, with_changed_setting
-from raftcache.cli.backup.restore import _restore_settings, _warn_of_few_shards
 from raftcache.storage.backup.manifest import BackupManifest
 from raftcache.toolkit.admin_client import AdminClient
 

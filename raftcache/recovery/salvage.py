@@ -34,9 +34,9 @@ from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.errors import Corruption
 from raftcache.model.ids import Revision, ShardId, Slot
 from raftcache.raft.messages import LogEntry
-from raftcache.server.offline.split_lineage import infer_ownership
-from raftcache.server.offline.stopped_node import StateFile
-from raftcache.server.offline.verified_replay import replay_until_damage
+from raftcache.recovery.split_lineage import infer_ownership
+from raftcache.recovery.stopped_node import StateFile
+from raftcache.recovery.verified_replay import replay_until_damage
 from raftcache.shard.raft_groups.bootstrap import FIRST_INDEX
 from raftcache.statemachine.idempotency.records import segment_hash
 from raftcache.statemachine.machine import StateMachine

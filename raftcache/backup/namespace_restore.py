@@ -22,11 +22,11 @@ from itertools import filterfalse
 import click
 
 from raftcache.admin.v1 import admin_pb2
+from raftcache.backup import restore_space
+from raftcache.backup.loader import LoadedKeys, RecordLoader, check_may_load
+from raftcache.backup.restore import change_namespace, complete_manifest, records_of, saved_settings
+from raftcache.backup.restore_space import RestoreDestination, require_room, saved_bytes
 from raftcache.catalog.namespaces import check_name
-from raftcache.cli.backup import restore_space
-from raftcache.cli.backup.loader import LoadedKeys, RecordLoader, check_may_load
-from raftcache.cli.backup.restore import change_namespace, complete_manifest, records_of, saved_settings
-from raftcache.cli.backup.restore_space import RestoreDestination, require_room, saved_bytes
 from raftcache.errors import NamespaceNotFound, OutcomeUnknown, RaftCacheError, StorageFull, Unavailable
 from raftcache.model.ids import REPLACED_MARK, RESTORING_MARK, base_name, is_temporary
 from raftcache.statemachine.model.slots import is_pinned, pinned_slot

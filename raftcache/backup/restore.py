@@ -16,10 +16,9 @@ from functools import partial
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.auth.table import AuthTable
+from raftcache.backup.loader import THREADS, RecordLoader, ShardRecords
+from raftcache.backup.restore_space import RestoreDestination, require_room
 from raftcache.catalog.settings import DEFAULTS
-from raftcache.cli.auth.calls import without_unknown_credentials
-from raftcache.cli.backup.loader import THREADS, RecordLoader, ShardRecords
-from raftcache.cli.backup.restore_space import RestoreDestination, require_room
 from raftcache.config.quantities import parse_size
 from raftcache.errors import PermissionDenied, RaftCacheError, Unauthenticated
 from raftcache.formats.feature_level import EXACT_EXPIRIES
@@ -28,7 +27,7 @@ from raftcache.statemachine.model.slots import SLOT_COUNT, is_pinned, pinned_slo
 from raftcache.statemachine.tables.namespaces import UNLIMITED, Eviction, Namespace
 from raftcache.storage.backup.archive import BackupArchive
 from raftcache.storage.backup.manifest import BackupManifest, SavedShard
-from raftcache.toolkit.admin_client import AdminClient
+from raftcache.toolkit.admin_client import AdminClient, without_unknown_credentials
 from raftcache.toolkit.exits import CliError, ExitCode
 from raftcache.toolkit.options import Target
 from raftcache.toolkit.output import note

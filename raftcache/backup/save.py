@@ -23,7 +23,7 @@ from crc32c import crc32c
 from raftcache.admin.v1 import admin_pb2
 from raftcache.auth.restore import decode_saved_table
 from raftcache.auth.table import AuthTable
-from raftcache.cli.backup.restore import verify_files
+from raftcache.backup.restore import verify_files
 from raftcache.clock import NS_PER_SECOND, SystemClock
 from raftcache.errors import Corruption, RaftCacheError, ShardWasSplit
 from raftcache.storage.backup.archive import BackupArchive

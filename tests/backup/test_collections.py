@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from raftcache.auth.table import AuthTable
-from raftcache.cli.backup import loader
+from raftcache.backup import loader
 from raftcache.config.settings import LimitsSection
 from raftcache.model.ids import ShardId
 from raftcache.statemachine.machine import StateMachine
