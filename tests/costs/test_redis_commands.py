@@ -91,7 +91,6 @@ PATCHED = (
     "raftcache.shard.cache.expiry",
     "raftcache.shard.cache.page_gc",
     "raftcache.statemachine.tables.",
-    "raftcache.statemachine.indexes.cursor_windows",
     "raftcache.statemachine.operations.ranges.keyspace",
 )
 SIZES = Sizes(

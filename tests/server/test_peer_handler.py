@@ -11,7 +11,6 @@ import pytest
 from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata
 from raftcache.clock import SystemClock
 from raftcache.errors import IdentityMismatch, RaftCacheError, Unavailable
-from raftcache.formats.feature_level import BASE, NEWEST
 from raftcache.model.ids import ClusterId, Index, NodeId, ReplicaId, ShardId, Term
 from raftcache.raft.messages import Configuration, InstallSnapshot, SnapshotMeta
 from raftcache.server.address_book import SAVE_EVERY_NS, SYNC_EVERY_NS
@@ -315,13 +314,3 @@ def test_known_node_at_a_new_address_waits_where_all_are_starting() -> None:
     made.node.address_changed = False
     clock.advance_ns(STARTUP_GRACE_NS)
     assert not made.must_wait_for_original(TWO, MOVED)
-
-
-def test_only_the_goodbye_of_an_old_release_announces_a_shutdown() -> None:
-    """A newer node also says goodbye when it exits after an error."""
-    made, _ = handler()
-    noted: list[NodeId] = []
-    made.node.engine.restarts = SimpleNamespace(note_shutdown=noted.append)
-    made.on_goodbye(TWO, BASE)
-    made.on_goodbye(NodeId(3), NEWEST)
-    assert [TWO] == noted

@@ -10,7 +10,7 @@ from raftcache.shard.request import Request
 from raftcache.statemachine.indexes.memtable import PAGES_PER_CHECK
 from raftcache.statemachine.merkle.tree import LEAF_RECORDS_MAX
 from raftcache.statemachine.model.slots import slot_of
-from raftcache.statemachine.operations import DeleteMany, Get, GrantLease, ListKeys, Put, PutMany, RevokeLease, Scan
+from raftcache.statemachine.operations import DeleteMany, Get, GrantLease, Put, PutMany, RevokeLease, Scan
 from raftcache.storage.fs.prefetch import READS_IN_FLIGHT_MAX
 from tests.framework.fakes.page_cache import PAGE_BYTES
 from tests.framework.gateway.redis_servers import RedisServers
@@ -159,10 +159,8 @@ def test_only_a_pipelined_read_waits_for_a_cold_one(is_forwarded: bool) -> None:
     assert [b"{a}cold", b"new"] == [each.result.entry.value for each in replies]
 
 
-@pytest.mark.parametrize(
-    "operation", [Scan(b"", limit=999), ListKeys(0, 1 << 62, 999, 0, b"string"), DeleteMany(KEYS[:60], 999), None]
-)
-def test_the_leases_of_many_keys_are_loaded_together(operation: Scan | ListKeys | DeleteMany | None) -> None:
+@pytest.mark.parametrize("operation", [Scan(b"", limit=999), DeleteMany(KEYS[:60], 999), None])
+def test_the_leases_of_many_keys_are_loaded_together(operation: Scan | DeleteMany | None) -> None:
     """Each key has a lease of its own. Without an operation, the leases expire."""
     nodes = InProcessCluster(1)
     leader = nodes.lead()

@@ -10,7 +10,6 @@ from raftcache.errors import (
     RaftCacheError,
     Unavailable,
 )
-from raftcache.formats.feature_level import NEWEST
 from raftcache.model.ids import NodeId, ReplicaId, ShardId, Term
 from raftcache.raft.messages import AppendEntries, Heartbeat, Message, VoteReply
 from raftcache.transport.frames import FrameType, encode_frame
@@ -77,15 +76,6 @@ async def test_link_comes_back_after_the_peer_restarts_elsewhere() -> None:
         assert again.address != two.address
         await one.beat_until(2, lambda: bool(again.messages))
         assert one.heard("connected", 2) == 2
-
-
-async def test_peer_that_closes_its_network_is_reported_with_its_feature_level() -> None:
-    """That is how the shutdown of a node of release 0.5 is told from its crash."""
-    async with rig() as net:
-        one, two = await net.pair()
-        await two.network.aclose()
-        await one.until(lambda: one.heard("disconnected", 2) == 1)
-        assert [(TWO, NEWEST)] == one.goodbyes
 
 
 async def test_peer_that_dials_us_ends_our_back_off() -> None:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from raftcache.cli.help.topics import FORMER_TOPICS, find_topics, page_title
+from raftcache.cli.help.topics import find_topics
 from raftcache.toolkit.exits import ExitCode
 from tests.framework.cli.command_tree import ALL
 from tests.framework.cli.shell import Run
@@ -20,12 +20,6 @@ REPOSITORY_FILE = re.compile(
     r"(?<![\w/])(docs|deploy|examples|benchmarks|scripts|tests|proto|requirements|jepsen-style)/|\w\.md\b|`make |in a clone"
 )
 TOPIC = re.compile(r"raftcache help ([a-z][\w/-]*)")
-TOPICS_OF_0_5_0 = (
-    *("access-control", "backup", "certificates", "changelog", "client-cache", "command-line", "cores", "corruption"),
-    *("data-directories", "disk-full", "hot-shard", "install", "membership", "metrics-and-events", "ports"),
-    *("quorum-lost", "redis", "slow-disk", "splitting", "tracing", "troubleshooting", "undo", "upgrade"),
-)
-"""The pages that the messages and alerts of release 0.5.0 name."""
 
 
 def messages(source: str) -> Iterator[str]:
@@ -77,12 +71,6 @@ def test_a_command_does_not_hide_the_page_of_its_name(run: Run) -> None:
     """Advice that names the topic `backup` must lead to the page."""
     text = run("help", "backup").stdout
     assert ("Commands:" in text, "Scheduled backups" in text) == (True, True)
-
-
-@pytest.mark.parametrize("topic", TOPICS_OF_0_5_0)
-def test_a_topic_that_an_older_node_names_leads_to_its_successor(topic: str, run: Run) -> None:
-    """During an upgrade, the new command shows the advice of old nodes."""
-    assert page_title(find_topics()[FORMER_TOPICS.get(topic, topic)]) in run("help", topic).stdout
 
 
 def test_an_unknown_topic_is_named_with_the_near_one(run: Run) -> None:

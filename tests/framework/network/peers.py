@@ -73,8 +73,6 @@ class Node:
     early: set[Address] = field(default_factory=set)
     """The addresses for which `must_wait_for_original` returns True."""
     copies: list[str] = field(default_factory=list)
-    goodbyes: list[tuple[NodeId, int]] = field(default_factory=list)
-    """The reasons that `on_stale_copy` was called with."""
     disk: SimulatedDisk = field(default_factory=lambda: SimulatedDisk(random.Random(1)))
     """Holds the boot ids of the node's data directory."""
     boot_ids: BootHistory = field(init=False)
@@ -132,10 +130,6 @@ class Node:
 
     def on_disconnected(self, node: NodeId) -> None:
         self._event("disconnected", node)
-
-    def on_goodbye(self, node: NodeId, feature_level: int) -> None:
-        self.goodbyes.append((node, feature_level))
-        self.changed.set()
 
     def on_dropped(self, node: NodeId) -> None:
         self._event("dropped", node)

@@ -3,7 +3,6 @@
 from contextlib import suppress
 
 from raftcache.errors import Corruption
-from raftcache.formats.feature_level import NEWEST
 from raftcache.statemachine.operations import GetResult
 from raftcache.statemachine.verification import require_intact
 from raftcache.storage.state.manifest import read_manifest
@@ -19,10 +18,10 @@ def value_of(key: bytes) -> bytes:
     return b"the value of " + key
 
 
-def filled(count: int = 3, feature_level: int = NEWEST, **settings: int) -> InProcessCluster:
+def filled(count: int = 3, **settings: int) -> InProcessCluster:
     """Returns a cluster that node 1 leads, in which every replica has all `KEYS` in its checkpoint."""
     nodes = InProcessCluster(count, init=False, **settings)
-    nodes.init(1, feature_level=feature_level)
+    nodes.init(1)
     nodes.make_leader(nodes[1])
     for key in KEYS:
         nodes.put(nodes[1], key, value_of(key), run=False)

@@ -40,7 +40,6 @@ from raftcache.statemachine.operations import (
     KeepAlive,
     KeyEntry,
     LeaseScope,
-    ListKeys,
     LoadKeys,
     LoadPages,
     Lock,
@@ -120,7 +119,6 @@ PICKS = (
     st.builds(PickKey, U64, NAMESPACES, st.binary(max_size=8), st.none() | st.binary(min_size=1, max_size=8))
     | st.builds(CountKeys, NAMESPACES)
     | st.builds(FindLoaded, NAMESPACES, U64, KEYS)
-    | st.builds(ListKeys, U64, U64, U64, NAMESPACES)
 )
 SCANS = st.builds(Scan, KEYS, st.none() | KEYS, U64, U64, st.booleans(), st.booleans(), NAMESPACES)
 BRANCHES = st.lists(GETS | PUTS | DELETES | SWAPS | INCREMENTS | APPENDS | TOUCHES, max_size=4).map(tuple)

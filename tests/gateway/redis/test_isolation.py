@@ -6,12 +6,10 @@ from unittest.mock import Mock
 import pytest
 
 from raftcache.auth.roles import Access, ChannelGrant, Privilege, Role
-from raftcache.formats.feature_level import BASE, NEWEST
 from raftcache.gateway.redis.state.pubsub.subscriptions import BACKLOG_BYTES_MAX, PLAIN
 from raftcache.gateway.redis.state.scan_cursors import MARKER, NODE_BITS, SERIAL_BITS
 from raftcache.redis.protocol.patterns import GlobPattern
 from raftcache.redis.runtime.pacing import run_at_once
-from raftcache.statemachine.indexes.cursor_windows import cursor_of
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations.ranges.keyspace import PAGE_KEYS_MAX
 from tests.framework.auth import prefix_role
@@ -22,8 +20,8 @@ FOREIGN = [b"a\xfe", b"b", b"m", b"m;", b"o:{t}1", b"w:{t}1"]
 
 
 @pytest.fixture
-def servers(request: pytest.FixtureRequest) -> SecuredServers:
-    servers = SecuredServers(shards=2, feature_level=getattr(request, "param", NEWEST))
+def servers() -> SecuredServers:
+    servers = SecuredServers(shards=2)
     roles = [prefix_role(b"m:"), prefix_role(b"a\xff"), prefix_role(b"w:", Access.WRITE)]
     servers.auth.add_user("ada", *roles)
     store(servers, OWN + FOREIGN)
@@ -44,7 +42,6 @@ def scan(wire: Wire, count: int) -> list[object]:
     return replies
 
 
-@pytest.mark.parametrize("servers", [BASE, NEWEST], indirect=True)
 def test_commands_that_list_or_count_keys_cover_those_that_the_user_may_read(servers: SecuredServers) -> None:
     """One of the prefixes ends in 0xff, and one may only be written."""
     servers.by_node[servers.nodes[1]].services.topology.advertise("127.0.0.1:7404")
@@ -60,26 +57,22 @@ def test_commands_that_list_or_count_keys_cover_those_that_the_user_may_read(ser
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("servers", [BASE, NEWEST], indirect=True)
 def test_the_cursors_and_pages_of_a_scan_do_not_depend_on_the_keys_of_others(servers: SecuredServers) -> None:
-    """A cursor in slot order is the hash of a key, by which a user could test guesses of names."""
+    """Otherwise a user could test guesses of names."""
     many, wire = [b"m:{%d}%d" % (number % 7, number) for number in range(PAGE_KEYS_MAX)], servers.signed_in("ada")
     others = [b"o:{%d}%d" % (number % 11, number) for number in range(300)]
-    probes = [f"SCAN {cursor_of(key) + offset} COUNT 1" for key in others[:5] for offset in (0, 1)]
     store(servers, many)
 
-    def observe() -> list[list[object]]:
-        """A cursor in key order is only a serial number, which each new position advances."""
-        replies = [
-            [b"" if int(cursor) >> (SERIAL_BITS + NODE_BITS) == MARKER else cursor, keys]
-            for cursor, keys in scan(wire, 50)
-        ]
-        return [replies, wire.pipeline(*probes)]
+    def observe() -> list[list[bytes]]:
+        """A cursor is only a serial number, which each new position advances."""
+        replies = scan(wire, 50)
+        assert {MARKER} == {int(cursor) >> (SERIAL_BITS + NODE_BITS) for cursor, _ in replies[:-1]}
+        return [keys for _, keys in replies]
 
     before = observe()
     store(servers, others)
     assert before == observe()
-    assert sorted(OWN + many) == sorted(key for _, keys in before[0] for key in keys)
+    assert sorted(OWN + many) == sorted(key for keys in before for key in keys)
 
 
 def test_keyspace_events_are_filtered_by_key_and_database(servers: SecuredServers) -> None:

@@ -6,7 +6,6 @@ from dataclasses import replace
 
 import pytest
 
-from raftcache.formats.feature_level import BASE
 from raftcache.model.ids import ShardId
 from raftcache.redis.commands import bitmaps
 from raftcache.statemachine import scan
@@ -92,19 +91,6 @@ def test_large_bitmaps_are_read_in_pieces(redis: socket.socket) -> None:
     both.check(*[f"SETBIT k {offset} 1" for offset in (last, 2**19 - 1, 2**19, 2**19 + 3)], "BITOP NOT {k}2 k")
     for key, bit in ("k", 1), ("{k}2", 0):
         both.check(f"BITCOUNT {key}", f"BITCOUNT {key} 3 -2 BIT", f"BITPOS {key} {bit}", f"BITPOS {key} {bit} 70000")
-
-
-@pytest.mark.slow
-def test_a_bitmap_is_bounded_like_any_value_until_the_upgrade_is_finished() -> None:
-    """The error names the setting, comes before anything of a transaction or script is written, and spares reads."""
-    wire, beyond = RedisServers(feature_level=BASE).connect(), 8 << 20
-    for command in (f"SETBIT k {beyond} 0", f"BITFIELD k SET u8 0 1 SET u8 {beyond - 7} 1"):
-        assert "limits.value_bytes_max" in wire.call(command)
-        assert "feature level" in str(wire.pipeline("MULTI", "SET k 1", command, "EXEC")[-1])
-    assert "feature level" in wire.call(
-        script(f"redis.call('set', 'k', 1) redis.pcall('setbit', 'k', {beyond}, 1)", "k")
-    )
-    assert [0, 0, [0]] == wire.pipeline("EXISTS k", f"GETBIT k {beyond}", f"BITFIELD k GET u8 {beyond}")
 
 
 def test_a_bitmap_may_be_as_long_as_in_redis() -> None:

@@ -8,7 +8,6 @@ import pytest
 
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import StorageFull
-from raftcache.formats.feature_level import BASE
 from raftcache.gateway.redis.rpcs import LEADER_CALL
 from raftcache.model.ids import Slot
 from raftcache.node.replica_reader import ReplicaReader
@@ -424,16 +423,6 @@ def test_a_large_commit_does_not_displace_the_watch_history() -> None:
     history = servers.nodes.lead().engine.watches.histories.of(SHARD)
     assert history is not None
     assert (0, True) == (history.floor, history.held_bytes > 2 * CHUNK_BYTES)
-
-
-def test_a_large_delete_counts_its_keys_at_the_first_level() -> None:
-    """No checkpoint can be taken inside it, so the disk needs room for the pages that all of them copy."""
-    servers = RedisServers(1, kind="pinned", limits=TINY, feature_level=BASE)
-    wire, node = servers.connect(servers.nodes[1]), servers.nodes[1]
-    assert b"OK" == wire.call([b"MSET", *[word for key in KEYS for word in (key, b"0")]])
-    with patch.object(node.engine.commit_space, "reserve", wraps=node.engine.commit_space.reserve) as reserve:
-        assert len(KEYS) == wire.call([b"DEL", *KEYS])
-    assert len(KEYS) - TINY.step_records <= reserve.call_args.args[2].changed_records <= len(KEYS)
 
 
 def test_a_large_call_needs_room_for_the_ttls_that_it_adds() -> None:

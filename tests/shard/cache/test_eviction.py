@@ -4,13 +4,11 @@ import pytest
 
 from benchmarks.features.hit_ratios import POINTS_MAX, measure
 from raftcache.errors import QuotaExceeded
-from raftcache.formats.feature_level import BASE
 from raftcache.shard.cache.eviction import evictor, warmup
 from raftcache.shard.cache.read_gossip import KEYS_PER_MESSAGE, MESSAGES_IN_FLIGHT_MAX, SAMPLE_KEYS_PER_TICK
 from raftcache.shard.rpc.messages import EVICTION_ORDER, GOSSIP_READS
 from raftcache.statemachine.model.limits import CEILINGS
 from raftcache.statemachine.operations import (
-    Delete,
     Evict,
     Get,
     GrantLease,
@@ -158,22 +156,14 @@ def test_expired_keys_go_before_others() -> None:
     assert (HOT, 0, 50) == (cache.held(HOT), activity.evictions, activity.expirations)
 
 
-def test_ttl_evicts_what_expires_first_and_refuses_when_nothing_does() -> None:
-    """The `ttl` policy evicts the key that expires first, and refuses writes only while no key has a TTL."""
-    nodes = InProcessCluster(3, init=False)
-    nodes.init(1, feature_level=BASE)  # `test_write_limits` has the later rule.
+def test_ttl_evicts_what_expires_first() -> None:
+    """A key without a TTL stays. `test_write_limits` covers the writes that are refused when no key has one."""
+    nodes = InProcessCluster(3)
     cache, keys = Cache(nodes, "ttl", keys_max=2), [b"never", b"late", b"soon"]
     for key, ttl_ms in zip(keys, (0, 900_000, 600_000), strict=True):
         cache.put([key], ttl_ms=ttl_ms)
     nodes.tick()
     assert keys[:2] == cache.held(keys)
-    cache.put([b"a", b"b"])
-    nodes.tick()
-    refusal = nodes.ask(nodes.lead(), Put(b"c", b"v", namespace=CACHE)).result
-    assert isinstance(refusal, QuotaExceeded)
-    assert "namespace cache is limited to 2 keys, and this shard has no key left to evict" in refusal.message
-    for operation in (Put(b"a", b"", namespace=CACHE), Delete(b"a", namespace=CACHE), Put(b"c", b"", namespace=CACHE)):
-        assert isinstance(nodes.ask(nodes.lead(), operation).result, WriteResult)
 
 
 @pytest.mark.slow

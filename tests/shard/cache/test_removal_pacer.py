@@ -7,18 +7,15 @@ from unittest.mock import patch
 import pytest
 
 from raftcache.catalog.namespaces import NamespaceChange
-from raftcache.formats.feature_level import BASE, NEWEST
 from raftcache.shard.cache.expiry import REMOVALS_PER_TICK
 from raftcache.shard.cache.removal_pacer import NOTICE_TICKS
-from raftcache.shard.cache.space_limits import PROCESS_BYTES
 from raftcache.shard.replica.write_gates import REFILL_SLACK_BYTES, REFILL_WAIT_TICKS, RemovalGate
 from raftcache.shard.request import Request
-from raftcache.shard.settings import MIB, EngineSettings
+from raftcache.shard.settings import MIB
 from raftcache.shard.state.headroom import key_room_bytes
 from raftcache.shard.timers import Timers
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations import Delete, Put, PutMany, WriteResult
-from raftcache.statemachine.tables.namespaces import Eviction
 from tests.framework.nodes.cluster import SHARD, InProcessCluster, administer
 
 MANY = 3 * REMOVALS_PER_TICK
@@ -27,11 +24,9 @@ MANY = 3 * REMOVALS_PER_TICK
 class Cluster:
     """A cluster that node 1 leads, with a namespace `old` to fill and drop."""
 
-    def __init__(
-        self, nodes: int = 1, *, keys_max: int | None = None, feature_level: int = NEWEST, **settings: object
-    ) -> None:
+    def __init__(self, nodes: int = 1, *, keys_max: int | None = None, **settings: object) -> None:
         self.nodes = InProcessCluster(nodes, init=False, **settings)
-        self.nodes.init(1, feature_level=feature_level)
+        self.nodes.init(1)
         self.leader = self.nodes.make_leader(self.nodes[1])
         self.machine = self.leader.replica().machine
         self.old = self.create("old", NamespaceChange(pinned=True, keys_max=keys_max))
@@ -135,21 +130,6 @@ def test_flushed_keys_are_no_room_until_they_are_purged() -> None:
         before = room()
     cluster.nodes.tick()
     assert room() - before > 900_000
-
-
-@pytest.mark.slow
-def test_the_memory_of_flushed_keys_does_not_lower_the_limit_of_a_cache() -> None:
-    """Memory that flushed keys and new keys have taken together remains available for keys."""
-    reserve = EngineSettings().memory_reserve_bytes
-    cluster = Cluster(memory_bytes_max=reserve + PROCESS_BYTES + 50_000, feature_level=BASE)
-    cache = cluster.create("cache", NamespaceChange(pinned=True, eviction=Eviction.LRU))
-    cluster.fill(cluster.old, 250)
-    with cluster.dropped():
-        cluster.fill(cache, 100)
-        cluster.leader.memory_free = reserve * 3 // 2
-        cluster.nodes.tick(12)
-    cluster.nodes.tick(12)
-    assert cluster.leader.engine.space_limiter.limits_of(SHARD, cache)[1] > 180
 
 
 def test_a_purge_leaves_the_watch_history_to_other_namespaces() -> None:

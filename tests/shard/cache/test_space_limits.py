@@ -1,4 +1,4 @@
-"""A namespace with an eviction policy stays within the disks and the memory of its nodes."""
+"""A namespace with an eviction policy stays within the disks of its nodes."""
 
 import contextlib
 import random
@@ -13,9 +13,7 @@ import redis
 
 from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.errors import QuotaExceeded
-from raftcache.formats.feature_level import BASE, NEWEST
 from raftcache.shard.cache import space_budgets
-from raftcache.shard.cache.space_limits import PROCESS_BYTES
 from raftcache.shard.settings import MIB, EngineSettings
 from raftcache.shard.state.headroom import key_room_bytes
 from raftcache.statemachine import expiry_maintenance
@@ -46,7 +44,7 @@ TWO_THIRDS = range(135, 150)
 class SmallNodes:
     """A cluster whose last node has a disk of `disk_bytes` beyond its reserve. That node does not lead."""
 
-    def __init__(self, nodes: int = 1, *, shards: int = 1, feature_level: int = NEWEST, **settings: Any) -> None:
+    def __init__(self, nodes: int = 1, *, shards: int = 1, **settings: Any) -> None:
         sizes = {
             "memtable_bytes": 8 << 10,
             "retained_bytes_min": 32 << 10,
@@ -56,7 +54,7 @@ class SmallNodes:
         self.nodes = InProcessCluster(
             nodes, settings=with_settings(SETTINGS, **sizes, **segments), init=False, **segments, **settings
         )
-        self.nodes.init(shards, feature_level=feature_level)
+        self.nodes.init(shards)
         self.small, self.disk_bytes = self.nodes[nodes], DISK_BYTES
         self.admin = self.nodes.make_leader(self.nodes[1]).administration.namespaces
         self._keys = count()
@@ -119,14 +117,6 @@ class SmallNodes:
         return administer(self.nodes, self.admin.describe(name))[0].limited_by
 
 
-def memory_for(key_bytes: int) -> dict[str, int]:
-    """Returns the options of `SmallNodes` with this much memory for keys, which only feature level 1 limits. As in release
-    0.5.0, a key then takes 40 bytes, and about 95 if its policy keeps an order.
-    """
-    size = EngineSettings().memory_reserve_bytes + PROCESS_BYTES + 2 * key_bytes
-    return {"memory_bytes_max": size, "feature_level": BASE}
-
-
 def cache_with_sessions(cluster: SmallNodes, sessions: int) -> int:
     """Creates the namespace `cache` with the policy `ttl` and small keys that have a TTL, and returns its number."""
     cluster.create("cache", Eviction.TTL)
@@ -141,37 +131,17 @@ def file_bytes(node: InProcessNode) -> int:
 
 
 @pytest.mark.slow
-def test_memory_limits_the_keys_of_a_cache_only() -> None:
-    """A cache keeps the keys that would fit after a rollback, and gives way to a namespace without a policy."""
-    cluster = SmallNodes(**memory_for(1_000))
+def test_memory_does_not_limit_a_cache() -> None:
+    """Neither its keys nor their TTLs take memory."""
+    cluster = SmallNodes(memory_bytes_max=EngineSettings().memory_reserve_bytes + 64 * MIB)
     cluster.create("cache")
-    cluster.create("kept", Eviction.NONE)
-    assert (10, ["memory of n1"]) == (cluster.write("cache", 20), cluster.causes("cache"))
-    assert (12, 5, []) == (cluster.write("kept", 12), cluster.keys("cache"), cluster.causes("kept"))
-    assert [{"namespace": "cache", "resource": "memory"}] == cluster.small.observer.of("space_limit_reached")
-
-
-@pytest.mark.slow
-def test_memory_does_not_limit_a_cache_whose_indexes_are_stored() -> None:
-    """At feature level 2, neither its keys nor their TTLs take memory, so it gets no limit on their number."""
-    cluster = SmallNodes(**memory_for(1_000) | {"feature_level": NEWEST})
-    cluster.create("cache")
-    tree = cluster.small.replica().machine.table.records.tree
-    while not tree.is_stored:
-        tree.convert_some()
     assert (60, []) == (cluster.write("cache", 60, ttl_ms=1 << 30), cluster.causes("cache"))
-    assert {} == cluster.small.engine.space_limiter.own_report().keys_max
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "limit",
-    [{}, memory_for(4_000)],
-    ids=["disk", "memory"],
-)
-def test_a_cache_with_nothing_to_evict_is_not_said_to_evict(limit: dict[str, int]) -> None:
+def test_a_cache_with_nothing_to_evict_is_not_said_to_evict() -> None:
     """Under the policy `ttl`, only keys with a TTL reach a limit."""
-    cluster = SmallNodes(1, **limit)
+    cluster = SmallNodes()
     assert "only keys with a TTL" in administer(
         cluster.nodes, cluster.admin.create("other", NamespaceChange(eviction=Eviction.TTL))
     )
@@ -202,27 +172,6 @@ def test_large_keys_with_a_ttl_give_way_to_another_namespace() -> None:
     assert 1003 < cluster.keys("cache") < 1008
 
 
-@pytest.mark.slow
-@pytest.mark.interpreted
-def test_the_memory_of_large_collections_is_not_charged_to_sessions() -> None:
-    """The pages of hashes without a TTL exceed the budget, and the sessions fit into a cache's minimum."""
-    cluster = SmallNodes(**memory_for(10_000))
-    cluster.disk_bytes *= 100
-    cache_with_sessions(cluster, 10)
-    assert 35 == cluster.write_hashes("cache", 25, fields=80)
-
-
-@pytest.mark.slow
-@pytest.mark.interpreted
-def test_new_keys_are_not_expected_to_need_the_memory_of_a_large_collection() -> None:
-    """Many small keys fit beside it, although a few more keys of the average size would not."""
-    cluster = SmallNodes(**memory_for(10_000))
-    cluster.disk_bytes *= 100
-    cluster.create("cache")
-    cluster.write_hashes("cache", 1, fields=600)
-    assert 41 == cluster.write("cache", 40, per_tick=40)
-
-
 def test_a_value_that_exceeds_the_space_of_its_cache_is_rejected() -> None:
     """It would displace all sessions and then be evicted itself. It is accepted without a TTL, or on a larger disk."""
     cluster = SmallNodes()
@@ -234,19 +183,6 @@ def test_a_value_that_exceeds_the_space_of_its_cache_is_rejected() -> None:
     cluster.disk_bytes *= 2
     assert 143 == cluster.keys("cache")
     assert isinstance(cluster.nodes.ask(cluster.small, put).result, WriteResult)
-
-
-@pytest.mark.slow
-def test_a_heap_that_does_not_shrink_causes_no_more_evictions(monkeypatch: pytest.MonkeyPatch) -> None:
-    """When another process takes memory, a cache evicts what is lacking once, though no memory becomes free."""
-    monkeypatch.setattr(space_budgets, "SHORTAGE_NS", 0)
-    reserve = EngineSettings().memory_reserve_bytes
-    cluster = SmallNodes(**memory_for(5_000))
-    cluster.create("cache")
-    cluster.write("cache", 40)
-    cluster.small.memory_free = reserve * 3 // 2 - 950
-    cluster.tick(150)
-    assert 30 == cluster.keys("cache")
 
 
 @pytest.mark.slow
@@ -277,19 +213,6 @@ def test_a_nodes_limit_holds_while_it_verifies_its_state() -> None:
     restart_verifying(cluster.small)
     cluster.nodes.tick(30)
     assert DISK_BYTES > size == engine.space_limiter.limits_of(SHARD, number)[0]
-
-
-@pytest.mark.slow
-def test_the_node_with_the_least_memory_decides() -> None:
-    """More memory on one node does not let the cache outgrow the others."""
-    cluster = SmallNodes(3, **memory_for(1_000))
-    node = cluster.nodes[cluster.small.engine.metadata.shards[SHARD].replicas[-1].node]
-    node.stop()
-    node.settings = with_settings(node.settings, memory_bytes_max=4 << 30)
-    node.start()
-    cluster.admin = cluster.nodes.make_leader(cluster.nodes[1]).administration.namespaces
-    cluster.create("cache")
-    assert 10 == cluster.write("cache", 20)
 
 
 @pytest.mark.slow
@@ -356,19 +279,6 @@ def test_a_shortage_is_not_applied_at_once_to_a_state_that_arrives() -> None:
     cluster.small.engine.space_limiter.tick()
     cluster.tick(30)
     assert held == cluster.keys("cache")
-
-
-@pytest.mark.slow
-@pytest.mark.interpreted
-def test_the_pages_of_collections_count_as_memory_of_their_keys() -> None:
-    """Hashes of about ten pages each are evicted only as far as needed, although their pages alone exceed the budget."""
-    cluster = SmallNodes(**memory_for(10_000))
-    cluster.disk_bytes *= 100
-    cluster.create("cache", Eviction.NONE)
-    cluster.write_hashes("cache", 25, fields=70)
-    administer(cluster.nodes, cluster.admin.change("cache", NamespaceChange(eviction=Eviction.LRU)))
-    cluster.tick(30)
-    assert 15 <= cluster.keys("cache") < 25
 
 
 @pytest.mark.slow

@@ -3,10 +3,9 @@
 import pytest
 
 from raftcache.errors import QuotaExceeded
-from raftcache.formats.feature_level import BASE
 from raftcache.statemachine.operations import Append, Delete, GrantLease, Operation, Put
 from tests.framework.eviction.cache import CACHE, Cache, table_of
-from tests.framework.nodes.cluster import InProcessCluster, administer
+from tests.framework.nodes.cluster import InProcessCluster
 
 LOCK = Put(b"lock", b"v", ttl_ms=30_000, namespace=CACHE)
 
@@ -56,18 +55,6 @@ def test_a_restarted_follower_rejects_the_same_writes() -> None:
     assert (1,) == cache.put([b"b", b"c"]).result.refused
     cache.nodes.tick(10)
     assert cache.table.usage[CACHE] == table_of(follower).usage[CACHE]
-
-
-def test_the_old_rule_applies_until_the_feature_level_is_raised() -> None:
-    """A replica of release 0.5 would apply the write."""
-    nodes = InProcessCluster(1, init=False)
-    nodes.init(1, feature_level=BASE)
-    cache = Cache(nodes, "ttl", keys_max=1)
-    cache.put([b"a"])
-    assert not is_rejected(cache, LOCK)
-    administer(nodes, nodes[1].administration.raise_feature_level())
-    nodes.tick(2)
-    assert is_rejected(cache, LOCK)
 
 
 @pytest.mark.parametrize("policy", ["lru", "volatile_lru"])

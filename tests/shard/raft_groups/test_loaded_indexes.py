@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from raftcache.errors import Corruption
-from raftcache.formats.feature_level import BASE, NEWEST
 from raftcache.shard.rpc.messages import EVICTION_ORDER, USE_SKETCH
+from raftcache.shard.state.index_maintenance import IndexMaintainer
 from raftcache.statemachine.indexes.memtable import Memtable
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.layout import data_prefix
@@ -32,8 +32,9 @@ def filled(monkeypatch: pytest.MonkeyPatch, policy: str = "lru", **memory: bool)
     """Returns a cache whose first keys have been read, and a follower that has all keys in its checkpoint."""
     profile = EngineProfile(verifies_quickly=False, **memory)
     monkeypatch.setattr(cluster, "simulated_state_store", partial(simulated_state_store, profile=profile))
-    nodes = InProcessCluster(3, init=False)
-    nodes.init(1, feature_level=NEWEST if profile.has_spare_memory else BASE)  # A stored tree needs no memory.
+    if not profile.has_spare_memory:  # A stored tree would need no memory.
+        monkeypatch.setattr(IndexMaintainer, "_must_store_tree", lambda *_: False)
+    nodes = InProcessCluster(3)
     cache = Cache(nodes, policy, keys_max=100)
     cache.nodes.tick(2)
     cache.put(KEYS, ttl_ms=3_600_000)

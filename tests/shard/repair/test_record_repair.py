@@ -9,7 +9,6 @@ from unittest.mock import Mock, patch
 import pytest
 
 from raftcache.errors import Corruption, KeyLost, RaftCacheError, Unavailable
-from raftcache.formats.feature_level import BASE
 from raftcache.model.ids import CATALOG_SHARD, Index
 from raftcache.node import engine
 from raftcache.shard.repair.record_repair import LOST_TICKS, RETRY_TICKS, RecordRepair
@@ -661,14 +660,3 @@ def test_damage_in_memory_is_not_taken_for_a_repaired_record() -> None:
     active[DEFAULT_PREFIX + DAMAGED] = active[DEFAULT_PREFIX + DAMAGED].replace(b"new", b"now")
     assert b"new" == read(nodes, nodes[2])
     assert (b"new", [0, 1, 0]) == (read(nodes, nodes[2]), count(nodes, "state_lost"))
-
-
-@pytest.mark.slow
-def test_replica_gets_a_snapshot_until_the_upgrade_is_finished() -> None:
-    """Its peers may not understand the request for a record."""
-    nodes = filled(feature_level=BASE)
-    damage_record(nodes[2], DAMAGED)
-    assert value_of(DAMAGED) == read(nodes, nodes[2])
-    wait_for_repair(nodes)
-    assert [0, 1, 0] == count(nodes, "snapshot_installed")
-    assert FETCH_RECORDS.number not in [call.kind for call in nodes.calls]

@@ -1,20 +1,21 @@
 """No accepted command takes a node to where it cannot checkpoint, and a full node recovers once its data fits."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from functools import partial
 from unittest.mock import patch
 
 import pytest
 
 from raftcache.errors import StorageFull, Unavailable
-from raftcache.formats.feature_level import BASE, NEWEST
 from raftcache.model.ids import ShardId
 from raftcache.shard.raft_groups.peer_health import POLL_EVERY_TICKS
 from raftcache.shard.raft_groups.space_guard import flush_bytes_max, flush_fits
+from raftcache.shard.replica.replica import Replica
 from raftcache.shard.request import Consistency, Request
 from raftcache.shard.rpc.messages import MakeBackupCopyRequest, ReleaseBackupCopyRequest
 from raftcache.shard.settings import MIB
-from raftcache.shard.state.checkpoint_space import PAGE_BYTES_PER_WORK_BYTE, REPLAY_EVERY_TICKS
+from raftcache.shard.state.checkpoint_space import PAGE_BYTES_PER_WORK_BYTE, REPLAY_EVERY_TICKS, CheckpointSpace
 from raftcache.shard.state.checkpoints import FULL_DISK_EVERY_TICKS
 from raftcache.shard.state.commit_space import CommitSize
 from raftcache.statemachine.codec import encode_operation
@@ -40,7 +41,6 @@ from tests.framework.nodes.cluster import (
     InProcessCluster,
     InProcessNode,
     PendingRequest,
-    administer,
     paused,
 )
 from tests.framework.nodes.replica_state import checkpoint, machine_of
@@ -59,14 +59,12 @@ def real_page_sizes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cluster, "simulated_state_store", partial(simulated_state_store, profile=profile))
 
 
-def filled(
-    count: int = 1, *, level: int = NEWEST, free_bytes: int = RESERVE * 5 // 4, **limits: int
-) -> InProcessCluster:
+def filled(count: int = 1, *, free_bytes: int = RESERVE * 5 // 4, **limits: int) -> InProcessCluster:
     """Returns a cluster that stores `KEYS`, and has `free_bytes` left on each disk. Its first node leads."""
     sizes = {"disk_free_bytes_min": RESERVE, "segment_bytes": RESERVE // 8, "trailing_log_bytes": RESERVE // 16}
     settings = with_settings(SETTINGS, **sizes, **limits)
     nodes = InProcessCluster(count, settings=settings, segment_bytes=RESERVE // 8, init=False)
-    nodes.init(1, feature_level=level)
+    nodes.init(1)
     nodes.make_leader(nodes[1])
     for node in nodes:
         node.engine.leader_transfers._declined_until = dict.fromkeys(nodes.nodes, 1 << 60)
@@ -94,6 +92,20 @@ def delete_at_once(nodes: InProcessCluster, keys: list[bytes] = SCATTERED) -> Pe
     request = Request(object(), part, SLOT, nodes[1].clock.monotonic_ns() + TIMEOUT_NS)
     nodes[1].server.submit([request], PendingRequest(request))
     return nodes.ask(nodes[1], DeleteOnlyCommit(SLOT, [], [], [], commit_id=COMMIT_ID, part_count=1))
+
+
+@pytest.fixture
+def allow_rounds() -> Iterator[Callable[[], None]]:
+    """Until this is called, replicas apply each entry in one piece and never replay, so that a delete can fill a disk."""
+    pause = CheckpointSpace.maybe_pause
+
+    def between_entries(self: CheckpointSpace, replica: Replica, *, can_checkpoint: bool) -> bool:
+        return pause(self, replica, can_checkpoint=can_checkpoint and not replica.machine.mid_entry)
+
+    with ExitStack() as patches:
+        patches.enter_context(patch.object(CheckpointSpace, "maybe_pause", between_entries))
+        patches.enter_context(patch.object(CheckpointSpace, "_maybe_replay", lambda *_: None))
+        yield patches.close
 
 
 def is_writable(nodes: InProcessCluster) -> bool:
@@ -195,14 +207,14 @@ def test_a_backup_includes_no_half_of_a_commit(is_starved: bool) -> None:
 
 
 @pytest.mark.slow
-def test_a_replica_does_not_go_back_to_its_checkpoint_during_a_backup() -> None:
+def test_a_replica_does_not_go_back_to_its_checkpoint_during_a_backup(allow_rounds: Callable[[], None]) -> None:
     """The restart would destroy the backup's copy."""
-    nodes = filled(level=BASE)
+    nodes = filled()
     node = nodes[1]
     delete_at_once(nodes)
     nodes.tick(REPLAY_EVERY_TICKS)
     node.engine.backups.on_make(MakeBackupCopyRequest(1, SHARD, 0))
-    administer(nodes, node.administration.raise_feature_level())
+    allow_rounds()
     nodes.tick(REPLAY_EVERY_TICKS)
     assert not node.observer.of("state_replayed")
     node.engine.backups.on_release(ReleaseBackupCopyRequest(1, SHARD))
@@ -210,23 +222,23 @@ def test_a_replica_does_not_go_back_to_its_checkpoint_during_a_backup() -> None:
 
 
 @pytest.mark.slow
-def test_a_replica_whose_data_would_not_fit_keeps_serving() -> None:
+def test_a_replica_whose_data_would_not_fit_keeps_serving(allow_rounds: Callable[[], None]) -> None:
     """Going back to its checkpoint would interrupt its reads, and the disk would still be full."""
-    nodes = filled(level=BASE)
+    nodes = filled()
     node = nodes[1]
     nodes.ask(node, OptimisticCommit(SLOT, [], [Touch(key, 1 << 30) for key in SCATTERED], []), run=False)
     leave_free(node, RESERVE // 2)
     nodes.run()
     nodes.tick(REPLAY_EVERY_TICKS)
-    administer(nodes, node.administration.raise_feature_level())
+    allow_rounds()
     nodes.tick(REPLAY_EVERY_TICKS)
     assert (False, []) == (is_writable(nodes), node.observer.of("state_replayed"))
 
 
 @pytest.mark.slow
-def test_a_node_that_filled_up_at_the_first_level_recovers_at_the_second() -> None:
+def test_a_node_that_one_entry_has_filled_recovers_by_a_replay(allow_rounds: Callable[[], None]) -> None:
     """That is the state in which 0.5.0 may have left it. Until then it serves reads, and can be stopped and started."""
-    nodes = filled(level=BASE)
+    nodes = filled()
     node = nodes[1]
     assert delete_at_once(nodes).result.succeeded
     nodes.tick(2 * REPLAY_EVERY_TICKS)
@@ -239,15 +251,15 @@ def test_a_node_that_filled_up_at_the_first_level_recovers_at_the_second() -> No
     assert len(KEYS) == machine_of(node).key_count
     nodes.tick(REPLAY_EVERY_TICKS)
     assert (False, None) == (is_writable(nodes), nodes.get(node, SCATTERED[-1]).result.entry)
-    administer(nodes, node.administration.raise_feature_level())
+    allow_rounds()
     nodes.until(lambda: is_writable(nodes), "writes")
     assert (1, len(SCATTERED) + 1) == (len(node.observer.of("state_replayed")), machine_of(node).key_count)
 
 
 @pytest.mark.slow
-def test_no_checkpoint_keeps_copied_pages_that_have_only_just_fit() -> None:
+def test_no_checkpoint_keeps_copied_pages_that_have_only_just_fit(allow_rounds: Callable[[], None]) -> None:
     """The file could never shrink again, and would leave the log no space."""
-    nodes = filled(level=BASE, free_bytes=1680 << 10)
+    nodes = filled(free_bytes=1680 << 10)
     node = nodes[1]
     delete_at_once(nodes)
     nodes.tick(REPLAY_EVERY_TICKS)
@@ -255,7 +267,7 @@ def test_no_checkpoint_keeps_copied_pages_that_have_only_just_fit() -> None:
     node.stop()
     node.start()
     nodes.tick(REPLAY_EVERY_TICKS)
-    administer(nodes, node.administration.raise_feature_level())
+    allow_rounds()
     nodes.until(lambda: is_writable(nodes), "writes")
     assert node.disk.free_bytes("") > RESERVE
 
@@ -326,16 +338,6 @@ def test_a_large_commit_needs_room_on_a_majority() -> None:
     with pytest.raises(StorageFull):
         reserve(b"second", grows=True)
     reserve(b"second", grows=False)
-
-
-@pytest.mark.slow
-def test_a_large_delete_needs_room_for_its_pages_at_the_first_level() -> None:
-    """No replica can take a checkpoint inside it yet."""
-    leader = filled(level=BASE)[1]
-    reserve = partial(leader.engine.commit_space.reserve, leader.replica(), COMMIT_ID, grows=False)
-    reserve(CommitSize(1000, 20))
-    with pytest.raises(StorageFull):
-        reserve(CommitSize(25_000, len(SCATTERED)))
 
 
 @pytest.mark.parametrize("full", [1, 2], ids=["leader", "follower"])

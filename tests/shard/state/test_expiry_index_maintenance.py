@@ -1,23 +1,23 @@
-"""Every replica builds and trims its expiry index in the background, and stores it from feature level 2 on."""
+"""Every replica builds, trims and stores its expiry index in the background."""
+
+from contextlib import nullcontext
 
 import pytest
 
-from raftcache.formats.feature_level import BASE, NEWEST
-from raftcache.shard.cache.key_memory import KeyMemory
 from raftcache.statemachine.indexes.expiry import BUFFERED_MAX
 from raftcache.statemachine.operations import PutMany
 from tests.framework.eviction.cache import CACHE, Cache, table_of
-from tests.framework.nodes.cluster import SHARD, InProcessCluster, administer
+from tests.framework.nodes.cluster import SHARD, InProcessCluster
 from tests.framework.nodes.replica_state import checkpoint, cold_pages, machine_of
+from tests.framework.nodes.unconverted import expiry_indexes_in_memory
 from tests.framework.statemachine.expiry_index import HARMS, entries, segments, unindexed
 
 KEYS = [b"key%03d" % number for number in range(300)]
 HOUR_MS = 3_600_000
 
 
-def cluster(level: int = NEWEST, count: int = 3) -> InProcessCluster:
-    nodes = InProcessCluster(count, init=False)
-    nodes.init(1, feature_level=level)
+def cluster(count: int = 3) -> InProcessCluster:
+    nodes = InProcessCluster(count)
     nodes.lead()
     nodes.tick()
     return nodes
@@ -40,17 +40,16 @@ def until_left(nodes: InProcessCluster, count: int) -> None:
     nodes.until(lambda: all(count == machine_of(node).record_count for node in nodes), "the removal")
 
 
-@pytest.mark.parametrize("level", [BASE, NEWEST])
-def test_keys_expire_after_all_nodes_have_restarted(level: int) -> None:
-    """The index is stored only at the newest level, where its keys take no memory. Followers drop their entries too."""
-    nodes = cluster(level)
-    put(nodes, KEYS[:20], 3_000)
-    put(nodes, [b"later"], HOUR_MS)
-    restart_all(nodes)
-    nodes.lead()
-    table = table_of(nodes[1])
-    assert (level == NEWEST) == bool(segments(table)) == (0 == table.indexes.expiries.memory_bytes(keys=1, key_bytes=1))
-    assert KeyMemory(table).total(0) >= table.indexes.expiries.memory_bytes(keys=21, key_bytes=125)
+@pytest.mark.parametrize("was_stored", [pytest.param(False, marks=pytest.mark.interpreted), True])
+def test_keys_expire_after_all_nodes_have_restarted(was_stored: bool) -> None:
+    """A state without an index gets one by a rebuild. Followers drop their entries too."""
+    with nullcontext() if was_stored else expiry_indexes_in_memory():
+        nodes = cluster()
+        put(nodes, KEYS[:20], 3_000)
+        put(nodes, [b"later"], HOUR_MS)
+        restart_all(nodes)
+        nodes.lead()
+        assert was_stored == bool(segments(table_of(nodes[1])))
     until_left(nodes, 1)
     nodes.tick(2)
     assert [[b"later"]] * 3 == [[entry[2] for entry in entries(table_of(node))] for node in nodes]
@@ -73,10 +72,9 @@ def test_single_replica_repairs_its_damaged_index_by_itself() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("level", [BASE, NEWEST])
-def test_work_on_the_index_waits_for_no_page(level: int) -> None:
+def test_work_on_the_index_waits_for_no_page() -> None:
     """That includes rebuilding it, loading segments, and moving the entries of renewed keys."""
-    nodes = cluster(level)
+    nodes = cluster()
     put(nodes, KEYS, 2_000)
     put(nodes, KEYS[::2], HOUR_MS)
     nodes.tick(2)
@@ -88,28 +86,30 @@ def test_work_on_the_index_waits_for_no_page(level: int) -> None:
         assert all(100 == machine_of(node).expiry_maintenance.percent for node in nodes)
 
 
-@pytest.mark.parametrize("level", [BASE, NEWEST])
-def test_policy_ttl_evicts_the_soonest_keys_after_a_restart(level: int) -> None:
+@pytest.mark.parametrize("was_stored", [pytest.param(False, marks=pytest.mark.interpreted), True])
+def test_policy_ttl_evicts_the_soonest_keys_after_a_restart(was_stored: bool) -> None:
     """It waits for an incomplete index, and spares keys that were renewed after their entries were stored."""
-    cache = Cache(nodes := cluster(level), "ttl", keys_max=len(KEYS))
-    cache.put(KEYS, ttl_ms=HOUR_MS)
-    cache.put(KEYS[:-10], ttl_ms=2 * HOUR_MS)
-    restart_all(nodes)
+    with nullcontext() if was_stored else expiry_indexes_in_memory():
+        cache = Cache(nodes := cluster(), "ttl", keys_max=len(KEYS))
+        cache.put(KEYS, ttl_ms=HOUR_MS)
+        cache.put(KEYS[:-10], ttl_ms=2 * HOUR_MS)
+        restart_all(nodes)
     cache.put([b"new%d" % number for number in range(10)], ttl_ms=3 * HOUR_MS)
     nodes.until(lambda: len(KEYS) == cache.table.namespaces.usage(CACHE).keys, "the eviction")
     assert KEYS[:-10] == cache.held(KEYS)
 
 
 @pytest.mark.slow
-def test_raising_the_level_converts_the_index_and_a_snapshot_carries_it() -> None:
+@pytest.mark.interpreted
+def test_an_index_in_memory_is_converted_and_a_snapshot_carries_it() -> None:
     """A nearly full node waits for room. The others take a checkpoint although they have applied nothing new."""
-    nodes = cluster(BASE)
-    leader = nodes.lead()
-    short, absent = [node for node in nodes if node is not leader]
-    for number in range(2 * BUFFERED_MAX // len(KEYS)):
-        put(nodes, [b"%d" % number + key for key in KEYS], HOUR_MS)
+    with expiry_indexes_in_memory():
+        nodes = cluster()
+        leader = nodes.lead()
+        short, absent = [node for node in nodes if node is not leader]
+        for number in range(2 * BUFFERED_MAX // len(KEYS)):
+            put(nodes, [b"%d" % number + key for key in KEYS], HOUR_MS)
     short.disk_free = short.settings.storage.disk_free_bytes_min * 33 // 32
-    administer(nodes, leader.administration.raise_feature_level(dry_run=False))
     nodes.until(lambda: "checkpoint_taken" in leader.observer.names(), "the conversion")
     assert table_of(leader).indexes.expiries.is_bounded
     assert ({}, 0) == (segments(table_of(short)), machine_of(short).expiry_maintenance.percent)

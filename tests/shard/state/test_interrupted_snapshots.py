@@ -8,7 +8,6 @@ import pytest
 from msgspec.structs import replace
 
 from raftcache.errors import StorageFull, Unavailable
-from raftcache.formats.feature_level import BASE, NEWEST
 from raftcache.model.ids import CATALOG_SHARD, Index
 from raftcache.raft.messages import SnapshotRequest
 from raftcache.shard.rpc.messages import RECEIVED_BYTES
@@ -32,14 +31,13 @@ class BrokenLink:
         self,
         patch: pytest.MonkeyPatch,
         fault: Callable[[InProcessCluster], None],
-        feature_level: int = NEWEST,
         **settings: int,
     ) -> None:
         patch.setattr(PagedExport, "pieces", PIECES)
         store = partial(simulated_state_store, profile=EngineProfile(sync_every_bytes=2_000))
         patch.setattr(cluster, "simulated_state_store", store)
         self.nodes = nodes = InProcessCluster(3, init=False, **settings)
-        nodes.init(1, feature_level=feature_level)
+        nodes.init(1)
         nodes.make_leader(nodes[1], CATALOG_SHARD)
         nodes.make_leader(nodes[1])
         nodes.away(nodes[3])
@@ -295,11 +293,3 @@ def test_absent_receiver_slows_no_write_and_loses_its_commit_when_space_is_short
             break
     assert [] == copies.streams
     link.finish()
-
-
-@pytest.mark.slow
-def test_nothing_is_retained_while_a_node_may_run_an_older_release(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Such a node could not say how much it has received."""
-    link = BrokenLink(monkeypatch, cut, feature_level=BASE)
-    assert [] == link.nodes[1].replica(SHARD).state.state_copies.streams
-    assert link.finish() >= 1

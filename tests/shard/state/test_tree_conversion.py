@@ -1,11 +1,10 @@
-"""A node stores its Merkle trees once the feature level allows it, and from then on starts without reading its keys."""
+"""A node stores its Merkle trees in the background, and from then on starts without reading its keys."""
 
 from contextlib import closing
 from functools import partial
 
 import pytest
 
-from raftcache.formats.feature_level import BASE, NEWEST
 from raftcache.shard.state.flusher import Flusher
 from raftcache.statemachine.indexes.expiry import BUFFERED_MAX
 from raftcache.statemachine.machine import StateMachine
@@ -15,8 +14,9 @@ from raftcache.statemachine.operations import Delete, PutMany
 from raftcache.storage.state.store import StateLost, StateStore
 from tests.framework.fakes.state import PAGE_BYTES, EngineProfile, extents_of, read_leaf, simulated_state_store
 from tests.framework.nodes import cluster
-from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, administer
+from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode
 from tests.framework.nodes.replica_state import KEY, checkpoint, machine_of, value
+from tests.framework.nodes.unconverted import expiry_indexes_in_memory, trees_in_memory
 from tests.simulation.zoo import broken
 
 KEYS = [b"key%03d" % number for number in range(300)]
@@ -29,15 +29,20 @@ def large_states(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cluster, "simulated_state_store", partial(simulated_state_store, profile=profile))
 
 
-def filled(level: int, count: int = 1) -> InProcessCluster:
+def filled(count: int = 1) -> InProcessCluster:
     """Returns a cluster whose nodes have `KEYS` and `KEY` in their checkpoints."""
-    nodes = InProcessCluster(count, init=False)
-    nodes.init(1, feature_level=level)
+    nodes = InProcessCluster(count)
     nodes.ask(nodes.lead(), PutMany([*KEYS, KEY], [*KEYS, b"v"]), shard=SHARD)
     nodes.tick(12)
     for node in nodes:
         checkpoint(nodes, node)
     return nodes
+
+
+def unconverted() -> InProcessCluster:
+    """Like `filled`, but the node has no stored tree. It begins to store one at its next tick."""
+    with trees_in_memory():
+        return filled()
 
 
 def stored_nodes(node: InProcessNode) -> list[bytes]:
@@ -57,12 +62,12 @@ def notices(node: InProcessNode) -> list[str]:
     return [text for text, code in node.server.status().findings.notices.items() if code == "recovering"]
 
 
-def test_tree_is_stored_only_after_the_level_is_raised() -> None:
-    """Until then 0.5.0 can open the file. Afterwards an idle replica takes a checkpoint, so that its next start is quick."""
-    nodes = filled(BASE)
-    assert ([], True) == (stored_nodes(nodes[1]), restart(nodes, nodes[1]))
-    nodes.lead()
-    administer(nodes, nodes[1].administration.raise_feature_level())
+def test_state_without_a_tree_is_converted() -> None:
+    """Until then each start reads all keys. Afterwards an idle replica takes a checkpoint, so that its next is quick."""
+    with trees_in_memory():
+        nodes = filled()
+        assert ([], True) == (stored_nodes(nodes[1]), restart(nodes, nodes[1]))
+        nodes.lead()
     nodes.tick(30)
     assert {"shard": SHARD, "keys": len(KEYS) + 1} in nodes[1].observer.of("state_converted")
     assert not restart(nodes, nodes[1])
@@ -71,12 +76,9 @@ def test_tree_is_stored_only_after_the_level_is_raised() -> None:
 
 def test_conversion_waits_for_disk_space() -> None:
     """It must not use the reserve, which deletes need. Operators see that it is unfinished."""
-    nodes = filled(BASE)
+    nodes = unconverted()
     node, free = nodes[1], nodes[1].disk_free
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(node.engine.index_maintainer, "_continue", lambda: None)
-        administer(nodes, node.administration.raise_feature_level())
-        node.disk_free = node.settings.storage.disk_free_bytes_min
+    node.disk_free = node.settings.storage.disk_free_bytes_min
     nodes.tick(30)
     assert [] == stored_nodes(node)
     assert "it is storing the Merkle tree of 2 replicas: 0 % done" in notices(node)
@@ -87,11 +89,8 @@ def test_conversion_waits_for_disk_space() -> None:
 @pytest.mark.interpreted
 def test_conversion_waits_while_the_flusher_is_behind(monkeypatch: pytest.MonkeyPatch) -> None:
     """Work on the indexes waits as applying does, or it could fill the memtables without limit."""
-    nodes = filled(BASE)
+    nodes = unconverted()
     node = nodes[1]
-    with monkeypatch.context() as patch:
-        patch.setattr(node.engine.index_maintainer, "_continue", lambda: None)
-        administer(nodes, node.administration.raise_feature_level())
     with monkeypatch.context() as patch:
         patch.setattr(Flusher, "is_behind", True)
         nodes.tick(3)
@@ -103,10 +102,9 @@ def test_conversion_waits_while_the_flusher_is_behind(monkeypatch: pytest.Monkey
 def test_checkpoint_in_the_middle_of_a_conversion_is_a_state_without_a_tree(monkeypatch: pytest.MonkeyPatch) -> None:
     """After a power cut the replica verifies everything, and converts again without leaving the first nodes behind."""
     monkeypatch.setattr(tree, "CONVERTED_NODES", 1)
-    nodes = filled(BASE)
+    nodes = unconverted()
     node = nodes[1]
     monkeypatch.setattr(node.engine.index_maintainer, "_continue", lambda: None)
-    administer(nodes, node.administration.raise_feature_level())
     for _ in range(2):
         machine_of(node).table.records.tree.convert_some()
     nodes.ask(node, Delete(KEYS[0]))
@@ -121,7 +119,7 @@ def test_checkpoint_in_the_middle_of_a_conversion_is_a_state_without_a_tree(monk
 
 def test_verification_follows_the_start_and_shows_its_progress(monkeypatch: pytest.MonkeyPatch) -> None:
     """The replica serves meanwhile, and the time that is left follows from the rate so far."""
-    nodes = filled(NEWEST)
+    nodes = filled()
     node = nodes[1]
     with monkeypatch.context() as patch:
         held: list[tuple[StateStore, object]] = []
@@ -154,7 +152,7 @@ def damage_record(node: InProcessNode) -> None:
 @pytest.mark.parametrize("finder", ["client", "verification"])
 def test_damage_in_an_unverified_state_is_repaired(finder: str) -> None:
     """A client that reads the key first gets the right value. The replica fetches that record, and keeps its state."""
-    nodes = filled(NEWEST, 3)
+    nodes = filled(3)
     node = next(each for each in nodes if not each.leads())
     damage_record(node)
     assert not restart(nodes, node)
@@ -179,7 +177,7 @@ def test_broken_build_never_finds_the_damage() -> None:
 
 def test_damaged_page_in_an_unverified_state_costs_one_snapshot() -> None:
     """The replica verifies everything once it has found damage that it cannot repair, instead of restarting for ever."""
-    nodes = filled(NEWEST, 3)
+    nodes = filled(3)
     node = next(each for each in nodes if not each.leads())
     state = node.replica().state
     with closing(node.disk.open(state.data_path)) as file:
@@ -202,7 +200,7 @@ def test_broken_build_opens_the_damaged_state_again_and_again() -> None:
 @pytest.mark.parametrize("is_disk_full", [False, True])
 def test_failed_commit_causes_a_full_verification_unless_the_disk_is_full(is_disk_full: bool) -> None:
     """A full disk explains the failure, and recovering from it should not take as long as the data is large."""
-    nodes = filled(NEWEST)
+    nodes = filled()
     node = nodes[1]
     node.observer.events.clear()
     with pytest.MonkeyPatch.context() as patch:
@@ -216,7 +214,7 @@ def test_failed_commit_causes_a_full_verification_unless_the_disk_is_full(is_dis
 @pytest.mark.interpreted
 def test_replay_that_fails_again_on_a_full_disk_causes_a_full_verification(monkeypatch: pytest.MonkeyPatch) -> None:
     """LMDB reports a damaged page like a failed commit. The replica never runs long enough to find it in the background."""
-    nodes = filled(NEWEST)
+    nodes = filled()
     node = nodes[1]
     nodes.ask(node, Delete(KEYS[5]))
 
@@ -231,11 +229,10 @@ def test_replay_that_fails_again_on_a_full_disk_causes_a_full_verification(monke
 
 def test_conversion_that_ends_during_a_checkpoint_gets_another(monkeypatch: pytest.MonkeyPatch) -> None:
     """The running one has no tree. An idle replica would otherwise read all its keys at the next start."""
-    nodes = filled(BASE)
+    nodes = unconverted()
     node, maintainer = nodes[1], nodes[1].engine.index_maintainer
     with monkeypatch.context() as patch:
         patch.setattr(maintainer, "_continue", lambda: None)
-        administer(nodes, node.administration.raise_feature_level())
         node.engine.checkpointer.begin(node.replica())
         maintainer._store_tree_nodes(node.replica(), machine_of(node))
     nodes.tick(30)
@@ -243,14 +240,15 @@ def test_conversion_that_ends_during_a_checkpoint_gets_another(monkeypatch: pyte
 
 
 @pytest.mark.slow
+@pytest.mark.interpreted
 def test_status_says_that_an_expiry_index_waits_for_disk_space() -> None:
     """The notice goes away once there is room."""
-    nodes = filled(BASE)
-    node, free = nodes[1], nodes[1].disk_free
-    for number in range(2 * BUFFERED_MAX // len(KEYS)):
-        nodes.ask(node, PutMany([b"%d" % number + key for key in KEYS], KEYS, 3_600_000), shard=SHARD)
+    with expiry_indexes_in_memory():
+        nodes = unconverted()
+        node, free = nodes[1], nodes[1].disk_free
+        for number in range(2 * BUFFERED_MAX // len(KEYS)):
+            nodes.ask(node, PutMany([b"%d" % number + key for key in KEYS], KEYS, 3_600_000), shard=SHARD)
     node.disk_free = node.settings.storage.disk_free_bytes_min * 33 // 32
-    administer(nodes, node.administration.raise_feature_level(dry_run=False))
     nodes.tick(30)
     assert "it is waiting for disk space to build the expiry index of 1 replica: 0 % done" in notices(node)
     node.disk_free = free

@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from raftcache.shard.cache.key_memory import KEY_BYTES, KeyMemory
-from raftcache.statemachine.indexes.expiry import ENTRY_BYTES
 from raftcache.statemachine.model.collection_records import last_page_number_of, root_head_of
 from raftcache.statemachine.model.footprint import record_footprint
 from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, data_prefix, expiry_of, field_times_of, lease_of
@@ -78,9 +76,3 @@ def _recount(table: KeyTable, number: int) -> Iterator[tuple[str, object, object
     protected = totals(keys - evictable)
     yield "the evictable part", namespaces.evictable(number), totals(evictable)
     yield "the protected part", namespaces.protected(number), (protected.record_bytes, protected.keys)
-    if not totals(evictable).paged_bytes:
-        memory = 0 if table.records.tree.is_stored else KEY_BYTES * len(evictable)
-        memory += (
-            0 if table.indexes.expiries.is_bounded else sum(ENTRY_BYTES + len(key) for key in evictable & expiring)
-        )
-        yield "the evictable memory", KeyMemory(table).evictable(number), memory

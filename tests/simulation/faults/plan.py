@@ -20,9 +20,7 @@ from functools import partial
 
 from raftcache.catalog.placement import Locality
 from raftcache.catalog.settings import ClusterSettings
-from raftcache.formats.feature_level import BASE, NEWEST
 from raftcache.raft.core import CLOCK_DRIFT_PERCENT_MAX
-from raftcache.shard.cache.space_limits import PROCESS_BYTES
 from raftcache.shard.settings import EngineSettings
 from raftcache.storage.lmdb.records import LmdbConfig
 from raftcache.storage.wal.wal import WalConfig
@@ -93,8 +91,8 @@ LASTING_FAULTS = (
 """The faults under which `checkers.tolerance` tests the failure tolerance that the status reports."""
 LASTING_SHARE = 0.5
 NO_ROOM_SHARE = 0.4
-BASE_LEVEL_SHARE = 0.15
-"""The share of the fresh seeds whose cluster has not raised its feature level."""
+UNCONVERTED_SHARE = 0.15
+"""The share of the fresh seeds with `Plan.stores_trees_late`."""
 MID_ENTRY_SHARE = 0.3
 SMALL_DISK_SHARE = 0.04
 """The share of the fresh seeds that fill small disks. Each takes several times as long as another seed."""
@@ -308,7 +306,10 @@ class Plan:
     """The mean number of ticks after which a node with `cached_pages` loses them all."""
     idempotency_ttl_ms: int = 0
     """The TTL of idempotency keys, or 0 if no client uses them. A day outlasts all jumps of clocks."""
-    feature_level: int = NEWEST
+    stores_trees_late: bool = False
+    """Whether each process keeps its Merkle trees in memory for a while, so that faults meet the conversion of a state
+    that has keys, as after an upgrade from 0.5.0.
+    """
     disk_bytes: tuple[int, ...] = ()
     """The size of each node's disk, if the disks are so small that clients fill them."""
     hides_full_disks: bool = True
@@ -528,7 +529,6 @@ def filling_disks(seed: int, workload: str = "") -> Plan:
         disk_bytes=tuple(int(smallest * factor) >> 12 << 12 for factor in factors),
         hides_full_disks=False,
         flips_node=draw.randint(1, 3),
-        feature_level=NEWEST,
         features=(*draw.choice([(), (), ("watch",), ("ttl",), ("lease",)]), workload),
         shards=draw.choice([1, 1, 2]) if workload == "large calls" else 1,
         delay_ms_max=1,
@@ -986,7 +986,7 @@ def _flipped_records(plan: Plan, script: _Script) -> Plan:
     script.every(2_000, lambda t: Fault(t, "isolate", draw.randint(1, 3), for_ms=draw.choice([300, 1_200])))
     script.every(2_500, lambda t: Fault(t, "crash", draw.randint(1, 3), for_ms=200, how=draw.choice(ENDS)))
     script.every(300, lambda t: Fault(t, "checkpoint", draw.randint(1, 3), number=draw.getrandbits(30)))
-    plan = with_state_damage(replace(plan, feature_level=NEWEST), "flipped record")
+    plan = with_state_damage(replace(plan, stores_trees_late=False), "flipped record")
     script.faults += plan.faults
     features = draw.choice(
         [(), ("hash",), ("queue",), ("ttl",), ("evict",), ("lease", "lock"), ("backup",), ("range",)]
@@ -1261,17 +1261,7 @@ def _interrupted_entries(plan: Plan, script: _Script) -> Plan:
     _aim_at_mid_entry_checkpoints(script, 600, with_snapshots=True)
     features = draw.choice([("hash",), ("queue",), ("watch", "ttl"), ("lease", "lock"), ("backup", "evict")])
     plan = replace(plan, features=features, counters=1, pipelines=1, sync_ms_max=20, task_ms_max=draw.choice([0, 5]))
-    return replace(plan, feature_level=NEWEST, mid_entry_pauses=0.1, flips_node=draw.randint(1, 3))
-
-
-SHORT_MEMORY_BYTES = EngineSettings().memory_reserve_bytes + PROCESS_BYTES + 4_000
-"""A memory limit that leaves space for 18 keys with an eviction order, below feature level 2."""
-
-
-def _short_memory(plan: Plan, script: _Script) -> Plan:
-    """A cache without a quota outgrows the memory of its nodes, while leaders crash and nodes are cut off."""
-    settings = with_settings(plan.settings, memory_bytes_max=SHORT_MEMORY_BYTES)
-    return replace(_one_feature(plan, script, feature="evict"), settings=settings, feature_level=BASE)
+    return replace(plan, mid_entry_pauses=0.1, flips_node=draw.randint(1, 3))
 
 
 def evicting_by_samples(seed: int) -> Plan:
@@ -1332,7 +1322,6 @@ TARGETED_PLANS: dict[str, Callable[[Plan, _Script], Plan]] = {
     "failing sender": _failing_sender,
     "late copies": _late_copies,
     "interrupted entries": _interrupted_entries,
-    "short memory": _short_memory,
     "expiry index": _expiry_index,
     **{name: partial(_one_feature, feature=name) for name in ("quota", "evict", "ttl", "watch", "lease", "lock")},
     **{name: partial(_one_feature, feature=name) for name in ("queue", "pop", "groups")},
@@ -1511,8 +1500,8 @@ def _draw_plan(seed: int, safety_ms: int) -> Plan:
     )
     if seed >= FIRST_FRESH_SEED:
         fresh = random.Random(f"level {seed}")
-        level = BASE if fresh.random() < BASE_LEVEL_SHARE else NEWEST
-        plan = replace(plan, feature_level=level, hides_full_disks=fresh.random() < 0.5)
+        is_late = fresh.random() < UNCONVERTED_SHARE
+        plan = replace(plan, stores_trees_late=is_late, hides_full_disks=fresh.random() < 0.5)
     # The second budget has space for an order of about ten keys, so that caches switch between orders and sampling.
     budget = random.Random(f"eviction budget {seed}").choice([0, 2_600, EngineSettings().eviction_bytes_max])
     plan = replace(plan, settings=replace(plan.settings, eviction_bytes_max=budget))

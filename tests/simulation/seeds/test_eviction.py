@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.simulation.faults.plan import evicting_by_samples, filling_disks, targeted
+from tests.simulation.faults.plan import evicting_by_samples, filling_disks
 from tests.simulation.search import assert_caught, assert_passes_with
 from tests.simulation.workloads.features import plan_with
 
@@ -12,12 +12,6 @@ def test_replicas_evict_alike_and_only_what_they_must() -> None:
     """Eviction keeps its invariants while leaders crash, states are replaced, and the policy and the limit change."""
     events = {"evictions applied": 21, "evictions without an order": 10}
     assert_passes_with(events, lambda seed: plan_with(seed, "evict"), first_seed=4, seeds_min=2)
-
-
-@pytest.mark.slow
-def test_a_cache_without_a_quota_evicts_only_what_does_not_fit() -> None:
-    """Replicas evict alike for lack of memory, though their nodes know different reports."""
-    assert_passes_with({"evictions applied": 21}, lambda seed: targeted(seed, "short memory"))
 
 
 @pytest.mark.long
@@ -32,7 +26,7 @@ def test_a_cache_on_small_disks_keeps_what_fits(workload: str, event: str) -> No
 def test_runaway_eviction_is_caught() -> None:
     """A cache that evicts until its nodes report free space loses keys that fit."""
     assert_caught(
-        "eviction_until_space_is_free", lambda seed: targeted(seed, "short memory"), by="evicted without need"
+        "eviction_until_space_is_free", lambda seed: filling_disks(seed, "large values"), by="evicted without need"
     )
 
 

@@ -2,8 +2,7 @@
 
 evicted value came back    a read found a value after one at a lower revision had missed it, or had found a newer one
 rewritten victim           a key was evicted though it was written after the leader chose it
-evicted without need       an entry evicted a key, and left the shard below its share although the disks had room, or well
-                           below what fits into memory
+evicted without need       an entry evicted a key, and left the shard below its share although the disks had room
 stale victim               a sample still names a key after its eviction, and so would hold up the other victims
 in the end                 every shard is within its share or has nothing to evict, and every order is complete and has
                            exactly the evictable keys
@@ -13,21 +12,18 @@ from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
 
-from raftcache.catalog.metadata import ClusterMetadata, with_feature_level
+from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.catalog.namespaces import NamespaceChange
-from raftcache.formats.feature_level import NEWEST
 from raftcache.model.ids import Index
 from raftcache.shard.replica.replica import Replica
 from raftcache.statemachine.indexes.eviction_policy import EvictionPolicy
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.footprint import footprint
 from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, data_prefix, expiry_of
-from raftcache.statemachine.model.slots import SLOT_COUNT
 from raftcache.statemachine.operations import Evict, Get, GetResult, Put, SetNamespaces, TtlKind
 from raftcache.statemachine.tables.changes import ChangeKind, ChangeList
 from raftcache.statemachine.tables.namespaces import Eviction
 from tests.framework.statemachine.shard import commands_in
-from tests.simulation.faults.plan import SHORT_MEMORY_BYTES
 from tests.simulation.workloads.feature import Feature, Outcome
 
 NAME = "evicting"
@@ -48,7 +44,6 @@ class EvictionWorkload(Feature):
 
     def start(self) -> None:
         self._number = 0
-        self._lacks_memory = self.world.settings.limits.memory_bytes_max == SHORT_MEMORY_BYTES
         self._followed: set[StateMachine] = set()
         self._reads: dict[bytes, set[tuple[int, int]]] = {}
         """For each key, the revisions at which it was read, each with the revision of the write that was found, or
@@ -83,15 +78,11 @@ class EvictionWorkload(Feature):
 
     def _configure(self) -> None:
         policy = self.random.choice([each for each in Eviction if each is not Eviction.NONE])
-        keys_max = None if self._lacks_memory else self.random.randint(4, 16)
-        raises_level = self.random.random() < 0.5 and not self._lacks_memory
+        keys_max = self.random.randint(4, 16)
+        self.random.random()  # The seeds that the tests name depend on this draw.
 
         def changed(metadata: ClusterMetadata) -> ClusterMetadata:
-            if raises_level:
-                metadata = with_feature_level(metadata, NEWEST, promised=set(metadata.nodes))
-            change = NamespaceChange(
-                keys_max=keys_max, eviction=policy.at_level(metadata.feature_level), default_ttl_ms=TTL_MS
-            )
+            change = NamespaceChange(keys_max=keys_max, eviction=policy, default_ttl_ms=TTL_MS)
             old = metadata.namespaces
             new = old.with_changed(NAME, change) if NAME in old.by_name else old.with_new(NAME, change)
             return replace(metadata, namespaces=new)
@@ -145,11 +136,7 @@ class EvictionWorkload(Feature):
         chosen_at = max(each.chosen_at for each in operations if isinstance(each, Evict))
         if any(victim is not None and victim.mod_revision > chosen_at for victim in evicted):
             self.world.fail("rewritten victim", f"of {evicted}, chosen at revision {chosen_at}")
-        if self._lacks_memory:
-            fitting = KEYS // 2 * sum(hi - lo for lo, hi in machine.ranges) // SLOT_COUNT
-            if machine.keys_in(self._number) < fitting:
-                self.world.fail("evicted without need", f"shard {replica.shard} has space for {fitting} keys")
-        elif SetNamespaces not in map(type, operations) and machine.namespaces.excess(self._number)[1] < 0:
+        if SetNamespaces not in map(type, operations) and machine.namespaces.excess(self._number)[1] < 0:
             # A fault that fills a disk also limits the bytes. The workloads for small disks check that limit itself.
             bytes_max = min(each.space[0] for each in operations if isinstance(each, Evict))
             replaced = [each.before() for each in changes if each.namespace == self._number]

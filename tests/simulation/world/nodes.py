@@ -181,6 +181,7 @@ class SimulatedNode:
         """The number of the log segment in whose provably synced part a bit was flipped, or -1."""
         slower = world.plan.slow_node_ticks if node == 1 else 0
         self._quiescence = QuiescenceChecker(world)
+        self._ticked_engine: Engine | None = None
         self.tick_ns = world.settings.raft.tick_ns * (100 + slower) // speed_percent
         self._soon_ns = 0
         self.degraded = world.plan.degraded if node == 1 else ""
@@ -386,7 +387,18 @@ class SimulatedNode:
             self.disk_space.on_tick()
             if plan.mid_entry_pauses:
                 self.server.engine.checkpoint_space._measure = self._draw_allowance
+            if plan.stores_trees_late:
+                self._hold_trees(self.server.engine)
             self.server.engine.tick()
+
+    def _hold_trees(self, engine: Engine) -> None:
+        """Keeps a process from storing its Merkle trees, from its first tick until a random one about 5 s later."""
+        maintainer = engine.index_maintainer
+        if engine is not self._ticked_engine:
+            self._ticked_engine = engine
+            maintainer._must_store_tree = lambda machine: False
+        elif self.world.healed or not self.random.randrange(50):
+            vars(maintainer).pop("_must_store_tree", None)
 
     def _draw_allowance(self, replica: Replica) -> tuple[int, int]:
         """Replaces `CheckpointSpace._measure`. With an allowance of 0, a replica asks again wherever it could flush."""

@@ -383,7 +383,7 @@ class World:
             node.start()
         first = [node for node in self.nodes.values() if node.node <= self.plan.nodes]
         entries = [node.server.entry for node in first if node.server is not None]
-        plan = initial_metadata(self.cluster, entries, self.plan.shards, feature_level=self.plan.feature_level)
+        plan = initial_metadata(self.cluster, entries, self.plan.shards)
         plan = replace(plan, settings=self.plan.cluster_settings(), auth=self.auth)
         self.splits.start(plan)
         for node in first:

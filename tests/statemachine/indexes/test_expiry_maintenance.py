@@ -141,8 +141,8 @@ def storing() -> LeasingShard:
     return shard
 
 
-def test_nothing_is_stored_below_the_feature_level() -> None:
-    """Release 0.5.0 would reject the table."""
+def test_nothing_is_stored_before_storing_begins() -> None:
+    """So replaying the log of an old state takes no disk space for an index."""
     shard = Shard()
     put(shard, keys_of(BUFFERED_MAX + 1), 100)
     shard.maintain()

@@ -29,7 +29,6 @@ from raftcache.statemachine.operations import (
     GetLease,
     GrantLease,
     KeepAlive,
-    ListKeys,
     Lock,
     ObserveLock,
     Operation,
@@ -214,7 +213,8 @@ def test_a_listing_leaves_out_keys_that_expired_by_ttl_or_lease(now_ms: int, ali
     shard = LeasingShard()
     shard.ask(Put(b"{t}leased", b"", lease=shard.ask(Lock(b"t", 10)).claim))
     shard.ask(Put(b"{t}timed", b"", ttl_ms=5))
-    assert alive == sorted(shard.machine.read(ListKeys(0, 1 << 60, 10, Get(b"").namespace), slot_of(b"t"), now_ms).keys)
+    page = shard.machine.read(Scan(b"", limit=10), slot_of(b"t"), now_ms)
+    assert alive == [entry.key for entry in page.entries]
     assert (now_ms >= 5) == shard.machine.read_hid_expired_key
 
 

@@ -127,14 +127,13 @@ def test_a_continued_entry_removes_no_further_idempotency_keys() -> None:
     assert shard.machine.table.idempotency.index.order == loaded.table.idempotency.index.order != []
 
 
-@pytest.mark.parametrize("mid_entry", [False, True])
 @pytest.mark.interpreted
-def test_an_entry_pauses_at_the_requested_flush_point(mid_entry: bool) -> None:
-    """Without `mid_entry`, the stored state has nothing that release 0.5.0 does not know."""
+def test_an_entry_pauses_at_the_requested_flush_point() -> None:
+    """The stored state says how far the entry has come."""
     shard, entry = before_entry()
     machine = shard.machine
-    machine.request_flush_point(1, mid_entry=mid_entry)
+    machine.request_flush_point(1)
     assert not machine.is_at_flush_point
     machine.apply(Index(machine.applied_index + 1), TERM, entry, NO_PAUSE)
-    assert (True, mid_entry) == (machine.is_at_flush_point, machine.mid_entry)
-    assert mid_entry == (b"entry_progress" in shard.records.get(STATE_KEY))
+    assert (True, True) == (machine.is_at_flush_point, machine.mid_entry)
+    assert b"entry_progress" in shard.records.get(STATE_KEY)

@@ -11,7 +11,6 @@ from raftcache.auth.table import AuthTable
 from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.config.settings import RedisSection
 from raftcache.errors import NamespaceNotFound, OutcomeUnknown
-from raftcache.formats.feature_level import BASE
 from raftcache.gateway.redis.rpcs import LEADER_CALL
 from raftcache.gateway.redis.state.pubsub.notifications import QUEUED_BYTES_MAX
 from raftcache.model.ids import ShardId
@@ -395,19 +394,13 @@ def test_a_watcher_ends_before_the_first_change_of_the_other_database() -> None:
     assert (False, NamespaceNotFound) == (sink.changed.called, type(sink.ended.call_args.args[0]))
 
 
-def test_volatile_policies_are_replaced_only_until_the_feature_level_is_raised() -> None:
-    """No name is rejected, and the node logs the substitution."""
-    servers = RedisServers(1, feature_level=BASE)
-    wire, node = servers.connect(servers.nodes[1]), servers.nodes[1]
-
-    def policies() -> list[bytes]:
-        changes = [f"CONFIG SET maxmemory-policy volatile-{name}" for name in ("lru", "lfu", "random", "ttl")]
-        return [wire.pipeline(change, "CONFIG GET maxmemory-policy")[1][1] for change in changes]
-
-    assert [b"volatile-ttl"] * 4 == policies()
-    assert {"namespace": "redis-0", "policy": "volatile-lru"} in node.observer.of("eviction_policy_substituted")
-    assert "expire first: redis-0." in administer(servers.nodes, node.administration.raise_feature_level())
-    assert [b"volatile-lru", b"volatile-lfu", b"volatile-lfu", b"volatile-ttl"] == policies()
+def test_every_volatile_policy_of_redis_is_accepted() -> None:
+    """Each name stands for the closest policy."""
+    servers = RedisServers(1)
+    wire = servers.connect(servers.nodes[1])
+    changes = [f"CONFIG SET maxmemory-policy volatile-{name}" for name in ("lru", "lfu", "random", "ttl")]
+    policies = [wire.pipeline(change, "CONFIG GET maxmemory-policy")[1][1] for change in changes]
+    assert [b"volatile-lru", b"volatile-lfu", b"volatile-lfu", b"volatile-ttl"] == policies
 
 
 @pytest.mark.slow

@@ -8,8 +8,7 @@ import pytest
 from raftcache.auth.roles import Privilege, Role
 from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.config.settings import LimitsSection, RedisSection
-from raftcache.formats.feature_level import BASE, NEWEST
-from raftcache.gateway.redis.commands.listing import scan, slot_order
+from raftcache.gateway.redis.commands.listing import scan
 from raftcache.gateway.redis.rpcs import LEADER_CALL
 from raftcache.redis.commands import listing
 from raftcache.shard.request import CallbackSink, ReplySink, Request
@@ -189,10 +188,9 @@ def test_a_listing_sees_the_writes_before_it(wire: Wire) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("restricted", [False, True])
-@pytest.mark.parametrize("level", [BASE, NEWEST])
-def test_a_script_scans_each_key_that_its_user_may_read_once(restricted: bool, level: int) -> None:
+def test_a_script_scans_each_key_that_its_user_may_read_once(restricted: bool) -> None:
     """There are more keys than a page holds, and the script has changed some."""
-    servers = SecuredServers(kind="pinned", feature_level=level)
+    servers = SecuredServers(kind="pinned")
     wire = servers.signed_in("root")
     keys = [b"m:%d" % number for number in range(1100)]
     wire.call([b"MSET", b"o:1", b"", b"m:gone", b"", *[word for key in keys for word in (key, b"")]])
@@ -227,14 +225,13 @@ def test_a_scan_in_a_script_returns_a_thousand_keys_whatever_its_count(wire: Wir
 
 @pytest.mark.interpreted
 @pytest.mark.slow
-@pytest.mark.parametrize("level", [BASE, NEWEST])
-def test_a_scan_does_work_only_for_the_keys_under_its_prefix(level: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_scan_does_work_only_for_the_keys_under_its_prefix(monkeypatch: pytest.MonkeyPatch) -> None:
     """The script deletes and counts as it goes. The work limit is too low to pass over all keys, or over the deleted
     ones for each page.
     """
-    for module in (listing, scan, slot_order):
+    for module in (listing, scan):
         monkeypatch.setattr(module, "PAGE_KEYS_MAX", 4)
-    wire = RedisServers(kind="pinned", feature_level=level, limits=LimitsSection(redis_call_work_max=1000)).connect()
+    wire = RedisServers(kind="pinned", limits=LimitsSection(redis_call_work_max=1000)).connect()
     for prefix in b"abcdefghijklmnop":
         wire.call([b"MSET", *[word for number in range(150) for word in (b"%c:%d" % (prefix, number), b"")]])
     clear = SCAN_ALL.replace("found[#found + 1] = key", "redis.call('del', key) found = redis.call('dbsize')")

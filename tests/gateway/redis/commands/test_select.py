@@ -9,7 +9,6 @@ from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.clock import NS_PER_SECOND
 from raftcache.config.settings import RedisSection
 from raftcache.errors import Corruption
-from raftcache.formats.feature_level import BASE, NEWEST
 from raftcache.gateway.redis.dispatch.slot_queues import IN_FLIGHT_MAX
 from raftcache.gateway.redis.rpcs import LEADER_CALL, PUBLISH
 from raftcache.redis.execution.scheduler import TURN_BYTES_MAX
@@ -143,10 +142,9 @@ def test_some_commands_wait_for_the_writes_of_all_databases(command: str, length
     assert lengths == in_each(servers, "LLEN l")
 
 
-@pytest.mark.parametrize("level", [BASE, NEWEST])
-def test_scripts_in_two_databases_publish_in_order(level: int) -> None:
+def test_scripts_in_two_databases_publish_in_order() -> None:
     """The scripts of each database may share a leader call."""
-    servers = two_databases(feature_level=level)
+    servers = two_databases()
     subscriber = servers.connect()
     subscriber.call("SUBSCRIBE c")
     scripts = [(f"SELECT {number % 2}", script(f"redis.call('publish', 'c', {number})")) for number in range(6)]

@@ -4,7 +4,6 @@ import pytest
 
 from raftcache.config.settings import RedisSection
 from raftcache.errors import OutcomeUnknown
-from raftcache.formats.feature_level import BASE, NEWEST
 from raftcache.gateway.redis.rpcs import LEADER_CALL, PUBLISH
 from raftcache.redis.runtime.leader_codec import decode_leader_call
 from tests.framework.gateway.redis_servers import (
@@ -58,11 +57,10 @@ def test_scripts_between_publishes_share_a_leader_call() -> None:
 
 
 @BOTH_KINDS
-@pytest.mark.parametrize("level", [BASE, NEWEST])
 @pytest.mark.parametrize("turn_us", [0, 10_000])
-def test_the_messages_of_merged_scripts_keep_their_places(kind: str, level: int, turn_us: int) -> None:
+def test_the_messages_of_merged_scripts_keep_their_places(kind: str, turn_us: int) -> None:
     """The scripts have no, one or two keys, publish up to two messages, and may be part of a transaction."""
-    servers = RedisServers(kind=kind, feature_level=level, settings=RedisSection(turn_us=turn_us))
+    servers = RedisServers(kind=kind, settings=RedisSection(turn_us=turn_us))
     subscriber = subscribed(servers)
     replies = servers.connect().pipeline(
         *[script(COUNT, "k"), "PUBLISH c 0", publishing(1, 2), "PUBLISH c 3", script(COUNT, "k"), publishing(4)],
@@ -86,13 +84,12 @@ def test_a_publish_before_a_script_in_a_transaction_counts_remote_receivers(kind
     assert [0] == texts_at(subscriber, 1)
 
 
-@pytest.mark.parametrize(("level", "asks"), [(BASE, False), (NEWEST, True)])
-def test_a_call_asks_for_positions_only_if_all_nodes_understand_that(level: int, asks: bool) -> None:
-    """A leader of release 0.5.0 could not decode the call."""
-    servers = RedisServers(kind="pinned", feature_level=level)
+def test_a_merged_call_asks_for_positions() -> None:
+    """Two scripts of one pipeline share it."""
+    servers = RedisServers(kind="pinned")
     calls = recorded_calls(servers, LEADER_CALL.number)
     servers.connect().pipeline(publishing(1), publishing(2))
-    assert [asks] == [decode_leader_call(call.payload, 0).caller.wants_positions for call in calls]
+    assert [True] == [decode_leader_call(call.payload, 0).caller.wants_positions for call in calls]
 
 
 def test_consecutive_scripts_share_a_request_for_their_messages() -> None:

@@ -8,7 +8,6 @@ from raftcache.auth.authorizer import TableState
 from raftcache.auth.roles import Role
 from raftcache.catalog.metadata import NodeState
 from raftcache.config.settings import RedisSection
-from raftcache.formats.feature_level import BASE, NEWEST
 from raftcache.gateway.listener import ClientListener
 from tests.framework.gateway.redis_servers import RedisServers, SecuredServers, Wire
 from tests.framework.nodes.balanced_cluster import configure
@@ -234,9 +233,9 @@ def test_discovery_needs_a_login_but_no_right() -> None:
     servers.until(lambda: late.closed and not servers.by_node[servers.nodes[1]].sentinel.chooser.master)
 
 
-def with_leases(count: int = 3, *, leases: str = "on", feature_level: int = NEWEST) -> RedisServers:
+def with_leases(count: int = 3, *, leases: str = "on") -> RedisServers:
     """Returns nodes whose Sentinel ports are still closed. Node 2 should lead the databases."""
-    servers = RedisServers(count, settings=SETTINGS, kind="pinned", feature_level=feature_level)
+    servers = RedisServers(count, settings=SETTINGS, kind="pinned")
     configure(servers.nodes, f"read-leases {leases}")
     let_pass(servers, 0.5)
     assert servers.nodes[2].node == servers.nodes[1].engine.metadata.shards[SHARD].replicas[0].node
@@ -244,10 +243,10 @@ def with_leases(count: int = 3, *, leases: str = "on", feature_level: int = NEWE
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("leases", "level", "master"), [("on", NEWEST, 2), ("off", NEWEST, 1), ("on", BASE, 1)])
-def test_first_master_is_the_leader_if_it_has_a_lease(leases: str, level: int, master: int) -> None:
-    """Without leases, or while nodes of 0.5.0 may take part in the choice, the lowest address wins."""
-    servers = with_leases(leases=leases, feature_level=level)
+@pytest.mark.parametrize(("leases", "master"), [("on", 2), ("off", 1)])
+def test_first_master_is_the_leader_if_it_has_a_lease(leases: str, master: int) -> None:
+    """Without leases, the lowest address wins."""
+    servers = with_leases(leases=leases)
     for number in (1, 2, 3):
         open_ports(servers, number)
     let_pass(servers, 1.2)

@@ -6,10 +6,9 @@ from statistics import median
 import pytest
 
 from raftcache.catalog.namespaces import NamespaceChange
-from raftcache.formats.feature_level import BASE
 from raftcache.shard.cache.eviction import budget, evictor
 from raftcache.shard.cache.eviction.budget import DIVIDE_EVERY_TICKS
-from raftcache.shard.rpc.messages import EVICTION_ORDER, USE_SKETCH
+from raftcache.shard.rpc.messages import EVICTION_ORDER
 from raftcache.statemachine.indexes.key_queues import HANDLE_BYTES
 from raftcache.statemachine.indexes.memtable import Memtable
 from raftcache.statemachine.indexes.use_sketch import BYTES_PER_KEY, CHUNK_BYTES
@@ -121,20 +120,6 @@ def test_the_children_of_a_split_inherit_the_sketch() -> None:
         sketch = nodes[1].replica(child).machine.table.indexes.eviction_policies[CACHE].sketch
         hot, cold = ([key for key in keys if (slot_of(key) < MIDDLE) == (child == LOWER)] for keys in (HOT, COLD))
         assert min(map(sketch.credit, hot)) > median(map(sketch.credit, cold))
-
-
-@pytest.mark.slow
-def test_no_sketch_is_requested_during_an_upgrade() -> None:
-    """A node of release 0.5 does not know that request."""
-    nodes = InProcessCluster(3, init=False, eviction_bytes_max=budget_for(50))
-    nodes.init(1, feature_level=BASE)
-    full_cache("lru", nodes)
-    nodes.hold_calls = lambda call: call.kind == USE_SKETCH.number
-    nodes[1].crash()
-    nodes[1].start()
-    nodes.until(lambda: CACHE in table_of(nodes[1]).indexes.eviction_policies, "the policy")
-    nodes.tick(3)
-    assert [] == nodes.held
 
 
 @pytest.mark.slow

@@ -16,6 +16,6 @@ The invariants:
 - No key is evicted while a recount shows that the data fits.
 
 Constants in the code, such as the size of a flush slice, are not scaled down. If a seed fails by a small margin, check
-whether the default reserve would have been sufficient. Seeds with small disks use the newest feature level, and do not
-split shards or move replicas.
+whether the default reserve would have been sufficient. Seeds with small disks do not split
+shards or move replicas.
 """

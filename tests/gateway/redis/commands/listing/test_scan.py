@@ -1,28 +1,23 @@
 """SCAN returns each key once, wherever the client takes its cursor and whatever other clients do."""
 
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 from itertools import count
 
 import pytest
 
 from raftcache.auth.roles import Privilege, Role
 from raftcache.errors import Unavailable
-from raftcache.formats.feature_level import BASE, NEWEST
 from raftcache.gateway.redis.commands.listing import scan as scan_module
 from raftcache.gateway.redis.rpcs import FIND_CURSOR
 from raftcache.gateway.redis.state import scan_cursors
-from raftcache.statemachine.indexes import cursor_windows
-from raftcache.statemachine.indexes.cursor_windows import cursor_of
 from raftcache.statemachine.model.slots import SLOT_COUNT, slot_of, tag_of
 from tests.framework.auth import prefix_role
 from tests.framework.gateway.redis_servers import BOTH_KINDS, RedisServers, SecuredServers, Wire, opened, script
 from tests.framework.gateway.split_servers import SplitServers
-from tests.framework.nodes.cluster import InProcessNode, administer
+from tests.framework.nodes.cluster import InProcessNode
 
 KEYS = [b"session:%040d" % number for number in range(60)]
 IN_SCRIPT = "return redis.call('scan', ARGV[2])"
-BOTH_LEVELS = pytest.mark.parametrize("level", [BASE, NEWEST])
 
 
 def store(wire: Wire, keys: Sequence[bytes] = KEYS) -> None:
@@ -52,34 +47,27 @@ def restart(servers: RedisServers, node: InProcessNode) -> None:
     servers.attach(node)
 
 
-def raise_level(servers: RedisServers) -> None:
-    administer(servers.nodes, servers.nodes[1].administration.raise_feature_level())
-    servers.until(lambda: all(node.engine.feature_level == NEWEST for node in servers.nodes))
-
-
 @BOTH_KINDS
-def test_the_first_call_returns_keys_and_builds_no_index(kind: str) -> None:
+def test_the_first_call_returns_keys(kind: str) -> None:
     """The database has more keys than one call reads."""
     servers = RedisServers(1, kind=kind)
     wire = servers.connect(servers.nodes[1])
     store(wire)
     assert KEYS[:3] == wire.call("SCAN 0 COUNT 3")[1]
-    assert [] == servers.nodes[1].replica().machine.table.indexes.cursor_windows
 
 
 @pytest.mark.slow
 @BOTH_KINDS
-@BOTH_LEVELS
-def test_each_call_may_go_to_another_node(kind: str, level: int) -> None:
-    """That includes MATCH and TYPE. Below feature level 2, no node gets a request that release 0.5.0 lacks."""
-    servers = RedisServers(shards=3, kind=kind, feature_level=level)
+def test_each_call_may_go_to_another_node(kind: str) -> None:
+    """That includes MATCH and TYPE."""
+    servers = RedisServers(shards=3, kind=kind)
     wires = [servers.connect(node) for node in servers.nodes]
     store(wires[0], [*KEYS, b"a", b"z"])
     wires[0].call("SADD session:set x")
     asked = []
     servers.nodes.hold_calls = lambda call: bool(asked.append(call.kind))
     assert KEYS == scan(wires, b"0", b"MATCH", b"session:*", b"TYPE", b"string")
-    assert (level == NEWEST) == (FIND_CURSOR.number in asked)
+    assert FIND_CURSOR.number in asked
 
 
 @pytest.mark.slow
@@ -218,10 +206,9 @@ def test_a_cluster_client_gets_all_slots_after_its_node_has_restarted() -> None:
 
 
 @pytest.mark.slow
-@BOTH_LEVELS
-def test_the_masters_of_the_cluster_port_add_up_to_the_database(level: int) -> None:
+def test_the_masters_of_the_cluster_port_add_up_to_the_database() -> None:
     """A cursor that no master has issued is an error."""
-    servers = RedisServers(shards=5, kind="sharded", feature_level=level)
+    servers = RedisServers(shards=5, kind="sharded")
     store(servers.connect())
     wires = opened(servers, *servers.nodes)
     servers.until(lambda: all(each.services.topology.is_settled() for each in servers.by_node.values()))
@@ -334,78 +321,18 @@ def test_the_pages_of_a_script_include_the_keys_that_it_has_created(monkeypatch:
     assert (expected, 4) == ([key for page in pages for key in page], max(map(len, pages)))
 
 
-def test_the_keys_of_a_slot_are_found_without_an_index() -> None:
+def test_the_keys_of_a_slot_are_found() -> None:
     """They lie among the keys of other slots."""
     servers = RedisServers(1, kind="sharded")
     (wire,) = opened(servers, servers.nodes[1])
     tagged, slot = [b"a{t}", b"session:1{t}", b"z{t}"], slot_of(b"t")
     store(servers.connect(servers.nodes[1]), KEYS + tagged)
     assert [3, tagged[:2]] == wire.pipeline(f"CLUSTER COUNTKEYSINSLOT {slot}", f"CLUSTER GETKEYSINSLOT {slot} 2")
-    assert [] == servers.nodes[1].replica().machine.table.indexes.cursor_windows
 
 
-# --- The cursors of release 0.5.0 -------------------------------------------------------------------------------------
-
-
-@pytest.mark.slow
-@BOTH_KINDS
-def test_a_scan_repeats_no_key_when_the_feature_level_is_raised(kind: str) -> None:
-    """Until then, its cursors are those of release 0.5.0."""
-    servers = RedisServers(shards=2, kind=kind, feature_level=BASE)
-    wires = [servers.connect(node) for node in servers.nodes]
-    store(wires[0])
-    assert sorted(map(cursor_of, KEYS))[5] == int(wires[0].call("SCAN 0 COUNT 5")[0])
-    assert KEYS == scan(wires, between=lambda turn: turn == 2 and raise_level(servers))
-
-
-@pytest.mark.slow
-def test_an_old_cursor_may_look_like_a_new_one() -> None:
-    """The node reads the feature level, and then continues in slot order."""
-    servers = RedisServers(feature_level=BASE)
-    wire, cursor = servers.connect(), 1 << 45 | 12345
-    keys = [b"%d" % number for number in range(600)]
-    store(wire, keys)
-    later = sorted(key for key in keys if cursor_of(key) >= cursor)
-    assert later == sorted(wire.call(f"SCAN {cursor} COUNT 999")[1]) != sorted(keys)
-
-
-@pytest.mark.slow
-def test_a_node_that_has_not_heard_of_the_new_level_accepts_a_new_cursor() -> None:
-    """Taking the cursor for an old one would skip some keys and repeat others."""
-    servers = RedisServers(feature_level=BASE)
-    informed, uninformed = servers.nodes[1], servers.nodes[3]
-    store(servers.connect(informed))
-    raise_level(servers)
-    cursor, keys = servers.connect(informed).call("SCAN 0 COUNT 5")
-    engine = uninformed.engine
-    current, refresh = engine.registry.metadata, engine.replicated_metadata.refresh
-    engine.registry.metadata = replace(current, feature_level=BASE)
-
-    def learn(done: Callable[..., None]) -> None:
-        engine.registry.metadata = current
-        refresh(done)
-
-    engine.replicated_metadata.refresh = learn
-    assert KEYS == keys + scan([servers.connect(uninformed)], cursor)
-
-
-@pytest.mark.interpreted
-@pytest.mark.slow
-def test_the_replicas_of_a_node_share_one_budget_for_slot_order(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The keys take several times that budget, and the windows are freed when nobody scans."""
-    monkeypatch.setattr(cursor_windows, "WINDOW_BYTES_MAX", 8 << 10)
-    monkeypatch.setattr(cursor_windows, "NODE_BYTES_MAX", 16 << 10)
-    monkeypatch.setattr(cursor_windows, "IDLE_TICKS_MAX", 30)
-    servers = RedisServers(1, shards=4, kind="sharded", feature_level=BASE)
-    wire, keys = servers.connect(servers.nodes[1]), [b"%0400d" % number for number in range(200)]
-    store(wire, keys)
-    tables = [each.machine.table for each in servers.nodes[1].engine.replicas.values()]
-    held = []
-
-    def measure(turn: int) -> None:
-        held.append(sum(400 * window.keys.count for table in tables for window in table.indexes.cursor_windows))
-        servers.tick()
-
-    assert keys == scan([wire], between=measure)
-    assert 0 < max(held) <= 16 << 10
-    servers.until(lambda: not any(table.indexes.cursor_windows for table in tables))
+def test_a_number_that_no_node_could_have_issued_starts_a_scan() -> None:
+    """Redis accepts any number as a cursor, too."""
+    servers = RedisServers(1)
+    wire = servers.connect(servers.nodes[1])
+    store(wire)
+    assert KEYS == scan([wire], b"12345")
