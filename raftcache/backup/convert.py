@@ -26,7 +26,8 @@ from raftcache.model.ids import CONVERTING_MARK, OLD_SUFFIX
 from raftcache.toolkit.admin_client import AdminClient
 from raftcache.toolkit.exits import CliError, ExitCode
 from raftcache.toolkit.options import Target
-from raftcache.toolkit.output import note, plural
+from raftcache.toolkit.output import plural
+from raftcache.toolkit.reporter import Reporter
 from raftcache.toolkit.temporary_namespace import (
     create_temporary_namespace,
     describe_filled,
@@ -40,7 +41,7 @@ WAIT_SLACK_NS = 20_000 * NS_PER_MS
 
 
 def convert_namespace(
-    name: str, target: Target, *, pinned: bool, ignore_retries: bool, check_space: bool = True
+    name: str, target: Target, reporter: Reporter, *, pinned: bool, ignore_retries: bool, check_space: bool = True
 ) -> str:
     """Replaces the namespace `name` by a pinned or sharded copy, and returns a sentence that says what was done.
 
@@ -63,13 +64,13 @@ def convert_namespace(
         _check_space(original)
         cluster = check_may_load(admin, "a conversion")
         if check_space:
-            require_room(admin, cluster, [RestoreDestination(original.used_bytes, pinned, slot=None)])
-        report_leftovers(existing, CONVERTING_MARK)
+            require_room(admin, cluster, [RestoreDestination(original.used_bytes, pinned, slot=None)], reporter)
+        report_leftovers(existing, CONVERTING_MARK, reporter)
         temporary = create_temporary_namespace(admin, name + CONVERTING_MARK + secrets.token_hex(4), pinned=pinned)
         try:
-            note(f"copying the keys into {temporary.name}")
-            _copy_keys(target, cluster, source=original, temporary=temporary)
-            note(f"copied {plural(describe_filled(admin, temporary.name).keys, 'key')}")
+            reporter.note(f"copying the keys into {temporary.name}")
+            _copy_keys(target, cluster, reporter, source=original, temporary=temporary)
+            reporter.note(f"copied {plural(describe_filled(admin, temporary.name).keys, 'key')}")
             request = admin_pb2.ReplaceNamespaceRequest(
                 name=name,
                 replacement=temporary.name,
@@ -78,18 +79,20 @@ def convert_namespace(
                 replacement_number=temporary.number,
                 ignore_retries=ignore_retries,
             )
-            done = _replace_when_safe(admin, request)
+            done = _replace_when_safe(admin, request, reporter)
         except (CliError, RaftCacheError, OSError, KeyboardInterrupt):
             kept = "all its keys"
             if original.settings.eviction != admin_pb2.EVICTION_NONE:
                 kept += ", except any that were evicted to free space for the copy"
-            note(f"namespace {name} has {kept}; `raftcache namespace list` shows whether it is pinned or sharded")
-            drop_temporary_namespace(admin, temporary.name)
+            reporter.note(
+                f"namespace {name} has {kept}; `raftcache namespace list` shows whether it is pinned or sharded"
+            )
+            drop_temporary_namespace(admin, temporary.name, reporter)
             raise
     return f"{done}; when you no longer need the old keys: raftcache namespace drop {old} --yes"
 
 
-def _replace_when_safe(admin: AdminClient, request: admin_pb2.ReplaceNamespaceRequest) -> str:
+def _replace_when_safe(admin: AdminClient, request: admin_pb2.ReplaceNamespaceRequest, reporter: Reporter) -> str:
     """Sends `request` once no write can be retried, and returns what was done. Raises: `CliError` if writes go on."""
     clock, latest_ns = SystemClock(), math.inf
     while True:
@@ -101,7 +104,7 @@ def _replace_when_safe(admin: AdminClient, request: admin_pb2.ReplaceNamespaceRe
             if end_ns > latest_ns:
                 hint = "stop the clients that write to it, even if their writes change nothing, and try again"
                 raise CliError(refusal.message, code=ExitCode.PRECONDITION, hint=hint) from refusal
-            note(f"waiting: {refusal.message} (--ignore-retries does not wait)")
+            reporter.note(f"waiting: {refusal.message} (--ignore-retries does not wait)")
         latest_ns = min(latest_ns, end_ns + WAIT_SLACK_NS)
         while clock.monotonic_ns() < end_ns:
             time.sleep(1)
@@ -122,6 +125,7 @@ def _has_changed(admin: AdminClient, name: str, version: str) -> bool:
 def _copy_keys(
     target: Target,
     cluster: admin_pb2.GetClusterResponse,
+    reporter: Reporter,
     *,
     source: admin_pb2.Namespace,
     temporary: admin_pb2.Namespace,
@@ -136,7 +140,7 @@ def _copy_keys(
             # The request waits for a paused node, and must not take most of the time.
             due_ns = began_ns + max(CHECK_SPACE_EVERY_NS, 5 * (clock.monotonic_ns() - began_ns))
 
-    with closing(LiveCopy(target, source, backup)) as copy:
+    with closing(LiveCopy(target, source, backup, reporter)) as copy:
         try:
             copy.read(cluster)
         except OSError as error:
@@ -155,7 +159,7 @@ def _copy_keys(
             temporary_name=temporary.name,
             before_request=maybe_check_space,
         )
-        loader.load(copy.shards, f"converting {source.name}")
+        loader.load(copy.shards, f"converting {source.name}", reporter)
 
 
 def _check_space(namespace: admin_pb2.Namespace) -> None:

@@ -22,19 +22,20 @@ from raftcache.storage.backup.stream import BackupBlock, Columns, verify_records
 from raftcache.toolkit.admin_client import AdminClient
 from raftcache.toolkit.exits import CliError, ExitCode
 from raftcache.toolkit.options import Target
-from raftcache.toolkit.output import note
 from raftcache.toolkit.progress import TransferProgress
+from raftcache.toolkit.reporter import Reporter
 
 
 class LiveCopy:
     """A copy of one `namespace` of the cluster `target`. `backup` is the id under which the nodes know it."""
 
-    def __init__(self, target: Target, namespace: admin_pb2.Namespace, backup: int) -> None:
+    def __init__(self, target: Target, namespace: admin_pb2.Namespace, backup: int, reporter: Reporter) -> None:
         self.shards: list[ShardRecords] = []
         self.leased_keys = 0
         self._target = target
         self._namespace = namespace
         self._backup = backup
+        self._reporter = reporter
         self._file = TemporaryFile()  # noqa: SIM115 - `close` closes it
         self._lock = threading.Lock()
         self._split: set[int] = set()
@@ -55,7 +56,7 @@ class LiveCopy:
                 for shard in cluster.shards
                 if any(not missing.isdisjoint(range(span.lo, span.hi)) for span in shard.ranges)
             ]
-            progress = TransferProgress(f"reading {self._namespace.name}", sum(shard.keys for shard in shards))
+            progress = self._reporter.progress(f"reading {self._namespace.name}", sum(shard.keys for shard in shards))
             progress.run([partial(self._read_shard, cluster, shard, progress) for shard in shards], threads=THREADS)
             missing -= {slot for shard in self.shards for lo, hi in shard.head.ranges for slot in range(lo, hi)}
             if missing:
@@ -79,7 +80,7 @@ class LiveCopy:
                     self._split.add(shard.shard)
                     return
                 except (CliError, RaftCacheError) as error:
-                    note(f"shard {shard.shard} from node {alive[node]}: {error.message}")
+                    self._reporter.note(f"shard {shard.shard} from node {alive[node]}: {error.message}")
                 finally:
                     with suppress(CliError, RaftCacheError):  # The node releases it by itself after ten minutes.
                         admin.read(admin_pb2.ReleaseCopyRequest(of=of))

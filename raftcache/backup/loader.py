@@ -36,6 +36,7 @@ from raftcache.toolkit.exits import CliError, ExitCode
 from raftcache.toolkit.failures import TOO_LARGE, TOO_LARGE_HINT
 from raftcache.toolkit.options import Target
 from raftcache.toolkit.progress import TransferProgress
+from raftcache.toolkit.reporter import Reporter
 
 THREADS = 4
 """The number of shards that are processed at once, so that decoding overlaps with waiting for the store and the
@@ -88,13 +89,15 @@ class RecordLoader:
     before_request: Callable[[AdminClient], None] = lambda _: None
     """Several threads call this before each request that loads records. It may end the load by raising an error."""
 
-    def load(self, shards: Sequence[ShardRecords], label: str, *, bytes_per_second: int = 0) -> LoadedKeys:
+    def load(
+        self, shards: Sequence[ShardRecords], label: str, reporter: Reporter, *, bytes_per_second: int = 0
+    ) -> LoadedKeys:
         """Loads the records of `shards`, and returns the counts of the keys among them.
 
         Raises: `CliError`, `RaftCacheError`, and what reading a shard raises.
         """
         records = sum(shard.estimate_records(self.numbers) for shard in shards)
-        progress, counts = TransferProgress(label, records, bytes_per_second=bytes_per_second), list[LoadedKeys]()
+        progress, counts = reporter.progress(label, records, bytes_per_second=bytes_per_second), list[LoadedKeys]()
         progress.on_percent = self.report_progress
         progress.run([partial(self._load_shard, shard, progress, counts) for shard in shards], threads=THREADS)
         return LoadedKeys(sum(each.total for each in counts), sum(each.lasting for each in counts))
@@ -150,8 +153,8 @@ class RecordLoader:
 
 
 def check_may_load(admin: AdminClient, action: str) -> admin_pb2.GetClusterResponse:
-    """Returns the status of the cluster. Raises `CliError` if the user's rights or the cluster's feature level do not
-    allow a load. `action` names the command in that error, such as "a restore".
+    """Returns the status of the cluster. Raises `CliError` if the user's rights do not allow a load.
+    `action` names the command in that error, such as "a restore".
     """
     try:
         cluster = admin.with_retries(admin.cluster)

@@ -14,12 +14,11 @@ Rules of this file:
 import secrets
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from hashlib import sha256
 from itertools import filterfalse
-
-import click
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.backup import restore_space
@@ -27,7 +26,14 @@ from raftcache.backup.loader import LoadedKeys, RecordLoader, check_may_load
 from raftcache.backup.restore import change_namespace, complete_manifest, records_of, saved_settings
 from raftcache.backup.restore_space import RestoreDestination, require_room, saved_bytes
 from raftcache.catalog.namespaces import check_name
-from raftcache.errors import NamespaceNotFound, OutcomeUnknown, RaftCacheError, StorageFull, Unavailable
+from raftcache.errors import (
+    NamespaceNotFound,
+    OutcomeUnknown,
+    PermissionDenied,
+    RaftCacheError,
+    StorageFull,
+    Unavailable,
+)
 from raftcache.model.ids import REPLACED_MARK, RESTORING_MARK, base_name, is_temporary
 from raftcache.statemachine.model.slots import is_pinned, pinned_slot
 from raftcache.statemachine.tables.namespaces import Namespace
@@ -36,8 +42,9 @@ from raftcache.toolkit import losses
 from raftcache.toolkit.admin_client import AdminClient
 from raftcache.toolkit.connect import first_key
 from raftcache.toolkit.exits import CliError, EndpointsFailed, ExitCode
-from raftcache.toolkit.options import Target, confirm
-from raftcache.toolkit.output import as_document, note, plural
+from raftcache.toolkit.options import Target
+from raftcache.toolkit.output import as_document, plural
+from raftcache.toolkit.reporter import Reporter
 from raftcache.toolkit.temporary_namespace import (
     create_temporary_namespace,
     describe_filled,
@@ -65,18 +72,27 @@ def matches(patterns: Sequence[str], name: str) -> bool:
     return name in patterns or (base_name(name) == name and any(fnmatchcase(name, each) for each in patterns))
 
 
+def identify_cluster(target: Target) -> int:
+    """Returns the id of the cluster `target`, or 0 if the user may not read it. Raises: `CliError`, `RaftCacheError`."""
+    with AdminClient(target) as admin, suppress(PermissionDenied):
+        return admin.cluster().cluster
+    return 0
+
+
 class NamespaceRestorer:
-    """Restores namespaces of `archive` into the cluster `target`. It asks before it replaces keys, unless `yes` is set.
+    """Restores namespaces of `archive` into the cluster `target`. It asks before it replaces keys.
 
     `bytes_per_second` limits the rate at which keys are restored; 0 means no limit.
     Its methods raise `CliError`, `RaftCacheError` and `OSError`.
     """
 
-    def __init__(self, archive: BackupArchive, target: Target, *, yes: bool, bytes_per_second: int = 0) -> None:
-        self.manifest = complete_manifest(archive)
+    def __init__(
+        self, archive: BackupArchive, target: Target, reporter: Reporter, *, bytes_per_second: int = 0
+    ) -> None:
+        self.manifest = complete_manifest(archive, reporter)
         self._archive = archive
         self._target = target
-        self._yes = yes
+        self._reporter = reporter
         self._bytes_per_second = bytes_per_second
         self._confirmed: set[str] = set()
         self._cluster = 0
@@ -92,9 +108,8 @@ class NamespaceRestorer:
             cluster = check_may_load(admin, "a restore")
             self._cluster, existing = cluster.cluster, _existing(admin)
             if check_space:
-                require_room(
-                    admin, cluster, [self._destination(each, name, existing) for name, each in planned.items()]
-                )
+                destinations = [self._destination(each, name, existing) for name, each in planned.items()]
+                require_room(admin, cluster, destinations, self._reporter)
         self._report_plan(planned, patterns, existing)
         self._confirm([existing[name] for name in planned if name in existing])
         return planned
@@ -128,15 +143,17 @@ class NamespaceRestorer:
         counts = self.manifest.key_counts()
         named = {name for name in (*existing, *(counts or ())) if any(fnmatchcase(name, each) for each in patterns)}
         if skipped := sorted(filterfalse(is_temporary, named - {each.name for each in planned.values()})):
-            note(f"skipping {', '.join(skipped)}: no keys in the backup, or left over from a restore or a conversion")
+            self._reporter.note(
+                f"skipping {', '.join(skipped)}: no keys in the backup, or left over from a restore or a conversion"
+            )
         for name, saved in planned.items():
             if counts is not None:
-                note(f"the backup has {plural(counts[saved.name], 'key')} for {name}")
+                self._reporter.note(f"the backup has {plural(counts[saved.name], 'key')} for {name}")
             if name in existing and (settings := saved_settings(saved)) != existing[name].settings:
                 kind = "pinned" if is_pinned(saved.number) else "sharded"
                 fields = as_document(settings, kind=kind, eviction=saved.eviction.name.lower().replace("_", "-"))
                 described = ", ".join(f"{field} {value}" for field, value in fields.items() if value)
-                note(f"{name} keeps its current settings; the backup has {described}")
+                self._reporter.note(f"{name} keeps its current settings; the backup has {described}")
 
     def _destination(self, saved: Namespace, name: str, existing: dict[str, admin_pb2.Namespace]) -> RestoreDestination:
         """Places a pinned namespace where its lost keys were, because only that shard can reuse their space."""
@@ -169,13 +186,13 @@ class NamespaceRestorer:
                 if restored.keys:
                     restored.replaced_namespace = self._put_in_place(admin, settings, name, filled)
                     return restored
-            except (CliError, RaftCacheError, OSError, KeyboardInterrupt, click.Abort) as error:
+            except (CliError, RaftCacheError, OSError, KeyboardInterrupt) as error:
                 if _is_interruption(error):
                     self._report_interruption(saved, temporary.name)
                 else:
-                    drop_temporary_namespace(admin, temporary.name)
+                    drop_temporary_namespace(admin, temporary.name, self._reporter)
                 raise
-            drop_temporary_namespace(admin, temporary.name)
+            drop_temporary_namespace(admin, temporary.name, self._reporter)
             return restored
 
     def _report_interruption(self, saved: Namespace, temporary: str) -> None:
@@ -183,8 +200,10 @@ class NamespaceRestorer:
         backup, and would replace what clients have written to the finished namespaces.
         """
         left = " ".join(f"--namespace {name}" for name in self._planned[self._planned.index(saved.name) :])
-        note(f"to continue this restore, specify the backup {self._archive.name} after the location, with only {left}")
-        note(f"to abandon the restore: raftcache namespace drop {temporary} --yes")
+        self._reporter.note(
+            f"to continue this restore, specify the backup {self._archive.name} after the location, with only {left}"
+        )
+        self._reporter.note(f"to abandon the restore: raftcache namespace drop {temporary} --yes")
 
     def _open_temporary(
         self, admin: AdminClient, saved: Namespace, name: str, existing: dict[str, admin_pb2.Namespace]
@@ -192,10 +211,10 @@ class NamespaceRestorer:
         """Returns the temporary namespace of an interrupted run, or else a new one."""
         _, pinned, slot = self._destination(saved, name, existing)
         temporary = self._temporary_name(saved, name, pinned=pinned)
-        report_leftovers([each for each in existing if each != temporary], RESTORING_MARK)
+        report_leftovers([each for each in existing if each != temporary], RESTORING_MARK, self._reporter)
         if (begun := existing.get(temporary)) is not None:
             if begun.settings.eviction == admin_pb2.EVICTION_NONE:
-                note(
+                self._reporter.note(
                     f"continuing an interrupted restore, which has loaded {plural(begun.keys, 'key')} into {temporary}"
                 )
                 return begun
@@ -214,14 +233,16 @@ class NamespaceRestorer:
             resumes=temporary.keys > 0,
         )
         shards = [records_of(self._archive, shard) for shard in self.manifest.shards_of(saved)]
-        return loader.load(shards, f"restoring {saved.name}", bytes_per_second=self._bytes_per_second)
+        return loader.load(shards, f"restoring {saved.name}", self._reporter, bytes_per_second=self._bytes_per_second)
 
     def _put_in_place(
         self, admin: AdminClient, settings: admin_pb2.NamespaceSettings, name: str, filled: admin_pb2.Namespace
     ) -> str | None:
         """Gives `name` to the namespace `filled`, and returns `RestoredNamespace.replaced_namespace`."""
         if 0 < settings.bytes_max < filled.used_bytes or 0 < settings.keys_max < filled.keys:
-            note(f"the restored keys exceed the limit of {name}, so it {losses.over_limit_outcome(settings)}")
+            self._reporter.note(
+                f"the restored keys exceed the limit of {name}, so it {losses.over_limit_outcome(settings)}"
+            )
         # Dividing a quota among the shards takes time, and clients would wait for that if it came with the name.
         change_namespace(admin, filled.name, settings)
         # Clients may have created or filled the namespace meanwhile.
@@ -245,7 +266,7 @@ class NamespaceRestorer:
     def _confirm(self, namespaces: list[admin_pb2.Namespace]) -> None:
         """Asks once for each of these namespaces that has keys."""
         asked = [each for each in namespaces if each.name not in self._confirmed and losses.may_hold_keys(each)]
-        confirm("\n".join(map(losses.of_replacement, asked)), yes=self._yes)
+        self._reporter.confirm("\n".join(map(losses.of_replacement, asked)))
         self._confirmed.update(each.name for each in asked)
 
 
@@ -272,7 +293,7 @@ def _is_interruption(error: BaseException) -> bool:
         return False
     if isinstance(error, CliError):
         return error.code is ExitCode.UNAVAILABLE
-    return isinstance(error, (KeyboardInterrupt, click.Abort, OSError, OutcomeUnknown, Unavailable))
+    return isinstance(error, (KeyboardInterrupt, OSError, OutcomeUnknown, Unavailable))
 
 
 def _existing(admin: AdminClient) -> dict[str, admin_pb2.Namespace]:

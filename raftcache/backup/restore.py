@@ -30,30 +30,31 @@ from raftcache.storage.backup.manifest import BackupManifest, SavedShard
 from raftcache.toolkit.admin_client import AdminClient, without_unknown_credentials
 from raftcache.toolkit.exits import CliError, ExitCode
 from raftcache.toolkit.options import Target
-from raftcache.toolkit.output import note
-from raftcache.toolkit.progress import TransferProgress
+from raftcache.toolkit.reporter import Reporter
 
 RENAMED_SETTINGS = {"ops.moves-max": "jobs.moves-max", "ops.bytes-per-second": "jobs.bytes-per-second"}
 """Maps the old names of cluster settings, as backups of release 0.3.0 hold them, to their current names."""
 
 
-def verify_backup(archive: BackupArchive) -> BackupManifest:
+def verify_backup(archive: BackupArchive, reporter: Reporter) -> BackupManifest:
     """Reads a whole backup, checks its slots, checksums and hashes, and returns its manifest.
 
     Raises: `Corruption`, `UnsupportedVersion`, `ArchiveError`; `CliError` if the backup is unfinished.
     """
-    manifest = complete_manifest(archive)
-    verify_files(archive, manifest)
+    manifest = complete_manifest(archive, reporter)
+    verify_files(archive, manifest, reporter)
     return manifest
 
 
-def verify_files(archive: BackupArchive, manifest: BackupManifest, *, bytes_per_second: int = 0) -> None:
+def verify_files(
+    archive: BackupArchive, manifest: BackupManifest, reporter: Reporter, *, bytes_per_second: int = 0
+) -> None:
     """Checks the checksums and hashes of the files that `manifest` names. A rate of 0 means no limit.
 
     Raises: `Corruption`, `ArchiveError`.
     """
     archive.read_auth(manifest)
-    progress = TransferProgress(f"verifying {archive.name}", manifest.records, bytes_per_second=bytes_per_second)
+    progress = reporter.progress(f"verifying {archive.name}", manifest.records, bytes_per_second=bytes_per_second)
 
     def verify(shard: SavedShard) -> None:
         for keys, records in archive.read_shard(shard):
@@ -62,8 +63,8 @@ def verify_files(archive: BackupArchive, manifest: BackupManifest, *, bytes_per_
     progress.run([partial(verify, shard) for shard in manifest.shards.values()], threads=THREADS)
 
 
-def complete_manifest(archive: BackupArchive) -> BackupManifest:
-    """Returns the manifest of a backup that can be restored, and warns on standard error if the backup lacks keys.
+def complete_manifest(archive: BackupArchive, reporter: Reporter) -> BackupManifest:
+    """Returns the manifest of a backup that can be restored, and warns if the backup lacks keys.
 
     Raises: `Corruption`, `UnsupportedVersion`, `ArchiveError`; `CliError` if the backup is unfinished.
     """
@@ -73,9 +74,9 @@ def complete_manifest(archive: BackupArchive) -> BackupManifest:
         raise CliError(f"{archive.url} is unfinished", code=ExitCode.PRECONDITION, hint=hint)
     manifest.check_slots(path=archive.url)
     if manifest.missing_slots:
-        note(f"{archive.name} is missing the keys of {manifest.missing_slots} of the {SLOT_COUNT} slots")
+        reporter.note(f"{archive.name} is missing the keys of {manifest.missing_slots} of the {SLOT_COUNT} slots")
     if renamed := sorted({name for names in manifest.copied_before_rename().values() for name in names}):
-        note(
+        reporter.note(
             f"{archive.name} was saved while {', '.join(renamed)} were being renamed, "
             "and may be missing some of their keys. "
             "After `namespace convert NAME`, all keys are in NAME.old"
@@ -83,9 +84,21 @@ def complete_manifest(archive: BackupArchive) -> BackupManifest:
     return manifest
 
 
+def require_keys(archive: BackupArchive) -> None:
+    """Raises `CliError` if a complete backup has no keys, because it was probably saved after they were lost."""
+    manifest = archive.manifest()
+    if manifest.complete and not manifest.key_count:
+        hint = (
+            f"`raftcache backup list {archive.location}` shows the other backups; "
+            "use --allow-empty to restore the users and settings of this one"
+        )
+        raise CliError(f"{archive.url} has no keys; nothing was changed", code=ExitCode.NOT_FOUND, hint=hint)
+
+
 def restore_backup(
     archive: BackupArchive,
     target: Target,
+    reporter: Reporter,
     *,
     with_users: bool = True,
     check_space: bool = True,
@@ -104,18 +117,18 @@ def restore_backup(
     first = without_unknown_credentials(target)
     with AdminClient(first) as admin, _explain_refusals():
         status = admin.cluster()
-        manifest = complete_manifest(archive)
+        manifest = complete_manifest(archive, reporter)
         if manifest.has_exact_expiry and status.feature_level < EXACT_EXPIRIES:
             raise CliError(
                 f"the backup needs feature level {EXACT_EXPIRIES}, but the cluster has level {status.feature_level}; nothing was changed",
                 code=ExitCode.PRECONDITION,
                 hint="finish the upgrade with `raftcache cluster upgrade`",
             )
-        _warn_of_few_shards(manifest, sum(bool(shard.ranges) for shard in status.shards))
+        _warn_of_few_shards(manifest, sum(bool(shard.ranges) for shard in status.shards), reporter)
         loaded_bytes = {each.name: each.used_bytes for each in admin.with_retries(lambda: admin.namespaces(""))}
         if check_space:
-            require_room(admin, status, _destinations(manifest, loaded_bytes))
-        verify_files(archive, manifest)
+            require_room(admin, status, _destinations(manifest, loaded_bytes), reporter)
+        verify_files(archive, manifest, reporter)
         revision = max([shard.head.revision for shard in manifest.shards.values()], default=0)
         saved = archive.read_auth(manifest)
         auth = saved if with_users else AuthTable(enabled=saved.enabled)
@@ -137,14 +150,14 @@ def restore_backup(
     target = target if begun.access_control else first
     with AdminClient(target, status.cluster) as admin, _explain_refusals():
         for message in begun.notes:
-            note(message)
+            reporter.note(message)
         if auth.enabled and auth.users:
-            note(
+            reporter.note(
                 "users, passwords and tokens are restored as they were saved: "
                 "revoke again any that were revoked since then"
             )
         if begun.loaded:
-            note("an earlier run has already written all keys, so they are not written again")
+            reporter.note("an earlier run has already written all keys, so they are not written again")
         else:
             loader = RecordLoader(
                 target=target,
@@ -155,13 +168,13 @@ def restore_backup(
             )
             shards = [records_of(archive, shard) for shard in manifest.shards.values()]
             try:
-                loader.load(shards, f"restoring {archive.name}", bytes_per_second=bytes_per_second)
+                loader.load(shards, f"restoring {archive.name}", reporter, bytes_per_second=bytes_per_second)
             except (CliError, RaftCacheError, OSError, KeyboardInterrupt):
-                note(
+                reporter.note(
                     "the cluster rejects clients until the restore is complete; run the same command again to continue"
                 )
                 raise
-            _restore_settings(admin, manifest)
+            _restore_settings(admin, manifest, reporter)
         admin.call_with_retries(admin_pb2.FinishRestoreRequest(backup=manifest.id))
     return status.cluster, begun
 
@@ -185,11 +198,11 @@ def _destinations(manifest: BackupManifest, loaded_bytes: dict[str, int]) -> lis
     ]
 
 
-def _warn_of_few_shards(manifest: BackupManifest, shards: int) -> None:
+def _warn_of_few_shards(manifest: BackupManifest, shards: int, reporter: Reporter) -> None:
     """Warns if the restored shards would exceed `split.size`, because none is split before the restore has ended."""
     limit = parse_size(manifest.settings.get("split.size", f"{DEFAULTS.split_size_bytes}B"))
     if len(manifest.shards) > shards and sum(part.plain_bytes for part in manifest.parts) > shards * limit:
-        note(
+        reporter.note(
             "this cluster has too few shards for the backup, and splitting them later takes time and disk space; "
             f"`raftcache init --for-restore --shards {len(manifest.shards)}` creates a cluster with enough shards"
         )
@@ -236,12 +249,12 @@ def _create_namespaces(admin: AdminClient, manifest: BackupManifest) -> dict[int
     return {each.number: numbers[each.name] for each in manifest.namespaces}
 
 
-def _restore_settings(admin: AdminClient, manifest: BackupManifest) -> None:
+def _restore_settings(admin: AdminClient, manifest: BackupManifest, reporter: Reporter) -> None:
     """Applies the backup's namespace limits and cluster settings to the new cluster."""
     for namespace in manifest.namespaces:
         change_namespace(admin, namespace.name, saved_settings(namespace))
         if namespace.eviction is not Eviction.NONE and not namespace.is_limited():
-            note(
+            reporter.note(
                 f"{namespace.name} has an eviction policy and no limit, so it evicts keys when a node runs low on space"
             )
     for name, value in manifest.settings.items():

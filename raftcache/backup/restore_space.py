@@ -15,7 +15,8 @@ from raftcache.statemachine.tables.namespaces import Namespace
 from raftcache.storage.backup.manifest import BackupManifest
 from raftcache.toolkit.admin_client import AdminClient
 from raftcache.toolkit.exits import CliError, ExitCode
-from raftcache.toolkit.output import format_bytes, note
+from raftcache.toolkit.output import format_bytes
+from raftcache.toolkit.reporter import Reporter
 
 POLL_SECONDS = 1.0
 OUTDATED_POLLS = 3
@@ -50,16 +51,20 @@ def saved_bytes(manifest: BackupManifest, namespace: Namespace) -> int:
 
 
 def require_room(
-    admin: AdminClient, cluster: admin_pb2.GetClusterResponse, destinations: list[RestoreDestination]
+    admin: AdminClient,
+    cluster: admin_pb2.GetClusterResponse,
+    destinations: list[RestoreDestination],
+    reporter: Reporter,
 ) -> None:
     """Raises `CliError` if the keys would fill a disk, because clients would get errors and caches would be evicted."""
-    wait_for_room(destinations, cluster, lambda: admin.call_with_retries(admin_pb2.GetLoadRequest()))
+    wait_for_room(destinations, cluster, lambda: admin.call_with_retries(admin_pb2.GetLoadRequest()), reporter)
 
 
 def wait_for_room(
     destinations: list[RestoreDestination],
     cluster: admin_pb2.GetClusterResponse,
     read_load: Callable[[], admin_pb2.GetLoadResponse],
+    reporter: Reporter,
 ) -> None:
     """Repeats a failing `check_room` while flushed keys are being removed, because a restore usually follows a flush."""
     polls_by_backlog = Counter[int]()
@@ -72,7 +77,7 @@ def wait_for_room(
             if polls_by_backlog[flushed] >= (STALLED_POLLS_MAX if flushed else OUTDATED_POLLS):
                 raise
         if flushed and not any(polls_by_backlog):
-            note("waiting for the nodes to free the space of flushed keys")
+            reporter.note("waiting for the nodes to free the space of flushed keys")
         polls_by_backlog[flushed] += 1
         time.sleep(POLL_SECONDS)
 

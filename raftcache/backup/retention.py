@@ -17,7 +17,8 @@ from raftcache.model.ids import base_name
 from raftcache.storage.backup.archive import ArchiveError, Backup, BackupArchive, read_manifests
 from raftcache.storage.backup.keys import BackupKeyFile
 from raftcache.storage.backup.manifest import BackupManifest
-from raftcache.toolkit.output import note, plural
+from raftcache.toolkit.output import plural
+from raftcache.toolkit.reporter import Reporter
 
 _HOUR_MS = 3_600_000
 _FIRST_MONDAY_MS = 4 * 24 * _HOUR_MS
@@ -88,35 +89,38 @@ class BackupSeries:
         started = datetime.fromtimestamp(time_ms // 1000, UTC)
         return BackupArchive(self.location, f"{self.prefix}{started:%Y%m%dT%H%M%SZ}", self.key_file)
 
-    def backups_of(self, cluster: int) -> list[Backup]:
+    def backups_of(self, cluster: int, reporter: Reporter) -> list[Backup]:
         """Returns all backups of a cluster, newest first. One with an unreadable manifest is reported and left out."""
         own_name = re.compile(rf"{re.escape(self.prefix)}\d{{8}}T\d{{6}}Z")
         archives = BackupArchive.all_in(self.location, self.key_file)
         found, errors = read_manifests([each for each in archives if own_name.fullmatch(each.name)])
         if errors:
-            note(f"{errors[max(errors)]}; the --keep options ignore {plural(len(errors), 'unreadable backup')}")
+            reporter.note(
+                f"{errors[max(errors)]}; the --keep options ignore {plural(len(errors), 'unreadable backup')}"
+            )
         return [each for each in found if each.manifest.cluster == cluster]
 
-    def up_to(self, verified: BackupManifest) -> list[Backup]:
+    def up_to(self, verified: BackupManifest, reporter: Reporter) -> list[Backup]:
         """Returns the backup `verified` and the older ones of its cluster, newest first."""
-        return [each for each in self.backups_of(verified.cluster) if each.manifest.started_ms <= verified.started_ms]
+        backups = self.backups_of(verified.cluster, reporter)
+        return [each for each in backups if each.manifest.started_ms <= verified.started_ms]
 
 
-def delete_old(backups: list[Backup], policy: RetentionPolicy, *, kept_min: int = 1) -> int:
+def delete_old(backups: list[Backup], policy: RetentionPolicy, reporter: Reporter, *, kept_min: int = 1) -> int:
     """Deletes the unfinished and the surplus `backups`, but leaves `kept_min` complete ones. Returns how many deletions
     the store has refused.
     """
     unfinished = [each for each in backups if not each.manifest.complete]
     oldest = policy.surplus(backups)[::-1][: max(0, len(backups) - len(unfinished) - kept_min)]
-    return sum(not try_delete(each.archive) for each in unfinished + oldest)
+    return sum(not try_delete(each.archive, reporter) for each in unfinished + oldest)
 
 
-def try_delete(archive: BackupArchive) -> bool:
-    """Deletes a backup, and returns whether the store has allowed that. It reports either outcome on standard error."""
+def try_delete(archive: BackupArchive, reporter: Reporter) -> bool:
+    """Deletes a backup, and returns whether the store has allowed that. It reports either outcome."""
     try:
         archive.delete()
     except ArchiveError as error:
-        note(f"an old backup cannot be deleted: {error}")
+        reporter.note(f"an old backup cannot be deleted: {error}")
         return False
-    note(f"deleted {archive.url}")
+    reporter.note(f"deleted {archive.url}")
     return True

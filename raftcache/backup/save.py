@@ -32,8 +32,8 @@ from raftcache.storage.backup.stream import BackupBlock, blocks_of
 from raftcache.toolkit.admin_client import AdminClient
 from raftcache.toolkit.exits import CliError, ExitCode
 from raftcache.toolkit.options import Target
-from raftcache.toolkit.output import note
 from raftcache.toolkit.progress import TransferProgress
+from raftcache.toolkit.reporter import Reporter
 
 NODE_BYTES_PER_SECOND = 6 << 20
 """The default rate limit of a backup is this rate times the number of nodes. On a host without a spare core, it almost
@@ -51,6 +51,7 @@ about half of its pipe in this time, so it does not stall.
 def save_backup(
     archive: BackupArchive,
     target: Target,
+    reporter: Reporter,
     *,
     resume: bool = False,
     verify: bool = False,
@@ -89,11 +90,11 @@ def save_backup(
     while (plan := _choose_sources(cluster, manifest, failed)) or manifest.copied_before_rename():
         if not plan:
             renames += 1
-            _discard_outdated_shards(archive, manifest, renames)
+            _discard_outdated_shards(archive, manifest, renames, reporter)
             continue
         records = sum(shard.keys for shards in plan.values() for shard in shards)
-        progress = TransferProgress(f"saving {archive.name}", records, bytes_per_second=bytes_per_second)
-        saving = _SaveAttempt(archive, manifest, target, progress, failed, split)
+        progress = reporter.progress(f"saving {archive.name}", records, bytes_per_second=bytes_per_second)
+        saving = _SaveAttempt(archive, manifest, target, reporter, progress, failed, split)
         saving.may_lift_limit = is_default_rate
         tasks = [partial(saving.save_from_node, node, plan[node.node]) for node in cluster.nodes if node.node in plan]
         progress.run(tasks, threads=len(tasks))
@@ -102,14 +103,20 @@ def save_backup(
     with AdminClient(target, manifest.cluster) as admin:
         auth, libraries = _read_users_and_libraries(admin)
     if verify:
-        finish_verified(archive, manifest, auth, libraries=libraries, bytes_per_second=bytes_per_second)
+        finish_verified(archive, manifest, auth, reporter, libraries=libraries, bytes_per_second=bytes_per_second)
     else:
         archive.finish(manifest, auth, libraries=libraries)
     return manifest
 
 
 def finish_verified(
-    archive: BackupArchive, manifest: BackupManifest, auth: AuthTable, *, libraries: str = "", bytes_per_second: int = 0
+    archive: BackupArchive,
+    manifest: BackupManifest,
+    auth: AuthTable,
+    reporter: Reporter,
+    *,
+    libraries: str = "",
+    bytes_per_second: int = 0,
 ) -> None:
     """Finishes a backup whose shards are saved: adds the users in `auth`, verifies the files, and marks the backup as
     complete. The mark comes last, so that neither a restore nor the retention policy relies on an unverified backup.
@@ -117,9 +124,8 @@ def finish_verified(
     Raises: `Corruption` after deleting an unfinished backup that is damaged; `ArchiveError`.
     """
     try:
-        archive.finish(
-            manifest, auth, partial(verify_files, archive, bytes_per_second=bytes_per_second), libraries=libraries
-        )
+        verify = partial(verify_files, archive, reporter=reporter, bytes_per_second=bytes_per_second)
+        archive.finish(manifest, auth, verify, libraries=libraries)
     except Corruption:
         if not archive.manifest().complete:
             archive.delete()
@@ -139,7 +145,9 @@ def report_undeleted(target: Target, count: int) -> None:
         admin.call_with_retries(admin_pb2.ReportBackupRequest(undeleted=count))
 
 
-def _discard_outdated_shards(archive: BackupArchive, manifest: BackupManifest, renames: int) -> None:
+def _discard_outdated_shards(
+    archive: BackupArchive, manifest: BackupManifest, renames: int, reporter: Reporter
+) -> None:
     """Discards the shards that were saved before a namespace was renamed, so that they are saved again.
 
     Raises: `CliError` if `renames`, the number of times that this has happened, exceeds `RENAMES_MAX`.
@@ -147,7 +155,7 @@ def _discard_outdated_shards(archive: BackupArchive, manifest: BackupManifest, r
     if renames > RENAMES_MAX:
         hint = "`--resume` continues the backup"
         raise CliError("namespaces keep being converted or renamed", code=ExitCode.UNAVAILABLE, hint=hint)
-    note("a namespace was converted or renamed during the backup, so some shards are saved again")
+    reporter.note("a namespace was converted or renamed during the backup, so some shards are saved again")
     archive.discard_shards(manifest, manifest.copied_before_rename())
 
 
@@ -218,6 +226,7 @@ class _SaveAttempt:
         archive: BackupArchive,
         manifest: BackupManifest,
         target: Target,
+        reporter: Reporter,
         progress: TransferProgress,
         failed: set[tuple[int, int]],
         split: set[int],
@@ -227,6 +236,7 @@ class _SaveAttempt:
         self._archive = archive
         self._manifest = manifest
         self._target = target
+        self._reporter = reporter
         self._progress = progress
         self._failed = failed
         self._split = split
@@ -248,7 +258,7 @@ class _SaveAttempt:
                     with self._skipping_split_shard(admin, of):
                         self._save_shard(admin, of)
             except (CliError, RaftCacheError) as error:
-                note(f"shard {of.shard} from node {node.name}: {error.message}")
+                self._reporter.note(f"shard {of.shard} from node {node.name}: {error.message}")
                 self._failed.add((of.shard, of.node))
                 with suppress(CliError, RaftCacheError):
                     for of in wanted:

@@ -23,7 +23,7 @@ from raftcache.storage.backup.keys import BackupKeyFile
 from raftcache.toolkit.admin_client import AdminClient
 from raftcache.toolkit.exits import CliError
 from raftcache.toolkit.options import Target
-from raftcache.toolkit.output import note
+from raftcache.toolkit.reporter import Reporter
 from raftcache.toolkit.signals import sleep
 
 NAME_PREFIX = "scheduled-"
@@ -57,7 +57,12 @@ class BackupScheduler:
     """Backs up the cluster `target` into the directory or object store `location`, as often as `schedule` says."""
 
     def __init__(
-        self, location: str, target: Target, schedule: BackupSchedule, key_file: BackupKeyFile | None = None
+        self,
+        location: str,
+        target: Target,
+        schedule: BackupSchedule,
+        reporter: Reporter,
+        key_file: BackupKeyFile | None = None,
     ) -> None:
         # With the interval in the names, an hourly schedule cannot delete the backups of a daily one.
         self._series = BackupSeries(
@@ -65,6 +70,7 @@ class BackupScheduler:
         )
         self._target = target
         self._schedule = schedule
+        self._reporter = reporter
         self._clock = SystemClock()
         self._found: list[Backup] | None = None
         """The complete backups that the scheduler found at its start."""
@@ -76,7 +82,7 @@ class BackupScheduler:
             try:
                 archive, manifest = self.back_up()
             except (CliError, RaftCacheError, ArchiveError) as error:
-                note(f"the backup failed and will be retried in {retry_seconds:.0f} s: {error}")
+                self._reporter.note(f"the backup failed and will be retried in {retry_seconds:.0f} s: {error}")
                 sleep(retry_seconds)
                 retry_seconds = min(2 * retry_seconds, RETRY_SECONDS_MAX)
                 continue
@@ -93,14 +99,15 @@ class BackupScheduler:
         report_interval(self._target, self._schedule.interval_ms)
         archive = self._choose_archive()
         if not (exists := archive.exists()) or not archive.manifest().complete:
-            save_backup(archive, self._target, resume=exists, verify=True, bytes_per_second=rate)
+            save_backup(archive, self._target, self._reporter, resume=exists, verify=True, bytes_per_second=rate)
         manifest = archive.manifest()
         report_success(self._target, manifest)
         policy, found, kept_min = self._schedule.retention, self._found or [], 1
         if (warning := policy.bulk_deletion(found)) and not self._schedule.deletes_excess:
-            note(f"{warning}; {len(found)} are kept until you add --yes")
+            self._reporter.note(f"{warning}; {len(found)} are kept until you add --yes")
             kept_min = len(found)
-        report_undeleted(self._target, delete_old(self._series.up_to(manifest), policy, kept_min=kept_min))
+        backups = self._series.up_to(manifest, self._reporter)
+        report_undeleted(self._target, delete_old(backups, policy, self._reporter, kept_min=kept_min))
         return Backup(archive, manifest)
 
     def _choose_archive(self) -> BackupArchive:
@@ -110,14 +117,14 @@ class BackupScheduler:
         with AdminClient(self._target) as admin:
             cluster = admin.cluster().cluster
         now_ms = self._clock.wall_ms()
-        backups = self._series.backups_of(cluster)
+        backups = self._series.backups_of(cluster, self._reporter)
         if self._found is None:
             self._found = [each for each in backups if each.manifest.complete]
         for archive, manifest in backups:
             if manifest.started_ms in self._schedule.period_of(now_ms):
                 return archive
             if not manifest.complete:
-                try_delete(archive)
+                try_delete(archive, self._reporter)
         archive = self._series.archive_at(now_ms)
         if archive.exists():
             raise CliError(f"{archive.url} belongs to another cluster: give each cluster a location of its own")

@@ -11,7 +11,8 @@ from raftcache.net.addresses import hide_passwords
 from raftcache.storage.backup.archive import Backup, BackupArchive, BackupKeyMismatch, read_manifests
 from raftcache.storage.backup.keys import BackupKeyFile
 from raftcache.toolkit.exits import CliError, ExitCode
-from raftcache.toolkit.output import format_timestamp, note, plural
+from raftcache.toolkit.output import format_timestamp, plural
+from raftcache.toolkit.reporter import Reporter
 
 CLOCK_SKEW_MS_MAX = 300_000
 """How far a backup's start time may be ahead of the local clock. Beyond that, it is not trusted to be the newest."""
@@ -27,6 +28,7 @@ class BackupSelector:
     location: str
     name: str | None
     key_file: BackupKeyFile | None
+    reporter: Reporter
     before_ms: int | None = None
     """Only backups count that had copied all shards before this time, in milliseconds since 1970."""
     complete: bool = True
@@ -48,9 +50,9 @@ class BackupSelector:
             hint = "specify a backup after the location, or use --before with the time that `raftcache events` shows"
             if strict:
                 raise CliError(f"{loss}; nothing was changed", code=ExitCode.PRECONDITION, hint=hint)
-            note(f"{loss}; to restore the older backup, specify its name after the location")
+            self.reporter.note(f"{loss}; to restore the older backup, specify its name after the location")
         origin = " of ANOTHER cluster" if cluster not in (0, newest.manifest.cluster) else ""
-        note(
+        self.reporter.note(
             f"using the backup {newest.archive.name}{origin}, as of {format_timestamp(newest.manifest.started_ms, 'seconds')}"
         )
         return newest.archive
@@ -95,13 +97,13 @@ class BackupSelector:
             lacks_key = self.key_file is None and isinstance(error, BackupKeyMismatch)
             if lacks_key or time_ms is None or (time_ms >= newest_ms and self._is_early(time_ms)):
                 if newest_ms and not lacks_key:
-                    note(
+                    self.reporter.note(
                         f"{name} may be the right backup but cannot be read; to use another, "
                         "specify it after the location"
                     )
                 raise error
         if errors:
-            note(
+            self.reporter.note(
                 f"skipped {plural(len(errors), 'unreadable backup')} from other times; "
                 "`raftcache backup list` has details"
             )

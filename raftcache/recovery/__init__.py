@@ -1,6 +1,7 @@
 """Checks the data directories of stopped nodes, and rescues their data. Nothing here writes to those directories.
 
 - `verify`: checks one data directory for damage, for `raftcache debug verify`.
+- `rescued_backup`: writes the result of a recovery as a backup.
 - `unsafe_recovery`: rebuilds each shard from the surviving data directories, for `raftcache debug recover`.
 - `split_lineage`: chooses for each slot between a shard that was split and its children.
 - `stopped_node`: opens one such directory, and finds whatever is still readable.

@@ -15,6 +15,7 @@
 - `signals`: lets Ctrl-C and SIGTERM end a command cleanly.
 - `output`: tables, JSON, timestamps and the escaping of bytes.
 - `progress`: threads, rate limit and progress bar of a long transfer.
+- `reporter`: the notes, questions and progress that a command passes to a backup or a restore.
 - `exits`: the exit codes, and the error that carries one.
 - `failures`: maps raftcache's errors to exit codes and hints.
 - `dev_state`: the state files of development clusters.

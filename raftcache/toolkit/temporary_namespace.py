@@ -4,7 +4,7 @@ from raftcache.admin.v1 import admin_pb2
 from raftcache.errors import RaftCacheError
 from raftcache.toolkit.admin_client import AdminClient
 from raftcache.toolkit.exits import CliError, ExitCode
-from raftcache.toolkit.output import note
+from raftcache.toolkit.reporter import Reporter
 
 
 def create_temporary_namespace(
@@ -17,10 +17,10 @@ def create_temporary_namespace(
     return admin.with_retries(lambda: admin.namespaces(name))[0]
 
 
-def report_leftovers(names: list[str], mark: str) -> None:
-    """Prints a note for each of `names` that contains `mark`, because an interrupted command may have left it behind."""
+def report_leftovers(names: list[str], mark: str, reporter: Reporter) -> None:
+    """Reports each of `names` that contains `mark`, because an interrupted command may have left it behind."""
     for other in (each for each in names if mark in each):
-        note(
+        reporter.note(
             f"{other} belongs to another command; if that command is no longer running: "
             f"raftcache namespace drop {other} --yes"
         )
@@ -38,9 +38,9 @@ def describe_filled(admin: AdminClient, name: str) -> admin_pb2.Namespace:
     return admin.with_retries(describe)
 
 
-def drop_temporary_namespace(admin: AdminClient, name: str) -> None:
-    """Drops the namespace of a failed restore or conversion. If the drop fails, it prints the command to drop it by hand."""
+def drop_temporary_namespace(admin: AdminClient, name: str, reporter: Reporter) -> None:
+    """Drops the namespace of a failed restore or conversion. If the drop fails, it reports the command to drop it by hand."""
     try:
         admin.call_with_retries(admin_pb2.DropNamespaceRequest(name=name))
     except (CliError, RaftCacheError):
-        note(f"a partial copy may be left; to remove it: raftcache namespace drop {name} --yes")
+        reporter.note(f"a partial copy may be left; to remove it: raftcache namespace drop {name} --yes")

@@ -152,18 +152,11 @@ def test_function_libraries_are_saved_and_restored(run: Run, tmp_path: Path, mon
     assert b"\xff" == new.connect(new.nodes[1]).call("FCALL f 0")
 
 
-@pytest.mark.parametrize(
-    ("commands", "version"),
-    [
-        ([f"SETBIT bits {2**27} 1"], 6),
-        ([f"SETBIT bits {2**27 - 1} 1", "HSET h f v"], 5),
-        ([f"SETBIT bits {2**27} 1", "FLUSHDB", "SET k v"], 5),
-    ],
-)
-def test_a_large_bitmap_raises_the_format_of_a_backup(
-    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, commands: list[str], version: int
+@pytest.mark.parametrize("commands", [[f"SETBIT bits {2**27} 1"], [f"SETBIT bits {2**27} 1", "FLUSHDB", "SET k v"]])
+def test_a_backup_with_a_large_bitmap_is_restored(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, commands: list[str]
 ) -> None:
-    """Release 0.5 rejects such a backup, and this release restores it."""
+    """The bitmap may have been flushed, and not removed yet."""
     old = RedisServers(1)
     monkeypatch.setattr(old.nodes[1].engine.namespace_gc, "_remove_some", lambda _: None)
     old.connect(old.nodes[1]).pipeline(*commands)
@@ -171,7 +164,7 @@ def test_a_large_bitmap_raises_the_format_of_a_backup(
     machine.flush()
     archive = BackupArchive(str(tmp_path), "one")
     archive.save_states([machine.table.records.stored], cluster=1, settings={}, auth=AuthTable(), now_ms=0)
-    assert version == json.loads((tmp_path / "one/manifest.json").read_bytes())["format"]
+    assert 6 == json.loads((tmp_path / "one/manifest.json").read_bytes())["format"]
     new = RedisServers(1)
     monkeypatch.setattr(loader, "THREADS", 1)
     serve_admin_calls(new, monkeypatch)

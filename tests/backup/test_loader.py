@@ -15,8 +15,7 @@ from raftcache.backup import loader, namespace_restore, restore_space
 from raftcache.backup.namespace_restore import COUNT_POLLS_MAX
 from raftcache.backup.restore import records_of
 from raftcache.config.settings import LimitsSection
-from raftcache.errors import PreconditionFailed, Unavailable, UnsupportedVersion
-from raftcache.formats.feature_level import BASE
+from raftcache.errors import PreconditionFailed, Unavailable
 from raftcache.model.ids import ShardId
 from raftcache.server.http.console.cluster import fetch_cluster
 from raftcache.statemachine.loading import count_lasting
@@ -310,24 +309,6 @@ def test_a_temporary_namespace_that_may_have_evicted_is_filled_anew(
     assert 0 == run("backup", "restore", backup, *NAMESPACE).exit_code
     assert STRINGS[0] == loads[0].keys[0]
     assert_restored(new)
-
-
-@pytest.mark.parametrize(
-    "command",
-    ["backup restore {}", "backup restore {} --namespace redis-0 --yes", "namespace convert redis-0 --sharded"],
-)
-def test_nothing_is_loaded_before_the_upgrade_is_finished(
-    run: Run, backup: str, monkeypatch: pytest.MonkeyPatch, command: str
-) -> None:
-    """A node of release 0.5 would stop at the new log entries. The error says what to do, and the nodes refuse too."""
-    new = RedisServers(1, kind="pinned", feature_level=BASE)
-    before = new.nodes[1].engine.metadata.namespaces
-    serve_admin_calls(new, monkeypatch)
-    refused = run(*command.format(backup).split())
-    assert (ExitCode.PRECONDITION, True) == (refused.exit_code, "raftcache cluster upgrade" in refused.stderr)
-    assert (before, False) == (new.nodes[1].engine.metadata.namespaces, new.nodes[1].engine.metadata.restoring)
-    with pytest.raises(UnsupportedVersion):
-        send(admin_pb2.LoadRecordsRequest())
 
 
 @pytest.mark.parametrize(

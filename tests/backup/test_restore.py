@@ -9,6 +9,7 @@ from raftcache.backup.restore import _restore_settings, _warn_of_few_shards
 from raftcache.catalog.settings import ClusterSettings, with_changed_setting
 from raftcache.storage.backup.manifest import BackupManifest
 from raftcache.toolkit.admin_client import AdminClient
+from raftcache.toolkit.reporter import Reporter
 
 
 def test_every_setting_of_release_0_3_0_is_restored() -> None:
@@ -26,7 +27,9 @@ def test_every_setting_of_release_0_3_0_is_restored() -> None:
         "ops.bytes-per-second": "1MiB",
     }
     admin, settings = Mock(), ClusterSettings()
-    _restore_settings(cast("AdminClient", admin), BackupManifest(id=1, cluster=1, settings=saved, started_ms=0))
+    _restore_settings(
+        cast("AdminClient", admin), BackupManifest(id=1, cluster=1, settings=saved, started_ms=0), Reporter()
+    )
     for call in admin.call_with_retries.call_args_list:
         settings = with_changed_setting(settings, name=call.args[0].name, value=call.args[0].value)
     expected = ClusterSettings(
@@ -52,5 +55,7 @@ def test_restore_into_too_few_shards_warns(
 ) -> None:
     """Five shards of 1 GiB cause a warning only if the new shards would exceed the backup's `split.size`."""
     saved = dict.fromkeys(range(5), Mock(parts=[Mock(plain_bytes=1 << 30)]))
-    _warn_of_few_shards(BackupManifest(id=1, cluster=1, settings=settings, started_ms=0, shards=saved), shards)
+    _warn_of_few_shards(
+        BackupManifest(id=1, cluster=1, settings=settings, started_ms=0, shards=saved), shards, Reporter()
+    )
     assert warns == ("--shards 5" in capsys.readouterr().err)

@@ -8,6 +8,7 @@ from raftcache.admin.v1 import admin_pb2
 from raftcache.backup import restore_space
 from raftcache.backup.restore_space import RestoreDestination, check_room
 from raftcache.toolkit.exits import CliError
+from raftcache.toolkit.reporter import Reporter
 
 
 @pytest.mark.parametrize(
@@ -39,12 +40,12 @@ def test_a_restore_waits_while_flushed_keys_are_removed(monkeypatch: pytest.Monk
             )
             for flushed in chain(range(100, left, -1), repeat(left))
         )
-        restore_space.wait_for_room([RestoreDestination(size, True, 0)], cluster, lambda: next(loads))
+        restore_space.wait_for_room([RestoreDestination(size, True, 0)], cluster, lambda: next(loads), Reporter())
 
     restore(100, left=0)
     outdated = admin_pb2.GetLoadResponse(nodes=[{"node": 1}])
     loads = iter([outdated, outdated, admin_pb2.GetLoadResponse(nodes=[{"node": 1, "disk_room_bytes": 100}])])
-    restore_space.wait_for_room([RestoreDestination(100, True, 0)], cluster, lambda: next(loads))
+    restore_space.wait_for_room([RestoreDestination(100, True, 0)], cluster, lambda: next(loads), Reporter())
     for size, left in ((101, 0), (100, 50)):
         with pytest.raises(CliError, match="has room for"):
             restore(size, left=left)

@@ -27,6 +27,7 @@ from raftcache.storage.backup.archive import ArchiveError, Backup, BackupArchive
 from raftcache.storage.backup.manifest import BackupManifest, BackupSource
 from raftcache.storage.backup.stream import blocks_of, pack
 from raftcache.toolkit.exits import CliError, ExitCode
+from raftcache.toolkit.reporter import Reporter
 from raftcache.toolkit.target import Target
 from tests.framework.cli.shell import Run
 from tests.framework.statemachine.shard import Shard
@@ -55,7 +56,7 @@ class ScheduledCluster:
         plan = BackupSchedule(
             interval_ms=24 * HOUR, offset_ms=3 * HOUR, retention=RetentionPolicy(2), bytes_per_second=0
         )
-        self.scheduler = BackupScheduler(str(location), Target((), "the test", timeout=1.0), plan)
+        self.scheduler = BackupScheduler(str(location), Target((), "the test", timeout=1.0), plan, Reporter())
 
     def sleep(self, seconds: float) -> None:
         self.now_ms += round(seconds * 1000)
@@ -69,7 +70,10 @@ class ScheduledCluster:
         (shard := Shard()).run(Put(b"k", b"v"))
         archive.save_shard(manifest, BackupSource(0, 0, self.now_ms), blocks_of(pack(shard.records)))
         self.during_save(archive)
-        (finish_verified if verify else BackupArchive.finish)(archive, manifest, AuthTable())
+        if verify:
+            finish_verified(archive, manifest, AuthTable(), Reporter())
+        else:
+            archive.finish(manifest, AuthTable())
 
     def run(self, backups: int) -> None:
         list(islice(self.scheduler.run(), backups))
@@ -164,7 +168,7 @@ def test_only_its_own_backups_are_deleted(nightly: ScheduledCluster) -> None:
     nightly.save(BackupSeries(str(nightly.location)).archive_at(nightly.now_ms))
     hourly = BackupSchedule(interval_ms=HOUR, offset_ms=0, retention=RetentionPolicy(1), bytes_per_second=0)
     nightly.sleep(1)
-    BackupScheduler(str(nightly.location), Target((), "the test", timeout=1.0), hourly).back_up()
+    BackupScheduler(str(nightly.location), Target((), "the test", timeout=1.0), hourly, Reporter()).back_up()
     others = nightly.stored()
     nightly.run(4)
     assert sorted([*others, "04T030000Z", "05T030000Z"]) == nightly.stored()
@@ -178,7 +182,7 @@ def test_an_unfinished_backup_does_not_count_as_kept(nightly: ScheduledCluster) 
     unfinished.begin(cluster=nightly.cluster, settings={}, now_ms=13 * HOUR)
     nightly.sleep(7200)
     nightly.save(new)
-    assert 0 == delete_old(series.up_to(new.manifest()), RetentionPolicy(2))
+    assert 0 == delete_old(series.up_to(new.manifest(), Reporter()), RetentionPolicy(2), Reporter())
     assert [old.name, new.name] == nightly.stored()
 
 
@@ -339,7 +343,7 @@ def test_only_complete_backups_count_towards_the_minimum(nightly: ScheduledClust
     unfinished.begin(cluster=nightly.cluster, settings={}, now_ms=13 * HOUR)
     nightly.sleep(7200)
     nightly.save(new)
-    delete_old(series.up_to(new.manifest()), RetentionPolicy(1), kept_min=2)
+    delete_old(series.up_to(new.manifest(), Reporter()), RetentionPolicy(1), Reporter(), kept_min=2)
     assert [True, False, True] == [each.exists() for each in (old, unfinished, new)]
 
 

@@ -11,12 +11,12 @@ from raftcache.auth.table import AuthTable
 from raftcache.backup import namespace_restore
 from raftcache.backup.namespace_restore import matches
 from raftcache.backup.selection import BackupSelector
-from raftcache.cli.backup import commands
 from raftcache.errors import Corruption
 from raftcache.statemachine.operations import GrantLease, Put
 from raftcache.storage.backup import archive
 from raftcache.storage.backup.archive import BackupArchive
 from raftcache.toolkit.exits import CliError, ExitCode
+from raftcache.toolkit.reporter import Reporter
 from tests.framework.cli.shell import Run
 from tests.framework.statemachine.shard import Shard
 
@@ -33,7 +33,11 @@ def save(location: Path, time_ms: int, *, keys: int = 1, cluster: int = 1, resto
 
 def chosen(location: Path, before_ms: int | None = None, *, cluster: int = 0, name: str | None = None) -> str:
     try:
-        return BackupSelector(str(location), name, None, before_ms).select_for_restore(cluster, bool, strict=True).name
+        return (
+            BackupSelector(str(location), name, None, Reporter(), before_ms)
+            .select_for_restore(cluster, bool, strict=True)
+            .name
+        )
     except CliError as error:
         return error.message
 
@@ -54,7 +58,10 @@ def test_a_backup_from_after_a_mass_deletion_must_be_asked_for(tmp_path: Path, l
     assert f"default has {left} keys in the backup 40, but 9 in 20" in chosen(tmp_path)
     assert ("20", "40") == (chosen(tmp_path, 30), chosen(tmp_path, name="40"))
     assert "but 9 in 20" in chosen(tmp_path, 99)
-    assert "40" == BackupSelector(str(tmp_path), None, None).select_for_restore(0, "other".__eq__, strict=True).name
+    assert (
+        "40"
+        == BackupSelector(str(tmp_path), None, None, Reporter()).select_for_restore(0, "other".__eq__, strict=True).name
+    )
 
 
 def test_a_cluster_gets_its_own_backups(tmp_path: Path) -> None:
@@ -114,7 +121,7 @@ def test_a_time_after_the_mistake_is_noticed(
     """An age is a guess. An exact time gets only a warning, because a queue may have been longer once."""
     save(tmp_path, 10, keys=9)
     save(tmp_path, 20, keys=1)
-    monkeypatch.setattr(commands, "AdminClient", MagicMock())
+    monkeypatch.setattr(namespace_restore, "AdminClient", MagicMock())
     monkeypatch.setattr(namespace_restore, "NamespaceRestorer", restorer := Mock(side_effect=KeyboardInterrupt))
     done = run("backup", "restore", str(tmp_path), "--namespace=default", "--before", before, "--endpoints=127.0.0.1:1")
     assert (True, is_refused) == ("but 9 in 10" in done.stderr, not restorer.called)

@@ -18,12 +18,12 @@ from raftcache.cli.backup.keys import PLAIN_BACKUP_HINT, WRONG_KEY_HINT, key_fil
 from raftcache.cli.terminal import table
 from raftcache.clock import SystemClock
 from raftcache.config.quantities import format_duration
-from raftcache.errors import Corruption, PermissionDenied, RaftCacheError
+from raftcache.errors import Corruption
 from raftcache.net.addresses import hide_passwords
-from raftcache.toolkit.admin_client import AdminClient
 from raftcache.toolkit.exits import CliError, ExitCode
-from raftcache.toolkit.options import Decorated, Target, confirm, parse_seconds, size, target_options, yes_option
+from raftcache.toolkit.options import Decorated, Target, parse_seconds, size, target_options, yes_option
 from raftcache.toolkit.output import JSON, Document, format_timestamp, note, output_option, plural, show, write_json
+from raftcache.toolkit.reporter import Reporter
 from raftcache.toolkit.signals import interrupt_on_termination
 
 if TYPE_CHECKING:
@@ -153,11 +153,8 @@ def save(
     raftcache backup save ./backups --key-file backup.key
     raftcache backup save ./backups --resume
     """
-    from raftcache.backup.retention import BackupSeries, delete_old
-    from raftcache.backup.save import report_success, report_undeleted, save_backup
-    from raftcache.backup.schedule import NAME_PREFIX
-    from raftcache.backup.selection import BackupSelector
-    from raftcache.storage.backup.archive import ArchiveError, BackupArchive
+    from raftcache.backup.on_demand import apply_retention, save_on_demand
+    from raftcache.backup.retention import BackupSeries
 
     if name is not None and not _NAME.fullmatch(name):
         raise click.UsageError(
@@ -165,41 +162,14 @@ def save(
         )
     if name is not None and retention is not None:
         raise click.UsageError("--keep applies only to backups that are named automatically: omit NAME")
-    series = BackupSeries(location, key_file=key_file)
+    series, reporter = BackupSeries(location, key_file=key_file), Reporter(yes=yes)
     with _translate_archive_errors():
-        if resume:
-            archive = BackupSelector(location, name, key_file, complete=False).select()
-        else:
-            archive = BackupArchive(location, name, key_file) if name else series.archive_at(SystemClock().wall_ms())
-        # The scheduler trusts its complete backups, including one that an operator has resumed.
-        reads_back = retention is not None or archive.name.startswith(NAME_PREFIX)
-        try:
-            manifest = save_backup(archive, target, resume=resume, verify=reads_back, bytes_per_second=rate)
-        except (CliError, RaftCacheError, ArchiveError, KeyboardInterrupt):
-            with suppress(RaftCacheError, ArchiveError):
-                if not archive.manifest().complete:
-                    note(
-                        f"the backup is unfinished; `raftcache backup save {archive.location} {archive.name} --resume` continues it"
-                    )
-            raise
-        try:
-            report_success(target, manifest)
-        except (CliError, RaftCacheError) as error:
-            note(f"the backup is complete, but the cluster's metrics will not show it: {error.message}")
+        archive, manifest = save_on_demand(
+            series, name, target, reporter, resume=resume, verify=retention is not None, bytes_per_second=rate
+        )
         _print_backup("saved", archive, manifest, output)
-        if retention is None:
-            return
-        backups = series.up_to(manifest)
-        if warning := retention.bulk_deletion(backups):
-            confirm(f"the backup is complete, and {warning}", yes=yes)
-        undeleted = delete_old(backups, retention)
-        with suppress(CliError, RaftCacheError):  # The exit code tells of it too.
-            report_undeleted(target, undeleted)
-        if undeleted:
-            raise CliError(
-                "the backup is complete, but old backups could not be deleted",
-                hint="check that you have permission to delete files in the backup location",
-            )
+        if retention is not None:
+            apply_retention(series, manifest, retention, target, reporter)
 
 
 @backup.command()
@@ -262,7 +232,7 @@ def schedule(
         deletes_excess=yes,
     )
     with suppress(KeyboardInterrupt), interrupt_on_termination():
-        for archive, manifest in BackupScheduler(location, target, plan, key_file).run():
+        for archive, manifest in BackupScheduler(location, target, plan, Reporter(), key_file).run():
             _print_backup("verified", archive, manifest, output)
             note(f"the next backup is due at {format_timestamp(plan.period_of(manifest.started_ms).stop, 'seconds')}")
 
@@ -362,9 +332,10 @@ def verify(location: str, name: str | None, key_file: "BackupKeyFile | None", ou
     from raftcache.backup.restore import verify_backup
     from raftcache.backup.selection import BackupSelector
 
+    reporter = Reporter()
     with _translate_archive_errors():
-        archive = BackupSelector(location, name, key_file).select()
-        manifest = verify_backup(archive)
+        archive = BackupSelector(location, name, key_file, reporter).select()
+        manifest = verify_backup(archive, reporter)
     _print_backup("verified", archive, manifest, output)
 
 
@@ -433,8 +404,8 @@ def restore(
     raftcache init --for-restore --endpoint 10.0.1.1:7400 --peers 10.0.1.1:7401,10.0.1.2:7401,10.0.1.3:7401
     raftcache backup restore ./backups --endpoints 10.0.1.1:7400
     """
-    from raftcache.backup.namespace_restore import NamespaceRestorer, matches
-    from raftcache.backup.restore import verify_files
+    from raftcache.backup.namespace_restore import NamespaceRestorer, identify_cluster, matches
+    from raftcache.backup.restore import require_keys, verify_files
     from raftcache.backup.selection import BackupSelector
 
     if name is not None and before is not None:
@@ -445,34 +416,23 @@ def restore(
         )
     if not patterns and (into is not None or quick):
         raise click.UsageError("--into and --quick require --namespace")
+    reporter = Reporter(yes=yes)
     with interrupt_on_termination(), _translate_archive_errors():
-        cluster = 0
-        if patterns:
-            with AdminClient(target) as admin, suppress(PermissionDenied):
-                cluster = admin.cluster().cluster
+        cluster = identify_cluster(target) if patterns else 0
         before_ms, is_exact = before or (None, False)
-        archive = BackupSelector(location, name, key_file, before_ms).select_for_restore(
+        archive = BackupSelector(location, name, key_file, reporter, before_ms).select_for_restore(
             cluster, partial(matches, patterns or ["*"]), strict=bool(patterns) and not is_exact
         )
         if not patterns:
-            _require_keys(archive, allow_empty=allow_empty)
+            if not allow_empty:
+                require_keys(archive)
             _restore_cluster(archive, target, output, with_users=not without_users, check_space=not force, rate=rate)
             return
-        restorer = NamespaceRestorer(archive, target, yes=yes, bytes_per_second=rate)
+        restorer = NamespaceRestorer(archive, target, reporter, bytes_per_second=rate)
         planned = restorer.plan(patterns, into, check_space=not force)
         if not quick:
-            verify_files(archive, restorer.manifest)
+            verify_files(archive, restorer.manifest, reporter)
         _print_restored(archive, (restorer.restore(saved, name) for name, saved in planned.items()), output)
-
-
-def _require_keys(archive: "BackupArchive", *, allow_empty: bool) -> None:
-    manifest = archive.manifest()
-    if manifest.complete and not manifest.key_count and not allow_empty:
-        hint = (
-            f"`raftcache backup list {archive.location}` shows the other backups; "
-            "use --allow-empty to restore the users and settings of this one"
-        )
-        raise CliError(f"{archive.url} has no keys; nothing was changed", code=ExitCode.NOT_FOUND, hint=hint)
 
 
 def _restore_cluster(
@@ -481,7 +441,7 @@ def _restore_cluster(
     from raftcache.backup.restore import restore_backup
 
     cluster, begun = restore_backup(
-        archive, target, with_users=with_users, check_space=check_space, bytes_per_second=rate
+        archive, target, Reporter(), with_users=with_users, check_space=check_space, bytes_per_second=rate
     )
     revision, switch = str(begun.revision), "on" if begun.access_control else "off"
     text = (

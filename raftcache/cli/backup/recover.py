@@ -7,10 +7,8 @@ from typing import TYPE_CHECKING
 
 import click
 
-from raftcache.catalog.settings import settings_as_text
 from raftcache.cli.backup.keys import key_file_options
 from raftcache.cli.terminal import table
-from raftcache.clock import SystemClock
 from raftcache.net.addresses import hide_passwords
 from raftcache.toolkit.exits import CliError, ExitCode
 from raftcache.toolkit.options import confirm, yes_option
@@ -66,6 +64,7 @@ def recover(
     raftcache debug recover ./n1 ./n4 --to ./rescued
     raftcache backup restore ./rescued --endpoints 10.0.1.1:7400
     """
+    from raftcache.recovery.rescued_backup import save_rescued
     from raftcache.recovery.unsafe_recovery import UnsafeRecovery
     from raftcache.server.system import open_files
     from raftcache.server.system.process_count import node_directories
@@ -84,7 +83,7 @@ def recover(
                 auth = _auth_to_save(recovery, without_users=without_users)
                 confirm("if writes are missing, the backup contains older values, and deleted keys reappear", yes=yes)
                 note("writing the backup, which requires reading each shard again")
-                name = _save_backup(recovery, findings, auth, location, key_file)
+                name = save_rescued(recovery, findings, auth, location, key_file)
     except OSError as error:
         raise CliError(str(error), hint="the data directories are unchanged; you can run the command again") from error
     if output == JSON:
@@ -144,11 +143,12 @@ def _report_text(recovery: "UnsafeRecovery", findings: list["RecoveredShard"]) -
 def _loss_text(recovery: "UnsafeRecovery", finding: "RecoveredShard") -> str:
     """Returns a paragraph that names the keys lost to damage in a shard's state, or "" if there are none."""
     from raftcache.recovery.split_lineage import format_slots, ranges_of
+    from raftcache.recovery.stored_metadata import namespace_and_key
 
     lost, lines = finding.lost, []
 
     def name(key: bytes | None) -> str:
-        found = _namespace_and_key(recovery, key)
+        found = namespace_and_key(recovery.metadata, key)
         return "" if found is None else f"'{printable(found[1])}' in {found[0]}"
 
     def gap(after: str, before: str) -> str:
@@ -179,23 +179,13 @@ def _shortened(items: list[str]) -> list[str]:
     return [*items[:SHOWN_MAX], f"and {rest} more (-o json lists all)"] if rest > 0 else items
 
 
-def _namespace_and_key(recovery: "UnsafeRecovery", key: bytes | None) -> tuple[str, bytes] | None:
-    """Returns the namespace's name and the client's key for a stored key, or None for an internal record."""
-    from raftcache.statemachine.model.collection_records import PAGE_NAMESPACES
-    from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, TABLE_DATA, namespace_of
-
-    if key is None or not key.startswith(TABLE_DATA) or namespace_of(key) in PAGE_NAMESPACES:
-        return None
-    number, namespaces = namespace_of(key), recovery.metadata.namespaces.by_name.values()
-    return next((each.name for each in namespaces if each.number == number), f"#{number}"), key[DATA_PREFIX_BYTES:]
-
-
 def _shard_document(recovery: "UnsafeRecovery", finding: "RecoveredShard") -> Document:
     """Returns what can be rescued of one shard, from which data directories, and what is lost, as a JSON document."""
     from raftcache.recovery.split_lineage import ranges_of
+    from raftcache.recovery.stored_metadata import namespace_and_key
 
     def name(key: bytes | None) -> Document | None:
-        found = _namespace_and_key(recovery, key)
+        found = namespace_and_key(recovery.metadata, key)
         return None if found is None else {"namespace": found[0], "key": bytes_document(found[1])}
 
     lost = finding.lost
@@ -216,24 +206,3 @@ def _shard_document(recovery: "UnsafeRecovery", finding: "RecoveredShard") -> Do
             "uncertain_keys": [name(key) for key in lost.keys],
         },
     }
-
-
-def _save_backup(
-    recovery: "UnsafeRecovery",
-    findings: list["RecoveredShard"],
-    auth: "AuthTable",
-    location: str,
-    key_file: "BackupKeyFile | None",
-) -> str:
-    """Writes the recovered shards and the users `auth` as a backup into `location`, and returns the backup's name."""
-    from raftcache.catalog.libraries import SAVED_LIBRARIES
-    from raftcache.storage.backup.archive import BackupArchive
-
-    libraries = SAVED_LIBRARIES.encode(list(recovery.metadata.libraries.values())).decode()
-    now_ms, settings = SystemClock().wall_ms(), settings_as_text(recovery.metadata.settings)
-    archive = BackupArchive(location, f"recovered-{now_ms}", key_file)
-    states = recovery.rebuild_states(findings)
-    archive.save_states(
-        states, cluster=recovery.cluster, settings=settings, auth=auth, now_ms=now_ms, libraries=libraries
-    )
-    return archive.name

@@ -20,6 +20,7 @@ from raftcache.toolkit.failures import translate_errors
 from raftcache.toolkit.integers import parse_uint64
 from raftcache.toolkit.options import Target, confirm, parse_seconds, size, target_options, yes_option
 from raftcache.toolkit.output import as_document, format_bytes, note, output_option, show
+from raftcache.toolkit.reporter import Reporter
 
 NONE = "none"
 HIDDEN = "hidden"
@@ -207,7 +208,9 @@ def convert(name: str, pinned: bool | None, ignore_retries: bool, force: bool, t
     if pinned is None:
         raise click.UsageError("specify --pinned or --sharded")
     with translate_errors(writes=True):
-        done = convert_namespace(name, target, pinned=pinned, ignore_retries=ignore_retries, check_space=not force)
+        done = convert_namespace(
+            name, target, Reporter(), pinned=pinned, ignore_retries=ignore_retries, check_space=not force
+        )
     _print_change(name, done, output)
 
 

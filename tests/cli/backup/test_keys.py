@@ -22,6 +22,7 @@ from raftcache.storage.backup.keys import BackupKey, BackupKeyFile, generate_key
 from raftcache.storage.backup.manifest import BackupManifest, decode_fields, encode_fields
 from raftcache.storage.backup.stream import blocks_of
 from raftcache.toolkit.exits import ExitCode
+from raftcache.toolkit.reporter import Reporter
 from tests.framework.cli.shell import Run
 from tests.framework.statemachine.shard import Shard
 
@@ -176,7 +177,7 @@ def test_retention_follows_a_rotation_and_counts_only_authentic_backups(run: Run
     rotated = json.loads(run("backup", "keygen", str(KEY), "--rotate", "-o", "json").stdout)
     newest = fill(series.archive_at(5000), 5000)
     assert (newest.key_id, [key_id]) == (rotated["key_id"], rotated["older_key_ids"])
-    assert 0 == delete_old(series.up_to(newest), RetentionPolicy(2))
+    assert 0 == delete_old(series.up_to(newest, Reporter()), RetentionPolicy(2), Reporter())
     assert names[1:] == sorted(path.name for path in Path("store").iterdir())
     assert key_id in run("backup", "verify", "store", names[1], "--key-file", str(KEY)).stdout
 

@@ -27,6 +27,7 @@ from raftcache.storage.fs.disk import OsDisk
 from raftcache.storage.quarantine import quarantine
 from raftcache.storage.state.manifest import read_manifest, write_manifest
 from raftcache.toolkit.exits import ExitCode
+from raftcache.toolkit.reporter import Reporter
 from tests.framework.cli.saved_keys import restored_keys
 from tests.framework.processes.cluster import running, wait_until
 
@@ -290,7 +291,7 @@ def test_each_slot_comes_from_the_youngest_shard(tmp_path: Path) -> None:
         told = json.loads(run(disk, "--dry-run", "-o", "json").stdout)
         assert ExitCode.OK == run(disk, "--to", location, "--yes").exit_code
         (archive,) = BackupArchive.all_in(str(location))
-        verify_backup(archive)
+        verify_backup(archive, Reporter())
         values = [entry.value for entry in restored_keys(archive)]
         return [(each["shard"], each["keys"], each["missing"]) for each in told["shards"]], values
 

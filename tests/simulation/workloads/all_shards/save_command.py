@@ -52,12 +52,11 @@ class SimulatedSave:
         """What the command waits for next, or None when it has ended."""
         self._outcomes: SimpleQueue[object] = SimpleQueue()
         progress = SimpleNamespace(run=_run_in_turn, pause=self._sleep, advance=_ignore, expect_more=_ignore)
+        self._reporter: Any = SimpleNamespace(note=_ignore, progress=lambda *_, **__: progress)
         for name, replacement in {
             "backup.save.AdminClient": lambda *_: nullcontext(self),
-            "backup.save.TransferProgress": lambda *_, **__: progress,
             "backup.save.SystemClock": lambda: SimulatedClock(self._world, 0, 100),
             "backup.save.time": SimpleNamespace(sleep=self._sleep),
-            "backup.save.note": _ignore,
             "storage.backup.archive.secrets": SimpleNamespace(randbits=workload.random.getrandbits),
         }.items():
             self._world.cleanup.enter_context(patch(f"raftcache.{name}", replacement))
@@ -66,7 +65,7 @@ class SimulatedSave:
 
     def run(self, archive: BackupArchive) -> Steps:
         """Saves the cluster into `archive`, or resumes that. Raises: whatever `save_backup` raises."""
-        command = self._thread.submit(save.save_backup, archive, TARGET, resume=archive.exists())
+        command = self._thread.submit(save.save_backup, archive, TARGET, self._reporter, resume=archive.exists())
         command.add_done_callback(lambda _: self._steps.put(None))
         while (step := self._steps.get()) is not None:
             self._outcomes.put((yield step))
