@@ -20,7 +20,7 @@ from raftcache.shard.rpc.declaration import Rpc
 from raftcache.shard.settings import MIB
 from raftcache.shard.state.headroom import lacking_headroom
 from raftcache.statemachine.model.slots import is_pinned
-from raftcache.storage.state.store import StateLost
+from raftcache.storage.state.engine import StateLost
 
 ROLE_NAMES: Final = {
     RaftRole.FOLLOWER: "follower",
@@ -255,7 +255,7 @@ def disk_used_bytes(engine: Engine) -> int:
     for replica in engine.replicas.values():
         state = replica.state
         with suppress(StateLost, OSError):  # The replica meets the same error at its next step.
-            total += state.allocated_bytes() if engine.registry.has_state(replica) else state.file_bytes()
+            total += state.pages.allocated_bytes() if engine.registry.has_state(replica) else state.files.file_bytes()
             total += state.state_copies.draft_bytes()
     return total
 
@@ -292,7 +292,7 @@ def _replica_status(engine: Engine, replica: Replica, catching_up: bool) -> Repl
         log_incomplete=log_incomplete,
         replaying=replica.is_replaying and raft.promotable(),
         verifying=replica.is_verifying and not replica.stopped,
-        verification_progress=replica.state.verification_progress if replica.is_verifying else "",
+        verification_progress=replica.state.verification.describe_progress() if replica.is_verifying else "",
         state_lost=replica.has_lost_state,
         unreachable_logs=engine.log_refill.unreachable_logs(replica),
         as_leader=_leader_status(engine, replica) if raft.role is RaftRole.LEADER and not replica.stopped else None,

@@ -11,7 +11,7 @@ from raftcache.shard.state.headroom import lacking_headroom
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.lease_records import LEASES, LOCKS
 from raftcache.statemachine.tables.namespaces import UNLIMITED
-from raftcache.storage.state.store import StateLost
+from raftcache.storage.state.engine import StateLost
 from raftcache.telemetry.samples import NamespaceSample, NodeSample, PeerSample, ShardSample
 from raftcache.transport.network import PeerNetwork
 from raftcache.transport.outbound import LinkState
@@ -86,7 +86,7 @@ def _sample_replica(replica: Replica) -> ShardSample:
     if replica.replica_id in raft.configuration.learners:
         role = "learner"
     try:
-        retained_bytes = replica.state.retained_bytes()
+        retained_bytes = replica.state.pages.retained_bytes()
     except StateLost:
         retained_bytes = 0  # The replica meets the same error at its next tick, and is rebuilt.
     return ShardSample(

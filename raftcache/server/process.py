@@ -77,7 +77,8 @@ from raftcache.storage.fs.prefetch import Prefetcher
 from raftcache.storage.lmdb.open_envs import OpenEnvironments
 from raftcache.storage.lmdb.records import LmdbConfig
 from raftcache.storage.lmdb.state import lmdb_state_store
-from raftcache.storage.state.store import StateConfig, StateStore
+from raftcache.storage.state.state_copies import StateConfig
+from raftcache.storage.state.store import StateStore
 from raftcache.telemetry.loop_lag import LoopLagMonitor
 from raftcache.telemetry.metrics import NodeCollector, render
 from raftcache.telemetry.observer import TelemetryObserver

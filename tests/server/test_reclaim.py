@@ -22,7 +22,7 @@ def replica(tmp_path: Path) -> Iterator[Replica]:
 
 def grow(replica: Replica) -> int:
     """Appends pages to the replica's file, and returns their size."""
-    file = Path(replica.store.data_path)
+    file = Path(replica.store.files.data_path)
     before = file.stat().st_size
     replica.put(b"later", bytes(200_000))
     replica.commit()
@@ -32,7 +32,7 @@ def grow(replica: Replica) -> int:
 
 def test_exactly_the_pages_after_the_checkpoint_are_freed(replica: Replica) -> None:
     """A second attempt reports that nothing is left to free."""
-    file = Path(replica.store.data_path)
+    file = Path(replica.store.files.data_path)
     size, grown = file.stat().st_size, grow(replica)
     replica.store.close()
     assert [grown, 0] == [truncate_to_checkpoints(OsDisk(), replica.home.root) for _ in range(2)]

@@ -196,10 +196,12 @@ from raftcache.storage.boot_ids import BootHistory
 from raftcache.storage.fs.disk import OsFile
 from raftcache.storage.lmdb.state import SubprocessVerifier
 from raftcache.storage.state import state_directory
+from raftcache.storage.state.checkpoints import Checkpoints
 from raftcache.storage.state.commit_stream import CommitStream
 from raftcache.storage.state.manifest import Checkpoint, CheckpointManifest, ManifestWriter
 from raftcache.storage.state.record_repair import MissingRecords
 from raftcache.storage.state.store import StateStore
+from raftcache.storage.state.verification import StateVerification
 from raftcache.storage.wal import format, hard_state, recovery, salvage
 from raftcache.storage.wal.format import WalBatchHeader, WalPosition
 from raftcache.storage.wal.hard_state import HardStateFiles
@@ -382,21 +384,21 @@ def manifest_not_synced(patch: Patches) -> None:
 
 @_bug("the old checkpoint is released as soon as the next is begun", "the manifest still names it", "checkpoints")
 def old_checkpoint_released_early(patch: Patches) -> None:
-    def commit(self: StateStore, generation: int) -> object:
+    def commit(self: Checkpoints, generation: int) -> object:
         begun = original(self, generation)
-        if self._retained is not None:
-            self._retained.release()
+        if self._database.retained is not None:
+            self._database.retained.release()
         return begun
 
-    original = patch.set(StateStore, "_commit", commit)
+    original = patch.set(Checkpoints, "_commit", commit)
 
 
 @_bug("a database is opened without retaining its checkpoint", "LMDB's readers end with their process", "checkpoints")
 def opened_without_retaining(patch: Patches) -> None:
     def open_database(self: StateStore, manifest: CheckpointManifest) -> Records:
         records = original(self, manifest)
-        assert self._retained is not None, "the product has retained it"
-        self._retained.release()
+        assert self.database.retained is not None, "the product has retained it"
+        self.database.retained.release()
         return records
 
     original = patch.set(StateStore, "_open_database", open_database)
@@ -404,32 +406,32 @@ def opened_without_retaining(patch: Patches) -> None:
 
 @_bug("the root of a checkpoint is read after its sync", "a later commit is a mixture", "checkpoints")
 def root_read_after_the_sync(patch: Patches) -> None:
-    owners: dict[ManifestWriter, StateStore] = {}
+    owners: dict[ManifestWriter, Checkpoints] = {}
 
-    def commit(self: StateStore, generation: int) -> object:
+    def commit(self: Checkpoints, generation: int) -> object:
         owners[self._files.writer] = self
         return original_commit(self, generation)
 
     def publish(self: ManifestWriter, manifest: CheckpointManifest, *, sync_database: bool) -> None:
-        if sync_database and owners[self].is_open:
+        if sync_database and owners[self]._database.is_open:
             latest = owners[self]._live.retain_commit()
             checkpoint = msgspec.structs.replace(manifest.checkpoint, root=latest.root)
             manifest = msgspec.structs.replace(manifest, checkpoint=checkpoint)
             latest.release()
         original(self, manifest, sync_database=sync_database)
 
-    original_commit = patch.set(StateStore, "_commit", commit)
+    original_commit = patch.set(Checkpoints, "_commit", commit)
     original = patch.set(ManifestWriter, "publish", publish)
 
 
 @_bug("a state is served before it is verified", "a hidden key reads as absent", "checkpoints")
 def served_before_verification(patch: Patches) -> None:
     def open_at_once(self: StateStore) -> Records | None:
-        self._on_verified(StateIndexes())
+        self.verification.on_verified(StateIndexes())
         return original(self)  # type: ignore[no-any-return]
 
     original = patch.set(StateStore, "open", open_at_once)
-    patch.set(StateStore, "take_indexes", lambda self: None)
+    patch.set(StateVerification, "take_indexes", lambda self: None)
 
 
 @_bug("the free list is not checked at a start", "LMDB overwrites a page that is in use", "tests")
@@ -451,12 +453,13 @@ def scanned_keys_trusted(patch: Patches) -> None:
 
 @_bug("a start after a crash inside LMDB does not verify first", "a loop of crashes", "tests")
 def crash_forgotten(patch: Patches) -> None:
-    patch.set(StateStore, "opens_unverified", property(lambda self: bool(self._require_manifest().free_list_hash)))
+    has_stored_tree = property(lambda self: bool(self._files.require_manifest().free_list_hash))
+    patch.set(StateVerification, "opens_unverified", has_stored_tree)
 
 
 @_bug("a state in which damage was found is opened unverified again", "a loop of restarts", "tests")
 def damaged_state_opened_again(patch: Patches) -> None:
-    patch.set(StateStore, "suspect_damage", lambda self: None)
+    patch.set(StateVerification, "suspect_damage", lambda self: None)
 
 
 @_bug("no verification follows a start", "damage that no client reads stays", "tests")
@@ -468,8 +471,8 @@ def start_without_verification(patch: Patches) -> None:
 def log_compacted_before_the_manifest(patch: Patches) -> None:
     def on_flushed(self: Checkpointer, replica: Replica) -> None:
         original(self, replica)
-        if self.running and replica.state._records is not None:
-            replica.log.set_snapshot(Checkpoint.of(replica.state._records, format="", root=b"").meta)
+        if self.running and replica.state.database.is_open:
+            replica.log.set_snapshot(Checkpoint.of(replica.state.database._records, format="", root=b"").meta)
             self.log_compactor.compact(replica)
 
     original = patch.set(Checkpointer, "_on_flushed", on_flushed)
@@ -488,7 +491,7 @@ def directory_not_synced_at_start(patch: Patches) -> None:
 def refusal_not_stored(patch: Patches) -> None:
     def refuse(self: StateStore, reason: str) -> None:
         self.close()
-        self._verdict.damage = reason
+        self.verification.damage = reason
 
     patch.set(StateStore, "refuse", refuse)
 
@@ -524,7 +527,7 @@ def acknowledges_after_discard(patch: Patches) -> None:
 def discard_not_stored(patch: Patches) -> None:
     def mark_outdated(self: StateStore) -> None:
         self.close()
-        self._disk.unlink(self.data_path)
+        self._disk.unlink(self.files.data_path)
         original(self)
 
     original = patch.set(StateStore, "mark_outdated", mark_outdated)

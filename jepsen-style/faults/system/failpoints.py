@@ -59,20 +59,20 @@ ALL_POINTS: Mapping[str, Point] = {
     # The state machine.
     **_around("apply", "raftcache.statemachine.machine", "StateMachine", "apply"),
     **_around("apply-configuration", "raftcache.statemachine.machine", "StateMachine", "apply_configuration"),
-    **_around("state-flush", "raftcache.storage.state.store", "StateStore", "flush"),
+    **_around("state-flush", "raftcache.storage.state.database", "StateDatabase", "flush"),
     # Promises and replies.
     "before-promises": Point("raftcache.node.engine", "Engine", "_on_persisted", after=False),
     "after-promises": Point("raftcache.node.engine", "Engine", "_on_persisted", after=True),
     # A step of a membership change, or another change of the cluster metadata.
     **_around("configuration-record", "raftcache.shard.reconcile.replicated_document", "ReplicatedDocument", "update"),
     # Checkpoints and snapshots.
-    **_around("checkpoint-begin", "raftcache.storage.state.store", "StateStore", "begin_checkpoint"),
-    **_around("checkpoint-commit", "raftcache.storage.state.store", "StateStore", "_commit"),
+    **_around("checkpoint-begin", "raftcache.storage.state.checkpoints", "Checkpoints", "begin"),
+    **_around("checkpoint-commit", "raftcache.storage.state.checkpoints", "Checkpoints", "_commit"),
     **_around("checkpoint-sync", "raftcache.storage.state.manifest", "ManifestWriter", "_sync_file"),
     # Each of these is passed twice, once for each copy of the manifest.
     **_around("checkpoint-manifest", "raftcache.storage.state.manifest", "", "_replace"),
     "after-checkpoint-rename": Point("raftcache.storage.state.manifest", "", "sync_directory", after=False),
-    **_around("checkpoint-release", "raftcache.storage.state.store", "StateStore", "_on_checkpoint_durable"),
+    **_around("checkpoint-release", "raftcache.storage.state.checkpoints", "Checkpoints", "_on_durable"),
     "before-snapshot-send": Point("raftcache.storage.state.commit_stream", "SnapshotReader", "chunk", after=False),
     "before-snapshot-receive": Point(
         "raftcache.storage.state.incoming_snapshot", "IncomingSnapshotFile", "add", after=False
@@ -92,7 +92,7 @@ ALL_POINTS: Mapping[str, Point] = {
     "after-split-record": Point("raftcache.shard.split.splitter", "Splitter", "_record", after=True),
     # The start itself.
     "after-recovery": Point("raftcache.storage.wal.wal", "Wal", "_begin", after=True),
-    "after-state-verified": Point("raftcache.storage.state.store", "StateStore", "_verify", after=True),
+    "after-state-verified": Point("raftcache.storage.state.verification", "StateVerification", "_verify", after=True),
     "after-meta-pages-restored": Point("raftcache.storage.lmdb.state", "", "restore_root", after=True),
     "after-state-open": Point("raftcache.storage.state.store", "StateStore", "open", after=True),
 }

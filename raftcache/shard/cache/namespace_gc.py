@@ -41,7 +41,7 @@ class NamespaceGc(RecordGc):
         """Returns the keys of the next removal in a namespace, without damaged ones. Raises: `NotCached`."""
         most = backlog_keys_per_entry(shards=1 + len(self._in_flight))
         most = min(most, machine.namespaces.keys_within(namespace, BYTES_PER_ENTRY))
-        if not replica.state.may_have_damage:
+        if not replica.state.verification.may_have_damage:
             return machine.first_keys(namespace, most)
         table, prefix = machine.table, data_prefix(namespace)
         keys = machine.first_keys(namespace, most + len(replica.state.known_damage.records))

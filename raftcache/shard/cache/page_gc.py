@@ -46,7 +46,7 @@ class PageGc(RecordGc):
         pages_max = min(PAGES_PER_ENTRY_MAX, PAGES_PER_ENTRY_MIN + 16 * waiting)
         keys = machine.first_keys(GARBAGE, min(RECORDS_PER_ENTRY_MAX, pages_max // 4))
         keys = [key for key in keys if parse_page_key(key)[0][-ID_BYTES:] not in self._env.open_commits]
-        if replica.state.may_have_damage:
+        if replica.state.verification.may_have_damage:
             damaged = {parse_page_key(key[DATA_PREFIX_BYTES:])[0] for key in replica.state.known_damage.records}
             keys = [key for key in keys if parse_page_key(key)[0] not in damaged]
             pages_max = _verify_pages(machine.table, keys, pages_max)

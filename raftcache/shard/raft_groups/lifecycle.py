@@ -39,10 +39,10 @@ from raftcache.shard.raft_groups.state_verification import VerificationQueue
 from raftcache.shard.replica.pending_requests import PendingRequests
 from raftcache.shard.replica.replica import Replica
 from raftcache.statemachine.machine import StateMachine
-from raftcache.storage.state.engine import PageDamaged
+from raftcache.storage.state.engine import PageDamaged, StateLost
 from raftcache.storage.state.manifest import SyncFailed
 from raftcache.storage.state.snapshot_file import SnapshotFile
-from raftcache.storage.state.store import StateLost, StateStore
+from raftcache.storage.state.store import StateStore
 from raftcache.storage.wal.wal import ReplicaLog, ReplicaWrite
 
 NEVER = 1 << 62
@@ -218,7 +218,7 @@ class ReplicaLifecycle:
                 self._log.cut_at_damage(replica_id)
             machine = self._load_state(replica_id, shard, log, state)
             self._wal.reattach_remnants(replica_id)
-            checkpoint = state.newest() if machine is not None or state.needs_verification else None
+            checkpoint = state.checkpoints.newest() if machine is not None or state.verification.is_needed else None
             configuration = Configuration() if checkpoint is None else checkpoint.configuration
             applied = Index(0) if machine is None else machine.applied_index
             configured_at = checkpoint.index if checkpoint is not None and machine is None else applied
@@ -231,7 +231,7 @@ class ReplicaLifecycle:
                 applied=applied,
                 committed=min(log.committed, log.last_index()),
                 vote_floor=self._wal.floor(replica_id),
-                state_unverified=state.needs_verification,
+                state_unverified=state.verification.is_needed,
                 random=self._env.random,
                 now_ns=self._env.clock.monotonic_ns(),
             )
@@ -260,10 +260,10 @@ class ReplicaLifecycle:
         until that is installed it votes and acknowledges, but neither campaigns nor serves.
         """
         log.forget_snapshot()
-        state.report_damage_to(partial(self._on_damage, shard))
+        state.files.on_damage = partial(self._on_damage, shard)
         try:
-            records, checkpoint = state.open(), state.newest()
-            if checkpoint is None or (records is None and not state.is_verified):
+            records, checkpoint = state.open(), state.checkpoints.newest()
+            if checkpoint is None or (records is None and not state.verification.has_passed):
                 return None
             machine = None if records is None else self._env.load_machine(state, records)
         except Corruption as damage:
@@ -400,7 +400,7 @@ class ReplicaLifecycle:
         repeats = 0 if replica.raft.applied > applied else repeats + 1
         self._state_losses[replica.replica_id] = (max(applied, replica.raft.applied), repeats)
         if is_damaged or repeats == 1:
-            replica.state.suspect_damage()
+            replica.state.verification.suspect_damage()
         if repeats:
             self._rebuild_ticks[replica.replica_id] = self._timers.now + _backoff_ticks(repeats)
         else:
@@ -409,7 +409,7 @@ class ReplicaLifecycle:
     def give_up_state(self, replica: Replica, reason: str) -> None:
         """Restarts a replica without its state, whose damage cannot be repaired in place. It then asks for a snapshot."""
         if not replica.stopped:
-            replica.state.mark_damaged(reason)
+            replica.state.verification.mark_damaged(reason)
             self.restart(replica, reason)
 
     def replace_state(self, replica: Replica, snapshot: SnapshotFile) -> None:
@@ -437,7 +437,7 @@ class ReplicaLifecycle:
         """
         try:
             if replica.machine is None and not replica.is_verifying:
-                self._observer.event("state_discarded", shard=replica.shard, bytes=replica.state.file_bytes())
+                self._observer.event("state_discarded", shard=replica.shard, bytes=replica.state.files.file_bytes())
                 replica.state.discard()
                 return
             self._stop_for_rebuild(
@@ -504,7 +504,7 @@ class ReplicaLifecycle:
 
     def on_read_error(self, replica: Replica, error: Exception) -> None:
         """Like `on_error`, for work that has changed nothing. The replica keeps running if its damage can be repaired."""
-        if not replica.state.note_damage(error):
+        if not replica.state.verification.note_damage(error):
             self.on_error(replica, error)
 
     def on_error(self, replica: Replica, error: Exception) -> None:
@@ -517,7 +517,7 @@ class ReplicaLifecycle:
             error = error.damage
         if isinstance(error, SyncFailed):
             self._env.fatal(f"the state of shard {replica.shard}: {error}")
-        elif isinstance(error, RecordDamaged) and replica.state.note_damage(error):
+        elif isinstance(error, RecordDamaged) and replica.state.verification.note_damage(error):
             if replica.state.known_damage.add_stop(error).is_lost_everywhere:
                 self.give_up_state(replica, f"{error}; no replica has an intact copy")
             else:

@@ -29,7 +29,7 @@ from raftcache.shard.settings import MIB
 from raftcache.statemachine.idempotency.budget import IdempotencyBudget
 from raftcache.statemachine.tables.namespaces import UNLIMITED
 from raftcache.statemachine.write_back import STORE_RECORDS
-from raftcache.storage.state.store import StateLost
+from raftcache.storage.state.engine import StateLost
 
 PAGE_BYTES_PER_BYTE: Final = 2
 """New data takes up to twice its size, because its pages may be half empty."""
@@ -107,7 +107,7 @@ def _pages_fit(env: Env, replica: Replica, size_bytes: int) -> bool:
 
 def _reusable_bytes(replica: Replica, *, after_checkpoint: bool = False) -> int:
     with suppress(StateLost):  # The replica meets the same error at its next step.
-        return replica.state.reusable_bytes(after_checkpoint=after_checkpoint)
+        return replica.state.pages.reusable_bytes(after_checkpoint=after_checkpoint)
     return 0
 
 
@@ -152,14 +152,14 @@ class SpaceGuard:
         """
         blocked = self._log.held_back & self._replicas.keys() if self.disk_low else set()
         spare = self.spare_bytes() + self._unapplied_bytes  # The snapshot replaces those entries.
-        return {key: spare + self._replicas[key].state.file_bytes() for key in sorted(blocked)}
+        return {key: spare + self._replicas[key].state.files.file_bytes() for key in sorted(blocked)}
 
     def snapshot_rooms(self) -> dict[ShardId, int]:
         """Returns the shards whose replicas here have no state. Each maps to the size of the largest snapshot that
         would leave the disk's reserve free, in place of the files that the replica has now.
         """
         return {
-            each.shard: self.spare_bytes() + each.state.file_bytes() + each.state.state_copies.draft_bytes()
+            each.shard: self.spare_bytes() + each.state.files.file_bytes() + each.state.state_copies.draft_bytes()
             for each in self._replicas.values()
             if each.has_lost_state
         }

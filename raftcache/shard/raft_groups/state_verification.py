@@ -54,7 +54,7 @@ class VerificationQueue:
 
     def add(self, replica: Replica) -> None:
         """Queues the check of the replica's checkpoint, and starts it if few others are running."""
-        if not replica.state.opens_unverified:
+        if not replica.state.verification.opens_unverified:
             self._env.observer.event("state_verifying", shard=replica.shard)
         if replica.state.known_damage.delays_start:
             self._repairing.append(replica)
@@ -67,7 +67,7 @@ class VerificationQueue:
         if self._repairing:
             paused, self._repairing = filter(self._is_waiting, self._repairing), []
             for replica in paused:
-                if replica.state.known_damage.delays_start or replica.state.verification_awaits_repair():
+                if replica.state.known_damage.delays_start or replica.state.verification.awaits_repair():
                     self._repairing.append(replica)
                 else:
                     self._enqueue(replica)
@@ -86,7 +86,7 @@ class VerificationQueue:
         self._repairing.clear()
 
     def _enqueue(self, replica: Replica) -> None:
-        (self._quick if replica.state.opens_unverified else self._full).waiting.append(replica)
+        (self._quick if replica.state.verification.opens_unverified else self._full).waiting.append(replica)
 
     def _start_next(self) -> None:
         """Starts the checks that have waited longest, up to the limit on concurrent ones of each kind."""
@@ -100,7 +100,7 @@ class VerificationQueue:
                 if self._is_waiting(replica):
                     queue.running += 1
                     on_ended = partial(self._on_ended, queue, replica, self._env.clock.monotonic_ns())
-                    replica.state.begin_verification(on_ended, cache_bytes)
+                    replica.state.verification.begin(on_ended, cache_bytes)
 
     def _on_ended(self, queue: _Checks, replica: Replica, began_ns: int, error: RaftCacheError | None) -> None:
         """Reports how the check of a replica's checkpoint, which began at `began_ns`, has ended."""
@@ -109,7 +109,11 @@ class VerificationQueue:
             if error is None and queue is self._full:
                 seconds = round((self._env.clock.monotonic_ns() - began_ns) / NS_PER_SECOND, 1)
                 self._env.observer.event("state_verified", shard=replica.shard, seconds=seconds)
-            if isinstance(error, Corruption) and queue is self._full and replica.state.verification is not None:
+            if (
+                isinstance(error, Corruption)
+                and queue is self._full
+                and replica.state.verification.progress is not None
+            ):
                 self._repairing.append(replica)
             elif error is None or isinstance(error, Corruption):
                 self._on_verdict(replica)

@@ -20,7 +20,7 @@ from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.raft_groups.space_guard import usable_bytes
 from raftcache.shard.repair.state_repair import StateRepair
 from raftcache.shard.replica.replica import Replica
-from raftcache.storage.state.store import OnDone
+from raftcache.storage.state.tasks import OnDone
 from raftcache.storage.state.verification_pass import CheckpointReplaced, VerificationPass
 
 BEGIN_EVERY_TICKS: Final = 20
@@ -32,7 +32,7 @@ RETRY_TICKS: Final = 100
 
 
 class CheckpointVerifier:
-    """Finishes each `StateStore.verification` of this node's running replicas, and starts the repair of any damage."""
+    """Finishes each `StateVerification.progress` of this node's running replicas, and starts the repair of any damage."""
 
     def __init__(self, env: Env, registry: ReplicaRegistry, repair: StateRepair) -> None:
         self._env = env
@@ -53,7 +53,7 @@ class CheckpointVerifier:
         `on_done` receives None if it is intact, `Corruption` if it was damaged, and another error if the check could not
         run. There must be only one call at a time for each replica.
         """
-        replica.state.request_verification()
+        replica.state.verification.request()
         self._waiting[replica] = on_done
         self._begin_next()
 
@@ -66,7 +66,11 @@ class CheckpointVerifier:
         self._is_closed = True
 
     def _is_due(self, replica: Replica) -> bool:
-        return replica.state.verification is not None and self._registry.has_state(replica) and replica.state.is_open
+        return (
+            replica.state.verification.progress is not None
+            and self._registry.has_state(replica)
+            and replica.state.database.is_open
+        )
 
     def _begin_next(self) -> None:
         if self._is_running or self._is_closed:
@@ -74,7 +78,7 @@ class CheckpointVerifier:
         for replica in [each for each in self._waiting if not self._is_due(each)]:
             self._waiting.pop(replica)(Unavailable(f"the state of shard {replica.shard} was closed or replaced"))
         due = [each for each in self._registry.replicas.values() if self._is_due(each)]
-        ready = [each for each in due if not each.state.verification_awaits_repair()]
+        ready = [each for each in due if not each.state.verification.awaits_repair()]
         self._has_paused = len(ready) < len(due)
         if ready and self._env.timers.now >= self._not_before:
             replica = min(ready, key=lambda each: (each.replica_id <= self._last_replica, each.replica_id))
@@ -82,10 +86,10 @@ class CheckpointVerifier:
             self._continue(replica, self._env.clock.monotonic_ns())
 
     def _continue(self, replica: Replica, began_ns: int, *, retains: bool = False) -> None:
-        progress = replica.state.verification
+        progress = replica.state.verification.progress
         assert progress is not None, f"replica {replica.replica_id} has no verification to continue"
         on_stopped = partial(self._on_stopped, replica, began_ns, progress, progress.part_count)
-        replica.state.continue_verification(on_stopped, retains=retains)
+        replica.state.verification.resume(on_stopped, retains=retains)
 
     def _on_stopped(
         self,
@@ -102,11 +106,13 @@ class CheckpointVerifier:
             if not is_stalled or usable_bytes(self._env):
                 self._continue(replica, began_ns, retains=is_stalled)
                 return
-        if isinstance(error, Corruption) and replica.state.verification is progress:
+        if isinstance(error, Corruption) and replica.state.verification.progress is progress:
             self._is_running, self._has_paused = False, True
             return
         if isinstance(error, Corruption) and is_running:
-            observer.event("damage_found", shard=replica.shard, file=replica.state.data_path, reason=error.message)
+            observer.event(
+                "damage_found", shard=replica.shard, file=replica.state.files.data_path, reason=error.message
+            )
             self._repair.replace_checkpoint(replica, partial(self._on_repaired, replica))
         elif error is None and progress.follows_start and not replica.state.known_damage.records:
             seconds = round((self._env.clock.monotonic_ns() - began_ns) / NS_PER_SECOND, 1)
@@ -119,7 +125,7 @@ class CheckpointVerifier:
     def _on_repaired(self, replica: Replica, error: RaftCacheError | None) -> None:
         if error is not None and not isinstance(error, Corruption) and self._registry.has_state(replica):
             # Nothing was repaired, so the damage must be found again.
-            replica.state.request_verification()
+            replica.state.verification.request()
             self._not_before = self._env.timers.now + RETRY_TICKS
 
     def _end(self, replica: Replica, outcome: RaftCacheError | None) -> None:

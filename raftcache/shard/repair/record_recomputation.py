@@ -72,13 +72,13 @@ class RecordRecomputations:
         recomputation = Recomputation()
         if all(each.end_tick is not None for each in self._by_target.values()):
             self._by_target[target] = recomputation
-            self._read_entries(replica, replica.state.checkpoint_index, index, [])
+            self._read_entries(replica, replica.state.checkpoints.index, index, [])
         return recomputation
 
     def _read_entries(self, replica: Replica, checkpoint_index: Index, index: Index, entries: list[LogEntry]) -> None:
         """Appends the next part of the log to `entries`, and starts the computation after the last."""
         finish = partial(self._finish, replica, index)
-        is_unchanged = self._registry.is_running(replica) and replica.state.checkpoint_index == checkpoint_index
+        is_unchanged = self._registry.is_running(replica) and replica.state.checkpoints.index == checkpoint_index
         if not (is_unchanged and _has_entries(replica, index)):
             finish(Unavailable("the replica has changed"))
             return
@@ -90,7 +90,7 @@ class RecordRecomputations:
         if entries[-1].index < index:
             self._env.scheduler.call_soon(partial(self._read_entries, replica, checkpoint_index, index, entries))
         else:
-            replica.state.begin_recomputation(entries, finish)
+            replica.state.repairs.begin_recomputation(entries, finish)
 
     def _finish(self, replica: Replica, index: Index, outcome: Memtable | RaftCacheError) -> None:
         # A shortage of memory or a failed read may pass, and must not make the other replica give up its state.
@@ -103,6 +103,6 @@ class RecordRecomputations:
 
 def _has_entries(replica: Replica, index: Index) -> bool:
     """Returns whether the replica has a checkpoint before `index`, and a short enough log from there up to `index`."""
-    log, start = replica.log, replica.state.checkpoint_index
+    log, start = replica.log, replica.state.checkpoints.index
     has_log = max(1, log.start_index) <= start < index <= log.last_index()
     return has_log and log.bytes_between(start, index) <= LOG_BYTES_MAX

@@ -167,7 +167,7 @@ class RecordRepair:
         for key, found in records.items():
             if (backoff := self._backoffs.get((replica.replica_id, key))) is None:
                 backoff = self._backoffs[replica.replica_id, key] = _Backoff(now)
-                path = replica.state.data_path
+                path = replica.state.files.data_path
                 self._env.observer.event("damage_found", shard=replica.shard, file=path, reason=found.error.message)
             if backoff.due_tick <= now:
                 backoff.due_tick = now + (LOST_RETRY_TICKS if found.lost_message else RETRY_TICKS)
@@ -196,12 +196,11 @@ class RecordRepair:
     def _repair(self, attempt: _RepairAttempt, found: DamagedRecord, backoff: _Backoff) -> _Steps[None]:
         """Repairs what it can in each commit, and then decides what becomes of the finding and the replica."""
         replica, key, state = attempt.replica, attempt.key, attempt.replica.state
-        path = state.data_path
-        in_checkpoint = in_live = yield from self._repair_commit(attempt, state.repair_checkpoint)
+        in_checkpoint = in_live = yield from self._repair_commit(attempt, state.repairs.repair_checkpoint)
         if replica.machine is not None:
             in_live = yield from self._repair_commit(attempt, partial(self._repair_live, replica))
         for stream in [each for each in state.state_copies.streams if each.damaged_key == key]:
-            in_stream = yield from self._repair_commit(attempt, partial(state.repairs.repair_stream, path, stream))
+            in_stream = yield from self._repair_commit(attempt, partial(state.repairs.repair_stream, stream))
             if _is_intact(in_stream):
                 stream.on_repaired()
             elif _is_intact(in_live) or found.lost_message:
@@ -210,8 +209,8 @@ class RecordRepair:
             self._repairs, self._repaired_ns = self._repairs + 1, self._env.clock.monotonic_ns()
             fetched_bytes = sum(map(len, attempt.copies.values()))
             self._env.observer.event("record_repaired", shard=replica.shard, fetched_bytes=fetched_bytes)
-            if state.is_open:
-                state.request_verification()  # Damage seldom comes alone.
+            if state.database.is_open:
+                state.verification.request()  # Damage seldom comes alone.
         if in_live is None or in_checkpoint is None:
             backoff.failures += 1
             if backoff.failures >= FAILURES_MAX:
@@ -251,7 +250,7 @@ class RecordRepair:
             leaf = replica.machine.table.records.tree.locate(key)
         except RecordDamaged as damage:
             leaf = damage
-        replica.state.repairs.repair_live(replica.state.data_path, leaf, key, copies, on_done)
+        replica.state.repairs.repair_live(leaf, key, copies, on_done)
 
     def _peers(self, replica: Replica) -> list[NodeId]:
         """Returns the nodes of the other members, with the leader's first."""
@@ -265,7 +264,7 @@ class RecordRepair:
         without one from `nodes`.
         """
         replica = attempt.replica
-        request = FetchRecordsRequest(replica.shard, _state_index(replica), replica.state.checkpoint_index, missing)
+        request = FetchRecordsRequest(replica.shard, _state_index(replica), replica.state.checkpoints.index, missing)
         while nodes:
             deadline_ns = self._env.clock.monotonic_ns() + LARGE_TIMEOUT_NS if missing.has_large_record else None
             response = yield partial(self._env.rpc.call, nodes[0], FETCH_RECORDS, request, deadline_ns=deadline_ns)
@@ -337,7 +336,7 @@ class RecordRepair:
             return
         machine = None if replica.stopped else replica.machine
         recent = [] if machine is None else machine.table.records.buffered(missing.lo, missing.hi, BUFFERED_KEYS_MAX)
-        is_recent = not (replica.has_lost_state or replica.stopped) and replica.state.checkpoint_index >= request.index
+        is_recent = not (replica.has_lost_state or replica.stopped) and replica.state.checkpoints.index >= request.index
 
         def on_found(found: tuple[Copies, bool] | RaftCacheError) -> None:
             if isinstance(found, RaftCacheError):
@@ -353,7 +352,7 @@ class RecordRepair:
                 self._add_recomputed(replica, request, response, has_other_version=has_replaced)
             respond(response)
 
-        replica.state.find_copies(missing, recent, on_found)
+        replica.state.repairs.find_copies(missing, recent, on_found)
 
     def _add_recomputed(
         self, replica: Replica, request: FetchRecordsRequest, response: FetchedRecords, *, has_other_version: bool
@@ -394,7 +393,7 @@ class RecordRepair:
 
 def _state_index(replica: Replica) -> Index:
     """Returns the last log entry that the replica's live state includes, or its checkpoint if that is closed."""
-    return replica.state.checkpoint_index if replica.machine is None else replica.machine.applied_index
+    return replica.state.checkpoints.index if replica.machine is None else replica.machine.applied_index
 
 
 def _may_have_replaced(machine: StateMachine, missing: MissingRecords) -> bool:

@@ -40,8 +40,9 @@ from raftcache.shard.settings import EngineSettings
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.scrub import LiveStateCheck
 from raftcache.storage.fs.small_files import SmallFiles
+from raftcache.storage.state.engine import StateLost
 from raftcache.storage.state.file_check import FileCheck
-from raftcache.storage.state.store import OnDone, StateLost
+from raftcache.storage.state.tasks import OnDone
 from raftcache.storage.wal.segment_check import SegmentCheck
 
 PIECE_BYTES: Final = 128 << 10
@@ -233,8 +234,8 @@ class Scrubber:
         if not self._still_uses(replica, machine):
             return
         self._rate.charge(FILE_BYTES)
-        yield lambda then: state.begin_manifest_repair(lambda error: then())
-        check = state.file_check()
+        yield lambda then: state.files.begin_manifest_repair(lambda error: then())
+        check = state.files.file_check()
         while not check.done and self._still_uses(replica, machine):
             size = yield from self._read_piece(check)
             self._rate.count_read(records=1, size=size)
@@ -275,12 +276,12 @@ class Scrubber:
                     audit.skip_lost_records()
             except Exception as error:  # noqa: BLE001 - the supervisor of replicas
                 if isinstance(error, (Corruption, StateLost)):
-                    self._report(replica.state.data_path, error.message)
+                    self._report(replica.state.files.data_path, error.message)
                 self._lifecycle.on_error(replica, error)
             yield self._scheduler.call_soon if is_cached else self._env.prefetcher.wait_in_background
         if not audit.is_complete and self._still_uses(replica, machine):
             # New keys arrived faster than they were read, so only a retained commit can be checked to its end.
-            path = replica.state.data_path
+            path = replica.state.files.data_path
             self._rate.charge(_verification_bytes(replica))
             outcome = yield from self._wait_for(partial(self._state_repair.verify, replica))
             if isinstance(outcome, Corruption):
@@ -318,7 +319,7 @@ class Scrubber:
 
     def _still_uses(self, replica: Replica, machine: StateMachine | None) -> bool:
         """Returns whether `replica` still runs here, with `machine` as its state machine and an open database."""
-        return self._registry.has_state(replica) and replica.machine is machine and replica.state.is_open
+        return self._registry.has_state(replica) and replica.machine is machine and replica.state.database.is_open
 
     # --- Rate limit and findings --------------------------------------------------------------------------------------
 

@@ -19,7 +19,7 @@ from raftcache.shard.replica.replica import Replica
 from raftcache.shard.state.checkpoints import Checkpointer
 from raftcache.shard.state.compaction import StateCompactor
 from raftcache.shard.state.flusher import Flusher
-from raftcache.storage.state.store import OnDone
+from raftcache.storage.state.tasks import OnDone
 
 
 class StateRepair:
@@ -47,12 +47,12 @@ class StateRepair:
             on_done(error)
 
         def flushed() -> None:
-            replaced = replica.stopped or machine is not replica.machine or not replica.state.is_open
+            replaced = replica.stopped or machine is not replica.machine or not replica.state.database.is_open
             if replaced or machine is None or machine.write_back.flushed is None:
                 on_done(Unavailable(f"the state of shard {replica.shard} was closed or replaced"))
                 return
             try:
-                replica.state.begin_live_verification(verified)
+                replica.state.verification.begin_live(verified)
             except Exception as error:  # noqa: BLE001 - the supervisor of replicas
                 self._lifecycle.on_error(replica, error)
                 on_done(error if isinstance(error, Corruption) else Unavailable(str(error)))

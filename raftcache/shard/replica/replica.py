@@ -164,7 +164,7 @@ class Replica:
     @property
     def is_verifying(self) -> bool:
         """Whether the checkpoint is being verified. The replica votes and acknowledges, but has no state machine."""
-        return self.machine is None and self.state.needs_verification
+        return self.machine is None and self.state.verification.is_needed
 
     @property
     def has_lost_state(self) -> bool:

@@ -34,7 +34,7 @@ from raftcache.shard.state.write_pacer import WritePacer
 from raftcache.statemachine.machine import StateMachine
 from raftcache.storage.backup.stream import encode_unflushed
 from raftcache.storage.state.commit_stream import BackupReader
-from raftcache.storage.state.store import StateLost
+from raftcache.storage.state.engine import StateLost
 
 BACKUPS_MAX: Final = 2
 """The most backups that may hold copies on one node. Two allow for a running backup and an interrupted one. A third

@@ -1,6 +1,6 @@
 """Decides when a replica takes a checkpoint.
 
-A newer checkpoint (`storage/state/store.py`) shortens the log to replay at a restart, lets the log on disk shrink, and
+A newer checkpoint (`storage/state/checkpoints.py`) shortens the log to replay at a restart, lets the log on disk shrink, and
 lets the database reuse the pages that the older one retained.
 
 Rules of this file:
@@ -83,7 +83,8 @@ class Checkpointer:
         """Compacts a log that exceeds its target, and starts the next checkpoint and database sync if they are due."""
         self.log_compactor.tick()
         if self._env.timers.is_due(VISIT_ALL_EVERY_TICKS):
-            self._due |= {key: None for key, replica in self._replicas.items() if replica.state.wants_checkpoint()}
+            idle = [key for key, each in self._replicas.items() if each.state.checkpoints.is_wanted_for_closing()]
+            self._due |= dict.fromkeys(idle)
             self._requested = {key: anew for key, anew in self._requested.items() if key in self._replicas}
             self._not_before = {key: tick for key, tick in self._not_before.items() if tick > self._env.timers.now}
         if self._env.timers.is_due(FULL_DISK_EVERY_TICKS):
@@ -132,7 +133,7 @@ class Checkpointer:
             with suppress(RaftCacheError, AssertionError):
                 replica.state.cancel_tasks()
                 machine.flush()
-                replica.state.flush()
+                replica.state.database.flush()
                 if not self._space.awaits_replay(replica):
                     replica.state.checkpoint_now()
 
@@ -182,7 +183,7 @@ class Checkpointer:
         """
         settings = self._env.settings
         try:
-            retained, state_bytes = replica.state.retained_bytes(), replica.space.state_bytes
+            retained, state_bytes = replica.state.pages.retained_bytes(), replica.space.state_bytes
             for_space = self._space.urgency(replica)
         except Exception as error:  # noqa: BLE001 - the supervisor of replicas
             self._lifecycle.on_error(replica, error)
@@ -192,7 +193,7 @@ class Checkpointer:
             replica.checkpoint_log_bytes / log_bytes_max,
             retained / max(settings.retained_bytes_min, state_bytes // RETAINED_DIVISOR),
             for_space,
-            float(replica.state.wants_checkpoint()),
+            float(replica.state.checkpoints.is_wanted_for_closing()),
         ) / (1 - replica.replica_id % 3 / 8)
 
     def _may_begin(self, replica: Replica) -> bool:
@@ -222,13 +223,13 @@ class Checkpointer:
             self._set_running(False)
             return
         try:
-            if replica.state.needs_to_grow():
+            if replica.state.checkpoints.is_needed_for_growth():
                 # The database can be reopened with a larger map only if no commit follows the checkpoint. This blocks
                 # the event loop for one small sync, each time that the file has doubled beyond 16 GiB.
                 replica.state.checkpoint_now()
                 self._on_checkpoint(replica, None)
             else:
-                replica.state.begin_checkpoint(partial(self._on_checkpoint, replica))
+                replica.state.checkpoints.begin(partial(self._on_checkpoint, replica))
         except Exception as error:  # noqa: BLE001 - the supervisor of replicas
             self._set_running(False)
             self._lifecycle.on_error(replica, error)
@@ -245,12 +246,12 @@ class Checkpointer:
             self._not_before[replica.replica_id] = self._env.timers.now + RETRY_TICKS
             self._env.observer.event("checkpoint_failed", shard=replica.shard, error=error.message)
             return
-        meta = replica.state.newest()
+        meta = replica.state.checkpoints.newest()
         assert meta is not None, f"replica {replica.replica_id} has just taken a checkpoint"
         self.checkpoints += 1
         if not usable_bytes(self._env):
             # A verification retains the pages that this checkpoint was to release.
-            replica.state.cancel_retaining_verifications()
+            replica.state.verification.cancel_retaining()
         if not self._requested.get(replica.replica_id):
             self._requested.pop(replica.replica_id, None)
         replica.log.set_snapshot(meta)
@@ -269,12 +270,12 @@ class Checkpointer:
         chosen, chosen_bytes = None, SYNC_EVERY_BYTES
         for replica in self._registry.to_visit():
             try:
-                if not replica.stopped and (unsynced := replica.state.unsynced_bytes()) >= chosen_bytes:
+                if not replica.stopped and (unsynced := replica.state.pages.unsynced_bytes()) >= chosen_bytes:
                     chosen, chosen_bytes = replica, unsynced
             except Exception as error:  # noqa: BLE001 - the supervisor of replicas
                 self._lifecycle.on_error(replica, error)
         if chosen is not None:
-            chosen.state.begin_sync(partial(self._on_synced, chosen))
+            chosen.state.checkpoints.begin_sync(partial(self._on_synced, chosen))
             self._syncing = self._latency.checkpoint_running = True
 
     def _on_synced(self, replica: Replica, error: RaftCacheError | None) -> None:

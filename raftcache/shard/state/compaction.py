@@ -52,13 +52,15 @@ class StateCompactor:
     def on_checkpoint(self, replica: Replica) -> None:
         """Notes whether a replica that has just taken a checkpoint needs to be compacted. Raises: `StateLost`."""
         self._due.discard(replica.replica_id)
-        if replica is not self._replica and (replica.state.needs_compaction() or self._relieves_full_disk(replica)):
+        if replica is not self._replica and (
+            replica.state.pages.needs_compaction() or self._relieves_full_disk(replica)
+        ):
             self._due.add(replica.replica_id)
 
     def _relieves_full_disk(self, replica: Replica) -> bool:
         """Returns whether the disk is full, and a copy that fits would free enough to help the log and other shards."""
         free, reserve = self._env.disk_free(), self._env.settings.storage.disk_free_bytes_min
-        live, unused = replica.state.space()[0], replica.state.unused_bytes()
+        live, unused = replica.state.pages.space()[0], replica.state.pages.unused_bytes()
         return 2 * live <= free < reserve and unused >= 2 * live + reserve // 8
 
     def request(self, replica: Replica) -> None:
@@ -103,7 +105,7 @@ class StateCompactor:
             return
         self._replica, self._index = replica, checkpoint.index
         with self._lifecycle.supervise(replica):
-            replica.state.begin_compact_copy(partial(self._on_copied, replica))
+            replica.state.state_copies.begin_compact_copy(partial(self._on_copied, replica))
 
     def _on_copied(self, replica: Replica, result: SnapshotFile | RaftCacheError) -> None:
         """Keeps the finished copy until the replica can switch to it, or handles the error if copying has failed."""

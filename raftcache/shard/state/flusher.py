@@ -268,7 +268,7 @@ class Flusher:
             if not (count := machine.write_back.request_pages(wanted)):
                 return False
             stored_bytes = machine.write_back.store_some(count)
-            replica.state.flush()
+            replica.state.database.flush()
             self._env.observer.flushed(self._env.clock.monotonic_ns() - started_ns)
             self._unstored_bytes -= stored_bytes
             self._backlog_bytes = max(0, self._backlog_bytes - stored_bytes)
@@ -327,7 +327,7 @@ class Flusher:
         """
         machine, observer = replica.machine, self._env.observer
         assert machine is not None, f"replica {replica.replica_id} has no state to measure"
-        stored, limit = replica.state.space()
+        stored, limit = replica.state.pages.space()
         taken = stored + PAGES_PER_RECORD * machine.write_back.unstored_bytes
         replica.space.state_bytes = stored
         replica.space.free_bytes = max(1, limit - taken) if limit else 1 << 62

@@ -7,7 +7,7 @@ from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.raft_groups.space_guard import usable_bytes
 from raftcache.statemachine.model.slots import is_pinned
-from raftcache.storage.state.store import StateLost
+from raftcache.storage.state.engine import StateLost
 
 RESERVES: Final = 3
 """An automatic split leaves about this many times `storage.disk_free_bytes_min` free."""
@@ -39,7 +39,7 @@ def lacking_headroom(env: Env, registry: ReplicaRegistry) -> tuple[int, str]:
         share = cached / total if total else float(bool(table.evicting))
         evictable, has_cache = size * share, has_cache or share > 0
         with suppress(StateLost):  # The replica meets the same error at its next step.
-            free += evictable + replica.state.unused_bytes() * share
+            free += evictable + replica.state.pages.unused_bytes() * share
         if not total:
             continue
         pinned = max((used[number] for number in used if is_pinned(number)), default=0)
@@ -75,7 +75,7 @@ def key_room_bytes(env: Env, registry: ReplicaRegistry, *, log_bytes: int) -> in
         if replica.machine is not None and registry.is_running(replica):
             live += replica.machine.namespaces.stored_bytes()
             with suppress(StateLost):
-                space += replica.state.allocated_bytes()
+                space += replica.state.pages.allocated_bytes()
     return max(0, record_room_bytes(space - log_room_bytes(env, space)) - live)
 
 
@@ -88,6 +88,6 @@ def room_in_files(registry: ReplicaRegistry) -> list[tuple[int, int, int]]:
         if replica.machine is not None and registry.is_running(replica):
             namespaces = replica.machine.namespaces
             with suppress(StateLost):
-                room = record_room_bytes(replica.state.allocated_bytes()) - namespaces.stored_bytes()
+                room = record_room_bytes(replica.state.pages.allocated_bytes()) - namespaces.stored_bytes()
                 rooms.append((replica.shard, max(0, room), namespaces.dropped_bytes()))
     return rooms

@@ -24,7 +24,7 @@ from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.collection_records import PAGES
 from raftcache.statemachine.model.footprint import PAGE_BYTES
 from raftcache.statemachine.model.layout import TABLE_DATA, table_end
-from raftcache.storage.state.store import StateLost
+from raftcache.storage.state.engine import StateLost
 
 STEP_RECORDS: Final = 400
 STEP_BYTES: Final = 1 << 20
@@ -102,7 +102,7 @@ class Repacker:
             or self._guard.room_bytes(replica.shard) >= self._room_bytes_min()
         ):
             return None
-        pages = replica.state.space()[0]
+        pages = replica.state.pages.space()[0]
         gain_min = max(pages, self._env.settings.storage.disk_free_bytes_min) // GAIN_DIVISOR
         if machine.write_back.storing or machine.write_back.unstored_removals * PAGE_BYTES > gain_min:
             return None  # The pages still hold keys that are deleted.
@@ -138,9 +138,11 @@ class Repacker:
             self._is_scheduled = True
             self._env.prefetcher.wait_in_background(self._continue)
             return
-        before = state.space()[0]
-        running.next_key = state.repack(running.next_key, _DATA_END, records_max=STEP_RECORDS, bytes_max=bytes_max)
-        running.freed_bytes += before - state.space()[0]
+        before = state.pages.space()[0]
+        running.next_key = state.database.repack(
+            running.next_key, _DATA_END, records_max=STEP_RECORDS, bytes_max=bytes_max
+        )
+        running.freed_bytes += before - state.pages.space()[0]
         self._steps_left -= 1
         if running.next_key < _DATA_END:
             self._is_scheduled = True

@@ -68,7 +68,7 @@ class SnapshotSpace:
         """Raises `StorageFull` unless the snapshot fits beside the `promised` bytes that other transfers will still
         write. It may then discard the replica's state or old entries, so that one of the leader's next offers fits.
         """
-        room, discardable = self._room_bytes(), replica.state.file_bytes()
+        room, discardable = self._room_bytes(), replica.state.files.file_bytes()
         if replica.has_lost_state:
             discardable += replica.log.bytes_between(Index(0), meta.index)
         if replica.replica_id not in self._asking and room < size <= room - promised + discardable:
@@ -99,7 +99,7 @@ class SnapshotSpace:
         others = [each for each in responses.values() if isinstance(each, StoredData)]
         if not self._registry.is_running(replica):
             return
-        if replica.has_lost_state and not replica.state.file_bytes():
+        if replica.has_lost_state and not replica.state.files.file_bytes():
             if (index := _last_unneeded_index(replica, meta, others)) > replica.log.start_index:
                 self._lifecycle.discard_entries(replica, index)
             return

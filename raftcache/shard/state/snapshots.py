@@ -165,7 +165,7 @@ class SnapshotTransfers:
             request = to, snapshot.reader.checkpoint
             self._env.rpc.call(node, RECEIVED_BYTES, request, partial(self._resume, node, message))
             return
-        reader = replica.state.open_snapshot()
+        reader = replica.state.state_copies.open_snapshot()
         self._pacer.add_snapshot(replica, reader)
         self._outgoing[to] = OutgoingSnapshot(replica, reader)
         self._transmit(node, message)

@@ -25,7 +25,7 @@ from raftcache.shard.replica.replica import Replica
 from raftcache.shard.replica.write_gates import PaceGate
 from raftcache.shard.rpc.messages import LIMIT_WRITES
 from raftcache.storage.state.commit_stream import BackupReader, CommitStream, SnapshotReader
-from raftcache.storage.state.store import StateLost
+from raftcache.storage.state.engine import StateLost
 from raftcache.storage.wal.wal import Wal
 
 CATCH_UP_LOG_FACTOR: Final = 8
@@ -80,7 +80,7 @@ class _PacedStream:
 
 
 def _paced(replica: Replica, stream: CommitStream) -> _PacedStream:
-    return _PacedStream(replica, stream, replica.state.written_bytes(), replica.state.allocated_bytes())
+    return _PacedStream(replica, stream, replica.state.pages.written_bytes(), replica.state.pages.allocated_bytes())
 
 
 @dataclass(slots=True)
@@ -160,7 +160,7 @@ class WritePacer:
         """
         if not replica.state.state_copies.streams or (free := self._env.disk_free()) >= margin_bytes(self._env):
             return
-        allocated = replica.state.allocated_bytes()
+        allocated = replica.state.pages.allocated_bytes()
         for paced in [each for transfer in self._transfers.values() for each in transfer.streams]:
             if paced.replica is replica and allocated - paced.allocated_before > free // GROWTH_DIVISOR:
                 paced.stream.close(_DISK_FULL)
@@ -223,12 +223,12 @@ class WritePacer:
     ) -> None:
         """Updates the allowance for the pages of one replica, and closes its stream if the room is nearly used up."""
         state, stream = paced.replica.state, paced.stream
-        written, unflushed = state.written_bytes() - paced.written_before, flush_bytes_max(paced.replica)
+        written, unflushed = state.pages.written_bytes() - paced.written_before, flush_bytes_max(paced.replica)
         # Pages that were deleted, or replaced before the transfer began, have taken none of its room.
         retained = min(written, state.state_copies.retained_by(stream))
-        growth = min(disk_room, state.growth_bytes_max())
+        growth = min(disk_room, state.pages.growth_bytes_max())
         # Large values may not fit into scattered free pages, so these count only while the file could grow instead.
-        reusable = min(state.reusable_bytes(), 2 * growth)
+        reusable = min(state.pages.reusable_bytes(), 2 * growth)
         room = min(growth, disk_room // sharers) + reusable
         paced.pages.update(
             taken=written + unflushed, room=max(room // 4, room - unflushed), progress=progress, stalled=stalled

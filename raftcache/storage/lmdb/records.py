@@ -5,7 +5,7 @@ Rules of this file:
   not. A separate thread would be a hundred times slower beside a busy loop, because py-lmdb releases the GIL on every
   put.
 - `flush` commits the transaction **without a sync**. After a power cut, only a commit that was synced and has been
-  retained ever since is intact. `storage/state/store.py` keeps one such commit as the checkpoint.
+  retained ever since is intact. `storage/state/checkpoints.py` keeps one such commit as the checkpoint.
 - **Closing the environment releases its retained commits.** So it is suspended (`open_envs.py`), or reopened with a
   larger map, only while no commit but the last one is retained. Reopening retains that commit again before any write.
 - WRITEMAP is never used: with it a full disk causes SIGBUS, and one stray write corrupts the file.

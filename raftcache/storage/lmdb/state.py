@@ -23,7 +23,8 @@ from raftcache.storage.lmdb.pages import FORMAT, CommitReader, MetaPage, decode_
 from raftcache.storage.lmdb.records import LmdbConfig, LmdbRecords, LmdbRetainedCommit
 from raftcache.storage.state.engine import FileWrite
 from raftcache.storage.state.manifest import DATA_FILE, Checkpoint
-from raftcache.storage.state.store import StateConfig, StateStore
+from raftcache.storage.state.state_copies import StateConfig
+from raftcache.storage.state.store import StateStore
 from raftcache.storage.state.verification_pass import VerificationPass
 
 

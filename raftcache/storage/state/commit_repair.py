@@ -13,8 +13,8 @@ from raftcache.statemachine.merkle.tree import LeafRange
 from raftcache.statemachine.recompute import recompute
 from raftcache.storage.fs.background import BackgroundTask
 from raftcache.storage.state.commit_stream import CommitStream
+from raftcache.storage.state.database import StateDatabase
 from raftcache.storage.state.engine import RetainedCommit, StateEngine, StateVerifier
-from raftcache.storage.state.manifest import ManifestWriter
 from raftcache.storage.state.record_repair import (
     Copies,
     MissingRecords,
@@ -24,6 +24,7 @@ from raftcache.storage.state.record_repair import (
     plan_repair,
 )
 from raftcache.storage.state.snapshot_file import storage_error
+from raftcache.storage.state.state_directory import StateDirectory
 from raftcache.storage.state.tasks import StateTasks
 
 MEMORY_CHECK_BYTES: Final = 16 << 20
@@ -40,40 +41,48 @@ OnRecomputed = Callable[[Memtable | RaftCacheError], None]
 
 
 class CommitRepairs:
-    """Repairs the commits of one replica's database, whose file is at `path`, and gets records for other replicas.
+    """Repairs the commits of one replica's database, and gets records for other replicas.
 
     Each `repair_` method plans one repair with the given copies, and writes it. The caller repeats that until the plan
     has no writes.
     """
 
-    def __init__(self, live: StateEngine, verifier: StateVerifier, tasks: StateTasks, writer: ManifestWriter) -> None:
+    def __init__(
+        self,
+        *,
+        live: StateEngine,
+        verifier: StateVerifier,
+        tasks: StateTasks,
+        files: StateDirectory,
+        database: StateDatabase,
+        has_spare_memory: Callable[[], bool],
+    ) -> None:
         self._live = live
         self._verifier = verifier
         self._tasks = tasks
-        self._writer = writer
+        self._files = files
+        self._database = database
+        self._has_spare_memory = has_spare_memory
 
-    def repair_closed(self, path: str, root: bytes, key: bytes, copies: Copies, on_done: OnPlan) -> None:
-        """Repairs the commit `root` of a closed database around `key`. Opening the database cancels the repair."""
-        self._tasks.run("repair", self._planner(path, root, key, copies), partial(self._write, path, on_done))
+    def repair_checkpoint(self, key: bytes, copies: Copies, on_done: OnPlan) -> None:
+        """Repairs the checkpoint around `key`. Opening a closed database cancels its repair. Raises: `StateLost`."""
+        if self._database.retained is not None:
+            self._repair_retained(self._database.retained, key, copies, on_done)
+        else:
+            path = self._files.data_path
+            plan = self._planner(path, self._files.checkpoint.root, key, copies)
+            self._tasks.run("repair", plan, partial(self._write, path, on_done))
 
-    def repair_retained(self, path: str, commit: RetainedCommit, key: bytes, copies: Copies, on_done: OnPlan) -> None:
-        """Like `repair_closed`, for a commit of the open database. Raises: `StateLost`."""
-        commit.retain()
-        # The commit is released in the same callback that writes, so none of its pages can be reused in between.
-        plan = self._planner(path, commit.root, key, copies)
-        self._tasks.run_reader("repair", commit, plan, partial(self._write, path, on_done))
-
-    def repair_stream(self, path: str, stream: CommitStream, key: bytes, copies: Copies, on_done: OnPlan) -> None:
-        """Like `repair_retained`, for the commit that `stream` reads."""
+    def repair_stream(self, stream: CommitStream, key: bytes, copies: Copies, on_done: OnPlan) -> None:
+        """Like `repair_checkpoint`, for the commit that `stream` reads."""
         if stream.is_open:
-            self.repair_retained(path, stream.retained, key, copies, on_done)
+            self._repair_retained(stream.retained, key, copies, on_done)
         else:
             self._tasks.post(partial(on_done, Unavailable("the stream was closed")))
 
-    def repair_live(
-        self, path: str, leaf: LeafRange | RecordDamaged, key: bytes, copies: Copies, on_done: OnPlan
-    ) -> None:
-        """Like `repair_retained`, for the records as they are stored now. `leaf` is as for `plan_repair`."""
+    def repair_live(self, leaf: LeafRange | RecordDamaged, key: bytes, copies: Copies, on_done: OnPlan) -> None:
+        """Like `repair_checkpoint`, for the records as they are stored now. `leaf` is as for `plan_repair`."""
+        path = self._files.data_path
         self._live.flush()
         try:
             commit = self._live.retain_commit()
@@ -81,6 +90,14 @@ class CommitRepairs:
             self._tasks.post(partial(on_done, storage_error(error, action=f"the repair of {path}")))
             return
         plan = self._planner(path, commit.root, key, copies, leaf)
+        self._tasks.run_reader("repair", commit, plan, partial(self._write, path, on_done))
+
+    def _repair_retained(self, commit: RetainedCommit, key: bytes, copies: Copies, on_done: OnPlan) -> None:
+        """Repairs a commit of the open database. Raises: `StateLost`."""
+        path = self._files.data_path
+        commit.retain()
+        # The commit is released in the same callback that writes, so none of its pages can be reused in between.
+        plan = self._planner(path, commit.root, key, copies)
         self._tasks.run_reader("repair", commit, plan, partial(self._write, path, on_done))
 
     def _planner(
@@ -104,15 +121,21 @@ class CommitRepairs:
         except OSError as error:
             on_done(storage_error(error, action=f"the repair of {path}"))
             return
-        self._tasks.run("state sync", lambda _: self._writer.sync_database(path), lambda error: on_done(error or plan))
+        self._tasks.run(
+            "state sync", lambda _: self._files.writer.sync_database(path), lambda error: on_done(error or plan)
+        )
 
-    def find_copies(
-        self, path: str, checkpoint_root: bytes, missing: MissingRecords, copies: Copies, on_done: OnCopies
-    ) -> None:
-        """Adds the `missing` records that the checkpoint or the newest commit has to `copies`, in the background.
+    def find_copies(self, missing: MissingRecords, recent: list[tuple[bytes, bytes]], on_done: OnCopies) -> None:
+        """Looks for another replica's `missing` records among the `recent` ones of the memtable, and then, in the
+        background, in the checkpoint and the newest commit.
 
         It retains neither commit. Their pages may be damaged or overwritten, because each copy is proven anyway.
         """
+        copies = {key: record for key, record in recent if missing.accepts(key, record)}
+        if self._files.manifest is None:
+            on_done((copies, False))
+            return
+        path, checkpoint_root = self._files.data_path, self._files.checkpoint.root
 
         def find(task: BackgroundTask) -> tuple[Copies, bool]:
             for root in (checkpoint_root, None):
@@ -124,12 +147,11 @@ class CommitRepairs:
 
         self._tasks.run("lookup of records", find, on_done)
 
-    def recompute(
-        self, path: str, root: bytes, entries: list[LogEntry], has_memory: Callable[[], bool], on_done: OnRecomputed
-    ) -> None:
-        """Computes what `entries` write on top of the commit `root`, in the background. Like `find_copies`, it does not
-        retain the commit.
+    def begin_recomputation(self, entries: list[LogEntry], on_done: OnRecomputed) -> None:
+        """Computes what the `entries` after the checkpoint write, in the background. The checkpoint may be damaged. Like
+        `find_copies`, it does not retain the commit.
         """
+        path, root = self._files.data_path, self._files.checkpoint.root
 
         def work(task: BackgroundTask) -> Memtable:
             checked_bytes = 0
@@ -139,7 +161,7 @@ class CommitRepairs:
                 task.check()
                 if memtable_bytes >= checked_bytes + MEMORY_CHECK_BYTES:
                     checked_bytes = memtable_bytes
-                    if not has_memory():
+                    if not self._has_spare_memory():
                         raise StorageFull("the node has too little memory to recompute records")
 
             with closing(self._verifier.open_editor(path, root)) as commit:

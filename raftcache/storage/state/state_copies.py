@@ -11,7 +11,8 @@ from raftcache.statemachine.tables.state_indexes import StateIndexes
 from raftcache.storage.fs.background import BackgroundTask
 from raftcache.storage.fs.disk import Disk
 from raftcache.storage.state.commit_stream import BackupReader, CommitStream, SnapshotReader
-from raftcache.storage.state.engine import RetainedCommit, StateEngine, StateLost, StateVerifier
+from raftcache.storage.state.database import StateDatabase
+from raftcache.storage.state.engine import StateEngine, StateLost, StateVerifier
 from raftcache.storage.state.incoming_snapshot import IncomingSnapshotFile, OnSnapshot, SnapshotOffer
 from raftcache.storage.state.manifest import Checkpoint
 from raftcache.storage.state.snapshot_file import (
@@ -21,6 +22,7 @@ from raftcache.storage.state.snapshot_file import (
     SnapshotFile,
     storage_error,
 )
+from raftcache.storage.state.state_directory import StateDirectory
 from raftcache.storage.state.tasks import StateTasks
 from raftcache.storage.state.verification_pass import VerificationPass
 
@@ -51,7 +53,8 @@ class StateCopies:
 
     def __init__(
         self,
-        directory: str,
+        files: StateDirectory,
+        database: StateDatabase,
         *,
         disk: Disk,
         live: StateEngine,
@@ -60,7 +63,8 @@ class StateCopies:
         config: StateConfig,
         new_indexes: Callable[[], StateIndexes],
     ) -> None:
-        self._directory = directory
+        self._files = files
+        self._database = database
         self._disk = disk
         self._live = live
         self._verifier = verifier
@@ -97,11 +101,13 @@ class StateCopies:
         """Returns the bytes of old pages that cannot be reused while `stream` is open. Raises: `StateLost`."""
         return self._live.replaced_bytes() - self._streams[stream]
 
-    def open_snapshot(self, checkpoint: Checkpoint, retained: RetainedCommit, replaced_bytes: int) -> SnapshotReader:
-        """Does `StateStore.open_snapshot`, given the database's `replaced_bytes()` counter at the checkpoint."""
+    def open_snapshot(self) -> SnapshotReader:
+        """Returns a stream of the checkpoint, which stays retained until that is closed. Raises: `StateLost`."""
+        retained = self._database.retained
+        assert retained is not None, f"{self._files.path} has no open state to read"
         retained.retain()
-        reader = SnapshotReader(retained, checkpoint)
-        self._streams[reader] = replaced_bytes
+        reader = SnapshotReader(retained, self._files.checkpoint)
+        self._streams[reader] = self._database.replaced_at_checkpoint
         return reader
 
     def open_backup(self, unflushed: bytes = b"") -> BackupReader:
@@ -117,10 +123,18 @@ class StateCopies:
         self._streams[reader] = replaced_bytes
         return reader
 
-    def begin_compact_copy(self, checkpoint: Checkpoint, reader: SnapshotReader, on_done: OnSnapshot) -> None:
-        """Does `StateStore.begin_compact_copy`, and closes `reader`."""
+    def begin_compact_copy(self, on_done: OnSnapshot) -> None:
+        """Copies the checkpoint to a temporary file for `StateStore.replace_by`, and verifies the copy, in the background.
+
+        `on_done` receives an error or the copy, which it must use or discard. `Corruption` means that the checkpoint is
+        probably damaged. Because it will free space, the copy may take three quarters of
+        `StateConfig.free_bytes_min`, or half of the free space if that is more.
+
+        Raises: `StateLost`.
+        """
+        checkpoint, reader = self._files.checkpoint, self.open_snapshot()
         rate = self._config.copy_bytes_per_second
-        reserve = min(self._config.free_bytes_min // 4, self._disk.free_bytes(self._directory) // 2)
+        reserve = min(self._config.free_bytes_min // 4, self._disk.free_bytes(self._files.path) // 2)
         try:
             draft = self._new_draft(reader.state_bytes, reserve)
         except (StorageFull, Unavailable) as error:
@@ -206,7 +220,7 @@ class StateCopies:
         number = name.removeprefix(DRAFT_PREFIX)
         if self.partial is not None or not number.isdecimal():
             return False
-        self._partial_directory = f"{self._directory}/{name}"
+        self._partial_directory = f"{self._files.path}/{name}"
         self.partial = PartialSnapshot.read(self._disk, self._partial_directory)
         self._drafts = max(self._drafts, int(number))
         return self.partial is not None
@@ -227,7 +241,7 @@ class StateCopies:
         """Hands the received snapshot `meta` over to the caller. Raises: `StateLost` if it was discarded."""
         snapshot = next((each for each in self._received if each.meta == meta), None)
         if snapshot is None:
-            raise StateLost(f"{self._directory}: the snapshot at index {meta.index} is gone")
+            raise StateLost(f"{self._files.path}: the snapshot at index {meta.index} is gone")
         self._received.remove(snapshot)
         return snapshot
 
@@ -246,7 +260,7 @@ class StateCopies:
 
     def _require_space(self, needed: int) -> None:
         """Raises `StorageFull` unless the disk has `needed` bytes free."""
-        free = self._disk.free_bytes(self._directory)
+        free = self._disk.free_bytes(self._files.path)
         if free < needed:
             raise StorageFull(f"a copy of the state needs {needed} bytes of free disk space, and there are {free}")
 
@@ -257,14 +271,14 @@ class StateCopies:
         Raises: `StorageFull`, `Unavailable`.
         """
         self._drafts += 1
-        directory = self._partial_directory if resume_at else f"{self._directory}/{DRAFT_PREFIX}{self._drafts}"
+        directory = self._partial_directory if resume_at else f"{self._files.path}/{DRAFT_PREFIX}{self._drafts}"
         try:
             self._require_space(size + reserve)
             self._last_draft = draft = SnapshotDraft(self._disk, directory, offset=resume_at)
         except OSError as error:
             if resume_at:
                 self.discard_partial()
-            raise storage_error(error, action=f"a snapshot in {self._directory}") from error
+            raise storage_error(error, action=f"a snapshot in {self._files.path}") from error
         return draft
 
     def _complete(

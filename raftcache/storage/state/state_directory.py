@@ -8,9 +8,11 @@ from msgspec import structs
 from raftcache.errors import Corruption, RaftCacheError
 from raftcache.storage.fs.background import BackgroundTask
 from raftcache.storage.fs.disk import Disk, make_directory, parent_of, remove_tree
+from raftcache.storage.state.file_check import FileCheck
 from raftcache.storage.state.manifest import (
     DATA_FILE,
     GENERATION_PREFIX,
+    Checkpoint,
     CheckpointManifest,
     ManifestWriter,
     manifest_paths,
@@ -32,16 +34,27 @@ class StateDirectory:
     """
 
     def __init__(self, path: str, disk: Disk, tasks: StateTasks) -> None:
+        self.path = path
         self.manifest: CheckpointManifest | None = None
         """The newest manifest of which both copies are known to be durable, or None if the replica has no state."""
         self.writer = ManifestWriter(disk, path)
         self.on_damage: OnDamage = lambda path, found: None
-        self._path = path
+        """Is called whenever a file of this state is found damaged."""
         self._disk = disk
         self._tasks = tasks
         self._is_swept = False
 
     # --- The manifest -------------------------------------------------------------------------------------------------
+
+    def require_manifest(self) -> CheckpointManifest:
+        """Returns the manifest. The replica must have a state."""
+        assert self.manifest is not None, f"{self.path} has no checkpoint"
+        return self.manifest
+
+    @property
+    def checkpoint(self) -> Checkpoint:
+        """The commit that the manifest names. The replica must have a state."""
+        return self.require_manifest().checkpoint
 
     def load_manifest(self, adopt_partial: Callable[[str], bool]) -> CheckpointManifest | None:
         """Reads the manifest, makes both of its copies equal and durable, and returns it, or None if there is none.
@@ -53,19 +66,19 @@ class StateDirectory:
         """
         if self.writer.sync_failure is not None:
             raise self.writer.sync_failure
-        make_directory(self._disk, parent_of(self._path))
-        make_directory(self._disk, self._path)
+        make_directory(self._disk, parent_of(self.path))
+        make_directory(self._disk, self.path)
         # A killed process may have left names that a power cut would still undo: this directory's, and a manifest's.
-        sync_directory(self._disk, parent_of(self._path))
-        sync_directory(self._disk, self._path)
-        self.manifest, damaged = read_manifest(self._disk, self._path)
+        sync_directory(self._disk, parent_of(self.path))
+        sync_directory(self._disk, self.path)
+        self.manifest, damaged = read_manifest(self._disk, self.path)
         for path in damaged:
             self.on_damage(path, "its checksum is wrong")
         if not self._is_swept:
             self._sweep(adopt_partial)
         if self.manifest is not None:
             self.writer.sequence = max(self.writer.sequence, self.manifest.sequence)
-            repair_manifest(self._disk, self._path, self.manifest)
+            repair_manifest(self._disk, self.path, self.manifest)
         elif damaged:
             raise Corruption(
                 f"both copies of {damaged[0]} are damaged or missing. The replica fetches a snapshot from its leader"
@@ -73,9 +86,9 @@ class StateDirectory:
         return self.manifest
 
     def _sweep(self, adopt_partial: Callable[[str], bool]) -> None:
-        for name in self._disk.listdir(self._path):
-            path = f"{self._path}/{name}"
-            is_state = name.startswith(GENERATION_PREFIX) or path in manifest_paths(self._path)
+        for name in self._disk.listdir(self.path):
+            path = f"{self.path}/{name}"
+            is_state = name.startswith(GENERATION_PREFIX) or path in manifest_paths(self.path)
             if not is_state and not adopt_partial(name):
                 remove_tree(self._disk, path)
         self._is_swept = True
@@ -117,9 +130,18 @@ class StateDirectory:
 
     # --- The databases ------------------------------------------------------------------------------------------------
 
+    @property
+    def data_path(self) -> str:
+        """The path of the file that holds the replica's records. The replica must have a state."""
+        return self.require_manifest().data_path(self.path)
+
+    def file_check(self) -> FileCheck:
+        """Returns a new `FileCheck`, which compares the database's file on the disk with its pages in the page cache."""
+        return FileCheck(self._disk, self.data_path)
+
     def database_path(self, generation: int) -> str:
         """Returns the path of the directory that holds the database with this `generation`."""
-        return f"{self._path}/{GENERATION_PREFIX}{generation}"
+        return f"{self.path}/{GENERATION_PREFIX}{generation}"
 
     def next_generation(self) -> int:
         """Returns a generation above that of every database and of the manifest."""
@@ -142,5 +164,5 @@ class StateDirectory:
                 self._tasks.remove(self.database_path(generation))
 
     def _generations(self) -> list[int]:
-        names = [name for name in self._disk.listdir(self._path) if name.startswith(GENERATION_PREFIX)]
+        names = [name for name in self._disk.listdir(self.path) if name.startswith(GENERATION_PREFIX)]
         return [int(number) for name in names if (number := name.removeprefix(GENERATION_PREFIX)).isdecimal()]

@@ -43,7 +43,8 @@ from raftcache.storage.fs.disk import Disk, DiskFile
 from raftcache.storage.state.engine import ExportPiece, FileWrite, RecordPage, StateLost
 from raftcache.storage.state.manifest import DATA_FILE, Checkpoint
 from raftcache.storage.state.snapshot_file import SYNC_EVERY_BYTES
-from raftcache.storage.state.store import StateConfig, StateStore
+from raftcache.storage.state.state_copies import StateConfig
+from raftcache.storage.state.store import StateStore
 from raftcache.storage.state.verification_pass import VerificationPass
 from tests.framework.fakes.background import InlineBackground
 from tests.framework.fakes.disk import SimulatedFile

@@ -49,10 +49,10 @@ def damage_checkpoint(node: InProcessNode) -> str:
     state = node.replica().state
     manifest, _ = read_manifest(node.disk, state.directory)
     assert manifest is not None
-    with closing(node.disk.open(state.data_path)) as file:
+    with closing(node.disk.open(state.files.data_path)) as file:
         first_page = extents_of(file, manifest.checkpoint.root)[1][0]
-    node.disk.flip_bit(state.data_path, first_page * PAGE_BYTES + 1, 3)
-    return state.data_path
+    node.disk.flip_bit(state.files.data_path, first_page * PAGE_BYTES + 1, 3)
+    return state.files.data_path
 
 
 def damage_record(
@@ -69,9 +69,9 @@ def damage_record(
     assert isinstance(state._live, PagedEngine)
     flipped = state._live.flip_bit(data_prefix(namespace) + key, at, in_key=in_key, mask=mask)
     assert flipped is not None, f"{key!r} is not stored"
-    content = bytearray(node.disk.content(state.data_path))
+    content = bytearray(node.disk.content(state.files.data_path))
     content[flipped[0] : flipped[0] + len(flipped[1])] = flipped[1]
-    node.disk.damage(state.data_path, bytes(content))
+    node.disk.damage(state.files.data_path, bytes(content))
 
 
 def restart_without_state(node: InProcessNode) -> None:
@@ -84,7 +84,7 @@ def restart_without_state(node: InProcessNode) -> None:
 
 def restart_verifying(node: InProcessNode) -> None:
     """Crashes the node, and starts it so that the verification of its state lasts until `node.disk.clear_faults()`."""
-    path = node.replica().state.data_path
+    path = node.replica().state.files.data_path
     node.crash()
     node.disk.inject("pread", errno.EMFILE, path_part=path, times=1 << 30)
     slow_store = partial(simulated_state_store, profile=EngineProfile(verifies_quickly=False))

@@ -18,7 +18,8 @@ from raftcache.storage.fs.background import BackgroundRunner, BackgroundTask, Po
 from raftcache.storage.lmdb.records import LmdbConfig
 from raftcache.storage.lmdb.state import LmdbEngine, SubprocessVerifier
 from raftcache.storage.state.manifest import DATA_FILE, Checkpoint
-from raftcache.storage.state.store import StateConfig, StateStore
+from raftcache.storage.state.state_copies import StateConfig
+from raftcache.storage.state.store import StateStore
 from raftcache.storage.state.verification_pass import VerificationPass
 from tests.framework.fakes.disk import PAGE_BYTES, SimulatedDisk
 

@@ -23,7 +23,8 @@ from raftcache.storage.lmdb.records import LmdbConfig
 from raftcache.storage.lmdb.state import lmdb_state_store
 from raftcache.storage.state.engine import verify_records
 from raftcache.storage.state.snapshot_file import SnapshotFile
-from raftcache.storage.state.store import StateConfig, StateStore
+from raftcache.storage.state.state_copies import StateConfig
+from raftcache.storage.state.store import StateStore
 from tests.framework.fakes.disk import SimulatedDisk
 from tests.framework.fakes.state import simulated_state_store
 
@@ -180,19 +181,19 @@ class Replica:
     def commit(self) -> None:
         """Writes all applied entries to the database's file, without a sync."""
         self.machine.flush()
-        self.store.flush()
+        self.store.database.flush()
 
     def begin_checkpoint(self) -> list[RaftCacheError | None]:
         """Starts a checkpoint, and returns a list to which its outcome will be appended."""
         self.machine.flush()
         results: list[RaftCacheError | None] = []
-        self.store.begin_checkpoint(results.append)
+        self.store.checkpoints.begin(results.append)
         return results
 
     def try_checkpoint(self) -> RaftCacheError | None:
         """Takes a checkpoint, and returns its error, or None if it has succeeded."""
         self.machine.flush()
-        return self.home.loop.result_of(self.store.begin_checkpoint)
+        return self.home.loop.result_of(self.store.checkpoints.begin)
 
     def checkpoint(self) -> None:
         """Takes a checkpoint, and asserts that it has succeeded."""
@@ -201,14 +202,14 @@ class Replica:
 
     def snapshot(self) -> SentSnapshot:
         """Reads the checkpoint as a snapshot. Raises: `Corruption`."""
-        with closing(self.store.open_snapshot()) as reader:
+        with closing(self.store.state_copies.open_snapshot()) as reader:
             data = b"".join(iter(reader.chunk, b""))
         assert reader.size == len(data)
         return SentSnapshot(reader.meta, data)
 
     def compact_copy(self) -> SnapshotFile:
         """Copies the checkpoint to a file, and asserts that this has succeeded."""
-        return finished(self.home.loop.result_of(self.store.begin_compact_copy))
+        return finished(self.home.loop.result_of(self.store.state_copies.begin_compact_copy))
 
     def receive(self, snapshot: SentSnapshot) -> SnapshotFile | RaftCacheError:
         """Receives another replica's `snapshot` chunk by chunk, and returns the received file or the error."""
@@ -223,8 +224,8 @@ class Replica:
 
     def verify_checkpoint(self) -> RaftCacheError | None:
         """Finishes a verification of the open database's checkpoint, and returns its outcome."""
-        self.store.request_verification()
-        return self.home.loop.result_of(self.store.continue_verification)
+        self.store.verification.request()
+        return self.home.loop.result_of(self.store.verification.resume)
 
     def convert(self) -> None:
         """Stores the Merkle tree, as a node does at feature level 2."""
@@ -251,8 +252,8 @@ def write_first_state(records: Records) -> None:
 def open_verified(store: StateStore, loop: Loop) -> Records | None:
     """Opens the store as a node does, with a verification in the background if it asks for one."""
     records = store.open()
-    if store.needs_verification:
-        loop.result_of(store.begin_verification)
+    if store.verification.is_needed:
+        loop.result_of(store.verification.begin)
         records = store.open()
     return records
 

@@ -97,7 +97,7 @@ class SmallNodes:
     def begin_arrival(self) -> IncomingSnapshotFile:
         """Gives the small node an unfinished snapshot, which takes as much space as its state."""
         state = self.small.replica().state
-        with contextlib.closing(state.open_snapshot()) as reader:
+        with contextlib.closing(state.state_copies.open_snapshot()) as reader:
             incoming = state.state_copies.begin_incoming(reader.meta, size=reader.size)
             while chunk := reader.chunk():
                 incoming.add(chunk)
@@ -127,7 +127,7 @@ def cache_with_sessions(cluster: SmallNodes, sessions: int) -> int:
 
 
 def file_bytes(node: InProcessNode) -> int:
-    return sum(each.state.allocated_bytes() for each in node.engine.replicas.values())
+    return sum(each.state.pages.allocated_bytes() for each in node.engine.replicas.values())
 
 
 @pytest.mark.slow
@@ -291,7 +291,7 @@ def test_collections_count_for_the_disk_space_that_they_take() -> None:
     checkpoint(cluster.nodes, cluster.small)
     cluster.tick(10)
     counted = cluster.small.engine.space_limiter.own_report().used_bytes
-    assert cluster.small.replica().state.space()[0] == pytest.approx(counted, rel=0.1)
+    assert cluster.small.replica().state.pages.space()[0] == pytest.approx(counted, rel=0.1)
 
 
 @pytest.mark.slow

@@ -24,7 +24,7 @@ from raftcache.statemachine.operations import (
     SessionStamp,
     WriteResult,
 )
-from raftcache.storage.state.store import StateStore
+from raftcache.storage.state.page_usage import PageUsage
 from raftcache.storage.wal.wal import ReplicaWrite, Wal
 from tests.framework.fakes.disk import SECTOR_BYTES, SimulatedCrash
 from tests.framework.nodes.cluster import (
@@ -445,8 +445,8 @@ def test_state_near_its_limit_refuses_what_adds_to_it(monkeypatch: pytest.Monkey
     leader = nodes.lead()
     nodes.make_leader(leader, ShardId(2))
     mine, other = (next(k for k in keys() if leader.engine.owner(slot_of(k)) == s) for s in (SHARD, ShardId(2)))
-    stores = {replica.state: replica.shard for node in nodes for replica in node.engine.replicas.values()}
-    monkeypatch.setattr(StateStore, "space", lambda self: (taken.get(stores[self], 0), 1000))
+    shards = {each.state.pages: each.shard for node in nodes for each in node.engine.replicas.values()}
+    monkeypatch.setattr(PageUsage, "space", lambda self: (taken.get(shards[self], 0), 1000))
     nodes.put(leader, mine)
     session = nodes.ask(leader, OpenSession(), shard=SHARD).result
     taken[SHARD] = 900

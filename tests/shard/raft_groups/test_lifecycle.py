@@ -30,8 +30,9 @@ from raftcache.statemachine.operations import (
 )
 from raftcache.storage.data_directory import DataDirectory
 from raftcache.storage.fs.disk import read_file, write_file_atomically
+from raftcache.storage.state.engine import StateLost
 from raftcache.storage.state.manifest import DATA_FILE, manifest_paths
-from raftcache.storage.state.store import StateLost, StateStore
+from raftcache.storage.state.store import StateStore
 from raftcache.storage.wal.wal import WalConfig
 from tests.framework.fakes.disk import SimulatedCrash
 from tests.framework.fakes.state import PAGE_BYTES

@@ -129,7 +129,7 @@ def test_copy_is_indexed_after_the_switch_if_memory_is_short(
 def test_replica_follows_the_log_while_it_indexes_its_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise its leader would send one snapshot after another, and each would cancel the verification."""
     cache, node = filled(monkeypatch, has_spare_memory=False)
-    monkeypatch.setattr(node.replica().state, "begin_verification", lambda *_: None)
+    monkeypatch.setattr(node.replica().state.verification, "begin", lambda *_: None)
     fetch_snapshot(cache.nodes, node)
     cache.put([b"later"])
     cache.nodes.tick(30)
@@ -155,7 +155,7 @@ def test_replaced_indexes_are_freed(monkeypatch: pytest.MonkeyPatch, load: Load,
     load(cache.nodes, node)
     settle(cache.nodes)
     node.observer.events.clear()
-    monkeypatch.setattr(node.replica().state, "begin_verification", lambda *_: None)
+    monkeypatch.setattr(node.replica().state.verification, "begin", lambda *_: None)
     table = table_of(node)
     indexes = [
         weakref.ref(each)

@@ -10,7 +10,8 @@ from raftcache.model.ids import ShardId
 from raftcache.shard.env import Env
 from raftcache.shard.request import Consistency
 from raftcache.statemachine.operations import GetResult, WriteResult
-from raftcache.storage.state.store import OnDone, StateStore
+from raftcache.storage.state.tasks import OnDone
+from raftcache.storage.state.verification import StateVerification
 from tests.framework.fakes.state import PAGE_BYTES, EngineProfile, simulated_state_store
 from tests.framework.nodes import cluster
 from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode
@@ -21,20 +22,20 @@ class HeldVerifications:
     """Makes the checkpoints of nodes that start from now on need a background verification, which waits for `release`."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.waiting: list[tuple[StateStore, OnDone, int]] = []
-        self._begin = StateStore.begin_verification
+        self.waiting: list[tuple[StateVerification, OnDone, int]] = []
+        self._begin = StateVerification.begin
         profile = EngineProfile(verifies_quickly=False)
         monkeypatch.setattr(cluster, "simulated_state_store", partial(simulated_state_store, profile=profile))
-        monkeypatch.setattr(StateStore, "begin_verification", lambda *arguments: self.waiting.append(arguments))
+        monkeypatch.setattr(StateVerification, "begin", lambda *arguments: self.waiting.append(arguments))
 
     def release(self, nodes: InProcessCluster) -> None:
         """Runs the waiting verifications, and those that were queued behind them."""
         while self.waiting:
-            store, on_done, cache_bytes = self.waiting.pop(0)
-            if store.is_open:
+            verification, on_done, cache_bytes = self.waiting.pop(0)
+            if verification._database.is_open:
                 on_done(None)  # A snapshot has overtaken it.
             else:
-                self._begin(store, on_done, cache_bytes)
+                self._begin(verification, on_done, cache_bytes)
             nodes.run()
 
 
@@ -48,7 +49,7 @@ def restarted_follower(
     nodes.put(leader, KEY, b"old")
     nodes.tick(2)
     checkpoint(nodes, follower)
-    path = follower.replica().state.data_path
+    path = follower.replica().state.files.data_path
     follower.crash()
     if damaged:
         for offset in range(PAGE_BYTES, follower.disk.open(path).size(), PAGE_BYTES):
@@ -96,7 +97,7 @@ def test_damaged_checkpoint_is_replaced_after_its_verification(monkeypatch: pyte
     This checks the guarantee that corrupted data is never returned.
     """
     nodes, _, follower, held = restarted_follower(monkeypatch, damaged=True)
-    path = follower.replica().state.data_path
+    path = follower.replica().state.files.data_path
     nodes.hold_snapshots = True
     held.release(nodes)
     nodes.until(lambda: bool(nodes.held_snapshots), "a snapshot to be on its way")
@@ -128,7 +129,7 @@ def test_snapshot_that_overtakes_a_verification_stays(monkeypatch: pytest.Monkey
 def test_verification_that_cannot_run_is_no_damage(monkeypatch: pytest.MonkeyPatch) -> None:
     """A verifier that fails for lack of memory is started again, and the state is used in the end."""
     nodes, _, follower, held = restarted_follower(monkeypatch)
-    follower.disk.inject("open", errno.ENOMEM, path_part=follower.replica().state.data_path)
+    follower.disk.inject("open", errno.ENOMEM, path_part=follower.replica().state.files.data_path)
     held.release(nodes)
     assert "state_verification_failed" in follower.observer.names()
     nodes.until(lambda: bool(held.waiting), "the next attempt")

@@ -7,7 +7,7 @@ import pytest
 
 from raftcache.errors import Corruption, RaftCacheError, Unavailable
 from raftcache.shard.repair.checkpoint_verification import RETRY_TICKS
-from raftcache.storage.state.store import OnDone
+from raftcache.storage.state.tasks import OnDone
 from raftcache.storage.state.verification_pass import CheckpointReplaced
 from tests.framework.nodes.cluster import SETTINGS, InProcessCluster, InProcessNode
 from tests.framework.nodes.replica_state import KEY, damage_checkpoint, machine_of
@@ -28,7 +28,7 @@ def test_pass_continues_at_once_in_the_next_checkpoint(monkeypatch: pytest.Monke
     """That is routine under load, so it is not reported as a failure."""
     nodes, node = one_node()
     attempts, outcomes = list[OnDone](), list[RaftCacheError | None]()
-    monkeypatch.setattr(node.replica().state, "continue_verification", lambda done, **_: attempts.append(done))
+    monkeypatch.setattr(node.replica().state.verification, "resume", lambda done, **_: attempts.append(done))
     node.engine.checkpoint_verifier.verify(node.replica(), outcomes.append)
     monkeypatch.undo()
     attempts[0](CheckpointReplaced("the checkpoint was overwritten"))
@@ -41,7 +41,7 @@ def test_pass_ends_although_no_checkpoint_lasts_for_one_part(monkeypatch: pytest
     """The second attempt retains its checkpoint, so the damage that it finds is real. On a full disk the pass pauses."""
     nodes, node = one_node()
     state, attempts, outcomes = node.replica().state, list[bool](), list[RaftCacheError | None]()
-    continue_verification = state.continue_verification
+    continue_verification = state.verification.resume
 
     def attempt(on_done: OnDone, **options: bool) -> None:
         attempts.append(True)
@@ -50,8 +50,8 @@ def test_pass_ends_although_no_checkpoint_lasts_for_one_part(monkeypatch: pytest
         machine_of(node).flush()
         state.checkpoint_now()
 
-    monkeypatch.setattr(state, "continue_verification", attempt)
-    monkeypatch.setattr(state, "_verify", Mock(side_effect=Corruption("a page is damaged")))
+    monkeypatch.setattr(state.verification, "resume", attempt)
+    monkeypatch.setattr(state.verification, "_verify", Mock(side_effect=Corruption("a page is damaged")))
     if is_full:
         node.disk_free = SETTINGS.storage.disk_free_bytes_min - 1
         nodes.tick(10)
@@ -65,7 +65,7 @@ def test_damage_is_found_again_if_its_repair_could_not_run(monkeypatch: pytest.M
     nodes, node = one_node()
     outcomes = list[RaftCacheError | None]()
     damage_checkpoint(node)
-    monkeypatch.setattr(node.replica().state, "begin_live_verification", partial(fail, node))
+    monkeypatch.setattr(node.replica().state.verification, "begin_live", partial(fail, node))
     node.engine.checkpoint_verifier.verify(node.replica(), outcomes.append)
     nodes.run()
     assert [Corruption] == [type(outcome) for outcome in outcomes]
@@ -77,7 +77,7 @@ def test_replica_that_cannot_be_verified_holds_up_no_other(monkeypatch: pytest.M
     """The replicas take turns."""
     nodes, node = one_node()
     first, second = sorted(node.engine.registry.replicas.values(), key=lambda each: each.replica_id)
-    monkeypatch.setattr(first.state, "continue_verification", partial(fail, node))
+    monkeypatch.setattr(first.state.verification, "resume", partial(fail, node))
     for replica in (first, second):
         node.engine.checkpoint_verifier.verify(replica, lambda outcome: None)
-    nodes.until(lambda: second.state.verification is None, "the other verification", 2 * RETRY_TICKS)
+    nodes.until(lambda: second.state.verification.progress is None, "the other verification", 2 * RETRY_TICKS)

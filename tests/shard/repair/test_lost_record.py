@@ -13,7 +13,7 @@ from raftcache.statemachine.model.layout import TABLE_DATA, namespace_of, table_
 from raftcache.statemachine.model.lease_records import MEMBERS, key_of
 from raftcache.statemachine.model.limits import MAINTENANCE_RECORD_BYTES_MAX
 from raftcache.statemachine.operations import GrantLease, Put
-from raftcache.storage.state.store import StateStore
+from raftcache.storage.state.verification import StateVerification
 from tests.framework.gateway.redis_servers import RedisServers, Wire
 from tests.framework.nodes.cluster import InProcessNode
 from tests.framework.nodes.record_damage import filled, outcome
@@ -46,7 +46,7 @@ class DamagedDatabase:
         damage_key(self.node, LOST)
 
     def find_damage(self) -> None:
-        self.node.replica().state.request_verification()
+        self.node.replica().state.verification.request()
         self.wait(LOST_TICKS + 2 * RETRY_TICKS)
 
     def wait(self, ticks: int) -> None:
@@ -106,8 +106,8 @@ def test_flush_does_not_stop_at_damage_that_the_verification_has_yet_to_find(mon
     """That verification makes no progress here."""
     database = DamagedDatabase()
     with monkeypatch.context() as patch:
-        patch.setattr(database.node.replica().state, "continue_verification", lambda *_, **__: None)
-        database.node.replica().state.request_verification()
+        patch.setattr(database.node.replica().state.verification, "resume", lambda *_, **__: None)
+        database.node.replica().state.verification.request()
         database.wait(RETRY_TICKS)
         assert not database.node.replica().state.known_damage.records
         database.wire.call("FLUSHALL")
@@ -201,7 +201,7 @@ def test_lease_with_a_lost_list_of_keys_does_not_stop_the_shard() -> None:
     nodes.ask(node, Put(b"k", b"v", lease=lease))
     checkpoint(nodes, node)
     damage_record(node, key_of(lease), namespace=MEMBERS)
-    node.replica().state.request_verification()
+    node.replica().state.verification.request()
     nodes.tick(150)
     assert [] == node.observer.of("state_lost")
 
@@ -219,8 +219,8 @@ def test_lost_page_of_a_deleted_hash_holds_up_no_other_pages(is_known: bool, mon
     if is_known:
         database.find_damage()
     else:
-        monkeypatch.setattr(StateStore, "continue_verification", lambda *args, **options: None)
-        database.node.replica().state.request_verification()
+        monkeypatch.setattr(StateVerification, "resume", lambda *args, **options: None)
+        database.node.replica().state.verification.request()
     database.wire.pipeline([b"DEL", b"damaged"], [b"HSET", b"intact", *fields])
     database.wire.call("DEL intact")
     database.wait(LOST_TICKS)
@@ -252,8 +252,8 @@ def test_verification_of_large_garbage_reads_about_what_is_deleted(monkeypatch: 
         return removal
 
     monkeypatch.setattr(PageGc, "_next_removal", measured)
-    monkeypatch.setattr(StateStore, "continue_verification", lambda *args, **options: None)
-    database.node.replica().state.request_verification()
+    monkeypatch.setattr(StateVerification, "resume", lambda *args, **options: None)
+    database.node.replica().state.verification.request()
     database.wire.call("DEL large")
     database.wait(LOST_TICKS)
     assert (0, 1) == (machine.keys_in(PAGES), max(read) // MAINTENANCE_RECORD_BYTES_MAX)

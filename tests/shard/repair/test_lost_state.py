@@ -13,7 +13,7 @@ from raftcache.server.metric_samples import _sample_replica
 from raftcache.shard.repair.log_refill import LogRefill
 from raftcache.shard.rpc.messages import TransferLeaderRequest
 from raftcache.statemachine.operations import WriteResult
-from raftcache.storage.state.store import StateStore
+from raftcache.storage.state.verification import StateVerification
 from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, change, join, settled
 from tests.framework.nodes.metadata import cluster_info
 from tests.framework.nodes.replica_state import (
@@ -190,7 +190,7 @@ def test_verifying_replica_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> Non
     restart_verifying(nodes[2])
     nodes.tick(30)
     assert {"replica_verifying"} == set(findings(nodes))
-    monkeypatch.setattr(StateStore, "verification_progress", "42 % done")
+    monkeypatch.setattr(StateVerification, "describe_progress", lambda self: "42 % done")
     assert "is verifying its state: 42 % done" in findings(nodes)["replica_verifying"]
     assert "states" in unready(nodes[2])
     assert _sample_replica(nodes[2].replica()).verifying

@@ -2,7 +2,6 @@
 
 import struct
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 from unittest.mock import Mock
 
 import pytest
@@ -16,7 +15,7 @@ from raftcache.statemachine.model.layout import DEFAULT_PREFIX
 from raftcache.statemachine.operations import Append, Condition, ConditionKind, Increment, Operation, Put
 from raftcache.statemachine.recompute import RESTARTS_MAX
 from raftcache.storage.state import commit_repair
-from raftcache.storage.state.store import StateStore
+from raftcache.storage.state.commit_repair import CommitRepairs
 from tests.framework.nodes.cluster import InProcessCluster, InProcessNode
 from tests.framework.nodes.record_damage import KEYS, count, filled, read, value_of, wait_for_repair
 from tests.framework.nodes.replica_state import checkpoint, damage_record, machine_of, restart_verifying
@@ -102,7 +101,7 @@ def test_many_damaged_keys_do_not_restart_the_computation() -> None:
 
 def test_recomputation_is_repeated_after_a_shortage_of_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     """The replica that waits for it keeps its state meanwhile."""
-    monkeypatch.setattr(StateStore, "begin_recomputation", lambda *args: args[-1](StorageFull("no memory")))
+    monkeypatch.setattr(CommitRepairs, "begin_recomputation", lambda *args: args[-1](StorageFull("no memory")))
     nodes = damaged_in_hot_keys()
     nodes.tick(3 * LOST_TICKS)
     monkeypatch.undo()
@@ -111,8 +110,8 @@ def test_recomputation_is_repeated_after_a_shortage_of_memory(monkeypatch: pytes
 
 def test_replica_keeps_its_state_while_a_slow_recomputation_runs(monkeypatch: pytest.MonkeyPatch) -> None:
     """Without an answer, it would give up the only state from which the shard can recover."""
-    begin, held = StateStore.begin_recomputation, []
-    monkeypatch.setattr(StateStore, "begin_recomputation", lambda *arguments: held.append(arguments))
+    begin, held = CommitRepairs.begin_recomputation, []
+    monkeypatch.setattr(CommitRepairs, "begin_recomputation", lambda *arguments: held.append(arguments))
     nodes = damaged_in_hot_keys()
     nodes.tick(3 * LOST_TICKS)
     assert [True, True, False] == [node.replica().has_lost_state for node in nodes]
@@ -128,9 +127,9 @@ def test_recomputation_ends_if_the_node_has_no_spare_memory(monkeypatch: pytest.
     nodes = filled()
     nodes.put(nodes[1], KEYS[0])
     replica, outcomes = nodes[1].replica(), []
-    monkeypatch.setattr(replica.state, "_config", replace(replica.state._config, has_spare_memory=lambda: False))
-    entries = replica.log.entries(replica.state.checkpoint_index + 1, replica.log.last_index() + 1, 1 << 20)
-    replica.state.begin_recomputation(entries, outcomes.append)
+    monkeypatch.setattr(replica.state.repairs, "_has_spare_memory", lambda: False)
+    entries = replica.log.entries(replica.state.checkpoints.index + 1, replica.log.last_index() + 1, 1 << 20)
+    replica.state.repairs.begin_recomputation(entries, outcomes.append)
     nodes.run()
     assert [StorageFull] == [type(each) for each in outcomes]
 

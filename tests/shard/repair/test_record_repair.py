@@ -172,7 +172,7 @@ def test_wrong_record_from_a_peer_is_not_used(wrong: str, monkeypatch: pytest.Mo
         "damaged": {key: right[:30] + b"!" + right[31:]},
         "other key": {key + b"x": right},
     }[wrong]
-    monkeypatch.setattr(nodes[1].replica().state, "find_copies", lambda *args: args[-1]((copies, False)))
+    monkeypatch.setattr(nodes[1].replica().state.repairs, "find_copies", lambda *args: args[-1]((copies, False)))
     damage_record(nodes[2], DAMAGED)
     assert value_of(DAMAGED) == read(nodes, nodes[2])
     assert ([len(right)], True) == (
@@ -266,7 +266,7 @@ def with_damaged_old_version() -> InProcessCluster:
 def test_damaged_version_that_only_the_checkpoint_has_is_replaced_by_a_new_checkpoint() -> None:
     """No replica has that version any more, and none is needed."""
     nodes = with_damaged_old_version()
-    nodes[2].replica().state.request_verification()
+    nodes[2].replica().state.verification.request()
     wait_for_repair(nodes)
     assert ([0, 0, 0], b"new") == (count(nodes, "state_lost"), read(nodes, nodes[2]))
 
@@ -278,7 +278,7 @@ def test_damaged_checkpoint_is_replaced_if_the_live_state_is_intact() -> None:
     nodes[2].engine.flusher.flush(nodes[2].replica(), lambda: None)
     nodes.run()
     assert not is_checkpoint_intact(nodes[2])
-    nodes[2].replica().state.request_verification()
+    nodes[2].replica().state.verification.request()
     wait_for_repair(nodes)
     assert [0, 0, 0] == count(nodes, "state_lost") == count(nodes, "record_repaired")
 
@@ -300,7 +300,7 @@ def fetch_other_version(nodes: InProcessCluster, index: int) -> object:
 def test_peer_that_is_behind_does_not_call_a_record_overwritten(lag: int, is_superseded: bool) -> None:
     """It may not have got that version yet, and its answer would make the asking replica give up its state."""
     nodes = filled()
-    response = fetch_other_version(nodes, nodes[3].replica().state.checkpoint_index + lag)
+    response = fetch_other_version(nodes, nodes[3].replica().state.checkpoints.index + lag)
     assert FetchedRecords({}, is_superseded, is_behind=not is_superseded) == response
 
 
@@ -356,7 +356,7 @@ def test_damage_to_an_overwritten_version_does_not_hold_up_writes() -> None:
     nodes.put(nodes[1], DAMAGED, b"new")
     damage_record(nodes[1], DAMAGED)
     release = hold_fetches(nodes)
-    nodes[1].replica().state.request_verification()
+    nodes[1].replica().state.verification.request()
     nodes.until(lambda: bool(nodes.held), "the repair to begin")
     assert isinstance(outcome(nodes, nodes.put(nodes[1], DAMAGED, b"newer")), WriteResult)
     release()
@@ -497,7 +497,7 @@ def test_page_that_is_unreadable_on_all_replicas_is_reported_with_its_range_of_k
     nodes = filled()
     for node in nodes:
         damage_record(node, DAMAGED)
-        node.replica().state.request_verification()
+        node.replica().state.verification.request()
     nodes.until(lambda: all(node.replica().has_lost_state for node in nodes), "all replicas to give up", ticks=400)
     reason = str(nodes[1].observer.of("state_lost")[-1]["reason"])
     lo, hi = literal_eval(reason.partition("no replica has all records in [")[2].partition(")")[0])
@@ -512,7 +512,7 @@ def test_replica_with_an_unreadable_page_stays_closed_until_its_peers_return() -
     nodes = filled()
     damage_record(nodes[2], DAMAGED)
     nodes.isolate(nodes[2])
-    nodes[2].replica().state.request_verification()
+    nodes[2].replica().state.verification.request()
     nodes.until(lambda: nodes[2].replica().machine is None, "the state to be closed")
     nodes.tick(2 * LOST_TICKS)
     assert (None, False) == (nodes[2].replica().machine, nodes[2].replica().has_lost_state)
@@ -525,7 +525,7 @@ def test_repair_that_cannot_be_written_is_tried_again() -> None:
     """The error says nothing about the state, so the replica keeps it."""
     nodes = filled()
     damage_record(nodes[2], DAMAGED)
-    nodes[2].disk.inject("pwrite", errno.EIO, path_part=nodes[2].replica().state.data_path, times=2)
+    nodes[2].disk.inject("pwrite", errno.EIO, path_part=nodes[2].replica().state.files.data_path, times=2)
     assert value_of(DAMAGED) == read(nodes, nodes[2])
     assert ([0, 1, 0], [0, 0, 0]) == (count(nodes, "record_repaired"), count(nodes, "state_lost"))
 
@@ -534,7 +534,7 @@ def test_repair_that_cannot_be_synced_ends_the_process() -> None:
     """The page cache may hide from now on that the disk still has the damage."""
     nodes = filled()
     damage_record(nodes[2], DAMAGED)
-    nodes[2].disk.inject("fdatasync", errno.EIO, path_part=nodes[2].replica().state.data_path)
+    nodes[2].disk.inject("fdatasync", errno.EIO, path_part=nodes[2].replica().state.files.data_path)
     nodes.get(nodes[2], DAMAGED)
     nodes.tick(2)
     assert nodes[2].server is None

@@ -101,7 +101,7 @@ def test_live_record_is_repaired_before_anybody_reads_it() -> None:
     stored = machine_of(node).table.records.stored
     stored.put(DEFAULT_PREFIX + KEY, stored.get(DEFAULT_PREFIX + KEY)[:-1] + b"?")
     passes(nodes, node, 2)
-    assert [node.replica().state.data_path] == findings(node)
+    assert [node.replica().state.files.data_path] == findings(node)
     assert 1 == len(node.observer.of("record_repaired"))
     assert machine_of(node).table.get(KEY) is not None
     assert any("check its disk" in notice for notice in administer(nodes, node.administration.cluster()).notices)
@@ -128,7 +128,7 @@ def test_disk_that_is_damaged_below_cached_pages_is_repaired_from_them() -> None
     node = nodes.lead()
     nodes.put(node, KEY)
     checkpoint(nodes, node)
-    with closing(node.disk.open(node.replica().state.data_path)) as file:
+    with closing(node.disk.open(node.replica().state.files.data_path)) as file:
         cached = file.pread(4096, 0).ljust(4096, b"\0")
         path = damage_checkpoint(node)
         file._inode.lost[0] = bytearray(cached)
@@ -159,7 +159,7 @@ def test_verifier_that_cannot_run_is_reported_and_is_no_damage(monkeypatch: pyte
     nodes = InProcessCluster(1, scrub_bytes_per_second=5 * PASS_BYTES_MIN)
     node = nodes.lead()
     nodes.put(node, KEY)
-    monkeypatch.setattr(node.replica().state, "continue_verification", lambda done, **_: done(Unavailable("no memory")))
+    monkeypatch.setattr(node.replica().state.verification, "resume", lambda done, **_: done(Unavailable("no memory")))
     nodes.until(lambda: "state_verification_failed" in node.observer.names(), "the verification")
     passes(nodes, node, 1, ticks=4 * RETRY_TICKS)
     assert ([], b"v") == (findings(node), value(nodes, node))
@@ -172,8 +172,8 @@ def test_check_of_a_checkpoint_retains_nothing() -> None:
     nodes.put(node, KEY)
     state, outcomes = node.replica().state, list[RaftCacheError | None]()
     damage_checkpoint(node)
-    state.request_verification()
-    state.continue_verification(outcomes.append)
+    state.verification.request()
+    state.verification.resume(outcomes.append)
     machine_of(node).flush()
     state.checkpoint_now()
     assert 1 == len(state._live._database.retained_commits)

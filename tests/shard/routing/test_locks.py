@@ -116,7 +116,7 @@ def test_locks_are_renewed_and_pass_on_without_space(
     """Without free space, locks can be renewed and pass on by release or expiry, and only new claims are refused."""
     first, _, third = (result_of(nodes, nodes[2], Lock(b"l", ttl_ms)).claim for ttl_ms in (3_000, 3_000, HOUR_MS))
     if full == "shard":
-        monkeypatch.setattr("raftcache.storage.state.store.StateStore.space", lambda _: (950, 1000))
+        monkeypatch.setattr("raftcache.storage.state.page_usage.PageUsage.space", lambda _: (950, 1000))
     else:
         for node in nodes:
             node.disk_free = 0

@@ -207,7 +207,7 @@ def test_a_copy_that_its_request_takes_has_no_negative_age(monkeypatch: pytest.M
 def test_damage_that_a_backup_finds_is_repaired(nodes: InProcessCluster) -> None:
     """The backup is sent to another replica, and the damaged one is rebuilt."""
     node = follower(nodes)
-    copy, path = copied(nodes, node), node.replica().state.data_path
+    copy, path = copied(nodes, node), node.replica().state.files.data_path
     for offset in range(512, node.disk.size_of(path), 512):
         node.disk.flip_bit(path, offset, 1)
     with pytest.raises(PreconditionFailed, match="damaged"):

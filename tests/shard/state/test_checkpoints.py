@@ -17,8 +17,12 @@ from raftcache.shard.state import checkpoint_space, checkpoints
 from raftcache.shard.state.interrupted_snapshots import OutgoingSnapshot
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import WriteResult
+from raftcache.storage.state.checkpoints import Checkpoints
 from raftcache.storage.state.commit_stream import SnapshotReader
-from raftcache.storage.state.store import OnDone, StateLost, StateStore
+from raftcache.storage.state.database import StateDatabase
+from raftcache.storage.state.engine import StateLost
+from raftcache.storage.state.page_usage import PageUsage
+from raftcache.storage.state.tasks import OnDone
 from raftcache.storage.wal.wal import ReplicaWrite, WalConfig
 from tests.framework.fakes.state import EngineProfile, PagedEngine, simulated_state_store
 from tests.framework.nodes import cluster as nodes_module
@@ -33,7 +37,7 @@ Begun = list[OnDone]
 def begun(monkeypatch: pytest.MonkeyPatch) -> Begun:
     """The completion callbacks of the checkpoints that were begun; none completes by itself."""
     begun: Begun = []
-    monkeypatch.setattr(StateStore, "begin_checkpoint", lambda self, done: begun.append(done))
+    monkeypatch.setattr(Checkpoints, "begin", lambda self, done: begun.append(done))
     return begun
 
 
@@ -117,18 +121,18 @@ def test_retained_pages_make_a_checkpoint_due() -> None:
     node = nodes.lead()
     for _ in range(10):
         overwrite(nodes, node, 20)
-        assert node.replica().state.retained_bytes() < 100_000
+        assert node.replica().state.pages.retained_bytes() < 100_000
     assert node.engine.checkpointer.checkpoints >= 3
 
 
 def test_large_state_may_retain_an_eighth_of_its_size(begun: Begun, monkeypatch: pytest.MonkeyPatch) -> None:
     """The larger a state is, the more pages its checkpoint may retain before the next one is due."""
-    monkeypatch.setattr(StateStore, "space", lambda self: (80_000_000, 0))
+    monkeypatch.setattr(PageUsage, "space", lambda self: (80_000_000, 0))
     nodes = InProcessCluster(1, retained_bytes_min=10_000)
     node = nodes.lead()
     nodes.put(node, KEY)
     for retained, taken in ((7_000_000, False), (10_000_000, True)):
-        monkeypatch.setattr(StateStore, "retained_bytes", lambda self, retained=retained: retained)
+        monkeypatch.setattr(PageUsage, "retained_bytes", lambda self, retained=retained: retained)
         nodes.tick()
         assert taken == bool(begun)
 
@@ -142,7 +146,7 @@ def test_checkpoint_is_due_sooner_on_a_nearly_full_disk(monkeypatch: pytest.Monk
     assert 0 == node.engine.checkpointer.checkpoints
     node.disk_free = 300_000
     nodes.tick()
-    assert 0 == node.replica().state.retained_bytes() + node.replica().checkpoint_log_bytes
+    assert 0 == node.replica().state.pages.retained_bytes() + node.replica().checkpoint_log_bytes
 
 
 @pytest.mark.slow
@@ -191,7 +195,7 @@ def test_database_is_synced_between_checkpoints(monkeypatch: pytest.MonkeyPatch)
     node = nodes.lead()
     overwrite(nodes, node, 100)
     nodes.tick()
-    assert node.replica().state.unsynced_bytes() < 30_000 < node.replica().state.retained_bytes()
+    assert node.replica().state.pages.unsynced_bytes() < 30_000 < node.replica().state.pages.retained_bytes()
     node.disk.inject("fdatasync", errno.EIO, path_part="data.mdb")
     for number in range(40):
         nodes.put(node, b"k%d" % number, bytes(1_000))
@@ -206,12 +210,12 @@ def test_idle_database_gets_the_checkpoint_that_lets_it_close(monkeypatch: pytes
     nodes = InProcessCluster(1, memtable_bytes=1)
     node = nodes.lead()
     nodes.put(node, KEY)
-    assert node.replica().state.wants_checkpoint()
+    assert node.replica().state.checkpoints.is_wanted_for_closing()
     nodes.tick(2)
-    assert not node.replica().state.wants_checkpoint()
+    assert not node.replica().state.checkpoints.is_wanted_for_closing()
 
 
-@pytest.mark.parametrize("request_name", ["wants_checkpoint", "needs_to_grow"])
+@pytest.mark.parametrize("request_name", ["is_wanted_for_closing", "is_needed_for_growth"])
 def test_database_that_is_being_read_asks_for_no_checkpoint(request_name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """A database cannot be closed or reopened while it is read, so checkpoints for that would follow without end."""
     nodes = InProcessCluster(1)
@@ -220,9 +224,9 @@ def test_database_that_is_being_read_asks_for_no_checkpoint(request_name: str, m
     replica.machine.flush()
     monkeypatch.setattr(PagedEngine, "wants_to_close", lambda self: True)
     monkeypatch.setattr(PagedEngine, "needs_to_grow", lambda self: True)
-    asks = getattr(replica.state, request_name)
+    asks = getattr(replica.state.checkpoints, request_name)
 
-    replica.state.begin_live_verification(lambda error: None)
+    replica.state.verification.begin_live(lambda error: None)
     assert not asks()
     nodes.run()
     assert asks()
@@ -342,7 +346,7 @@ def test_clean_stop_leaves_nothing_to_replay() -> None:
     replica = node.replica()
     assert replica.machine is not None
     replica.machine.flush()
-    replica.state.begin_checkpoint(lambda error: None)
+    replica.state.checkpoints.begin(lambda error: None)
     applied = replica.raft.applied
     node.stop()
     node.start()
@@ -405,7 +409,7 @@ def test_damaged_checkpoint_is_never_sent() -> None:
     overwrite(nodes, leader, 10)
     checkpoint(nodes, leader)
     nodes.tick(3)
-    path = leader.replica().state.data_path
+    path = leader.replica().state.files.data_path
     for offset in range(512, leader.disk.open(path).size(), 512):
         leader.disk.flip_bit(path, offset, 1)
     follower.start()
@@ -447,14 +451,14 @@ def test_flush_that_fails_before_a_checkpoint_rebuilds_that_replica_only(monkeyp
     node = nodes.lead()
     nodes.lead(ShardId(2))
     nodes.put(node, b"k")
-    replica, flush = node.replica(), StateStore.flush
+    replica, flush = node.replica(), StateDatabase.flush
 
-    def fail(self: StateStore) -> None:
-        if self is replica.state:
+    def fail(self: StateDatabase) -> None:
+        if self is replica.state.database:
             raise StateLost("a full map")
         flush(self)
 
-    monkeypatch.setattr(StateStore, "flush", fail)
+    monkeypatch.setattr(StateDatabase, "flush", fail)
     node.engine.checkpointer.begin(replica)
     nodes.run()
     assert node.replica() is not replica

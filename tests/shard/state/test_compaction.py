@@ -8,7 +8,7 @@ import pytest
 from raftcache.errors import StorageFull
 from raftcache.shard.state.checkpoints import FULL_DISK_EVERY_TICKS
 from raftcache.statemachine.operations import Delete, WriteResult
-from raftcache.storage.state.store import StateConfig
+from raftcache.storage.state.state_copies import StateConfig
 from tests.framework.fakes.state import EngineProfile, simulated_state_store
 from tests.framework.nodes import cluster
 from tests.framework.nodes.cluster import SETTINGS, InProcessCluster, InProcessNode
@@ -148,7 +148,7 @@ def test_compaction_waits_for_a_stream() -> None:
     """The switch would end a backup, which has no other replica to turn to here."""
     nodes = InProcessCluster(1)
     node = nodes.lead()
-    stream = node.replica().state.open_snapshot()
+    stream = node.replica().state.state_copies.open_snapshot()
     node.engine.compactor.request(node.replica())
     nodes.tick(60)
     assert stream.is_open

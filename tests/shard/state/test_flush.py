@@ -11,7 +11,8 @@ from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.slots import SHARD_WIDE, slot_of
 from raftcache.statemachine.operations import Delete, GetResult, PutMany
 from raftcache.statemachine.write_back import STORE_RECORDS, WriteBack
-from raftcache.storage.state.store import StateStore
+from raftcache.storage.state.database import StateDatabase
+from raftcache.storage.state.page_usage import PageUsage
 from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, PendingRequest
 
 MEMTABLE_BYTES = 100_000
@@ -154,7 +155,7 @@ def test_memory_of_a_quiesced_shard_counts() -> None:
 @pytest.mark.slow
 def test_little_waits_where_the_state_has_little_space(monkeypatch: pytest.MonkeyPatch) -> None:
     """The memtable stays small when the LMDB map has little space left, so that storing it cannot lose the state."""
-    monkeypatch.setattr(StateStore, "space", lambda self: (0, MEMTABLE_BYTES))
+    monkeypatch.setattr(PageUsage, "space", lambda self: (0, MEMTABLE_BYTES))
     nodes = InProcessCluster(1)
     node = nodes.lead()
     for first in range(0, 1_000, 10):
@@ -246,18 +247,18 @@ def test_a_checkpoint_is_of_one_state_though_writes_go_on(monkeypatch: pytest.Mo
     node = nodes.lead()
     replica = node.replica()
     put_many(nodes, node, 0, 4 * STORE_RECORDS, b"before")
-    original, written = StateStore.flush, [0]
+    original, written = StateDatabase.flush, [0]
 
-    def flush(self: StateStore) -> None:
+    def flush(self: StateDatabase) -> None:
         original(self)
-        if replica.state is self and written[0] < 3:
+        if replica.state.database is self and written[0] < 3:
             written[0] += 1
             asked = PendingRequest(
                 Request(None, PutMany([b"k%06d" % written[0]], [b"meanwhile"]), SHARD_WIDE, 10**15, shard=SHARD)
             )
             node.engine.submit([asked.request], asked)
 
-    monkeypatch.setattr(StateStore, "flush", flush)
+    monkeypatch.setattr(StateDatabase, "flush", flush)
     began_at = machine_of(replica).applied_index
     node.engine.checkpointer.begin(replica)
     nodes.run()
@@ -299,13 +300,13 @@ def test_replica_that_stops_while_it_is_stored_holds_nobody_up(monkeypatch: pyte
     node = nodes.lead()
     put_many(nodes, node, 0, 4 * STORE_RECORDS, b"v")
     replica = node.replica()
-    original = StateStore.flush
+    original = StateDatabase.flush
 
-    def flush(self: StateStore) -> None:
-        monkeypatch.setattr(StateStore, "flush", original)
+    def flush(self: StateDatabase) -> None:
+        monkeypatch.setattr(StateDatabase, "flush", original)
         node.engine.lifecycle.rebuild(replica, "a test wants it")
 
-    monkeypatch.setattr(StateStore, "flush", flush)
+    monkeypatch.setattr(StateDatabase, "flush", flush)
     node.engine.checkpointer.begin(replica)
     nodes.run()
     assert not node.engine.checkpointer.running

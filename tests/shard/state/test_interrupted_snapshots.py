@@ -169,7 +169,7 @@ def test_question_about_another_snapshot_ends_no_transfer(monkeypatch: pytest.Mo
 
     def ask(nodes: InProcessCluster) -> None:
         transfers, replica = nodes[3].engine.snapshots, nodes[3].replica()
-        older = replace(nodes[1].replica().state._files.manifest.checkpoint, index=1)
+        older = replace(nodes[1].replica().state.files.manifest.checkpoint, index=1)
         assert (0, [replica.replica_id]) == (
             transfers.received_bytes((replica.replica_id, older)),
             [*transfers.incoming()],

@@ -42,19 +42,19 @@ def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[InProcessN
 
 
 def leave_no_room(node: InProcessNode) -> None:
-    node.disk_free = RESERVE * 15 // 16 - node.replica().state.unused_bytes()
+    node.disk_free = RESERVE * 15 // 16 - node.replica().state.pages.unused_bytes()
     node.engine.space_guard.check_disk()
 
 
 def test_repacking_makes_a_full_node_writable(node: InProcessNode) -> None:
     """It reuses its own pages along the way, so the file hardly grows."""
     nodes, state = node.nodes, node.replica().state
-    allocated = state.allocated_bytes()
+    allocated = state.pages.allocated_bytes()
     leave_no_room(node)
     assert isinstance(nodes.put(node, b"probe").result, StorageFull)
     nodes.until(lambda: "state_repacked" in node.observer.names(), "the repacking")
     assert nodes.put(node, b"probe").result.succeeded
-    assert state.allocated_bytes() - allocated < RESERVE // 8
+    assert state.pages.allocated_bytes() - allocated < RESERVE // 8
     assert {VALUE} == {nodes.get(node, key).result.entry.value for key in KEYS[1::2]}
 
 
@@ -63,17 +63,17 @@ def test_repacking_waits_for_a_backup(node: InProcessNode) -> None:
     """The backup would retain every page that repacking replaces."""
     node.engine.backups.on_make(MakeBackupCopyRequest(1, SHARD, 0))
     node.nodes.until(lambda: "backup_copy_taken" in node.observer.names(), "the copy")
-    before = node.replica().state.space()[0]
+    before = node.replica().state.pages.space()[0]
     leave_no_room(node)
     node.nodes.tick(20)
-    assert node.replica().state.space()[0] >= before
+    assert node.replica().state.pages.space()[0] >= before
     node.engine.backups.on_release(ReleaseBackupCopyRequest(1, SHARD))
     node.nodes.until(lambda: "state_repacked" in node.observer.names(), "the repacking")
 
 
 def test_a_pass_that_frees_nothing_is_not_repeated(node: InProcessNode) -> None:
     """Otherwise a full node would spend a third of its time on it."""
-    with patch.object(node.replica().state, "repack", side_effect=lambda _, hi, **__: hi) as repack:
+    with patch.object(node.replica().state.database, "repack", side_effect=lambda _, hi, **__: hi) as repack:
         leave_no_room(node)
         node.nodes.tick(30)
     assert 1 == repack.call_count

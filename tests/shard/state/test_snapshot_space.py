@@ -203,7 +203,9 @@ def test_log_of_a_replica_without_a_state_makes_room_for_the_snapshot() -> None:
     nodes = filled()
     node = nodes[3]
     restart_without_state(node)
-    node.measure_disk_free = lambda: 5 * STATE_BYTES - node.replica().log.data_bytes - node.replica().state.file_bytes()
+    node.measure_disk_free = lambda: (
+        5 * STATE_BYTES - node.replica().log.data_bytes - node.replica().state.files.file_bytes()
+    )
     nodes.hold_snapshots = True
     for _ in range(35):
         nodes.put(nodes[1], KEY, bytes(STATE_BYTES // 10))
@@ -272,7 +274,7 @@ def test_writes_do_not_take_the_room_of_a_snapshot_that_the_majority_needs(after
 def receive_unfinished(nodes: InProcessCluster) -> IncomingSnapshot:
     """Lets node 3 receive all chunks of a snapshot, and returns the transfer before its end."""
     raft = nodes[3].replica().raft
-    with closing(nodes[1].replica().state.open_snapshot()) as reader:
+    with closing(nodes[1].replica().state.state_copies.open_snapshot()) as reader:
         message = InstallSnapshot(raft.id, raft.leader, raft.term, reader.meta)
         incoming = nodes[3].engine.snapshots.receive(nodes[1].node, SHARD, message, size=reader.size)
         while chunk := reader.chunk():
@@ -345,7 +347,7 @@ def test_state_stays_if_the_follower_catches_up_while_it_asks(also: str) -> None
         nodes.let_go(call)
     nodes.run()
     assert nodes[3].replica().machine is not None
-    assert nodes[3].replica().state.is_open
+    assert nodes[3].replica().state.database.is_open
 
 
 @pytest.mark.slow
@@ -407,7 +409,7 @@ def test_state_stays_if_the_log_of_a_voter_that_needs_a_snapshot_begins_right_af
     with pytest.raises(StorageFull):
         offer(nodes[3], SHARD, ahead=1, size=STATE_BYTES)
     nodes.run()
-    assert nodes[3].replica().state.is_open
+    assert nodes[3].replica().state.database.is_open
 
 
 def test_voter_with_a_complete_log_acknowledges_entries_after_its_discard() -> None:

@@ -11,7 +11,8 @@ from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.merkle import tree
 from raftcache.statemachine.model.layout import DEFAULT_PREFIX, TABLE_DATA, TABLE_TREE, table_end
 from raftcache.statemachine.operations import Delete, PutMany
-from raftcache.storage.state.store import StateLost, StateStore
+from raftcache.storage.state.engine import StateLost
+from raftcache.storage.state.verification import StateVerification
 from tests.framework.fakes.state import PAGE_BYTES, EngineProfile, extents_of, read_leaf, simulated_state_store
 from tests.framework.nodes import cluster
 from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode
@@ -122,27 +123,27 @@ def test_verification_follows_the_start_and_shows_its_progress(monkeypatch: pyte
     nodes = filled()
     node = nodes[1]
     with monkeypatch.context() as patch:
-        held: list[tuple[StateStore, object]] = []
-        patch.setattr(StateStore, "continue_verification", lambda *call, **_: held.append(call))
+        held: list[tuple[StateVerification, object]] = []
+        patch.setattr(StateVerification, "resume", lambda *call, **_: held.append(call))
         assert not restart(nodes, node)
         assert b"v" == value(nodes, node)
         nodes.until(lambda: bool(held), "the verification")
-    held[0][0].continue_verification(held[0][1])  # That of the catalog.
+    held[0][0].resume(held[0][1])  # That of the catalog.
     with monkeypatch.context() as patch:
-        patch.setattr(StateStore, "continue_verification", lambda *call, **_: held.append(call))
+        patch.setattr(StateVerification, "resume", lambda *call, **_: held.append(call))
         nodes.tick(310)
         for _ in range(30):
-            node.replica().state.verification.record_count += 5
+            node.replica().state.verification.progress.record_count += 5
             nodes.tick(10)
     assert ["it is verifying the state of 1 replica in the background: 50 % done, about 31 s left"] == notices(node)
-    held[1][0].continue_verification(held[1][1])
+    held[1][0].resume(held[1][1])
     nodes.run()
     assert ([], SHARD) == (notices(node), node.observer.of("state_verified")[-1]["shard"])
 
 
 def damage_record(node: InProcessNode) -> None:
     """Flips a bit in the value of `KEYS[5]` wherever the node's file has it."""
-    path = node.replica().state.data_path
+    path = node.replica().state.files.data_path
     content, at = node.disk.content(path), 0
     while (at := content.find(DEFAULT_PREFIX + KEYS[5], at) + 1) > 0:
         node.disk.flip_bit(path, content.index(KEYS[5], at + len(DEFAULT_PREFIX)), 0)
@@ -180,10 +181,10 @@ def test_damaged_page_in_an_unverified_state_costs_one_snapshot() -> None:
     nodes = filled(3)
     node = next(each for each in nodes if not each.leads())
     state = node.replica().state
-    with closing(node.disk.open(state.data_path)) as file:
-        leaves = extents_of(file, state._retained.root)[1:]
+    with closing(node.disk.open(state.files.data_path)) as file:
+        leaves = extents_of(file, state.database.retained.root)[1:]
         extent = next(each for each in leaves if all(key.startswith(TABLE_DATA) for key in read_leaf(file, each)))
-    node.disk.flip_bit(state.data_path, extent[0] * PAGE_BYTES + 1, 3)
+    node.disk.flip_bit(state.files.data_path, extent[0] * PAGE_BYTES + 1, 3)
     assert not restart(nodes, node)
     nodes.until(lambda: "snapshot_installed" in node.observer.names(), "the repair")
     assert 1 == len(node.observer.of("state_verifying"))

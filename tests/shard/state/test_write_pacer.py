@@ -51,7 +51,7 @@ class BusyCluster(InProcessCluster):
         """Gives the disk of `node` only `ROOM_BYTES` for the growth of its database and its log."""
 
         def used() -> int:
-            return node.disk.size_of(node.replica().state.data_path) + node.engine.wal.stats.bytes
+            return node.disk.size_of(node.replica().state.files.data_path) + node.engine.wal.stats.bytes
 
         size = used() + ROOM_BYTES + self.settings.storage.disk_free_bytes_min
         self._measure = lambda: setattr(node, "disk_free", size - used())
@@ -235,9 +235,9 @@ def test_full_sender_keeps_a_snapshot_whose_pages_were_replaced_before_it_began(
     """The checkpoint retains those pages anyway, and a full node takes no newer one."""
     nodes.leader.engine.checkpointer.begin(replica := nodes.leader.replica())
     nodes.load(4)
-    assert replica.state.retained_bytes() > 0
+    assert replica.state.pages.retained_bytes() > 0
     nodes.leader.disk_free = 0
-    nodes.leader.engine.write_pacer.add_snapshot(replica, reader := replica.state.open_snapshot())
+    nodes.leader.engine.write_pacer.add_snapshot(replica, reader := replica.state.state_copies.open_snapshot())
     nodes.tick(2)
     assert reader.error is None
 

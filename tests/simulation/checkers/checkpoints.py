@@ -144,10 +144,10 @@ class CheckpointChecker:
         engine, found = self._node.engine, []
         for replica in engine.replicas.values() if engine is not None else ():
             live = replica.state._live
-            if engine is not None and replica.state._records is not None and isinstance(live, PagedEngine):
+            if engine is not None and replica.state.database.is_open and isinstance(live, PagedEngine):
                 limit = max(engine.settings.retained_bytes_min, live.space()[0] // RETAINED_DIVISOR)
                 has_copy = any(each.replica is replica and each.is_retained for each in engine.backups._held.values())
-                if (retained := replica.state.retained_bytes() if has_copy else live.retained_bytes()) > limit:
+                if (retained := replica.state.pages.retained_bytes() if has_copy else live.retained_bytes()) > limit:
                     found.append(f"replica {replica.replica_id} retains {retained} bytes, at most {limit}")
         return found
 
@@ -222,7 +222,7 @@ class DiskSpaceChecker:
         if not world.plan.disk_bytes or node.free_bytes() >= world.settings.storage.disk_free_bytes_min:
             return
         for replica in node.engine.replicas.values():
-            if (machine := replica.machine) is None or (checkpoint := replica.state.newest()) is None:
+            if (machine := replica.machine) is None or (checkpoint := replica.state.checkpoints.newest()) is None:
                 continue
             index, since_ns = before.get(machine, (machine.applied_index, world.now_ns))
             if checkpoint.index < index:

@@ -40,7 +40,7 @@ class DiscardChecker:
     def before_unlink(self, node: SimulatedNode, path: str) -> None:
         """Checks the deletion of the file at `path`, if it is the database that a replica's manifest names."""
         for replica in node.engine.replicas.values() if node.engine is not None and not node.impostor else ():
-            if replica.state.newest() is not None and replica.state.data_path == path:
+            if replica.state.checkpoints.newest() is not None and replica.state.files.data_path == path:
                 self._on_discard(node, replica, path)
 
     def _on_discard(self, node: SimulatedNode, replica: Replica, path: str) -> None:

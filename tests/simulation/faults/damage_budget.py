@@ -128,7 +128,7 @@ class DamageBudget:
         if not replicas or not self._may_suffer(node, "checkpoint"):
             return
         replica = draw.choice([each for each in replicas for _ in range(4 if each.shard else 1)])
-        path = replica.state.data_path
+        path = replica.state.files.data_path
         if node.disk.exists(path) and (earlier := replica.state._live.lose_write(draw)) is not None:
             self._world.checker.count(f"lost state writes at {'leaders' if replica.is_leader else 'followers'}")
             self._lost_writes.add(replica.machine)
@@ -140,7 +140,7 @@ class DamageBudget:
         if not replicas or not self._may_suffer(node, "checkpoint"):
             return
         replica = draw.choice([each for each in replicas for _ in range(4 if each.shard else 1)])
-        path, stored = replica.state.data_path, dict(replica.state._live.committed_records())
+        path, stored = replica.state.files.data_path, dict(replica.state._live.committed_records())
         if self._name or self._world.plan.flips_node:
             keys = [key for key in stored if key.startswith((TABLE_DATA, TABLE_TREE))]
         else:
@@ -303,7 +303,7 @@ class DamageBudget:
 def _running(node: SimulatedNode) -> list[Replica]:
     """Returns the node's replicas that run and have a state."""
     replicas = node.engine.replicas.values() if node.engine is not None else ()
-    return [each for each in replicas if each.machine is not None and not each.stopped and each.state.is_open]
+    return [each for each in replicas if each.machine is not None and not each.stopped and each.state.database.is_open]
 
 
 def state_files(node: SimulatedNode) -> list[str]:
@@ -314,7 +314,7 @@ def state_files(node: SimulatedNode) -> list[str]:
     """
     engine = node.engine
     closed = (
-        {each.state.directory for each in engine.replicas.values() if each.state._records is None} if engine else ()
+        {each.state.directory for each in engine.replicas.values() if not each.state.database.is_open} if engine else ()
     )
     return [
         path

@@ -282,9 +282,9 @@ def _do_legal(node: SimulatedNode, engine: Engine, fault: Fault) -> None:
             engine.lifecycle.rebuild(replica, "simulated")
         case "refuse state":
             if replica.machine is not None:
-                path = replica.state.data_path
+                path = replica.state.files.data_path
                 engine.lifecycle.rebuild(replica, "simulated", from_peers=True)
-                if replica.state._files.writer.sync_failure is None:
+                if replica.state.files.writer.sync_failure is None:
                     node.world.checker.count("states refused")
                     node.checkpoints.refused.add(path)
                 else:

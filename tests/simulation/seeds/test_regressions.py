@@ -127,7 +127,7 @@ def test_a_failed_sync_explains_only_that_the_disk_differs_from_the_cache() -> N
     """The scrub rightly finds the pages that a failed sync has lost. Any other damage after it is still a violation."""
     world = started(calm_plan(EngineSettings()))
     victim = follower_of(world)
-    path = victim.engine.local(SHARD).state.data_path
+    path = victim.engine.local(SHARD).state.files.data_path
     file = victim.disk.open(path)
     file.pwrite(b"x" * (64 << 10), file.size())
     victim.disk.inject("fdatasync", errno.EIO, path_part=path)

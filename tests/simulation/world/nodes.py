@@ -363,7 +363,7 @@ class SimulatedNode:
         world, before = self.world, self.reported_free_bytes
         replica = self.engine.local(shard) if self.engine is not None else None
         if replica is not None and world.now_ns < world.plan.no_room_until_ms * NS_PER_MS:
-            if replica.state.file_bytes():
+            if replica.state.files.file_bytes():
                 self.reported_free_bytes = world.settings.storage.disk_free_bytes_min // 4 + size - 1
             world.reach_step("offered" if self.reported_free_bytes != before else "receiving", self)
         try:

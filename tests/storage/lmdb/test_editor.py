@@ -35,7 +35,7 @@ class DamagedCopy:
         replica.put_many(values)
         replica.convert()
         replica.checkpoint()
-        self.path, self.root = Path(replica.store.data_path), replica.store._retained.root
+        self.path, self.root = Path(replica.store.files.data_path), replica.store.database.retained.root
         self.original = self.path.read_bytes()
         self.peer = Path(home.root) / "peer.mdb"
         self.peer.write_bytes(self.original)
@@ -174,7 +174,7 @@ def test_uncommitted_write_is_not_taken_for_damage(home: Home) -> None:
     replica.put(b"key 0700", b"newer")
     replica.machine.flush()
     leaf, copies = replica.machine.table.records.tree.locate(key), {key: replica.records.get(key)}
-    plan = home.loop.result_of(partial(replica.store.repairs.repair_live, str(copy.path), leaf, key, copies))
+    plan = home.loop.result_of(partial(replica.store.repairs.repair_live, leaf, key, copies))
     assert (RepairPlan(), None) == (plan, copy.damage())
 
 
@@ -195,7 +195,7 @@ def test_older_version_of_a_page_is_brought_up_to_date(home: Home) -> None:
     copy.replica.delete_many([b"key 0700"])
     copy.replica.put_many({b"key 0701": b"added", b"key 0702": b"changed"})
     copy.replica.checkpoint()
-    copy.root = copy.replica.store._retained.root
+    copy.root = copy.replica.store.database.retained.root
     copy.peer.write_bytes(copy.path.read_bytes())
     offset, page, _, _ = next(each for each in copy.leaves() if DEFAULT_PREFIX + b"key 0701" in each[3])
     copy.overwrite(offset, page[:8] + old[8:])
@@ -312,7 +312,7 @@ def test_snapshot_continues_after_a_repair_and_arrives_intact(home: Home, monkey
     copy = DamagedCopy(home, values)
     expected = copy.replica.snapshot().data
     copy.flip(copy.find(values[b"key 0900"]))
-    with closing(copy.replica.store.open_snapshot()) as reader:
+    with closing(copy.replica.store.state_copies.open_snapshot()) as reader:
         header, received = reader.chunk(), bytearray()
         with pytest.raises(RecordDamaged):
             while True:

@@ -48,7 +48,7 @@ def test_large_snapshot_is_installed(home: Home) -> None:
     """The receiver has all small and large values, in a file without free pages."""
     receiver = blank(home)
     receiver.install(filled(home).snapshot())
-    assert (VALUES, 0) == ({key: receiver.get(key) for key in VALUES}, receiver.store.reusable_bytes())
+    assert (VALUES, 0) == ({key: receiver.get(key) for key in VALUES}, receiver.store.pages.reusable_bytes())
 
 
 def test_backup_is_read_from_any_offset_whatever_is_written_meanwhile(home: Home) -> None:
@@ -71,7 +71,7 @@ def test_backup_of_a_half_written_memtable_equals_that_of_the_flushed_state(home
     replica.put_many(dict.fromkeys(list(VALUES)[::3], b"frozen"))
     replica.machine.write_back.begin_storing()
     replica.machine.write_back.store_some()
-    replica.store.flush()
+    replica.store.database.flush()
     replica.put_many(dict.fromkeys([*list(VALUES)[::5], b"new"], b"active"))
     reader = replica.store.state_copies.open_backup(encode_unflushed(*replica.machine.prepare_flush()))
     replica.checkpoint()
@@ -96,7 +96,7 @@ def test_compressible_values_are_read_in_small_steps(home: Home) -> None:
 def test_the_reader_of_a_damaged_copy_is_told_why(home: Home) -> None:
     """Neither a snapshot nor a backup stream reaches its end."""
     replica = filled(home)
-    with Path(replica.store.data_path).open("r+b") as file:
+    with Path(replica.store.files.data_path).open("r+b") as file:
         os.pwrite(file.fileno(), b"rot", file.read().index(VALUES[b"999"]))
     with pytest.raises(Corruption, match="checksum"):
         rest_of(replica.store.state_copies.open_backup(), 0)
@@ -107,7 +107,7 @@ def test_the_reader_of_a_damaged_copy_is_told_why(home: Home) -> None:
 def test_damaged_page_is_reported_before_the_announced_size_is_reached(home: Home) -> None:
     """Otherwise the receiver would end the transfer, and the sender would never learn of its damage."""
     replica, draw, found = filled(home, 25), Random(1), 0
-    path, retained = Path(replica.store.data_path), replica.store._retained
+    path, retained = Path(replica.store.files.data_path), replica.store.database.retained
     size, intact = retained.copy_bytes(), path.read_bytes()
     replica.store.close()
     for _ in range(150):
@@ -131,7 +131,7 @@ def test_disk_that_hangs_blocks_no_caller(tmp_path: Path, monkeypatch: pytest.Mo
     """A stream is closed while its read hangs, and one that nobody closes fails."""
     with slow_disk(tmp_path / "disk", 32 << 20) as disk, closing(Home.lmdb(tmp_path / "disk")) as home:
         store = filled(home).store
-        closed, stuck = store.open_snapshot(), store.open_snapshot()
+        closed, stuck = store.state_copies.open_snapshot(), store.state_copies.open_snapshot()
         drop_pages(os.getpid())
         with ThreadPoolExecutor() as threads, disk.hanging():
             read = threads.submit(closed.read_file)

@@ -48,12 +48,12 @@ def converted(home: Home, keys: list[bytes] = KEYS) -> Replica:
     replica.put_many({key: value_of(key) for key in keys})
     replica.convert()
     replica.checkpoint()
-    assert not replica.store.is_small
+    assert not replica.store.verification.is_state_small
     return replica
 
 
 def damage_value(replica: Replica, key: bytes) -> None:
-    path = Path(replica.store.data_path)
+    path = Path(replica.store.files.data_path)
     with path.open("r+b") as file:
         os.pwrite(file.fileno(), b"V", path.read_bytes().index(b"value of " + key))
 
@@ -72,9 +72,9 @@ def test_damaged_key_is_found_by_its_read_and_by_the_verification_that_follows(h
     assert value_of(KEYS[8]) == replica.get(KEYS[8])
     with pytest.raises(Corruption, match="checksum"):
         replica.get(KEYS[7])
-    assert isinstance(home.loop.result_of(replica.store.continue_verification), Corruption)
+    assert isinstance(home.loop.result_of(replica.store.verification.resume), Corruption)
     assert [DEFAULT_PREFIX + KEYS[7]] == list(replica.store.known_damage.records)
-    assert not replica.store.verification.may_continue(replica.store.known_damage)
+    assert not replica.store.verification.progress.may_continue(replica.store.known_damage)
 
 
 @pytest.mark.slow
@@ -122,7 +122,7 @@ def test_state_that_was_verified_first_is_trusted_again(home: Home) -> None:
     converted(home).store.close()
     store = home.store(1, config=replace(UNPACED, verifies_first=True))
     assert open_verified(store, home.loop) is not None
-    assert (None, True) == (store.verification, store.opens_unverified)
+    assert (None, True) == (store.verification.progress, store.verification.opens_unverified)
 
 
 @pytest.mark.parametrize("bug", [None, pytest.param("free_list_trusted", marks=pytest.mark.interpreted)])
@@ -132,7 +132,7 @@ def test_flipped_page_number_in_the_free_list_is_found_before_any_write(home: Ho
         replica = converted(home)
         replica.store.close()
         meta = MetaPage(checkpoint_root(replica))
-        with open(replica.store.data_path, "r+b") as file:
+        with open(replica.store.files.data_path, "r+b") as file:
             # A leaf is filled from its end, so it ends with the lowest page number of its first record.
             at = (meta.free_list.root_page + 1) * meta.page_bytes - 8
             (number,) = struct.unpack("=Q", os.pread(file.fileno(), 8, at))
@@ -146,10 +146,10 @@ def test_flipped_commit_number_in_the_free_list_is_found_before_any_write(home: 
     replica = converted(home)
     replica.store.close()
     meta = MetaPage(checkpoint_root(replica))
-    with closing(CommitReader(replica.store.data_path, meta.root)) as reader:
+    with closing(CommitReader(replica.store.files.data_path, meta.root)) as reader:
         key, pages = [record for leaf in reader._leaves(meta.free_list, b"", None, None) for record in leaf][-1]
     commit = int.from_bytes(key)
-    with open(replica.store.data_path, "r+b") as file:
+    with open(replica.store.files.data_path, "r+b") as file:
         at = file.read().index(struct.pack("=Q", commit) + pages, meta.free_list.root_page * meta.page_bytes)
         os.pwrite(file.fileno(), struct.pack("=Q", commit ^ 64), at)
     with pytest.raises(Corruption, match="list of free pages"):
@@ -160,10 +160,13 @@ def test_continued_verification_finds_a_used_page_on_the_free_list(home: Home) -
     """A busy replica may never finish a pass in one checkpoint, so a continued one must check the free list too."""
     replica = converted(home)
     meta = MetaPage(checkpoint_root(replica))
-    with open(replica.store.data_path, "r+b") as file:
+    with open(replica.store.files.data_path, "r+b") as file:
         at = (meta.free_list.root_page + 1) * meta.page_bytes - 8
         os.pwrite(file.fileno(), struct.pack("=Q", meta.records.root_page), at)
-    with closing(CommitReader(replica.store.data_path, meta.root)) as reader, pytest.raises(Corruption, match="page"):
+    with (
+        closing(CommitReader(replica.store.files.data_path, meta.root)) as reader,
+        pytest.raises(Corruption, match="page"),
+    ):
         list(reader.scan(b"D\0\0\0\0" + KEYS[-1], None))
 
 
@@ -189,7 +192,7 @@ def test_state_that_cannot_be_opened_is_verified_before_the_next_attempt(
     monkeypatch.setattr(LmdbRecords, "__init__", Mock(side_effect=StateLost("a page is damaged")))
     with pytest.raises(StateLost):
         replica.reopen()
-    assert not replica.store.opens_unverified
+    assert not replica.store.verification.opens_unverified
 
 
 @pytest.mark.slow
@@ -203,12 +206,12 @@ def test_verification_ends_although_each_checkpoint_is_overwritten(home: Home, i
     if is_damaged:
         damage_value(replica, keys[-1])
     store, outcomes = replica.store, list[RaftCacheError | None]()
-    store.request_verification()
-    progress = store.verification
+    store.verification.request()
+    progress = store.verification.progress
     assert progress is not None
-    while store.verification is not None and not progress.damaged_key:
+    while store.verification.progress is not None and not progress.damaged_key:
         attempts, reached = len(outcomes), progress.record_count
-        store.continue_verification(outcomes.append)
+        store.verification.resume(outcomes.append)
         home.loop.run_until(lambda: progress.record_count > reached or len(outcomes) > attempts)  # noqa: B023
         for _ in range(3 if attempts < 2 else 0):
             replica.put_many({key: bytes(VALUE_BYTES) for key in keys[:-1]})
@@ -227,14 +230,14 @@ def test_verification_continues_at_its_key_after_an_overwritten_checkpoint(home:
     replica = converted(home)
     damage_value(replica, KEYS[0])
     store, outcomes = replica.store, list[RaftCacheError | None]()
-    store.request_verification()
-    store.continue_verification(outcomes.append)
+    store.verification.request()
+    store.verification.resume(outcomes.append)
     store.checkpoint_now()
     home.loop.run_until(lambda: bool(outcomes))
     assert isinstance(outcomes[0], CheckpointReplaced)
-    assert store.verification is not None
-    store.verification.next_key = b"D\0\0\0\0" + KEYS[1]
-    assert home.loop.result_of(store.continue_verification) is None
+    assert store.verification.progress is not None
+    store.verification.progress.next_key = b"D\0\0\0\0" + KEYS[1]
+    assert home.loop.result_of(store.verification.resume) is None
 
 
 @pytest.mark.parametrize("is_damaged", [False, True])
@@ -245,11 +248,11 @@ def test_verification_retains_its_checkpoint_for_one_part(home: Home, is_damaged
     if is_damaged:
         damage_value(replica, keys[7])
     store, records, outcomes = replica.store, replica.records, list[tuple[object, int]]()
-    store.request_verification()
-    progress = store.verification
+    store.verification.request()
+    progress = store.verification.progress
     assert progress is not None
     assert isinstance(records, LmdbRecords)
-    store.continue_verification(lambda error: outcomes.append((type(error), progress.part_count)), retains=True)
+    store.verification.resume(lambda error: outcomes.append((type(error), progress.part_count)), retains=True)
     for _ in range(3):
         replica.put_many(dict.fromkeys(keys[8:16], b"v"))
         replica.machine.flush()
@@ -271,13 +274,13 @@ def test_interrupted_verifications_use_up_no_reader_slots(home: Home, monkeypatc
         raise errors[-1]
 
     monkeypatch.setattr(SubprocessVerifier, "verify", read_reused_page)
-    store.request_verification()
+    store.verification.request()
     for attempt in range(2 * LmdbConfig().readers_max):
-        store.continue_verification(lambda _: None)
+        store.verification.resume(lambda _: None)
         store.checkpoint_now()
         home.loop.run_until(lambda: not store._tasks._running)
         assert attempt + 1 == len(errors)
-    assert store.is_open
+    assert store.database.is_open
 
 
 @pytest.mark.slow
@@ -293,7 +296,7 @@ def test_copy_keeps_the_tree(home: Home, copy: str) -> None:
         assert [] == compacted.indexes.leaves
         replica.store.replace_by(compacted)
     replica.reopen()
-    assert replica.store.verification is not None
+    assert replica.store.verification.progress is not None
     assert replica.machine.table.records.tree.is_stored
     assert value_of(KEYS[7]) == replica.get(KEYS[7])
 
@@ -306,9 +309,12 @@ def test_copy_of_an_unverified_state_passes_no_damage_on(home: Home, copy: str) 
     damage_value(replica, KEYS[7])
     replica.reopen()
     if copy == "compaction":
-        assert isinstance(home.loop.result_of(replica.store.begin_compact_copy), Corruption)
+        assert isinstance(home.loop.result_of(replica.store.state_copies.begin_compact_copy), Corruption)
         return
-    with closing(CommitReader(replica.store.data_path, None)) as reader, pytest.raises(Corruption, match="checksum"):
+    with (
+        closing(CommitReader(replica.store.files.data_path, None)) as reader,
+        pytest.raises(Corruption, match="checksum"),
+    ):
         replica.snapshot() if copy == "snapshot" else list(pack(reader))
 
 
@@ -321,7 +327,7 @@ def test_flipped_size_of_a_large_value_does_not_exhaust_the_memory(home: Home, r
     replica.checkpoint()
     key = b"D\0\0\0\0" + KEYS[7]
     size = struct.pack("=I", len(replica.records.get(key) or b""))
-    with open(replica.store.data_path, "r+b") as file:
+    with open(replica.store.files.data_path, "r+b") as file:
         content, node = file.read(), size + struct.pack("=HH", LARGE_VALUE, len(key)) + key
         for found in re.finditer(re.escape(node), content):
             os.pwrite(file.fileno(), struct.pack("=I", int.from_bytes(size, sys.byteorder) ^ 1 << 26), found.start())

@@ -24,7 +24,8 @@ from raftcache.storage.lmdb.open_envs import OpenEnvironments
 from raftcache.storage.lmdb.pages import SMALL_BYTES_MAX, CommitReader, MetaPage, read_root
 from raftcache.storage.lmdb.records import LmdbConfig, LmdbRecords, LmdbRetainedCommit
 from raftcache.storage.lmdb.state import LmdbEngine
-from raftcache.storage.state.store import StateConfig, StateLost
+from raftcache.storage.state.engine import StateLost
+from raftcache.storage.state.state_copies import StateConfig
 from tests.framework.processes.cluster import wait_until
 from tests.framework.processes.python_hook import path_with_hook
 from tests.framework.storage.state_driver import FIRST, LMDB, Home, Replica, blank, write_first_state
@@ -55,7 +56,7 @@ def rewrite(replica: Replica, commits: int) -> None:
 
 
 def file_bytes(replica: Replica) -> int:
-    return os.stat(replica.store.data_path).st_size
+    return os.stat(replica.store.files.data_path).st_size
 
 
 def records_of(replica: Replica) -> LmdbRecords:
@@ -74,10 +75,10 @@ def fake_python(path: Path, script: str, monkeypatch: pytest.MonkeyPatch) -> Non
 def test_large_state_is_opened_only_after_a_child_has_verified_it(home: Home) -> None:
     """A large state stays closed and unchanged until its verification ends, and for good if that finds damage."""
     replica = closed_large_state(home)
-    assert (None, True) == (replica.store.open(), replica.store.needs_verification)
+    assert (None, True) == (replica.store.open(), replica.store.verification.is_needed)
     assert 3 == replica.reopen()
     replica.store.close()
-    path = Path(replica.store.data_path)
+    path = Path(replica.store.files.data_path)
     damaged = path.read_bytes().replace(b"precious", b"Precious")
     path.write_bytes(damaged)
 
@@ -103,8 +104,8 @@ def test_verifier_that_dies_proves_nothing(
     store = closed_large_state(home).store
     fake_python(tmp_path / "python", script, monkeypatch)
 
-    assert isinstance(home.loop.result_of(store.begin_verification), Unavailable)
-    assert (None, True) == (store.open(), store.needs_verification)
+    assert isinstance(home.loop.result_of(store.verification.begin), Unavailable)
+    assert (None, True) == (store.open(), store.verification.is_needed)
 
 
 @pytest.mark.slow
@@ -117,10 +118,13 @@ def test_output_of_a_python_hook_changes_no_result(
     hook = f"import os; os.mkdir('{ran}'); print('monitoring is on', flush=True); os.write(2, bytes([255]) * 200_000)"
     monkeypatch.setenv("PYTHONPATH", path_with_hook(tmp_path, hook))
     if child == "verifier":
-        assert home.loop.result_of(store.begin_verification) is None
+        assert home.loop.result_of(store.verification.begin) is None
     else:
         store = Replica(home, 2).bootstrap().store
-        with closing(CommitReader(store.data_path, None)) as reader, closing(store.state_copies.open_backup()) as copy:
+        with (
+            closing(CommitReader(store.files.data_path, None)) as reader,
+            closing(store.state_copies.open_backup()) as copy,
+        ):
             expected, stream = b"".join(pack(reader)), bytearray()
             wait_until(lambda: stream.extend(copy.read(len(stream))) or len(stream) >= len(expected), "the stream")
         assert expected == stream
@@ -136,7 +140,7 @@ def test_start_gives_lmdb_no_damaged_page(home: Home, filler: bytes) -> None:
     replica.checkpoint()
     replica.put(b"later", b"value")
     replica.commit()
-    path, page_bytes, outcomes = Path(replica.store.data_path), os.sysconf("SC_PAGE_SIZE"), set()
+    path, page_bytes, outcomes = Path(replica.store.files.data_path), os.sysconf("SC_PAGE_SIZE"), set()
     intact = path.read_bytes()
     for at in range(0, len(intact), page_bytes):
         replica.store.close()
@@ -146,7 +150,7 @@ def test_start_gives_lmdb_no_damaged_page(home: Home, filler: bytes) -> None:
         try:
             replica.reopen()
         except Corruption:
-            assert (False, True) == (replica.store.is_open, damaged == path.read_bytes())
+            assert (False, True) == (replica.store.database.is_open, damaged == path.read_bytes())
             outcomes.add("refused")
         else:
             replica.commit()
@@ -164,11 +168,11 @@ def test_child_process_supplies_the_indexes_in_steps(home: Home) -> None:
     replica.checkpoint()
     store, outcomes = replica.store, list[RaftCacheError | None]()
     store.close()
-    shown = [store.verification_progress]
-    store.begin_verification(outcomes.append, cache_bytes=1 << 30)
+    shown = [store.verification.describe_progress()]
+    store.verification.begin(outcomes.append, cache_bytes=1 << 30)
 
     def has_ended() -> bool:
-        shown.append(store.verification_progress)
+        shown.append(store.verification.describe_progress())
         return bool(outcomes)
 
     home.loop.run_until(has_ended)
@@ -176,7 +180,7 @@ def test_child_process_supplies_the_indexes_in_steps(home: Home) -> None:
     assert ([None], ["queued", "0 % done"]) == (outcomes, steps[:2])
     assert {"% of its file preloaded"} == {text.split(" ", 1)[1] for text in steps[2:-4]}
     assert ["25 % done", "50 % done", "75 % done", "100 % done"] == steps[-4:]
-    records, found = store.open(), store.take_indexes()
+    records, found = store.open(), store.verification.take_indexes()
     assert records is not None
     assert found is not None
     expected = StateIndexes.read(records)
@@ -192,7 +196,7 @@ def test_verifier_that_hangs_is_ended_with_its_replica(
     os.mkfifo(fifo)
     fake_python(tmp_path / "python", f"echo x > {fifo}\nexec cat {fifo}", monkeypatch)
     results: list[RaftCacheError | None] = []
-    store.begin_verification(results.append)
+    store.verification.begin(results.append)
     assert fifo.read_text() == "x\n"
     store.close()
     home.loop.drain()
@@ -228,7 +232,7 @@ def test_verifier_first_requests_the_whole_file_in_order(home: Home, monkeypatch
     for number in range(10):
         replica.put(b"large %d" % number, bytes(100_000))
     replica.checkpoint()
-    path, requests = replica.store.data_path, list[tuple[int, int, int]]()
+    path, requests = replica.store.files.data_path, list[tuple[int, int, int]]()
     with closing(CommitReader(path, None)) as reader:
         meta = reader.meta
     monkeypatch.setattr(os, "posix_fadvise", lambda _, *request: requests.append(request))
@@ -249,9 +253,9 @@ def test_map_grows_with_the_state(home: Home) -> None:
     for number in range(60):
         replica.put(b"large %d" % number, bytes(100_000))
         replica.commit()
-        if replica.store.needs_to_grow():
+        if replica.store.checkpoints.is_needed_for_growth():
             replica.store.checkpoint_now()
-            assert not replica.store.needs_to_grow()
+            assert not replica.store.checkpoints.is_needed_for_growth()
             growths += 1
     assert (True, True) == (growths >= 3, file_bytes(replica) > 6 << 20)
     assert replica.verify_checkpoint() is None
@@ -274,25 +278,25 @@ def test_full_map_loses_the_state_and_a_restart_enlarges_it(home: Home) -> None:
 def test_deleted_records_make_space_at_once(home: Home) -> None:
     """The space that a state reports shrinks as soon as its records are deleted."""
     replica = Replica(home, lmdb=replace(LMDB, shard_bytes_max=16 << 20))
-    assert (0, 0) == replica.store.space(), "not open"
-    empty, limit = replica.bootstrap().store.space()
+    assert (0, 0) == replica.store.pages.space(), "not open"
+    empty, limit = replica.bootstrap().store.pages.space()
     assert 16 << 20 == limit
     keys = [b"key%d" % number for number in range(500)]
     replica.put_many(dict.fromkeys(keys, bytes(4_000)))
     replica.machine.flush()
-    assert replica.store.space()[0] > empty + 500 * 4_000
+    assert replica.store.pages.space()[0] > empty + 500 * 4_000
     replica.delete_many(keys)
     replica.machine.flush()
-    assert replica.store.space()[0] < empty + 100_000
+    assert replica.store.pages.space()[0] < empty + 100_000
 
 
 def test_state_rewritten_during_its_copy_is_not_lost(home: Home) -> None:
     """A copy that retains so many pages that the map would fill up is abandoned, and the state survives."""
     replica = Replica(home, lmdb=LmdbConfig(map_bytes_min=4 << 20)).bootstrap()
-    while replica.store.growth_bytes_max():
+    while replica.store.pages.growth_bytes_max():
         replica.put(b"key", bytes(50_000))
         replica.commit()
-    assert "was abandoned" in str(home.loop.result_of(replica.store.begin_compact_copy))
+    assert "was abandoned" in str(home.loop.result_of(replica.store.state_copies.begin_compact_copy))
     for _ in range(10):
         replica.checkpoint()
         replica.put(b"key", bytes(50_000))
@@ -330,9 +334,9 @@ def test_idle_environment_is_closed_only_at_its_checkpoint(home: Home) -> None:
     replica = Replica(home).bootstrap()
     rewrite(replica, 1)
     assert [False, False] == [records_of(replica).suspend_if_idle() for _ in range(2)]
-    assert replica.store.wants_checkpoint()
+    assert replica.store.checkpoints.is_wanted_for_closing()
     replica.checkpoint()
-    assert not replica.store.wants_checkpoint()
+    assert not replica.store.checkpoints.is_wanted_for_closing()
     assert [False, True] == [records_of(replica).suspend_if_idle() for _ in range(2)]
 
 
@@ -361,9 +365,9 @@ def test_damaged_free_list_is_found_while_the_database_is_open(home: Home) -> No
     replica = Replica(home).bootstrap()
     rewrite(replica, 3)
     replica.checkpoint()
-    checks = (replica.verify_checkpoint, lambda: home.loop.result_of(replica.store.begin_live_verification))
+    checks = (replica.verify_checkpoint, lambda: home.loop.result_of(replica.store.verification.begin_live))
     assert [None, None] == [check() for check in checks]
-    with open(replica.store.data_path, "r+b") as file:
+    with open(replica.store.files.data_path, "r+b") as file:
         meta = MetaPage(read_root(file.fileno()))
         # A leaf is filled from its end, so it ends with the lowest page number of its first record.
         file.seek((meta.free_list.root_page + 1) * meta.page_bytes - 8)
@@ -404,7 +408,7 @@ def test_snapshot_without_space_is_not_begun(home: Home, monkeypatch: pytest.Mon
     with monkeypatch.context() as patch:
         patch.setattr(OsDisk, "free_bytes", lambda self, path: 5_000)
         patch.setattr(OsDisk, "mkdir", lambda self, path: pytest.fail("it was begun"))
-        assert isinstance(home.loop.result_of(replica.store.begin_compact_copy), StorageFull)
+        assert isinstance(home.loop.result_of(replica.store.state_copies.begin_compact_copy), StorageFull)
     assert FIRST == replica.compact_copy().meta
 
 
@@ -415,15 +419,15 @@ def test_file_that_is_mostly_free_is_replaced_by_a_compact_copy(home: Home) -> N
     keys = [b"key%d" % number for number in range(300)]
     replica.put_many(dict.fromkeys(keys, bytes(10_000)))
     replica.checkpoint()
-    assert not replica.store.needs_compaction()
+    assert not replica.store.pages.needs_compaction()
     replica.put_many(dict.fromkeys(keys, b""))
     replica.checkpoint()
-    assert replica.store.needs_compaction()
+    assert replica.store.pages.needs_compaction()
     before = file_bytes(replica)
     replica.store.replace_by(replica.compact_copy())
 
     assert 3 == replica.reopen()
-    assert (False, True) == (replica.store.needs_compaction(), file_bytes(replica) < before // 10)
+    assert (False, True) == (replica.store.pages.needs_compaction(), file_bytes(replica) < before // 10)
 
 
 def test_pages_count_as_reusable_only_while_nothing_retains_them(home: Home) -> None:
@@ -433,14 +437,14 @@ def test_pages_count_as_reusable_only_while_nothing_retains_them(home: Home) -> 
     replica.checkpoint()
     replica.put(b"key", b"")
     replica.commit()
-    assert replica.store.reusable_bytes() < 100_000
+    assert replica.store.pages.reusable_bytes() < 100_000
     replica.checkpoint()
     results: list[RaftCacheError | None] = []
-    replica.store.begin_live_verification(results.append)
-    assert 0 == replica.store.reusable_bytes()
+    replica.store.verification.begin_live(results.append)
+    assert 0 == replica.store.pages.reusable_bytes()
     replica.store.cancel_tasks()
     home.loop.drain()
-    assert replica.store.reusable_bytes() > 500_000
+    assert replica.store.pages.reusable_bytes() > 500_000
 
 
 def test_paced_copy_is_the_same_copy(home: Home) -> None:

@@ -92,7 +92,7 @@ def test_pages_that_are_reused_during_a_last_read_are_no_damage(
     replica: Replica, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The event loop may close a stream while a thread reads it. The intact replica must not be rebuilt for that."""
-    reader = replica.store.open_snapshot()
+    reader = replica.store.state_copies.open_snapshot()
 
     def close_meanwhile(*arguments: object) -> None:
         reader.close("the disk is nearly full")
@@ -105,7 +105,7 @@ def test_pages_that_are_reused_during_a_last_read_are_no_damage(
 
 def test_snapshot_that_is_closed_twice_leaves_the_checkpoint_retained(replica: Replica) -> None:
     """Both the write pacer and the end of the transfer close it."""
-    reader = replica.store.open_snapshot()
+    reader = replica.store.state_copies.open_snapshot()
     reader.close()
     reader.close()
     for number in range(6):
@@ -116,13 +116,15 @@ def test_snapshot_that_is_closed_twice_leaves_the_checkpoint_retained(replica: R
 
 def test_database_is_not_reopened_for_a_larger_map_while_it_is_read(replica: Replica) -> None:
     """Reopening would release the snapshot's commit."""
-    expected, reader = replica.snapshot(), replica.store.open_snapshot()
+    expected, reader = replica.snapshot(), replica.store.state_copies.open_snapshot()
     replica.put(b"large", bytes(530_000))
     for number in range(6):
         replica.put(b"key", b"%d" % number)
         replica.commit()
         replica.store.checkpoint_now()
     assert expected.data == b"".join(iter(reader.chunk, b""))
-    assert not replica.store.needs_to_grow(), "each checkpoint for it would block the event loop in vain"
+    assert not replica.store.checkpoints.is_needed_for_growth(), (
+        "each checkpoint for it would block the event loop in vain"
+    )
     reader.close()
-    assert replica.store.needs_to_grow()
+    assert replica.store.checkpoints.is_needed_for_growth()

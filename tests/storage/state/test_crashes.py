@@ -12,7 +12,8 @@ from raftcache.storage.fs.disk import make_directory
 from raftcache.storage.lmdb.records import LmdbConfig
 from raftcache.storage.state.manifest import manifest_paths
 from raftcache.storage.state.snapshot_file import SnapshotFile
-from raftcache.storage.state.store import StateConfig, StateStore
+from raftcache.storage.state.state_copies import StateConfig
+from raftcache.storage.state.store import StateStore
 from tests.framework.fakes.background import DeferredBackground
 from tests.framework.fakes.disk import SimulatedDisk
 from tests.framework.fakes.state import simulated_state_store

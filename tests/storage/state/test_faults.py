@@ -6,9 +6,9 @@ from random import Random
 import pytest
 
 from raftcache.errors import StorageFull, Unavailable
+from raftcache.storage.state.engine import StateLost
 from raftcache.storage.state.manifest import SyncFailed, manifest_paths
 from raftcache.storage.state.snapshot_file import SYNC_EVERY_BYTES
-from raftcache.storage.state.store import StateLost
 from tests.framework.fakes.disk import SimulatedDisk, SimulatedFile
 from tests.framework.storage.state_driver import FIRST, Home, Replica, blank, chunks_of
 
@@ -51,7 +51,7 @@ def test_manifest_that_cannot_be_written_fails_the_checkpoint_and_nothing_else(
     """After either copy of a manifest has failed, later commits spare every checkpoint that a copy names."""
     disk.inject(operation, number, path_part=copy)
     assert isinstance(replica.try_checkpoint(), error)
-    assert FIRST == replica.store.newest()
+    assert FIRST == replica.store.checkpoints.newest()
     for value in range(5):
         replica.put(b"a", b"%d" % value)
         replica.commit()
@@ -80,7 +80,7 @@ def test_failed_sync_between_checkpoints_fails_the_next_one(disk: SimulatedDisk,
     replica.commit()
     disk.inject("fdatasync", errno.EIO)
 
-    assert isinstance(replica.home.loop.result_of(replica.store.begin_sync), SyncFailed)
+    assert isinstance(replica.home.loop.result_of(replica.store.checkpoints.begin_sync), SyncFailed)
     assert isinstance(replica.try_checkpoint(), SyncFailed)
 
 
@@ -152,7 +152,7 @@ def test_snapshot_that_cannot_be_written_leaves_nothing(disk: SimulatedDisk, hom
     before = home.names(1)
     disk.inject("pwrite", errno.ENOSPC, path_part="snapshot")
 
-    assert isinstance(home.loop.result_of(replica.store.begin_compact_copy), StorageFull)
+    assert isinstance(home.loop.result_of(replica.store.state_copies.begin_compact_copy), StorageFull)
     assert before == home.names(1)
     assert FIRST == replica.compact_copy().meta
 
@@ -170,14 +170,14 @@ def test_error_that_says_nothing_about_the_file_is_no_damage(disk: SimulatedDisk
 def test_failed_snapshot_and_checkpoint_retain_nothing(disk: SimulatedDisk, home: Home, replica: Replica) -> None:
     """After both have failed, later checkpoints still let the file reuse its pages."""
     disk.inject("pwrite", errno.ENOSPC, path_part="snapshot")
-    assert isinstance(home.loop.result_of(replica.store.begin_compact_copy), StorageFull)
+    assert isinstance(home.loop.result_of(replica.store.state_copies.begin_compact_copy), StorageFull)
     disk.inject("pwrite", errno.ENOSPC, path_part="checkpoint.json.tmp")
     assert isinstance(replica.try_checkpoint(), StorageFull)
     sizes = []
     for number in range(12):
         replica.put(b"a", b"%02d" % number)
         replica.checkpoint()
-        sizes.append(disk.size_of(replica.store.data_path))
+        sizes.append(disk.size_of(replica.store.files.data_path))
 
     assert sizes[-1] <= 1.2 * sizes[3]
 
@@ -185,7 +185,7 @@ def test_failed_snapshot_and_checkpoint_retain_nothing(disk: SimulatedDisk, home
 def test_repair_of_the_manifest_does_not_undo_a_running_checkpoint(home: Home, replica: Replica) -> None:
     """A manifest that is on the disk before the event loop has heard of it is not taken for damage and rewritten."""
     results = replica.begin_checkpoint()
-    assert home.loop.result_of(replica.store.begin_manifest_repair) is None
+    assert home.loop.result_of(replica.store.files.begin_manifest_repair) is None
 
     assert ([None], 2) == (results, replica.reopen())
 
@@ -197,5 +197,5 @@ def test_repair_on_a_full_disk_never_deletes_both_manifests(disk: SimulatedDisk,
         disk.flip_bit(path, 20, 0)
     disk.inject("pwrite", errno.ENOSPC, times=2)
 
-    assert isinstance(home.loop.result_of(replica.store.begin_manifest_repair), StorageFull)
+    assert isinstance(home.loop.result_of(replica.store.files.begin_manifest_repair), StorageFull)
     assert all(map(disk.exists, paths))

@@ -14,8 +14,7 @@ from raftcache.raft.messages import SnapshotMeta
 from raftcache.storage.fs import mirrored
 from raftcache.storage.state.incoming_snapshot import IncomingSnapshotFile
 from raftcache.storage.state.snapshot_file import HEADER_LENGTH, SnapshotDraft, SnapshotFile
-from raftcache.storage.state.state_copies import StateCopies
-from raftcache.storage.state.store import StateConfig
+from raftcache.storage.state.state_copies import StateConfig, StateCopies
 from tests.framework.fakes.state import EngineProfile, simulated_state_store
 from tests.framework.storage.state_driver import (
     CONFIGURATION,
@@ -61,7 +60,7 @@ def test_snapshot_that_is_not_what_was_announced_is_refused(home: Home, snapshot
     else:
         incoming.add(stream)
         assert isinstance(home.loop.result_of(incoming.finish), Corruption)
-    assert (FIRST, before) == (receiver.store.newest(), home.names(2))
+    assert (FIRST, before) == (receiver.store.checkpoints.newest(), home.names(2))
 
 
 def test_snapshot_of_a_foreign_format_is_refused_by_its_name(snapshot: SentSnapshot, tmp_path: Path) -> None:
@@ -187,7 +186,7 @@ def test_part_whose_sync_has_failed_is_not_kept(home: Home, snapshot: SentSnapsh
 
 def test_sender_resumes_in_the_middle_of_a_chunk(home: Home) -> None:
     """The receiver's syncs need not end where the sender's chunks do."""
-    with closing(Replica(home).bootstrap().store.open_snapshot()) as reader:
+    with closing(Replica(home).bootstrap().store.state_copies.open_snapshot()) as reader:
         header, file = reader.chunk(), b"".join(iter(reader.chunk, b""))
         assert reader.seek(7)
         assert header + file[7:] == b"".join(iter(reader.chunk, b""))

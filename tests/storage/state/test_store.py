@@ -55,14 +55,14 @@ def test_replica_without_a_state_opens_as_nothing(home: Home) -> None:
     """A replica that joins a group has neither records nor a checkpoint."""
     store = home.store(1)
 
-    assert (None, None, False) == (store.open(), store.newest(), store.needs_verification)
+    assert (None, None, False) == (store.open(), store.checkpoints.newest(), store.verification.is_needed)
 
 
 def test_first_state_is_durable_as_a_checkpoint(home: Home) -> None:
     """After bootstrap the state comes back although nothing else was done."""
     replica = Replica(home).bootstrap()
 
-    assert (FIRST.index, FIRST) == (replica.reopen(), replica.store.newest())
+    assert (FIRST.index, FIRST) == (replica.reopen(), replica.store.checkpoints.newest())
     replica.verify()
 
 
@@ -125,10 +125,10 @@ def test_checkpoints_let_the_file_reuse_its_pages(home: Home, replica: Replica) 
     sizes = []
     for _ in range(12):
         rewrite(replica, 3)
-        assert replica.store.retained_bytes() > 0
+        assert replica.store.pages.retained_bytes() > 0
         replica.checkpoint()
-        assert (0, 0) == (replica.store.retained_bytes(), replica.store.unsynced_bytes())
-        sizes.append(len(read_file(home.disk, replica.store.data_path)))
+        assert (0, 0) == (replica.store.pages.retained_bytes(), replica.store.pages.unsynced_bytes())
+        sizes.append(len(read_file(home.disk, replica.store.files.data_path)))
     assert sizes[-1] <= 1.2 * sizes[3]
 
 
@@ -166,24 +166,24 @@ def test_own_checkpoint_does_not_undo_an_installed_snapshot(home: Home, replica:
     home.loop.run_until(lambda: bool(results))
 
     assert isinstance(results[0], Unavailable)
-    assert (replica.meta, 2) == (receiver.store.newest(), receiver.reopen())
+    assert (replica.meta, 2) == (receiver.store.checkpoints.newest(), receiver.reopen())
 
 
 @pytest.mark.slow
 def test_snapshot_takes_no_disk_space_and_retains_its_pages_until_it_is_closed(home: Home, replica: Replica) -> None:
     """A snapshot that is read after many writes and checkpoints is unchanged, and afterwards the file stops growing."""
-    names, content = home.names(1), read_file(home.disk, replica.store.data_path)
-    expected, reader, sizes = replica.snapshot(), replica.store.open_snapshot(), []
-    assert (names, content) == (home.names(1), read_file(home.disk, replica.store.data_path))
+    names, content = home.names(1), read_file(home.disk, replica.store.files.data_path)
+    expected, reader, sizes = replica.snapshot(), replica.store.state_copies.open_snapshot(), []
+    assert (names, content) == (home.names(1), read_file(home.disk, replica.store.files.data_path))
     for number in range(16):
         rewrite(replica, 3)
         replica.checkpoint()
-        sizes.append(len(read_file(home.disk, replica.store.data_path)))
+        sizes.append(len(read_file(home.disk, replica.store.files.data_path)))
         if number == 5:
             assert expected.data == b"".join(iter(reader.chunk, b""))
-            reusable, retained = replica.store.reusable_bytes(), replica.store.state_copies.retained_by(reader)
+            reusable, retained = replica.store.pages.reusable_bytes(), replica.store.state_copies.retained_by(reader)
             reader.close()
-            assert reusable < reusable + retained == replica.store.reusable_bytes()
+            assert reusable < reusable + retained == replica.store.pages.reusable_bytes()
 
     assert sizes[-1] <= 1.1 * sizes[5]
 
@@ -191,7 +191,7 @@ def test_snapshot_takes_no_disk_space_and_retains_its_pages_until_it_is_closed(h
 def test_snapshot_keeps_its_checkpoint_while_it_is_copied(home: Home, replica: Replica) -> None:
     """A snapshot holds the checkpoint at which it was begun, although newer ones replace that during the copy."""
     results: list[SnapshotFile | RaftCacheError] = []
-    replica.store.begin_compact_copy(results.append)
+    replica.store.state_copies.begin_compact_copy(results.append)
     for _ in range(3):
         rewrite(replica, 3)
         replica.store.checkpoint_now()
@@ -202,7 +202,7 @@ def test_snapshot_keeps_its_checkpoint_while_it_is_copied(home: Home, replica: R
 
 def test_stream_of_a_closed_state_fails_without_reporting_damage(replica: Replica) -> None:
     """Closing the store ends its streams, whose pages are no longer retained."""
-    snapshot, backup = replica.store.open_snapshot(), replica.store.state_copies.open_backup()
+    snapshot, backup = replica.store.state_copies.open_snapshot(), replica.store.state_copies.open_backup()
     replica.reopen()
     for read in (snapshot.read_file, partial(backup.read, 0), partial(backup.read, 5)):
         with pytest.raises(Unavailable, match="closed or replaced"):
@@ -211,9 +211,9 @@ def test_stream_of_a_closed_state_fails_without_reporting_damage(replica: Replic
 
 def test_damaged_checkpoint_is_not_sent(home: Home, replica: Replica) -> None:
     """Damage to a running replica's checkpoint is reported before a follower gets it."""
-    flip(home, replica.store.data_path, VALUE)
+    flip(home, replica.store.files.data_path, VALUE)
 
-    assert isinstance(home.loop.result_of(replica.store.begin_compact_copy), Corruption)
+    assert isinstance(home.loop.result_of(replica.store.state_copies.begin_compact_copy), Corruption)
     assert isinstance(replica.verify_checkpoint(), Corruption)
     with pytest.raises(Corruption):
         replica.snapshot()
@@ -241,7 +241,7 @@ def test_damaged_state_is_reported_and_kept_until_a_snapshot_replaces_it(
     snapshot, victim = replica.snapshot(), blank(home)
     victim.install(snapshot)
     victim.store.close()
-    path = victim.store.data_path
+    path = victim.store.files.data_path
     if damage == "flipped":
         flip(home, path, VALUE)
     elif damage == "cut":
@@ -272,7 +272,7 @@ def test_discarded_state_is_not_taken_for_a_lost_file_after_a_restart(replica: R
 
 def test_damage_before_a_clean_shutdown_is_found_at_the_start(home: Home, replica: Replica) -> None:
     """The last checkpoint of a clean shutdown does not vouch for a page that was damaged before it."""
-    flip(home, replica.store.data_path, VALUE)
+    flip(home, replica.store.files.data_path, VALUE)
     replica.store.checkpoint_now()
 
     with pytest.raises(Corruption, match="cannot be used"):
@@ -347,7 +347,7 @@ def test_store_verifies_again_after_its_database_was_in_use(home: Home, replica:
     """An earlier verification does not vouch for a file that was open since, when the same store opens it again."""
     replica.install(replica.snapshot())
     replica.store.close()
-    flip(home, replica.store.data_path, VALUE)
+    flip(home, replica.store.files.data_path, VALUE)
 
     with pytest.raises(Corruption, match="cannot be used"):
         replica.store.open()
@@ -368,8 +368,9 @@ def test_manifest_after_a_restart_is_newer_than_those_before_it(home: Home, repl
 def test_intact_copy_of_another_state_is_not_sent(home: Home, replica: Replica) -> None:
     """Valid checksums are not enough: a snapshot must hold the state that its checkpoint describes."""
     store = replica.store
-    other = msgspec.structs.replace(store._require_manifest().checkpoint, state_hash="0" * 32)
-    reader = store.state_copies.open_snapshot(other, store._retained, 0)
+    other = msgspec.structs.replace(store.files.checkpoint, state_hash="0" * 32)
+    store.files.manifest = msgspec.structs.replace(store.files.require_manifest(), checkpoint=other)
+    reader = store.state_copies.open_snapshot()
 
     with pytest.raises(Corruption, match="instead of"):
         list(iter(reader.chunk, b""))
@@ -393,6 +394,6 @@ def test_copy_for_a_backup_has_the_records_that_were_not_committed_yet(home: Hom
     replica.machine.flush()
     with (
         closing(replica.store.state_copies.open_backup()) as copy,
-        closing(CommitReader(replica.store.data_path, copy.retained.root)) as reader,
+        closing(CommitReader(replica.store.files.data_path, copy.retained.root)) as reader,
     ):
         assert any(b"the latest write" in record for _, record in reader.scan(b"", None))

@@ -16,7 +16,7 @@ from redis import Redis
 from raftcache.config.settings import RedisSection
 from raftcache.gateway.redis.state.stats import ERROR_PREFIXES_MAX, RedisStats
 from raftcache.shard.activity import ActivityCounters
-from raftcache.storage.state.store import StateStore
+from raftcache.storage.state.verification import StateVerification
 from tests.framework.fakes.state import EngineProfile, simulated_state_store
 from tests.framework.gateway.redis_servers import RedisServers, Wire, script
 from tests.framework.nodes import cluster
@@ -52,10 +52,10 @@ def test_loading_is_set_only_while_no_other_node_serves(
     profile = EngineProfile(verifies_quickly=False)
     monkeypatch.setattr(cluster, "simulated_state_store", partial(simulated_state_store, profile=profile))
     servers = RedisServers(count)
-    node, begin = servers.nodes[1], StateStore.begin_verification
+    node, begin = servers.nodes[1], StateVerification.begin
     held: list[tuple[Any, ...]] = []
     with monkeypatch.context() as patch:
-        patch.setattr(StateStore, "begin_verification", lambda *arguments: held.append(arguments))
+        patch.setattr(StateVerification, "begin", lambda *arguments: held.append(arguments))
         node.engine.lifecycle.rebuild(node.replica(), "a test")
         servers.until(lambda: bool(held))
     servers.nodes.tick(30)
